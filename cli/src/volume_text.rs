@@ -100,8 +100,7 @@ fn describe_sets(sets: &[SetReport]) -> String {
             left.iter().for_each(|left| text.push_str(&describe_left(set, left, what)));
         }
         for brick in &set.waits_for {
-            let _ =
-                writeln!(text, "set {}: stands still until {brick} is back, or a majority that lets it go", set.set);
+            let _ = writeln!(text, "set {}: waits until {brick} is back, or a majority that lets it go", set.set);
         }
         if let Some(to_do) = &set.to_do {
             let _ = writeln!(text, "set {}: {to_do}", set.set);

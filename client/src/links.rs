@@ -14,13 +14,14 @@ use crate::numbers::LINKS_MAX;
 use crate::pending::PendingCall;
 use crate::placing::{Lead, choose_beside, choose_leads, nodes_of};
 use crate::session;
-use crate::shared::{Client, OnLocksLost, Shared, Switch};
+use crate::shared::{Client, OnLocksLost, Shared, Switch, choose_stand_in};
 use crate::volume::{Caller, ConnectError, ConnectOptions, Done, Target};
 use brickfs_common::attr::StatFs;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::time::Instant;
 use tokio::runtime::Runtime;
 
 /// How often the space is asked for anew where sets moved meanwhile.
@@ -175,8 +176,26 @@ impl Links {
             let (epoch, is_moved) = (now.epoch, before.place != now.place);
             tracing::info!(volume = %map.name, set, epoch, %node, is_moved, "a set has got another primary");
         }
-        let leads = if leads[..] == before[..] { before } else { leads.into() };
-        Switch { leads, beside }.make(&all, &self.client.told);
+        let (told, are_same) = (&self.client.told, leads[..] == before[..]);
+        let stand_in = choose_stand_in(&all, told, Instant::now()).filter(|_| are_same);
+        match (told.stand_in(), stand_in) {
+            (None, Some(_)) => tracing::warn!(volume = %map.name,
+                "read-only, and what is read may be old: the node with the only vote is lost, the other one stands in"),
+            (Some(_), None) => {
+                tracing::warn!(volume = %map.name, "no node stands in any more: changes are taken again")
+            }
+            _ => (),
+        }
+        let leads = if are_same && stand_in == told.stand_in() { before } else { leads.into() };
+        Switch { leads, beside, stand_in }.make(&all, told);
+    }
+
+    /// Follows where another session is to take all reads, or none any more.
+    pub fn look_at_stand_in(self: &Arc<Self>, now: Instant) {
+        let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
+        if choose_stand_in(&all, &self.client.told, now) != self.client.told.stand_in() {
+            self.follow();
+        }
     }
 
     fn lock_following(&self) -> MutexGuard<'_, Following> {
@@ -240,11 +259,12 @@ impl Links {
         self.submit_by(self.client.told.lead(set), set, caller, fop, done);
     }
 
-    fn submit_by(&self, mut lead: Lead, set: SetId, caller: Caller, mut fop: Fop, mut done: Done) {
-        // Given back only where the set has moved since it was looked at.
-        while let Some(back) = self.at(lead.place).shared.submit_to(set, caller, fop, done) {
+    fn submit_by(&self, lead: Lead, set: SetId, caller: Caller, mut fop: Fop, mut done: Done) {
+        let mut place = lead.place;
+        // Given back only where the set has moved since it was looked at, or a node stands in.
+        while let Some(back) = self.at(place).shared.submit_to(set, caller, fop, done) {
             (fop, done) = back;
-            lead = self.client.told.lead(set);
+            place = self.client.told.place(set).session_of(&fop);
         }
     }
 
@@ -263,7 +283,7 @@ impl Links {
     /// Each node answers for the sets that it leads.
     fn stat_fs(self: &Arc<Self>, caller: Caller, done: Done, tries: u32) {
         let leads = self.client.told.leads();
-        let sets = first_sets(&leads);
+        let sets = if self.client.told.stand_in().is_some() { vec![SetId(0)] } else { first_sets(&leads) };
         let sum = Arc::new(Mutex::new(Sum { left: sets.len(), space: StatFs::default(), done: Some(done) }));
         for set in sets {
             let (links, leads, sum) = (Arc::downgrade(self), leads.clone(), sum.clone());

@@ -5,6 +5,7 @@ use crate::numbers::Row;
 use crate::opens::OpenEffect;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
+use brickfs_proto::convert::fops::ClientMessage;
 use brickfs_proto::v1::{self, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -146,6 +147,13 @@ impl PendingTable {
     pub fn take_to(&mut self, is_to: impl Fn(SetId) -> bool) -> Vec<PendingCall> {
         // A sign of life is the node's, not a set's.
         self.take_where(|pending| pending.call.op() != Op::Renew && is_to(SetId(pending.call.set as u16)))
+    }
+
+    /// Takes the calls that any copy can answer.
+    pub fn take_reads(&mut self) -> Vec<PendingCall> {
+        self.take_where(|pending| {
+            matches!(ClientMessage::try_from(pending.call.clone()), Ok(ClientMessage::Call(_, fop)) if fop.only_reads())
+        })
     }
 
     fn all(&self) -> impl Iterator<Item = &PendingCall> {

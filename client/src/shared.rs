@@ -10,6 +10,7 @@ mod greeting;
 mod moves;
 #[cfg(test)]
 mod sim_tests;
+mod stand_in;
 #[cfg(test)]
 mod tests;
 mod wheel;
@@ -41,6 +42,7 @@ use tokio::sync::Notify;
 use wheel::Wheel;
 
 pub(crate) use moves::Switch;
+pub(crate) use stand_in::choose_stand_in;
 
 /// Most calls that wait for answers, or to be sent; above it a call fails at once.
 const PENDING_MAX: usize = 65536;
@@ -84,6 +86,8 @@ struct State {
     is_to_greet: bool,
     /// What reads the session's replies.
     serving: Option<AbortHandle>,
+    /// The node offers reads without a lease: the epochs of the sets as it knows them.
+    offered_in: Option<Vec<u64>>,
     is_shut_down: bool,
 }
 
@@ -228,8 +232,13 @@ impl Shared {
         let state = self.lock();
         // With the lock held: a call that is here when the set moves moves with it.
         let placed = self.told.place(set);
-        if placed.lead.place != self.place {
+        if placed.session_of(&fop) != self.place {
             return Some((fop, done));
+        }
+        if let Some(errno) = placed.refusal_of(&fop) {
+            drop(state);
+            done(FopReply::failed(0, errno));
+            return None;
         }
         self.send(state, NewCall { set, placed, caller, fop }, done);
         None
@@ -262,7 +271,7 @@ impl Shared {
 
     /// Numbers and keeps a call; answers whom to wake to have it sent.
     fn push(&self, state: &mut State, new: NewCall, timeout: Option<Duration>, done: Done) -> Option<Waker> {
-        let NewCall { set, placed: Placed { generation, epoch, lead }, caller, fop } = new;
+        let NewCall { set, placed: Placed { generation, epoch, lead, .. }, caller, fop } = new;
         let (open_effect, lock) = (OpenEffect::of(&fop), LockCall::of(&fop));
         let since = Instant::now();
         let (request, lowest_unanswered) = state.pending.next_numbers();

@@ -30,6 +30,8 @@ struct Known {
     map: Option<Arc<VolumeMap>>,
     /// How calls for its sets go: follows the map, and is ahead or behind it for a moment.
     leads: Arc<[Lead]>,
+    /// See `Placed::stand_in`.
+    stand_in: Option<usize>,
     nodes: BTreeMap<NodeId, Vec<String>>,
     identity_path: Option<PathBuf>,
     /// On a machine that is no node.
@@ -43,6 +45,8 @@ pub(crate) struct Placed {
     pub generation: u64,
     pub epoch: u64,
     pub lead: Lead,
+    /// The place of the session that takes all reads instead, see `shared::stand_in`.
+    pub stand_in: Option<usize>,
 }
 
 impl Known {
@@ -97,8 +101,14 @@ impl Told {
     }
 
     /// How calls go from now on.
-    pub fn set_leads(&self, leads: Arc<[Lead]>) {
-        self.write().leads = leads;
+    pub fn set_leads(&self, leads: Arc<[Lead]>, stand_in: Option<usize>) {
+        let mut known = self.write();
+        (known.leads, known.stand_in) = (leads, stand_in);
+    }
+
+    /// See `Placed::stand_in`.
+    pub fn stand_in(&self) -> Option<usize> {
+        self.read().stand_in
     }
 
     /// See `set_leads`.
@@ -122,7 +132,7 @@ impl Told {
     pub fn place(&self, set: SetId) -> Placed {
         let known = self.read();
         let generation = known.map.as_ref().map_or(0, |map| map.layout.generation);
-        Placed { generation, epoch: known.epoch(set), lead: known.lead(set) }
+        Placed { generation, epoch: known.epoch(set), lead: known.lead(set), stand_in: known.stand_in }
     }
 
     /// The set that an operation belongs to, and how it goes there.
@@ -201,7 +211,7 @@ mod tests {
 
     fn news(applied: u64, address: &str) -> VolumeNews {
         let map_json = Bytes::from(serde_json::to_vec(&map_of(&[&[1]])).unwrap());
-        VolumeNews { applied, map_json, nodes: vec![(NODE, vec![address.to_owned()])] }
+        VolumeNews { applied, map_json, nodes: vec![(NODE, vec![address.to_owned()])], stands_in: false }
     }
 
     #[test]

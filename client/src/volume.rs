@@ -120,6 +120,12 @@ impl Volume {
         self.links.root()
     }
 
+    /// Whether a node stands in for the only voter: what is read may be old, and changes are refused with EROFS. Writes
+    /// are not, for their data may have been taken from a program long ago: who takes more asks here first.
+    pub fn is_read_without_lease(&self) -> bool {
+        self.links.first().told.stand_in().is_some()
+    }
+
     /// Counts the sessions: what was learned in an earlier one may have changed meanwhile.
     pub fn session(&self) -> u64 {
         self.links.all().map(|link| link.shared.session()).sum()

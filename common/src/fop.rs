@@ -278,6 +278,16 @@ impl Fop {
             Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. } => false,
         }
     }
+
+    /// Whether any copy can answer it, if the answer may be old: it neither changes, flushes nor locks (PROTOCOL 24).
+    pub fn only_reads(&self) -> bool {
+        match self {
+            Fop::Open { truncate, writes, .. } => !truncate && !writes,
+            Fop::Fsync { .. } | Fop::Renew => false,
+            Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. } => false,
+            other => !other.is_mutation(),
+        }
+    }
 }
 
 impl Fop {
@@ -512,12 +522,17 @@ pub struct VolumeNews {
     pub map_json: Bytes,
     /// The nodes that have sets of the volume, and where they are reached.
     pub nodes: Vec<(NodeId, Vec<String>)>,
+    /// The node that tells this has lost the only voter of the cluster, and offers to answer reads from its own copies
+    /// without a lease (PROTOCOL 24).
+    pub stands_in: bool,
 }
 
 /// The protocol version of this build.
 pub const PROTOCOL_VERSION: u32 = 1;
 /// Feature of a client: it takes memory that is lent beside the greeting, and puts the data of large writes there.
 pub const FEATURE_LENT_DATA: u64 = 1;
+/// Feature of a session: its client reaches no other node, and takes what `VolumeNews::stands_in` offers.
+pub const FEATURE_STAND_IN: u64 = 2;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Longest message that a decoder accepts, in bytes: one piece, its names and some room.

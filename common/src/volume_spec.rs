@@ -17,8 +17,10 @@ pub const MIN_IN_SYNC: &str = "min-in-sync";
 pub const LEASE: &str = "lease";
 /// The option that says what is compared with the other copies before a program reads it.
 pub const READ_CHECK: &str = "read-check";
+/// The option for whether one of two nodes is read while the only voter is lost.
+pub const READ_WITHOUT_LEASE: &str = "read-without-lease";
 /// The options that only volumes with replicas have.
-pub const SET_OPTIONS: [&str; 3] = [LEASE, MIN_IN_SYNC, READ_CHECK];
+pub const SET_OPTIONS: [&str; 4] = [LEASE, MIN_IN_SYNC, READ_CHECK, READ_WITHOUT_LEASE];
 /// Lengths that a lease may have, in milliseconds. Below, a primary that asks for its grants each 0.5 s would lose them
 /// to a late answer; above, the death of a member would be a long pause.
 pub const LEASE_RANGE_MS: RangeInclusive<u64> = 1_000..=10_000;
@@ -94,6 +96,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Switch,
         default: "off",
         help: "refuse every change of the volume's contents (EROFS)",
+    },
+    OptionSpec {
+        key: READ_WITHOUT_LEASE,
+        kind: OptionKind::Switch,
+        default: "on",
+        help: "two nodes without a witness: while the voter is lost the other one answers reads, which may be old",
     },
     OptionSpec {
         key: "reserve",
@@ -238,6 +246,11 @@ pub fn read_check_of(options: &BTreeMap<String, String>) -> ReadCheck {
         Some("full") => ReadCheck::Full,
         _ => ReadCheck::Off,
     }
+}
+
+/// Whether copies may be read while the only voter is lost. Not where they are to be compared first: the other one is away.
+pub fn reads_without_lease(options: &BTreeMap<String, String>) -> bool {
+    options.get(READ_WITHOUT_LEASE).is_none_or(|value| value == "on") && read_check_of(options) == ReadCheck::Off
 }
 
 /// The share of a brick's file system, in percent, that new data must leave free.

@@ -340,6 +340,7 @@ fn who_is_left_without_a_majority_says_what_stands_still_and_what_to_do() {
         let mut sets = Sets::cluster(case, 2)?;
         sets.make(2, &[1, 2])?;
         ensure!(sets.nodes.voters(2)? == ["node-1"]);
+        sets.nodes.brickctl(2, &["volume", "set", VOLUME, "read-without-lease", "off"])?.ok()?;
         sets.nodes.kill(1)?;
         eventually_ok("it is said that nobody leads", SEEN_WITHIN, || {
             let (cluster, volume) = (sets.nodes.status(2)?, sets.nodes.json(2, &["volume", "status", VOLUME])?);

@@ -17,6 +17,8 @@ pub trait Backend: Send + Sync {
     fn is_crowded(&self) -> bool;
     /// How often calls went out a second time (`Volume::asked_again`).
     fn asked_again(&self) -> u64;
+    /// See `Volume::is_read_without_lease`.
+    fn is_read_without_lease(&self) -> bool;
     /// Number of sets.
     fn set_count(&self) -> usize;
     /// Counts the sessions.
@@ -44,6 +46,10 @@ impl Backend for Volume {
 
     fn asked_again(&self) -> u64 {
         Volume::asked_again(self)
+    }
+
+    fn is_read_without_lease(&self) -> bool {
+        Volume::is_read_without_lease(self)
     }
 
     fn set_count(&self) -> usize {

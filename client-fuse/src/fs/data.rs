@@ -115,6 +115,9 @@ impl Fs {
             Ok(file) => file,
             Err(errno) => return done(Err(errno)),
         };
+        if !write.is_writeback && self.backend.is_read_without_lease() {
+            return done(Err(Errno::EROFS));
+        }
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
         let is_through = file.append || file.direct || file.sync || write.is_writeback;
         let data = Bytes::copy_from_slice(write.data);

@@ -36,7 +36,15 @@ impl Shared {
             self.told.note_asked_again();
             return;
         }
-        match state.pending.take(reply.request) {
+        let taken = state.pending.take(reply.request);
+        if let Some(OpenEffect::Releases(object)) = taken.as_ref().map(|pending| pending.open_effect)
+            && !state.opens.is_open(&object.gfid)
+            && self.told.lead(object.home).place != self.place
+        {
+            // This node stands in, and the file was opened before that.
+            reply.go_to = Some(object.home);
+        }
+        match taken {
             Some(pending) if reply.go_to.is_some() && pending.hops < HOPS_MAX => {
                 state.confirmed = state.confirmed.max(Some(pending.since));
                 state.has_served = true;

@@ -19,6 +19,7 @@ impl Shared {
         self.interrupt(now);
         self.send_later();
         self.note_trouble(now);
+        self.look_at_stand_in(now);
         self.renew(now);
         if let Some(on_tick) = self.on_tick.get() {
             on_tick(now);

@@ -47,7 +47,7 @@ impl Shared {
     /// not this session's.
     pub(crate) fn adopt(&self, mut pending: PendingCall, set: SetId) -> Option<PendingCall> {
         let mut state = self.lock();
-        let Placed { generation, epoch, lead } = self.told.place(set);
+        let Placed { generation, epoch, lead, .. } = self.told.place(set);
         if lead.place != self.place {
             return Some(pending);
         }

@@ -3,8 +3,11 @@
 use super::{Shared, State, answer_all};
 use crate::lent::Borrowed;
 use crate::volume::ConnectError;
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{FEATURE_LENT_DATA, FopReply, Hello, PROTOCOL_VERSION, VolumeNews, Welcome};
+use brickfs_common::fop::{
+    FEATURE_LENT_DATA, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
+};
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1;
 use std::path::PathBuf;
@@ -34,10 +37,11 @@ impl Shared {
         state.outgoing.greet(session);
         state.is_to_greet = false;
         state.greeted = Some(Instant::now());
+        let stand_in = if self.told.stand_in() == Some(self.place) { FEATURE_STAND_IN } else { 0 };
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_LENT_DATA,
+            features: FEATURE_LENT_DATA | stand_in,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),
@@ -102,6 +106,8 @@ impl Shared {
 
     /// A node has told of the volume.
     pub(crate) fn hear(&self, news: &VolumeNews) -> Result<(), serde_json::Error> {
+        let offered: Option<VolumeMap> = news.stands_in.then(|| serde_json::from_slice(&news.map_json)).transpose()?;
+        self.lock().offered_in = offered.map(|map| map.sets.iter().map(|set| set.epoch).collect());
         let is_new = self.told.take_over(news)?;
         if is_new && let Some(siblings) = self.siblings() {
             siblings.follow();
@@ -126,6 +132,7 @@ impl Shared {
             later.clear();
             state.lost_since = None;
         }
+        self.look_at_stand_in(Instant::now());
         self.wake_stream();
         true
     }

@@ -40,34 +40,29 @@ pub(crate) struct Switch {
     pub leads: Arc<[Lead]>,
     /// By session: those beside it, see `numbers`.
     pub beside: Vec<Vec<usize>>,
+    /// The session that takes all reads, see `stand_in`. None where leads change.
+    pub stand_in: Option<usize>,
 }
 
 impl Switch {
     /// Makes it so for all sessions of a client, in the order of their places.
     pub fn make(self, all: &[&Shared], told: &Told) {
         let mut states: Vec<MutexGuard<'_, State>> = all.iter().map(|shared| shared.lock()).collect();
-        let before = told.leads();
-        told.set_leads(self.leads.clone());
+        let (before, stand_in_before) = (told.leads(), told.stand_in());
+        told.set_leads(self.leads.clone(), self.stand_in);
         let mut concerned = sessions_of_changed(&before, &self.leads);
-        let place_of = |set: SetId| self.leads.get(usize::from(set.0)).map(|lead| lead.place);
-        let mut moved = Vec::new();
-        for (place, (state, beside)) in states.iter_mut().zip(self.beside).enumerate() {
-            state.pending.set_beside(beside);
-            let taken = state.take_moved(|set| place_of(set).is_some_and(|other| other != place));
-            if !taken.is_empty() {
-                concerned.insert(place);
-                moved.push(taken);
+        states.iter_mut().zip(self.beside).for_each(|(state, beside)| state.pending.set_beside(beside));
+        match self.stand_in {
+            None => {
+                concerned.extend(stand_in_before);
+                move_to_leads(&mut states, &self.leads, &mut concerned);
             }
-        }
-        let mut target = |set: SetId| {
-            let place = place_of(set).expect("only what sets have that are led elsewhere was taken");
-            concerned.insert(place);
-            place
-        };
-        for Moved { calls, opens, locks } in moved {
-            calls.into_iter().for_each(|call| states[target(set_of(&call))].add_call(call));
-            opens.into_iter().for_each(|(object, count)| states[target(object.home)].opens.add(object, count));
-            locks.into_iter().for_each(|held| states[target(held.0.home)].locks.add(held));
+            Some(_) if self.stand_in == stand_in_before => {}
+            Some(place) => {
+                concerned.extend(0..states.len());
+                let reads: Vec<PendingCall> = states.iter_mut().flat_map(|state| state.pending.take_reads()).collect();
+                reads.into_iter().for_each(|call| states[place].add_call(call));
+            }
         }
         let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_to_greet())).collect();
         drop(states);
@@ -80,6 +75,29 @@ impl Switch {
             all[place].wheel_left.notify_one();
             all[place].quiet.notify_one(); // it may wait for nothing any more
         }
+    }
+}
+
+/// Gives each session all that the client has of the sets that it leads; adds those that give or take to `concerned`.
+fn move_to_leads(states: &mut [MutexGuard<'_, State>], leads: &[Lead], concerned: &mut BTreeSet<usize>) {
+    let place_of = |set: SetId| leads.get(usize::from(set.0)).map(|lead| lead.place);
+    let mut moved = Vec::new();
+    for (place, state) in states.iter_mut().enumerate() {
+        let taken = state.take_moved(|set| place_of(set).is_some_and(|other| other != place));
+        if !taken.is_empty() {
+            concerned.insert(place);
+            moved.push(taken);
+        }
+    }
+    let mut target = |set: SetId| {
+        let place = place_of(set).expect("only what sets have that are led elsewhere was taken");
+        concerned.insert(place);
+        place
+    };
+    for Moved { calls, opens, locks } in moved {
+        calls.into_iter().for_each(|call| states[target(set_of(&call))].add_call(call));
+        opens.into_iter().for_each(|(object, count)| states[target(object.home)].opens.add(object, count));
+        locks.into_iter().for_each(|held| states[target(held.0.home)].locks.add(held));
     }
 }
 

@@ -134,13 +134,13 @@ impl Sim {
         self.told = version;
         let map = &self.maps[version];
         let map_json = serde_json::to_vec(map).unwrap().into();
-        let news = VolumeNews { applied: version as u64, map_json, nodes: Vec::new() };
+        let news = VolumeNews { applied: version as u64, map_json, nodes: Vec::new(), stands_in: false };
         self.client.told.take_over(&news).unwrap();
         let nodes: Vec<_> = (0..NODES).map(|place| Some(node_id(place))).collect();
         let leads = choose_leads(map, &nodes, &self.client.told.leads()).into();
         let beside = choose_beside(map, &nodes);
         let all: Vec<&Shared> = self.sessions.iter().map(|shared| &**shared).collect();
-        Switch { leads, beside }.make(&all, &self.client.told);
+        Switch { leads, beside, stand_in: None }.make(&all, &self.client.told);
     }
 
     /// A node hears of a map, of all before it in their order.

@@ -50,12 +50,23 @@ impl Rig {
     fn tell(&mut self) {
         self.applied += 1;
         let map_json = serde_json::to_vec(&self.map).unwrap().into();
-        self.client.told.take_over(&VolumeNews { applied: self.applied, map_json, nodes: Vec::new() }).unwrap();
+        self.client
+            .told
+            .take_over(&VolumeNews { applied: self.applied, map_json, nodes: Vec::new(), stands_in: false })
+            .unwrap();
         let nodes = [Some(node(1)), Some(node(2))];
         let leads = choose_leads(&self.map, &nodes, &self.client.told.leads()).into();
         let beside = choose_beside(&self.map, &nodes);
         let all: Vec<&Shared> = self.sessions.iter().map(|shared| &**shared).collect();
-        Switch { leads, beside }.make(&all, &self.client.told);
+        let stand_in = super::choose_stand_in(&all, &self.client.told, Instant::now() + Duration::from_secs(2));
+        Switch { leads, beside, stand_in }.make(&all, &self.client.told);
+    }
+
+    /// Node 2 offers to stand in, by this map.
+    fn offer(&mut self, map: &VolumeMap) {
+        let map_json = serde_json::to_vec(map).unwrap().into();
+        self.sessions[1].hear(&VolumeNews { applied: 0, map_json, nodes: Vec::new(), stands_in: true }).unwrap();
+        self.tell();
     }
 
     /// Set 0 is led from that node in its next epoch, and the client hears of it.
@@ -316,4 +327,39 @@ fn while_calls_wait_for_long_the_other_sessions_expect_news() {
     (1..=20).for_each(|request| (0..2).for_each(|place| rig.answer(place, request)));
     rig.sessions.iter().for_each(|session| session.tick(later));
     assert!(!told.expects_news());
+}
+
+#[test] // PROTOCOL 24
+fn a_stand_in_is_not_for_who_reaches_the_voter_or_knows_a_later_epoch() {
+    let mut rig = Rig::new(&[&[1, 2]]);
+    let old = rig.map.clone();
+    rig.offer(&old);
+    assert_eq!(rig.client.told.stand_in(), None, "the voter is there");
+    rig.lead_by(1);
+    rig.sessions[0].lost_session("dead".into());
+    rig.offer(&old);
+    assert_eq!(rig.client.told.stand_in(), None, "the voter has gone on alone");
+    rig.offer(&rig.map.clone());
+    assert_eq!(rig.client.told.stand_in(), Some(1));
+}
+
+#[test] // R6, PROTOCOL 16, 24
+fn only_reads_go_to_a_stand_in_and_what_they_opened_goes_home_after_it() {
+    let mut rig = Rig::new(&[&[1, 2]]);
+    let open = Fop::Open { object: FILE, truncate: false, writes: false, wants_descriptor: false };
+    let change = Fop::SetAttr { object: FILE, set: Default::default() };
+    rig.submit(0, 0, open.clone());
+    rig.answer(0, 1);
+    let in_doubt = rig.submit(0, 0, change.clone());
+    rig.submit(0, 0, open);
+    rig.offer(&rig.map.clone());
+    assert_ne!(rig.greet(1).features & brickfs_common::fop::FEATURE_STAND_IN, 0);
+    assert_eq!(requests(&rig.sent(1)), [3]);
+    rig.answer(1, 3);
+    assert_eq!(rig.submit(0, 0, change).try_recv().unwrap().result, Err(Errno::EROFS));
+    assert!(in_doubt.try_recv().is_err(), "it may have run");
+    assert_eq!(rig.greet(0).open_objects[0].count, 1, "the first contact tells what was open before");
+    rig.tell();
+    assert_eq!((rig.client.told.stand_in(), rig.greet(0).open_objects[0].count), (None, 2));
+    assert_eq!(requests(&rig.sent(0)), [2]);
 }

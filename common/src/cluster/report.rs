@@ -62,7 +62,8 @@ impl NoMajority {
         let names = missing.join(", ");
         let whom = if lacking < missing.len() { format!("{lacking} of {names}") } else { names };
         let stands_still = "nothing can be changed in the cluster and its volumes, and sets of several bricks wait for each \
-                            brick in sync whose node does not answer: they are neither read nor written";
+                            brick in sync whose node does not answer: they are not written, and read only where \
+                            'volume status' says so";
         let to_do = format!(
             "start brickd on {whom}, or mend the way there; only if that is lost for good, begin the cluster anew from a \
              backup: 'brickctl cluster restore', as docs/RAFT.md says"

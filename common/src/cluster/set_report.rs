@@ -26,8 +26,8 @@ pub struct SetReport {
     pub in_sync: Vec<String>,
     /// Those that are in sync and known to be lost or broken: the set needs them, or another one that has caught up.
     pub held: Vec<LeftReport>,
-    /// Those that are in sync and away while too few voters are there to let the set go on without them: it is neither read
-    /// nor written.
+    /// Those that are in sync and away while too few voters are there to let the set go on without them: it is not written,
+    /// and read only by `read-without-lease`.
     #[serde(default)]
     pub waits_for: Vec<String>,
     /// Those that are being brought in sync.
@@ -91,6 +91,14 @@ impl SetReport {
         if !self.waits_for.is_empty() {
             self.state = "stands-still".to_owned();
         }
+    }
+
+    /// It is read without a lease meanwhile (PROTOCOL 24).
+    pub fn note_stand_in(&mut self) {
+        self.state = "read-only".to_owned();
+        let what = "read from the copy on this node, which may be old if the other node lives behind a cut \
+                    (read-without-lease); with a witness ('brickd --witness') it would be written too";
+        self.to_do = Some(what.to_owned());
     }
 
     /// Says what an operator can do for a set that waits for bricks that are held.

@@ -23,6 +23,7 @@ impl From<ServerMessage> for v1::Reply {
                     node: Bytes::copy_from_slice(&w.node.0),
                     nodes: w.news.nodes.into_iter().map(addresses_to_wire).collect(),
                     applied: w.news.applied,
+                    stands_in: w.news.stands_in,
                     identity_path: w.identity_path,
                     root: w.root.map(|root| Bytes::copy_from_slice(&root.gfid.0)).unwrap_or_default(),
                     root_home: w.root.map_or(0, |root| u32::from(root.home.0)),
@@ -81,12 +82,12 @@ impl From<FopReply> for v1::Reply {
 
 fn news_to_wire(news: VolumeNews) -> v1::VolumeNews {
     let nodes = news.nodes.into_iter().map(addresses_to_wire).collect();
-    v1::VolumeNews { applied: news.applied, map_json: news.map_json, nodes }
+    v1::VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in }
 }
 
 fn read_news(news: v1::VolumeNews) -> VolumeNews {
     let nodes = news.nodes.into_iter().filter_map(read_addresses).collect();
-    VolumeNews { applied: news.applied, map_json: news.map_json, nodes }
+    VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in }
 }
 
 fn addresses_to_wire((node, addresses): (NodeId, Vec<String>)) -> v1::NodeAddresses {
@@ -138,7 +139,12 @@ impl TryFrom<v1::Reply> for ServerMessage {
                 lease_ms: w.lease_ms,
                 locks_lost: w.locks_lost,
                 node: NodeId::from_slice(&w.node).unwrap_or_default(),
-                news: read_news(v1::VolumeNews { applied: w.applied, map_json: w.map_json, nodes: w.nodes }),
+                news: read_news(v1::VolumeNews {
+                    applied: w.applied,
+                    map_json: w.map_json,
+                    nodes: w.nodes,
+                    stands_in: w.stands_in,
+                }),
                 identity_path: w.identity_path,
                 root,
             };

@@ -12,11 +12,12 @@ use crate::brick::visitors::OPENS_MAX;
 use crate::brick::volume::clients::CLIENT_LEASE;
 use crate::brick::volume::compare::{Answer, Question};
 use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::stand_in::{call_in_scope, in_scope};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    CallHeader, Fop, FopReply, Hello, ObjectRef, OwnedLock, PROTOCOL_VERSION, VolumeNews, Welcome,
+    CallHeader, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, OwnedLock, PROTOCOL_VERSION, VolumeNews, Welcome,
 };
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -49,6 +51,8 @@ pub struct Host {
     /// What is followed of the cluster's state. Guards itself alone, as the next one does.
     nodes: Mutex<Nodes>,
     volumes: Mutex<HashMap<VolumeId, Served>>,
+    /// See `note_voter_lost`.
+    is_voter_lost: AtomicBool,
     /// Dropping them ends the ticking threads.
     _tickers: [mpsc::Sender<()>; 5],
 }
@@ -103,6 +107,8 @@ pub struct SessionHandle {
     client: ClientId,
     session: u64,
     changes: watch::Receiver<Changes>,
+    /// See `FEATURE_STAND_IN`.
+    takes_stand_in: bool,
 }
 
 /// What becomes of a call that is judged before it runs.
@@ -124,6 +130,23 @@ pub struct Changes {
 }
 
 impl SessionHandle {
+    fn new(volume: Arc<Volume<PosixStore>>, hello: &Hello, changes: watch::Receiver<Changes>) -> SessionHandle {
+        let takes_stand_in = hello.features & FEATURE_STAND_IN != 0;
+        SessionHandle { volume, client: hello.client, session: hello.session, changes, takes_stand_in }
+    }
+
+    fn needs_no_lease(&self, fop: &Fop) -> bool {
+        self.takes_stand_in && self.volume.stands_in() && fop.only_reads()
+    }
+
+    fn call(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
+    }
+
+    fn refuse(&self, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
+        call_in_scope(self.needs_no_lease(&fop), || self.volume.refuse(self.client, self.session, header, fop, refusal))
+    }
+
     /// What has changed since the greeting, and then each time that something has.
     pub fn changes(&self) -> watch::Receiver<Changes> {
         self.changes.clone()
@@ -155,7 +178,8 @@ impl Host {
         let (open_ticker, open_ticks) = mpsc::channel::<()>();
         let _tickers = [ticker, barrier_ticker, member_ticker, flush_ticker, open_ticker];
         let (nodes, volumes) = (Mutex::default(), Mutex::new(HashMap::new()));
-        let host = Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, _tickers });
+        let is_voter_lost = AtomicBool::new(false);
+        let host = Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, is_voter_lost, _tickers });
         let tick = |volume: &Arc<Volume<PosixStore>>| {
             volume.tick();
             forget_ended(volume);
@@ -168,7 +192,12 @@ impl Host {
         let pass = |volume: &Arc<Volume<PosixStore>>| block_on(volume.pass_barriers());
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
         start_ticking("brick-barrier", &host, (barrier_ticks, TICK), pass);
-        start_ticking("brick-members", &host, (member_ticks, MEMBER_TICK), Volume::tick_members);
+        let this = Arc::downgrade(&host);
+        let members = move |volume: &Arc<Volume<PosixStore>>| {
+            volume.tick_members();
+            this.upgrade().into_iter().for_each(|host| host.look_at_stand_in(volume));
+        };
+        start_ticking("brick-members", &host, (member_ticks, MEMBER_TICK), members);
         start_ticking("brick-flush", &host, (flush_ticks, FLUSH_TICK), Volume::flush_members);
         let (this, started) = (Arc::downgrade(&host), Instant::now());
         let open = move |volume: &Arc<Volume<PosixStore>>| {
@@ -191,6 +220,23 @@ impl Host {
         if is_new {
             lock(&self.volumes).values().for_each(Served::note_change);
         }
+    }
+
+    /// Says whether this is one of two nodes, and the other one has the only vote and is silent (PROTOCOL 24).
+    pub fn note_voter_lost(&self, is_lost: bool) {
+        self.is_voter_lost.store(is_lost, Ordering::Relaxed);
+    }
+
+    fn look_at_stand_in(&self, volume: &Volume<PosixStore>) {
+        if volume.look_at_stand_in(self.is_voter_lost.load(Ordering::Relaxed)) {
+            let id = volume.lock().map.id;
+            lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
+        }
+    }
+
+    /// Whether a volume is read here without a lease.
+    pub fn stands_in(&self, id: VolumeId) -> bool {
+        lock(&self.volumes).get(&id).is_some_and(|served| served.volume.stands_in())
     }
 
     /// Answers a set of another node. May sleep on the disk.
@@ -310,7 +356,7 @@ impl Host {
         let parts = path.split('/').filter(|part| !part.is_empty());
         let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
         let found = match names {
-            Ok(names) => volume.find_dir(&names).await,
+            Ok(names) => in_scope(volume.stands_in(), volume.find_dir(&names)).await,
             Err(error) => Err(error),
         };
         found.map_err(|error| format!("the directory {path} of the volume, which is this client's root: {error}"))
@@ -343,7 +389,7 @@ impl Host {
         }
         state.clients.check_owner(&hello.client, owner)?;
         let is_known = state.clients.has_lease(&hello.client);
-        let news = self.news_of(&state.map)?;
+        let news = self.news_of(&state.map, volume.stands_in())?;
         let mut welcome = Welcome {
             protocol: PROTOCOL_VERSION,
             features: 0,
@@ -358,7 +404,7 @@ impl Host {
             // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
             welcome.locks_lost = true;
             drop(state);
-            return Ok((welcome, SessionHandle { volume, client: hello.client, session: hello.session, changes }));
+            return Ok((welcome, SessionHandle::new(volume, hello, changes)));
         }
         if !is_known {
             for engine in state.bricks() {
@@ -391,23 +437,27 @@ impl Host {
             state.delete_if_orphan(ObjectRef { gfid, home });
         }
         drop(state);
-        let (client, session) = (hello.client, hello.session);
-        Ok((welcome, SessionHandle { volume, client, session, changes }))
+        Ok((welcome, SessionHandle::new(volume, hello, changes)))
     }
 
     /// What a session's client has to know of its volume now.
     pub fn news(&self, session: &SessionHandle) -> Result<VolumeNews, String> {
         let map = session.volume.lock().map.clone();
-        self.news_of(&map)
+        self.news_of(&map, session.volume.stands_in())
     }
 
-    fn news_of(&self, map: &VolumeMap) -> Result<VolumeNews, String> {
+    fn news_of(&self, map: &VolumeMap, stands_in: bool) -> Result<VolumeNews, String> {
         let map_json = Bytes::from(serde_json::to_vec(map).map_err(|error| error.to_string())?);
         let known = lock(&self.nodes);
         let members = map.sets.iter().flat_map(|set| set.bricks());
         let having: BTreeSet<NodeId> = members.map(|member| member.node).collect();
         let addresses = |node: NodeId| (node, known.addresses.get(&node).cloned().unwrap_or_default());
-        Ok(VolumeNews { applied: known.applied, map_json, nodes: having.into_iter().map(addresses).collect() })
+        Ok(VolumeNews {
+            applied: known.applied,
+            map_json,
+            nodes: having.into_iter().map(addresses).collect(),
+            stands_in,
+        })
     }
 
     /// The file with the node's key and certificate.
@@ -417,12 +467,12 @@ impl Host {
 
     /// Runs one call of a session.
     pub fn call(&self, session: &SessionHandle, header: &CallHeader, fop: Fop) -> Outcome {
-        session.volume.call(session.client, session.session, header, fop)
+        session.call(header, fop)
     }
 
     /// Answers one call of a session that is refused, unless it ran before.
     pub fn refuse(&self, session: &SessionHandle, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
-        session.volume.refuse(session.client, session.session, header, fop, refusal)
+        session.refuse(header, fop, refusal)
     }
 
     /// Whether a client from elsewhere may have another object open.
@@ -437,10 +487,9 @@ impl Host {
         let (session, header) = (session.clone(), header.clone());
         let request = header.request;
         let mut run: BoxFuture<Outcome> = Box::pin(async move {
-            let SessionHandle { volume, client, session, .. } = session;
-            match volume.judge(header.uid, &fop).await {
-                Ok(()) => volume.call(client, session, &header, fop),
-                Err(errno) => volume.refuse(client, session, &header, fop, FopReply::failed(request, errno)),
+            match in_scope(session.needs_no_lease(&fop), session.volume.judge(header.uid, &fop)).await {
+                Ok(()) => session.call(&header, fop),
+                Err(errno) => session.refuse(&header, fop, FopReply::failed(request, errno)),
             }
         });
         match run.as_mut().poll(&mut Context::from_waker(Waker::noop())) {

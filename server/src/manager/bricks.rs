@@ -4,13 +4,18 @@
 use crate::brick::host::{BrickStatus, Host};
 use crate::brick::volume::compare::{Answer, Question};
 use crate::manager::follow::{Step, plan_steps};
+use crate::manager::node::Node;
 use crate::manager::raft::Published;
 use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// Between two looks for the only voter.
+const VOTER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The host, and the state that it follows.
 pub struct Bricks {
@@ -78,6 +83,25 @@ impl Bricks {
                 return;
             }
         }
+    }
+
+    /// Tells the host whether the other one of two nodes has the only vote and is lost, until it is dropped.
+    pub async fn mind_voter(self: Arc<Self>, node: Arc<Node>) {
+        let mut ticks = tokio::time::interval(VOTER_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let is_lost = match node.peers.others()[..] {
+                [other] => node.member.has_lost_only_voter(other) && !node.peers.is_reachable(other),
+                _ => false,
+            };
+            self.host.note_voter_lost(is_lost);
+        }
+    }
+
+    /// Whether a volume is read on this node without a lease.
+    pub fn stands_in(&self, volume: VolumeId) -> bool {
+        self.host.stands_in(volume)
     }
 
     /// Closes the bricks of every volume that is served.

@@ -97,6 +97,7 @@ impl Manager {
             self.bricks.follow(&state);
         }
         drop(self.thread.run(self.bricks.clone().follow_all(self.node.member.watch())));
+        drop(self.thread.run(self.bricks.clone().mind_voter(self.node.clone())));
     }
 
     /// Brings the bricks to what the cluster has committed before the call, as far as that can be known now.

@@ -215,7 +215,7 @@ impl Manager {
             name: volume.map.name.clone(),
             started: volume.started,
             healthy: volume.started && are_well && is_whole && no_majority.is_none(),
-            sets: set_reports(volume, &bricks, no_majority.is_some()),
+            sets: set_reports(volume, &bricks, no_majority.is_some(), self.bricks.stands_in(volume.map.id)),
             bricks,
             no_majority,
         })
@@ -223,7 +223,7 @@ impl Manager {
 }
 
 /// The sets of several bricks, with what follows for them where nobody can lead the cluster.
-fn set_reports(volume: &VolumeState, bricks: &[BrickReport], is_leaderless: bool) -> Vec<SetReport> {
+fn set_reports(volume: &VolumeState, bricks: &[BrickReport], is_leaderless: bool, stands_in: bool) -> Vec<SetReport> {
     let is_away = |name: &str| bricks.iter().any(|at| !at.online && format!("{}:{}", at.node, at.path) == name);
     let several = volume.map.sets.iter().filter(|set| set.members.len() > 1);
     let mut reports: Vec<SetReport> = several.map(SetReport::from).collect();
@@ -233,6 +233,9 @@ fn set_reports(volume: &VolumeState, bricks: &[BrickReport], is_leaderless: bool
             report.advise(&volume.map.name);
         } else if volume.started {
             report.wait_for(is_away);
+            if stands_in {
+                report.note_stand_in();
+            }
         }
     }
     reports

@@ -52,6 +52,10 @@ impl Backend for Link {
         self.0.asked_again.load(Ordering::Relaxed)
     }
 
+    fn is_read_without_lease(&self) -> bool {
+        false
+    }
+
     fn set_count(&self) -> usize {
         2
     }

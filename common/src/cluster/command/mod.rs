@@ -25,7 +25,7 @@ pub use volume::{CreateVolume, NewBrick, check_new_volume, check_nodes_of_sets};
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
-use crate::volume_spec::{READ_CHECK, SET_OPTIONS};
+use crate::volume_spec::{READ_CHECK, READ_WITHOUT_LEASE, SET_OPTIONS};
 use serde::{Deserialize, Serialize};
 
 /// A change of the cluster state.
@@ -151,7 +151,11 @@ impl Command {
             Command::ChangeSet(ChangeSet { change: SetChange::RenewBrick { .. }, .. }) => 4,
             Command::ReplaceBrick(_) | Command::EndReplace(_) | Command::RenewBrick(_) => 4,
             Command::ChangeSet(_) | Command::NodeLost(_) => 3,
-            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. } if key == READ_CHECK => 5,
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if key == READ_CHECK || key == READ_WITHOUT_LEASE =>
+            {
+                5
+            }
             Command::SetOption { key, .. } if SET_OPTIONS.contains(&key.as_str()) => 3,
             _ => 1,
         }

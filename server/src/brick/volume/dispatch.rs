@@ -2,6 +2,7 @@
 
 use super::data::Reply;
 use super::ranges::Span;
+use super::stand_in::is_without_lease;
 use super::turns::Called;
 use super::{Ask, BoxFuture, Ran, Stop, Volume};
 use crate::brick::store::BrickStore;
@@ -65,7 +66,7 @@ pub(super) enum Admission {
 impl Volume<PosixStore> {
     /// Runs one operation of a client's session.
     pub fn call(self: &Arc<Self>, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
-        let is_of_set = self.has_replicas && !matches!(fop, Fop::Renew | Fop::StatFs);
+        let is_of_set = self.has_replicas && !matches!(fop, Fop::Renew | Fop::StatFs) && !is_without_lease();
         match is_of_set && self.lock().is_replicated(SetId(header.set)) {
             // Each reply gets it when it may go (`gate`).
             true => self.call_in_turn(Called::new(client, session, header, fop)),

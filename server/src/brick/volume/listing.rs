@@ -1,7 +1,9 @@
 //! Directory listings in the order of the names' cookies (PROTOCOL 34): an entry is listed by the home of
 //! its object, so every name is listed by exactly one set.
 
+use super::stand_in::is_without_lease;
 use super::{State, Volume, done};
+use crate::brick::effect::Place;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -90,7 +92,11 @@ impl<S: BrickStore> Volume<S> {
         let holders = {
             let mut state = self.lock();
             let engine = state.settled(set)?;
-            if engine.held.is_empty() { Vec::new() } else { engine.held.holders_in(&directory.gfid) }
+            if engine.held.is_empty() || is_without_lease() {
+                Vec::new()
+            } else {
+                engine.held.holders_in(&directory.gfid)
+            }
         };
         for tx in holders {
             self.outcome_of(set, tx, false).await?;
@@ -160,6 +166,16 @@ impl<S: BrickStore> State<S> {
         }
         let attr = if plus { store.attr(&meta.gfid).ok() } else { None };
         let name = Name::new(name.to_vec()).ok()?;
+        if is_without_lease() && self.is_replaced(meta.gfid, &name, parent) {
+            return None;
+        }
         Some(DirEntry { name, cookie, gfid: meta.gfid, kind: meta.kind, attr })
+    }
+
+    /// Whether a committed transaction that was not waited for has given this name to another object, whose home lists it.
+    fn is_replaced(&mut self, gfid: Gfid, name: &Name, parent: Gfid) -> bool {
+        let (set, place) = (self.dentry_set(&parent, name), Place::new(parent, name));
+        let Some(tx) = self.set(set).ok().and_then(|engine| engine.held.name_holder(&place)) else { return false };
+        matches!(self.committed_claim(set, tx, &place), Ok(Some(claim)) if claim.gfid != gfid.0)
     }
 }

@@ -10,6 +10,7 @@ use super::clients::epoch_of;
 use super::list::Wanted;
 use super::listing::Snapshots;
 use super::recover::untold;
+use super::stand_in::is_without_lease;
 use super::sync::expect_unflushed;
 use super::turns::Called;
 use super::{BoxFuture, State, Volume};
@@ -63,7 +64,7 @@ impl<S: BrickStore> Volume<S> {
     /// Lets a reply of a set wait until all that it may have looked at is on all members that are needed (R1, R10), and
     /// this member still leads. False: it must not go, who asked asks again.
     pub(super) async fn settle_reply(&self, set: SetId) -> bool {
-        if !self.has_replicas {
+        if !self.has_replicas || is_without_lease() {
             return true;
         }
         let waiting = match self.lock().replicated(set) {
@@ -389,6 +390,9 @@ impl Volume<PosixStore> {
 
     /// A reply of a replicated set, once it may go: also where the effect is another set's, the home of what was renamed.
     pub(super) fn gate(self: &Arc<Self>, called: &Called, reply: FopReply) -> Result<FopReply, BoxFuture<FopReply>> {
+        if is_without_lease() {
+            return Ok(reply);
+        }
         let (set, mut state) = (SetId(called.header.set), self.lock());
         // The volume's option refuses changes before a disk sees them.
         let is_by_option = state.read_only && reply.result == Err(Errno::EROFS);

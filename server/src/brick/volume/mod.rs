@@ -7,7 +7,7 @@
 //!
 //! Where things are: `names` (find, lookup), `make`, `remove` (unlink, rmdir), `link`, `rename`, `attrs`,
 //! `data`, `ranges`, `listing`: the operations; `clients`: who asks; `recover`: the start and the barriers; `compare`,
-//! `read_check`: members compared.
+//! `read_check`: members compared; `stand_in`: reads without a lease.
 
 mod actions;
 mod attrs;
@@ -39,6 +39,7 @@ mod rescue;
 mod room;
 #[cfg(test)]
 pub mod sim;
+pub mod stand_in;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -61,9 +62,11 @@ use listing::Snapshots;
 use lock_table::LockTable;
 pub use peer_call::{PeerCall, PeerReply};
 use room::Room;
+use stand_in::is_without_lease;
 use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -173,6 +176,8 @@ pub struct Volume<S: BrickStore> {
     has_replicas: bool,
     /// `SetEngine::told_loss` of the sets with one member, by number: it stays while the brick is open.
     losses: Box<[u64]>,
+    /// See `stand_in`.
+    stands_in: AtomicBool,
     me: Weak<Volume<S>>,
 }
 
@@ -216,7 +221,8 @@ impl<S: BrickStore> Volume<S> {
             read_check: ReadCheck::Off,
         };
         state.read_options();
-        Arc::new_cyclic(|me| Volume { state: Mutex::new(state), world, has_replicas, losses, me: me.clone() })
+        let (state, stands_in) = (Mutex::new(state), AtomicBool::new(false));
+        Arc::new_cyclic(|me| Volume { state, world, has_replicas, losses, stands_in, me: me.clone() })
     }
 
     /// The volume's state. A panic in an operation has been reported; the log makes the bricks whole at
@@ -337,7 +343,9 @@ impl<S: BrickStore> State<S> {
     /// Whether a set is asked on this node: its brick is here, and leads it.
     fn is_here(&self, set: SetId) -> bool {
         match self.sets.get(usize::from(set.0)) {
-            Some(Slot::Open(engine)) => engine.replica.as_ref().is_none_or(|replica| replica.is_primary()),
+            Some(Slot::Open(engine)) => {
+                engine.replica.as_ref().is_none_or(|replica| replica.is_primary()) || is_without_lease()
+            }
             Some(Slot::Failed(_)) => self.map.sets.get(usize::from(set.0)).is_none_or(|set| set.members.len() == 1),
             Some(Slot::Elsewhere) => false,
             None => true,
@@ -350,7 +358,7 @@ impl<S: BrickStore> State<S> {
         self.make_log_room(set);
         let has_others = !self.is_stopped && self.is_replicated(set);
         match self.sets.get_mut(usize::from(set.0)) {
-            Some(Slot::Open(engine)) if engine.leads() => Ok(engine),
+            Some(Slot::Open(engine)) if engine.leads() || is_without_lease() => Ok(engine),
             // Another member leads it, or this one not yet.
             Some(Slot::Open(_)) => Err(Errno::EHOSTDOWN),
             // It will be opened, or another member will lead.
@@ -362,7 +370,7 @@ impl<S: BrickStore> State<S> {
 
     /// The sets that are decided about here.
     pub fn open_sets(&mut self) -> impl Iterator<Item = &mut SetEngine<S>> {
-        self.bricks().filter(|engine| engine.leads())
+        self.bricks().filter(|engine| engine.leads() || is_without_lease())
     }
 
     /// The sets of which a brick is open here.

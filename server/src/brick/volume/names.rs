@@ -1,6 +1,7 @@
 //! Names: what one leads to, and lookup (N5; PROTOCOL 6).
 
 use super::peer_call::TxState;
+use super::stand_in::is_without_lease;
 use super::transaction::ATTEMPTS_MAX;
 use super::{Ask, PeerCall, PeerReply, Ran, Stop, Volume, done};
 use crate::brick::effect::{Claim, Old, Place};
@@ -87,6 +88,12 @@ impl<S: BrickStore> Volume<S> {
                 (look, engine.name_changes)
             };
             match look {
+                Look::Held(tx) if is_without_lease() => {
+                    match self.lock().committed_claim(set, tx, &Place::new(parent, name))? {
+                        Some(claim) => return Ok((Old::Claim(claim), name_changes)),
+                        None => below = true,
+                    }
+                }
                 Look::Held(tx) => below = self.outcome_of(set, tx, waits).await?,
                 other => return Ok((super::peer::old_of(other), name_changes)),
             }

@@ -4,6 +4,7 @@
 
 use super::Volume;
 use super::peer_call::{Described, PeerCall, PeerReply, TxState};
+use super::stand_in::is_without_lease;
 use crate::brick::effect::{CopyOf, Item, Old, Place, Step};
 use crate::brick::held::HELD_MAX;
 use crate::brick::meta::Meta;
@@ -93,6 +94,8 @@ impl<S: BrickStore> Volume<S> {
                     }
                     return result;
                 }
+                // Half of an exchange, which nobody can finish now.
+                Answer::After(_) if is_without_lease() => return Err(Errno::EIO),
                 // The sender is dropped only with the volume: then the next round answers with an error.
                 Answer::After(receiver) => drop(receiver.await),
             }

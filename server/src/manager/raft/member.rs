@@ -7,7 +7,7 @@ use crate::manager::raft::log_store::LogStore;
 use crate::manager::raft::network::{self, Network, PeerLink, RaftCall, ReceiveError};
 use crate::manager::raft::reset::finish_forgetting;
 use crate::manager::raft::state_machine::{Published, StateMachine};
-use crate::manager::raft::status::{RaftStatus, compute_status, known_leader};
+use crate::manager::raft::status::{LEADER_SILENCE_MS, RaftStatus, compute_status, known_leader};
 use crate::manager::raft::timing::{Timing, config_of};
 use crate::manager::raft::types::{Change, Outcome, Proposal, Types};
 use anyhow::Context as _;
@@ -183,6 +183,12 @@ impl RaftMember {
     /// Who votes.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.raft.metrics().borrow().membership_config.membership().voter_ids().collect()
+    }
+
+    /// Whether another node alone votes, and has been silent for so long that nobody leads.
+    pub fn has_lost_only_voter(&self, other: NodeId) -> bool {
+        self.last_heard().elapsed() >= Duration::from_millis(LEADER_SILENCE_MS)
+            && self.voters() == BTreeSet::from([other])
     }
 
     /// Why this member has ended, if it has.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Who leads is heard five times a second, and replaced within 2 s of its death if there is a majority: a longer silence
 /// says that nobody leads.
-const LEADER_SILENCE_MS: u64 = 3_000;
+pub(super) const LEADER_SILENCE_MS: u64 = 3_000;
 
 /// What a member is at the moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

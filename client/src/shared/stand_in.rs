@@ -1,0 +1,70 @@
+//! Reading from a node that stands in for the only voter (PROTOCOL 24). The offer is taken by who reaches no other node and
+//! knows of no later epoch, and left at the first contact with the voter.
+//!
+//! | meanwhile | |
+//! |---|---|
+//! | reads, also those that wait already | go to the stand-in |
+//! | new changes, new locks | EROFS, ENOLCK, from here |
+//! | changes that were on their way, data that programs have written, fsync, unlock | wait for their primary: they may have run |
+//! | what was open and locked | stays with its primary's session, whose next greeting has to tell it (PROTOCOL 16) |
+
+use super::{Shared, State};
+use crate::told::{Placed, Told};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::Fop;
+use std::time::{Duration, Instant};
+
+/// A node is out of reach that has not greeted for so long, or answers no call. A node makes its offer after a longer
+/// silence, so this holds up only a mount that begins then.
+const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(1);
+
+/// The place of the session whose offer is to be taken now, among all of a client.
+pub(crate) fn choose_stand_in(all: &[&Shared], told: &Told, now: Instant) -> Option<usize> {
+    let epochs = told.epochs();
+    let place = all.iter().position(|shared| shared.lock().offered_in.as_ref() == Some(&epochs))?;
+    let is_away = |state: &State| match told.stand_in() {
+        // All sessions have ended when it began.
+        Some(_) => state.lost_since.is_some(),
+        None => state.is_out_of_reach(now),
+    };
+    all.iter().all(|shared| shared.place == place || is_away(&shared.lock())).then_some(place)
+}
+
+impl Placed {
+    /// The place of the session that takes a call.
+    pub(crate) fn session_of(&self, fop: &Fop) -> usize {
+        self.stand_in.filter(|_| fop.only_reads()).unwrap_or(self.lead.place)
+    }
+
+    /// What a call is answered with that is not sent at all.
+    pub(super) fn refusal_of(&self, fop: &Fop) -> Option<Errno> {
+        self.stand_in?;
+        match fop {
+            Fop::Write { .. } => None,
+            Fop::Lock { kind: Some(_), .. } | Fop::TestLock { .. } => Some(Errno::ENOLCK),
+            Fop::Open { writes: true, .. } => Some(Errno::EROFS),
+            other => other.is_mutation().then_some(Errno::EROFS),
+        }
+    }
+}
+
+impl State {
+    fn is_out_of_reach(&self, now: Instant) -> bool {
+        let is_long = |since: Instant| now.saturating_duration_since(since) >= OUT_OF_REACH_AFTER;
+        // The socket of a process that stands still stays open.
+        let is_silent = self.pending.waits_since().is_some_and(|since| is_long(since) && self.confirmed < Some(since));
+        is_silent || self.lost_since.is_some_and(is_long)
+    }
+}
+
+impl Shared {
+    /// Takes an offer, or leaves it, where it is time to.
+    pub(super) fn look_at_stand_in(&self, now: Instant) {
+        let is_offered = self.lock().offered_in.is_some();
+        if (is_offered || self.told.stand_in().is_some())
+            && let Some(siblings) = self.siblings()
+        {
+            siblings.look_at_stand_in(now);
+        }
+    }
+}
