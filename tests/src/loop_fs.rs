@@ -28,7 +28,15 @@ pub struct LoopFs {
 impl LoopFs {
     /// Makes one of `size_mib` MiB, image and mount point beside each other in `dir`.
     pub fn make(dir: &Path, name: &str, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
-        let image = dir.join(format!("{name}.img"));
+        LoopFs::make_in(dir.join(format!("{name}.img")), dir.join(name), kind, size_mib)
+    }
+
+    /// The same with its image on this one: its device hangs while this one is frozen.
+    pub fn make_on_it(&self, dir: &Path, name: &str, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
+        LoopFs::make_in(self.point.join(format!("{name}.img")), dir.join(name), kind, size_mib)
+    }
+
+    fn make_in(image: PathBuf, point: PathBuf, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
         File::create(&image).and_then(|file| file.set_len(size_mib << 20)).at(&image)?;
         let mut mkfs = match kind {
             Kind::Ext4 | Kind::Ext4Blocks => Command::new("mkfs.ext4"),
@@ -43,7 +51,6 @@ impl LoopFs {
         run(&mut mkfs)?.ok()?;
         let mut losetup = Command::new("losetup");
         let device = run(losetup.args(["--find", "--show"]).arg(&image).env("PATH", sbin_path()))?.ok()?;
-        let point = dir.join(name);
         fs::create_dir_all(&point).at(&point)?;
         let fs = LoopFs { device: device.trim().to_owned(), point, kind };
         fs.mount()?;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   in sync:  silent ──▶ RemoveMember(Lost)    refused what others took ──▶ RemoveMember(Failed)
-//!             keeps an effect from being acked for 5 s ──▶ RemoveMember(Slow)
+//!             keeps an effect from being acked for 5 s, or a flush (`late_flushes`) ──▶ RemoveMember(Slow)
 //!             has something else than this one (`compare`) ──▶ RemoveMember(Differs)
 //!   out:      says that it is there ──▶ StartCatchUp, for a slow one after a growing pause
 //!   catching: equal ──▶ is needed ──▶ flushed ──▶ JoinInSync, until the map shows it
@@ -15,6 +15,7 @@
 use super::base::{Admission, Base};
 use super::catch_up::HealStep;
 use super::key::Key;
+use super::late_flushes::LateFlushes;
 use super::message::{Action, Message, Ordered, ToMember};
 use super::position::Position;
 use super::primary::{Primary, may_have_joined, others};
@@ -120,6 +121,7 @@ impl Primary {
         if now_ms.saturating_sub(self.ticked_ms) > STALL_MS.min(base.options.lost_ms * 2 / 3) {
             // This process stood still: what others said meanwhile may not have been read.
             self.streams.values_mut().for_each(|stream| (stream.heard_ms, stream.begun_ms) = (now_ms, now_ms));
+            self.late_flushes = LateFlushes::default();
         }
         self.ticked_ms = now_ms;
         self.wanted.forget_gone(now_ms);
@@ -143,6 +145,7 @@ impl Primary {
             let message = Message::ToMember(stream.id, ToMember::Mark(base.acked()));
             base.out.push(Action::Send { to: *brick, message });
         }
+        self.mind_flushes(base, now_ms);
         self.ask_removals(base, now_ms);
         self.ask_returns(base, now_ms);
         self.shed(base, now_ms);
@@ -158,6 +161,24 @@ impl Primary {
         counted.map(|member| of(member.brick)).min().unwrap_or_default()
     }
 
+    /// Looks who keeps a flush from ending. If that is this member, it leaves the set to one that has flushed.
+    fn mind_flushes(&mut self, base: &mut Base, now_ms: u64) {
+        // Only who is equal is asked to flush.
+        let asked = self.streams.iter().filter(|(_, stream)| stream.stage == Stage::Equal);
+        let mut done: Vec<(BrickId, u64)> = asked.map(|(brick, stream)| (*brick, stream.flush_done)).collect();
+        done.push((base.me, self.own_flush));
+        self.late_flushes.look(&done, self.replies.wanted_flush(), now_ms);
+        let is_slow = self.late_flushes.late_ms(base.me, now_ms) > base.options.slow_ms;
+        if !is_slow || !self.is_whole(base) || base.map.in_sync.len() <= base.map.min_in_sync() {
+            return;
+        }
+        let has_flushed = |brick: &BrickId| !self.late_flushes.is_behind(*brick) && !self.differing.contains_key(brick);
+        let successor = base.map.successors(base.me).map(|member| member.brick).find(has_flushed);
+        if successor.is_some() {
+            base.ask(SetChange::RemoveMember { brick: base.me, reason: LeaveReason::Slow, successor });
+        }
+    }
+
     fn ask_removals(&mut self, base: &mut Base, now_ms: u64) {
         let map = base.map.clone();
         for brick in self.leaving(base) {
@@ -168,6 +189,7 @@ impl Primary {
             let keeps = |at_ms: u64| now_ms.saturating_sub(at_ms.max(stream.begun_ms)) > base.options.slow_ms;
             let owes_old = |position: &Position| self.window.get(*position).is_some_and(|entry| keeps(entry.since_ms));
             let is_slow = stream.owed.keys().next().is_some_and(owes_old)
+                || self.late_flushes.late_ms(*brick, now_ms) > base.options.slow_ms
                 || (base.map.in_sync.contains(brick)
                     && self.window.unacked().any(|e| keeps(e.since_ms) && stream.is_dirty(&e.effect.keys)));
             let reason = if stream.has_failed {

@@ -20,6 +20,7 @@ mod duties;
 pub mod healing;
 pub mod journal;
 pub mod key;
+mod late_flushes;
 pub mod member;
 pub mod message;
 mod noted;

@@ -19,6 +19,7 @@ use super::adopt::Adopting;
 use super::base::{Admission, Base};
 use super::duties::ask_listing;
 use super::key::{Key, KeySet};
+use super::late_flushes::LateFlushes;
 use super::message::{
     Action, Flusher, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToMember, ToPrimary,
 };
@@ -63,7 +64,9 @@ pub struct Primary {
     pub(super) is_unfit: bool,
     /// What each member has flushed, as far as it was heard.
     pub(super) flushed: BTreeMap<BrickId, Position>,
-    own_flush: u64,
+    /// The last flush for replies that is done here.
+    pub(super) own_flush: u64,
+    pub(super) late_flushes: LateFlushes,
     /// The last tick.
     pub(super) ticked_ms: u64,
     /// When members that are out said last that they are there.
@@ -92,6 +95,7 @@ impl Primary {
             is_unfit: false,
             flushed: BTreeMap::new(),
             own_flush: 0,
+            late_flushes: LateFlushes::default(),
             ticked_ms: now_ms,
             here: BTreeMap::new(),
             pauses: BTreeMap::new(),

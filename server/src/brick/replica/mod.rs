@@ -68,6 +68,9 @@ const READ_ONLY_WAIT_MS: u64 = 20_000;
 /// Who waits for a reply of a set that cannot go on is told so after this, and asks again: others must not wait with it.
 const REPLIES_WAIT_MS: u64 = 10_000;
 
+/// A flush that has not ended after this may never do so.
+const FLUSH_LONG_MS: u64 = 1_000;
+
 /// What is around a member: its clock, the other members, the manager.
 pub trait Surroundings: Send + Sync {
     /// Milliseconds of a clock that only goes forward, and counts while the machine sleeps.
@@ -115,6 +118,10 @@ pub struct Replica {
     turned_at: Position,
     /// Flushes of the brick.
     pub flushes: Flushes,
+    /// Since when the brick is being flushed.
+    pub flushing_since_ms: Option<u64>,
+    /// Since when the log is, for files that are to be written over, until the other members were asked to flush too.
+    pub naming_since_ms: Option<u64>,
     /// Up to here, as `SetEngine::applied` counts, everything is on the disks of all members that are needed.
     pub flushed_everywhere: u64,
     /// The last barrier.
@@ -236,6 +243,8 @@ impl Replica {
             replies_made: NO_REPLY,
             turned_at: found.last,
             flushes: Flushes::default(),
+            flushing_since_ms: None,
+            naming_since_ms: None,
             flushed_everywhere: 0,
             flushed_at: found.flushed_at,
             noted_flushed: Position::default(),
@@ -310,6 +319,12 @@ impl Replica {
             false => None,
         };
         self.member.tick(now_ms);
+        if self.leads && self.is_long(self.naming_since_ms) {
+            // Writes wait for this disk alone. Whether it is slower than the others shows in a flush of all.
+            self.naming_since_ms = None;
+            self.replies_made += 1;
+            self.member.flush(now_ms, self.replies_made);
+        }
         self.stuck_since_ms = match self.admission(&[], false) {
             Admission::Go => None,
             _ => self.stuck_since_ms.or(Some(now_ms)),
@@ -320,6 +335,10 @@ impl Replica {
         self.replies.retain(|_, waiting| !waiting.is_closed());
         self.turns.tick(now_ms);
         self.is_unlocked = true;
+    }
+
+    fn is_long(&self, since_ms: Option<u64>) -> bool {
+        since_ms.is_some_and(|since_ms| self.now_ms().saturating_sub(since_ms) >= FLUSH_LONG_MS)
     }
 
     /// Lets calls go on whose keys are free.
@@ -492,6 +511,8 @@ impl Replica {
         self.queue.extend(self.member.take_actions());
         while let Some(action) = self.queue.pop_front() {
             match action {
+                // Caught up from its page cache, it would hold up the next fsync again.
+                Action::Send { message: Message::Here, .. } if self.is_long(self.flushing_since_ms) => {}
                 Action::Send { to, message } => self.tell(to, message),
                 Action::Ask { epoch, change } => self.around.ask(epoch, change),
                 Action::Reply(reply) => self.reply(reply, true),

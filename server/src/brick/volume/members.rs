@@ -314,6 +314,7 @@ impl Volume<PosixStore> {
         let Some(replica) = &mut engine.replica else { return };
         let (process, mark, sure) = (replica.process(), replica.member.journal().mark(), replica.flushed_for_sure());
         let barrier = asked.contains(&Flusher::Clock).then(|| replica.overwrites.begin_barrier());
+        replica.flushing_since_ms = Some(replica.now_ms());
         let is_good = !replica.is_to_be_made_good();
         let flushing = Flushing { set, process, asked, mark, sure, applied, barrier, is_good, at };
         let me = self.clone();
@@ -349,6 +350,7 @@ impl Volume<PosixStore> {
         let mut next = None;
         if let Some(replica) = &mut engine.replica {
             let now_ms = replica.now_ms();
+            replica.flushing_since_ms = None;
             next = replica.flushes.end();
             match noted {
                 Ok(()) => {

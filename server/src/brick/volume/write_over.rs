@@ -12,9 +12,10 @@ use std::sync::Arc;
 impl Volume<PosixStore> {
     /// Names files in the log of a set that are to be written over, and flushes it with nothing locked meanwhile.
     pub(super) fn name_overwritten(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId) {
-        let Some(engine) = state.replicated(set) else { return };
-        let Some(note) = engine.replica.as_mut().and_then(|replica| replica.overwrites.begin_naming()) else { return };
-        let process = engine.replica.as_ref().map(|replica| replica.process());
+        let Some(replica) = state.replica(set) else { return };
+        let Some(note) = replica.overwrites.begin_naming() else { return };
+        replica.naming_since_ms = Some(replica.now_ms());
+        let process = Some(replica.process());
         state.make_log_room(set);
         let Some(engine) = state.replicated(set) else { return };
         let mark = engine.replica.as_ref().map(|replica| replica.member.journal().mark()).unwrap_or_default();
@@ -39,6 +40,7 @@ impl Volume<PosixStore> {
         if named.is_err() {
             replica.member.fail();
         }
+        replica.naming_since_ms = None;
         replica.overwrites.end_naming();
         let delayed = replica.take_delayed();
         for action in delayed {
