@@ -13,6 +13,7 @@ use brickfs_tests::nodes::{Nodes, name_of};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use rustix::fs::{Advice, fadvise};
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
@@ -87,6 +88,35 @@ fn a_node_of_three_with_two_copies_dies_and_comes_back_under_load() {
 #[test]
 fn a_node_of_three_with_three_copies_dies_and_comes_back_under_load() {
     case(NEEDS, |case| rounds(case, 3, if is_soak() { 100 } else { 2 }));
+}
+
+#[test]
+fn a_node_that_came_back_leads_again_and_programs_go_on_meanwhile() {
+    case(NEEDS, |case| {
+        let mut safe = Copies::start(case, 3, 2)?;
+        let mount = safe.mount(1, "m")?;
+        let workers = Workers::start(mount.path(), 1);
+        let leaders = |safe: &Copies| -> anyhow::Result<BTreeSet<usize>> {
+            (0..3).map(|set| Ok(safe.primary(set, 1)?.0)).collect()
+        };
+        let run = workers.go_on(5).and_then(|()| {
+            safe.nodes.kill(2)?;
+            workers.go_on(5)?;
+            safe.nodes.start(2)?;
+            ensure!(!leaders(&safe)?.contains(&2));
+            eventually_ok("each node leads a set", 4 * SEEN_WITHIN, || {
+                ensure!(leaders(&safe)?.len() == 3);
+                Ok(())
+            })?;
+            let spread = Instant::now();
+            workers.go_on(5)?;
+            say(&format!("5 files {:.1?} after the lead has moved", spread.elapsed()));
+            Ok(())
+        });
+        all_is_there(mount.path(), &workers.end(run)?)?;
+        mount.unmount()?;
+        safe.heal(1, "check", 0).map(drop)
+    });
 }
 
 #[test] // PROTOCOL 15

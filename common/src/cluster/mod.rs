@@ -5,6 +5,7 @@ pub mod admin;
 pub mod backup;
 pub mod command;
 pub mod heal_report;
+pub mod leads;
 pub mod map;
 pub mod report;
 pub mod restore;

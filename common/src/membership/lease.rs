@@ -11,8 +11,8 @@
 //!
 //! The holder counts from earlier and for less than the granter, so the promise outlasts the reliance even
 //! where the clocks' rates differ by some percent. A primary serves while it holds the unexpired grants of
-//! all other members in sync; a member leads only after what it granted has run out, and a process that
-//! does not remember what it granted only after one whole lease.
+//! all other members in sync; a member leads only after what it granted has run out or its holder has granted
+//! in turn, and a process that does not remember what it granted only after one whole lease.
 //!
 //! A member that is about to join counts like one in sync from the moment the primary asks for its join, for
 //! grants as for acknowledgements (PROTOCOL 18): the join may have been committed, the joiner promoted and
@@ -204,6 +204,9 @@ impl Lease {
         if !is_mine || grant.sent_ms > now_ms || !self.others.contains(&grant.from) {
             return;
         }
+        // It knows of this epoch, so it has dropped what it held when it led (`on_map`): a lead that goes from one living
+        // member to another need not wait for that to run out.
+        self.given_until_ms.remove(&grant.from);
         let held = self.held_until_ms.entry(grant.from).or_default();
         *held = grant.sent_ms.saturating_add(grant.lasts_ms.min(self.duration_ms)).max(*held);
     }

@@ -1,5 +1,5 @@
-//! Which member of each set of a new volume leads, so that each node leads about as many sets as every other one.
-//! Follows from the bricks alone and is run by every node that applies the create, so it is the same everywhere.
+//! Which member of each set of a volume leads, so that each node leads about as many sets as every other one.
+//! For a new volume it follows from the bricks alone, so it is the same on every node that applies the create.
 
 use crate::ids::NodeId;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +16,15 @@ pub fn choose_primaries(sets: &[Vec<NodeId>]) -> Vec<usize> {
         led.entry(set[leader]).and_modify(|count| *count += 1);
         leaders.push(leader);
     }
-    // One after the other may be wrong at the end: a set may come last that only busy nodes have. Each shift lowers the
-    // sum of the squares, so there is an end.
+    // One after the other may be wrong at the end: a set may come last that only busy nodes have.
+    choose_even(sets, leaders)
+}
+
+/// As even as `choose_primaries`, from those that lead now: where nothing is to be gained nothing changes.
+pub fn choose_even(sets: &[Vec<NodeId>], mut leaders: Vec<usize>) -> Vec<usize> {
+    let mut led: BTreeMap<NodeId, usize> = sets.iter().flatten().map(|node| (*node, 0)).collect();
+    sets.iter().zip(&leaders).for_each(|(set, leader)| *led.entry(set[*leader]).or_default() += 1);
+    // Each shift lowers the sum of the squares, so there is an end.
     while shift_one(sets, &mut leaders, &mut led) {}
     leaders
 }

@@ -15,6 +15,7 @@
 use crate::manager::node::{Node, now_ms};
 use crate::manager::raft::Outcome;
 use brickfs_common::cluster::command::{ChangeSet, Command};
+use brickfs_common::cluster::leads::Leads;
 use brickfs_common::cluster::set_care::{plan_own_loss, plan_set_care, refuse_ask};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
@@ -64,11 +65,14 @@ impl Node {
     pub async fn care_for_sets(self: Arc<Self>) {
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut returns = Returns::default();
+        let (mut returns, mut leads) = (Returns::default(), Leads::default());
         loop {
             ticks.tick().await;
             // One thing after the other, until nothing is left to do or something could not be done.
             while self.care_once(&mut returns).await {}
+            if let Some((state, heard)) = self.heard_as_leader() {
+                self.propose_all(leads.plan(&state, &heard, now_ms()), &mut returns).await;
+            }
             if self.member.fault().is_some() {
                 return;
             }
@@ -84,7 +88,11 @@ impl Node {
         if self.member.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
             return false;
         }
-        let commands = self.plan_care(returns);
+        self.propose_all(self.plan_care(returns), returns).await
+    }
+
+    /// Whether any of them was applied.
+    async fn propose_all(&self, commands: Vec<Command>, returns: &mut Returns) -> bool {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let propose = |command: Command| async move {
             let outcome = self.propose_here(rand::random(), command.clone(), deadline).await;

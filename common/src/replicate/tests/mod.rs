@@ -361,3 +361,20 @@ fn a_member_that_the_set_needs_keeps_its_place() {
     assert_eq!(set.member(P).mend(B, &[key(7)]), Mending::NotInSync);
     assert_eq!(set.member(A).mend(B, &[key(7)]), Mending::NotPrimary);
 }
+
+#[test] // R5, PROTOCOL 15
+fn the_lead_goes_to_another_at_once_when_who_led_has_granted_it() {
+    let mut set = Set::new(2);
+    set.change(SetChange::PromotePrimary { brick: A });
+    set.tick();
+    set.write(1, 1);
+    assert_eq!(set.take_replies(), [1]);
+    // One that has not heard of it may still serve.
+    set.silent.insert(A);
+    set.change(removal(A, LeaveReason::Lost, Some(P)));
+    set.read(1, 2);
+    set.pass(2_000);
+    assert!(set.replies.is_empty());
+    set.pass(250);
+    assert_eq!(set.take_replies(), [2]);
+}
