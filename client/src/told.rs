@@ -21,6 +21,8 @@ pub(crate) struct Told {
     troubled: AtomicUsize,
     /// How often calls went out a second time: one may come behind a later one then.
     asked_again: AtomicU64,
+    /// How often a set has named another loss of power than before.
+    losses_count: AtomicU64,
 }
 
 #[derive(Default)]
@@ -33,6 +35,8 @@ struct Known {
     /// See `Placed::stand_in`.
     stand_in: Option<usize>,
     nodes: BTreeMap<NodeId, Vec<String>>,
+    /// `FopReply::loss` of each set that has answered.
+    losses: BTreeMap<SetId, u64>,
     identity_path: Option<PathBuf>,
     /// On a machine that is no node.
     credentials: Option<Arc<Credentials>>,
@@ -93,6 +97,19 @@ impl Told {
     /// See `note_asked_again`.
     pub fn asked_again(&self) -> u64 {
         self.asked_again.load(Ordering::Relaxed)
+    }
+
+    /// A set has named the loss of power that its state comes from. No set goes back to none.
+    pub fn note_loss(&self, set: SetId, loss: u64) {
+        let is_known = self.read().losses.get(&set).is_some_and(|known| *known == loss || loss == 0);
+        if !is_known && self.write().losses.insert(set, loss).is_some_and(|before| before != loss) {
+            self.losses_count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// See `note_loss`.
+    pub fn losses_count(&self) -> u64 {
+        self.losses_count.load(Ordering::Relaxed)
     }
 
     /// Whether any session is in trouble: news may be on their way over the others.

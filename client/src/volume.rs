@@ -126,6 +126,11 @@ impl Volume {
         self.links.first().told.stand_in().is_some()
     }
 
+    /// How often an answer has shown that all copies of a set have lost power since its answer before.
+    pub fn losses_count(&self) -> u64 {
+        self.links.first().told.losses_count()
+    }
+
     /// Counts the sessions: what was learned in an earlier one may have changed meanwhile.
     pub fn session(&self) -> u64 {
         self.links.all().map(|link| link.shared.session()).sum()

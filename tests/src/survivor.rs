@@ -120,6 +120,7 @@ pub fn run() -> anyhow::Result<()> {
         ensure!(file.sync()?, "an fsync failed before the power went");
     }
     files.iter_mut().try_for_each(|file| file.write(UNSYNCED))?;
+    fs::create_dir(dir.join("unsynced")).at(&dir)?;
     File::create(signs.join(READY)).at(signs)?;
     let (back, deadline) = (signs.join(BACK), Instant::now() + BACK_TIMEOUT);
     while !back.exists() {
@@ -135,6 +136,10 @@ pub fn run() -> anyhow::Result<()> {
     let told = files.iter().filter(|file| file.is_told).count();
     println!("{told} of {FILES} files have reported that something may be gone");
     ensure!(told > 0, "no file has reported a loss");
+    let sync_names = || File::open(&dir)?.sync_all();
+    let first = sync_names();
+    ensure!(first.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)), "its directory says {first:?}");
+    sync_names().at(&dir)?;
     // It goes on with new ones.
     for number in FILES..2 * FILES {
         let mut file = make(number)?;

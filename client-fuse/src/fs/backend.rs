@@ -19,6 +19,8 @@ pub trait Backend: Send + Sync {
     fn asked_again(&self) -> u64;
     /// See `Volume::is_read_without_lease`.
     fn is_read_without_lease(&self) -> bool;
+    /// See `Volume::losses_count`.
+    fn losses_count(&self) -> u64;
     /// Number of sets.
     fn set_count(&self) -> usize;
     /// Counts the sessions.
@@ -50,6 +52,10 @@ impl Backend for Volume {
 
     fn is_read_without_lease(&self) -> bool {
         Volume::is_read_without_lease(self)
+    }
+
+    fn losses_count(&self) -> u64 {
+        Volume::losses_count(self)
     }
 
     fn set_count(&self) -> usize {

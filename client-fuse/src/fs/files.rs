@@ -237,14 +237,4 @@ impl Fs {
             });
         });
     }
-
-    /// Makes the names of a directory durable.
-    pub fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool, done: Reply<()>) {
-        match self.object(ino) {
-            Err(errno) => done(Err(errno)),
-            Ok(object) => self.submit(caller, Fop::Fsync { object, data_only }, move |_, reply, _| {
-                done(reply.result.map(|_| ()));
-            }),
-        }
-    }
 }

@@ -3,13 +3,14 @@
 //!
 //! No method but `drive` blocks: an answer that is not known here goes out where the session is driven.
 //!
-//! Locks: `tables`, `files`, `holds`, `dirs`, `writes`, `unsynced` and `lock_owners` are each held for a few lines, never two
-//! at once, and never while an operation is submitted or an answer is given.
+//! Locks: `tables`, `files`, `holds`, `dirs`, `writes`, `unsynced`, `unsynced_dirs` and `lock_owners` are each held for a few
+//! lines, never two at once, and never while an operation is submitted or an answer is given.
 
 mod attrs;
 mod backend;
 mod data;
 mod dir_stream;
+mod dir_sync;
 mod files;
 mod invalidations;
 mod listing;
@@ -34,6 +35,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::name::Name;
 pub use data::Writing;
+use dir_sync::UnsyncedDirs;
 pub use files::Creating;
 pub use invalidations::Invalidations;
 use listing::OpenDir;
@@ -94,6 +96,7 @@ pub struct Fs {
     dirs: Mutex<Handles<Arc<Mutex<OpenDir>>>>,
     writes: Mutex<WriteQueues<Reply<u32>>>,
     unsynced: Mutex<Unsynced>,
+    unsynced_dirs: Mutex<UnsyncedDirs>,
     lock_owners: Mutex<LockOwners>,
     /// Some descriptors have lost the locks of their files.
     has_cut_off: AtomicBool,
@@ -123,6 +126,7 @@ impl Fs {
             dirs: Mutex::default(),
             writes: Mutex::default(),
             unsynced: Mutex::default(),
+            unsynced_dirs: Mutex::default(),
             lock_owners: Mutex::default(),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
@@ -155,6 +159,7 @@ impl Fs {
         fop: Fop,
         done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
     ) {
+        self.note_changed_names(&fop);
         let (fs, asked) = (self.clone(), self.asked());
         self.backend.submit(caller, fop, Box::new(move |reply| done(&fs, reply, asked)));
     }

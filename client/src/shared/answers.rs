@@ -7,6 +7,7 @@ use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
+use brickfs_proto::v1::Op;
 use std::sync::{Arc, MutexGuard};
 
 impl Shared {
@@ -56,6 +57,10 @@ impl Shared {
             }
             Some(pending) => {
                 state.confirmed = state.confirmed.max(Some(pending.since));
+                // These two are answered by a node, whoever leads the set.
+                if reply.result.is_ok() && !matches!(pending.call.op(), Op::Renew | Op::Statfs) {
+                    self.told.note_loss(SetId(pending.call.set as u16), reply.loss);
+                }
                 state.opens.answered(pending.open_effect, &reply);
                 let to_ask = pending.lock.map_or(Vec::new(), |call| state.locks.answered(&call, &reply));
                 if let OpenEffect::Releases(object) = pending.open_effect

@@ -9,7 +9,7 @@ use crate::brick::notes::BrickNote;
 use crate::brick::renew::find_brick;
 use crate::brick::replica::granted::Granted;
 use crate::brick::replica::index::StoredIndex;
-use crate::brick::replica::journal::{LogReading, begin_run, last_run};
+use crate::brick::replica::journal::{LogReading, begin_run, find_lost, last_run};
 use crate::brick::replica::keys::stands_on;
 use crate::brick::replica::older::OlderCopy;
 use crate::brick::replica::overwrites::{Overwrites, doubtful};
@@ -229,6 +229,8 @@ pub(super) fn open_set(
     if lost_power {
         engine.note_lost_power();
         engine.store.note_loss(Position::default());
+        let lost = find_lost(effects.iter().collect(), |effect| engine.store.outlived(effect));
+        effects.iter_mut().for_each(|effect| effect.outcome.aborted |= lost.contains(&effect.position));
     }
     engine.loss = engine.store.loss().map_err(open_error)?;
     Ok((engine, effects))

@@ -88,3 +88,25 @@ fn what_was_written_through_to_the_disk_is_not_remembered() {
     rig.answer(written(0));
     assert_eq!((write.take(), rig.count_of("unsynced")), (Ok(1), 0));
 }
+
+#[test]
+fn an_fsync_of_a_directory_fails_once_if_any_set_has_lost_power_since_its_names_were_changed() {
+    let rig = Rig::new();
+    let sync = || {
+        let synced = rig.ask(|fs, a| fs.fsync_dir(ME, ROOT, false, a));
+        rig.answer(done());
+        synced
+    };
+    for (losses, result) in [(0, Ok(())), (1, Err(Errno::EIO))] {
+        rig.ask(|fs, a| fs.unlink(ME, ROOT, b"name", a));
+        // While it is on its way.
+        rig.brick.session.fetch_add(1, Ordering::Relaxed);
+        rig.answer(done());
+        let synced = sync();
+        rig.answer(done());
+        // Only the last set tells.
+        rig.brick.losses_count.fetch_add(losses, Ordering::Relaxed);
+        rig.answer(done());
+        assert_eq!((synced.take(), sync().take()), (result, Ok(())));
+    }
+}

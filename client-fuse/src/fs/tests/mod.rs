@@ -29,6 +29,7 @@ struct Brick {
     /// The session is there, and its lease is good for a while.
     has_lease: AtomicBool,
     asked_again: AtomicU64,
+    losses_count: AtomicU64,
 }
 
 struct Link(Arc<Brick>);
@@ -54,6 +55,10 @@ impl Backend for Link {
 
     fn is_read_without_lease(&self) -> bool {
         false
+    }
+
+    fn losses_count(&self) -> u64 {
+        self.0.losses_count.load(Ordering::Relaxed)
     }
 
     fn set_count(&self) -> usize {

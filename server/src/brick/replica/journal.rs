@@ -151,31 +151,11 @@ impl LogReading {
         lost_at
     }
 
-    /// Power was lost when the log had come to `last`. A record may have outlived that, and what it did to a file not: it is
-    /// void, so that who has no answer has it done again. Data that were written over show nothing, and may be written twice;
-    /// of appends and attributes `is_here` tells. Attributes behind what is done again are set again too, or the file would
-    /// keep the time of that.
-    fn void_lost(&mut self, flushed: Position, last: Position, mut is_here: impl FnMut(&Effect) -> bool) {
+    /// Power was lost when the log had come to `last`: what `find_lost` finds since the barrier is void.
+    fn void_lost(&mut self, flushed: Position, last: Position, is_here: impl FnMut(&Effect) -> bool) {
         let is_in_doubt = |effect: &&Effect| flushed < effect.position && effect.position <= last;
         let effects = self.records.iter().filter_map(|record| record.effect.as_ref());
-        let mut in_doubt: Vec<&Effect> = effects.filter(is_in_doubt).collect();
-        // The head of a turned log has older ones than what it stands behind.
-        in_doubt.sort_by_key(|effect| effect.position);
-        let (mut again, mut gone) = (BTreeSet::new(), BTreeSet::new());
-        for effect in in_doubt {
-            let lost = effect.steps.iter().find_map(|step| match step {
-                Step::SetAttr { gfid, size: None, .. } if again.contains(gfid) => Some(*gfid),
-                Step::Write { gfid, append: true, .. } | Step::SetAttr { gfid, .. } => {
-                    (!is_here(effect)).then_some(*gfid)
-                }
-                Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(*gfid),
-                _ => None,
-            });
-            if let Some(gfid) = lost {
-                again.insert(gfid);
-                gone.insert(effect.position);
-            }
-        }
+        let gone = find_lost(effects.filter(is_in_doubt).collect(), is_here);
         self.void_all(&gone);
     }
 
@@ -217,6 +197,28 @@ impl LogReading {
         }
         journal
     }
+}
+
+/// The effects whose records may have outlived a loss of power, and what they did to a file not: who has no answer has to have
+/// them done again. Data that were written over show nothing, and may be written twice; of appends and attributes `is_here`
+/// tells. Attributes behind what is done again are set again too, or the file would keep the time of that.
+pub fn find_lost(mut in_doubt: Vec<&Effect>, mut is_here: impl FnMut(&Effect) -> bool) -> BTreeSet<Position> {
+    // The head of a turned log has older ones than what it stands behind.
+    in_doubt.sort_by_key(|effect| effect.position);
+    let (mut again, mut gone) = (BTreeSet::new(), BTreeSet::new());
+    for effect in in_doubt {
+        let lost = effect.steps.iter().find_map(|step| match step {
+            Step::SetAttr { gfid, size: None, .. } if again.contains(gfid) => Some(*gfid),
+            Step::Write { gfid, append: true, .. } | Step::SetAttr { gfid, .. } => (!is_here(effect)).then_some(*gfid),
+            Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(*gfid),
+            _ => None,
+        });
+        if let Some(gfid) = lost {
+            again.insert(gfid);
+            gone.insert(effect.position);
+        }
+    }
+    gone
 }
 
 /// The number of the last process of a brick, as the brick says; 0 where there was none.
