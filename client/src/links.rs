@@ -229,6 +229,11 @@ impl Links {
         self.all[place].get().expect("sets are led from places that have sessions")
     }
 
+    /// See `Volume::reaches_all_sets`.
+    pub fn reach_all_sets(&self) -> bool {
+        self.client.told.leads().iter().all(|lead| self.at(lead.place).shared.is_open())
+    }
+
     /// The root for this client.
     pub fn root(&self) -> ObjectRef {
         let own = ObjectRef { gfid: Gfid::ROOT, home: self.map().root_home };

@@ -123,6 +123,7 @@ async fn keep_sessions(shared: &Arc<Shared>, session: Option<Session>) {
             greet_anew(shared, session.channel).await
         } else {
             tracing::info!(volume = %shared.options.volume, "the session was lost ({trouble}), connecting again");
+            shared.forget_offer();
             shared.lost_session(trouble);
             reconnect(shared).await
         };

@@ -186,6 +186,11 @@ impl Shared {
         self.wheel_left.notify_all();
     }
 
+    /// Whether the node has greeted, and the session has not ended since.
+    pub(crate) fn is_open(&self) -> bool {
+        self.lock().outgoing.is_open()
+    }
+
     /// Whether small calls share the stream with bulk.
     pub(crate) fn is_crowded(&self) -> bool {
         self.lock().outgoing.is_crowded()

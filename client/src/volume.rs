@@ -121,7 +121,7 @@ impl Volume {
     }
 
     /// Whether a node stands in for the only voter: what is read may be old, and changes are refused with EROFS. Writes
-    /// are not, for their data may have been taken from a program long ago: who takes more asks here first.
+    /// and attributes are not, for a program may have been told long ago that they are done: who takes more asks here first.
     pub fn is_read_without_lease(&self) -> bool {
         self.links.first().told.stand_in().is_some()
     }
@@ -129,6 +129,12 @@ impl Volume {
     /// How often an answer has shown that all copies of a set have lost power since its answer before.
     pub fn losses_count(&self) -> u64 {
         self.links.first().told.losses_count()
+    }
+
+    /// Whether there is a session with the primary of each set. One that has broken is counted by `session` only when the
+    /// next one begins.
+    pub fn reaches_all_sets(&self) -> bool {
+        self.links.reach_all_sets()
     }
 
     /// Counts the sessions: what was learned in an earlier one may have changed meanwhile.

@@ -77,10 +77,14 @@ fn locks_and_open_files_outlive_a_voter_that_stands_still() {
         ours.sync_all()?;
         locks::set(&ours, Lock::Exclusive, (0, 0))?;
         safe.nodes.pause(VOTER)?;
+        // Of a strict mount: answered when the other node stands in.
         ensure!(fs::metadata(&path).at(&path)?.len() == 6);
         fails_with(ours.write_all_at(b"refused", 0), libc::EROFS)?;
         let theirs = File::open(other.path().join("file")).at(other.path())?;
         fails_with(locks::set(&theirs, Lock::Shared, (0, 0)), libc::ENOLCK)?;
+        let closed = Instant::now();
+        drop(theirs.try_clone()?);
+        ensure!(closed.elapsed() < SEEN_WITHIN / 3, "a close waits to give back a lock that was refused");
         safe.nodes.resume(VOTER)?;
         eventually_ok("it is written again", SEEN_WITHIN, || fs::write(other.path().join("taken"), "x").at("taken"))?;
         ensure!(is_refused(&locks::set(&theirs, Lock::Shared, (0, 0))), "somebody else has got the lock");

@@ -59,6 +59,9 @@ impl Fs {
 
     /// Changes attributes.
     pub fn set_attr(self: &Arc<Self>, caller: Caller, ino: u64, set: SetAttr, done: Reply<Told>) {
+        if self.backend.is_read_without_lease() {
+            return done(Err(Errno::EROFS));
+        }
         if let Some(told) = self.set_made(caller, ino, set) {
             return done(Ok(told));
         }

@@ -21,6 +21,8 @@ pub trait Backend: Send + Sync {
     fn is_read_without_lease(&self) -> bool;
     /// See `Volume::losses_count`.
     fn losses_count(&self) -> u64;
+    /// See `Volume::reaches_all_sets`.
+    fn reaches_all_sets(&self) -> bool;
     /// Number of sets.
     fn set_count(&self) -> usize;
     /// Counts the sessions.
@@ -56,6 +58,10 @@ impl Backend for Volume {
 
     fn losses_count(&self) -> u64 {
         Volume::losses_count(self)
+    }
+
+    fn reaches_all_sets(&self) -> bool {
+        Volume::reaches_all_sets(self)
     }
 
     fn set_count(&self) -> usize {

@@ -58,7 +58,7 @@ impl Fs {
                 return done(Err(errno));
             }
             let since = lock(&fs.unsynced_dirs).0.pop(&object.gfid);
-            match since.filter(|since| since.session != fs.backend.session()) {
+            match since.filter(|since| !fs.backend.reaches_all_sets() || since.session != fs.backend.session()) {
                 Some(since) => fs.hear_sets(SetId(0), caller, object, since, done),
                 None => done(Ok(())),
             }

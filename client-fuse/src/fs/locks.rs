@@ -81,6 +81,10 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         let fop = Fop::Lock { object, owner, range, kind, pid, waits };
+        if kind.is_some() && self.backend.is_read_without_lease() {
+            // Before its owner is noted, whose close would wait to give it back.
+            return done(Err(Errno::ENOLCK));
+        }
         if kind.is_some() {
             lock(&self.lock_owners).note(ino, owner, handle);
         } else if !lock(&self.lock_owners).has(ino, owner) {

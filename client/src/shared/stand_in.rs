@@ -40,7 +40,8 @@ impl Placed {
     pub(super) fn refusal_of(&self, fop: &Fop) -> Option<Errno> {
         self.stand_in?;
         match fop {
-            Fop::Write { .. } => None,
+            // See `Volume::is_read_without_lease`.
+            Fop::Write { .. } | Fop::SetAttr { .. } => None,
             Fop::Lock { kind: Some(_), .. } | Fop::TestLock { .. } => Some(Errno::ENOLCK),
             Fop::Open { writes: true, .. } => Some(Errno::EROFS),
             other => other.is_mutation().then_some(Errno::EROFS),
@@ -58,6 +59,11 @@ impl State {
 }
 
 impl Shared {
+    /// The session has broken: its node says anew whether it stands in.
+    pub(crate) fn forget_offer(&self) {
+        self.lock().offered_in = None;
+    }
+
     /// Takes an offer, or leaves it, where it is time to.
     pub(super) fn look_at_stand_in(&self, now: Instant) {
         let is_offered = self.lock().offered_in.is_some();

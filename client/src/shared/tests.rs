@@ -347,7 +347,7 @@ fn a_stand_in_is_not_for_who_reaches_the_voter_or_knows_a_later_epoch() {
 fn only_reads_go_to_a_stand_in_and_what_they_opened_goes_home_after_it() {
     let mut rig = Rig::new(&[&[1, 2]]);
     let open = Fop::Open { object: FILE, truncate: false, writes: false, wants_descriptor: false };
-    let change = Fop::SetAttr { object: FILE, set: Default::default() };
+    let change = Fop::Fallocate { object: FILE, mode: 0, offset: 0, length: 1 };
     rig.submit(0, 0, open.clone());
     rig.answer(0, 1);
     let in_doubt = rig.submit(0, 0, change.clone());

@@ -63,6 +63,9 @@ pub struct Grant {
     pub sent_ms: u64,
     /// So long may the primary count on it.
     pub lasts_ms: u64,
+    /// Nobody else can count on a grant of this member. One that led without ever serving may still owe that to the primary
+    /// before it, and who follows it has to wait for both.
+    pub is_only_one: bool,
 }
 
 /// Why a grant is refused.
@@ -194,7 +197,9 @@ impl Lease {
         let given = self.given_until_ms.entry(request.from).or_default();
         *given = until_ms.max(*given);
         let GrantRequest { epoch, run, sent_ms, .. } = *request;
-        Ok(Grant { epoch, from: self.me, run, sent_ms, lasts_ms: self.duration_ms })
+        let is_over = |(to, until_ms): (&BrickId, &u64)| *to == request.from || *until_ms <= now_ms;
+        let is_only_one = self.former_are_over(now_ms) && self.given_until_ms.iter().all(is_over);
+        Ok(Grant { epoch, from: self.me, run, sent_ms, lasts_ms: self.duration_ms, is_only_one })
     }
 
     /// Takes a grant. One for another process or epoch, from who is not asked, or from the future is left
@@ -206,7 +211,9 @@ impl Lease {
         }
         // It knows of this epoch, so it has dropped what it held when it led (`on_map`): a lead that goes from one living
         // member to another need not wait for that to run out.
-        self.given_until_ms.remove(&grant.from);
+        if grant.is_only_one {
+            self.given_until_ms.remove(&grant.from);
+        }
         let held = self.held_until_ms.entry(grant.from).or_default();
         *held = grant.sent_ms.saturating_add(grant.lasts_ms.min(self.duration_ms)).max(*held);
     }

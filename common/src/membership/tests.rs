@@ -255,11 +255,14 @@ fn a_primary_serves_while_every_member_in_sync_has_granted() {
     a.on_grant(2400, &c.on_request(0, &request).unwrap());
     assert!(a.may_serve(2999) && !a.may_serve(3000));
     // A late repetition gives nothing new, a removed member is not needed.
-    a.on_grant(2990, &Grant { epoch: 1, from: B, run: 1, sent_ms: 2000, lasts_ms: LEASE });
+    a.on_grant(2990, &Grant { epoch: 1, from: B, run: 1, sent_ms: 2000, lasts_ms: LEASE, is_only_one: false });
     assert!(!a.may_serve(3000));
     a.on_map(&change(&set, remove(C, None)).unwrap());
     let request = a.request(3000).unwrap();
-    a.on_grant(3001, &Grant { epoch: request.epoch, from: B, run: 1, sent_ms: request.sent_ms, lasts_ms: LEASE });
+    a.on_grant(
+        3001,
+        &Grant { epoch: request.epoch, from: B, run: 1, sent_ms: request.sent_ms, lasts_ms: LEASE, is_only_one: false },
+    );
     assert!(a.may_serve(3001) && b.request(9).is_none());
 }
 
@@ -299,7 +302,7 @@ fn grants_are_of_one_epoch_one_process_and_one_primary() {
     assert_eq!(b.on_request(1, &request), Err(NoGrant::Stale { epoch: 2 }));
     b.on_map(&set);
     assert_eq!(b.epoch(), 2);
-    let good = Grant { epoch: 1, from: B, run: 1, sent_ms: 2000, lasts_ms: LEASE };
+    let good = Grant { epoch: 1, from: B, run: 1, sent_ms: 2000, lasts_ms: LEASE, is_only_one: false };
     for bad in [
         Grant { run: 2, ..good },
         Grant { epoch: 2, ..good },

@@ -353,10 +353,14 @@ impl Host {
     /// The directory of a path, `/a/b`, in the volume that a greeting names.
     pub async fn find_dir(&self, hello: &Hello, path: &str) -> Result<ObjectRef, String> {
         let (volume, _) = self.find_volume(hello)?;
+        if volume.stands_in() {
+            // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
+            return Err(format!("the directory {path} cannot be mounted while the node with the only vote is lost"));
+        }
         let parts = path.split('/').filter(|part| !part.is_empty());
         let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
         let found = match names {
-            Ok(names) => in_scope(volume.stands_in(), volume.find_dir(&names)).await,
+            Ok(names) => volume.find_dir(&names).await,
             Err(error) => Err(error),
         };
         found.map_err(|error| format!("the directory {path} of the volume, which is this client's root: {error}"))

@@ -61,6 +61,10 @@ impl Backend for Link {
         self.0.losses_count.load(Ordering::Relaxed)
     }
 
+    fn reaches_all_sets(&self) -> bool {
+        true
+    }
+
     fn set_count(&self) -> usize {
         2
     }

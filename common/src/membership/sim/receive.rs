@@ -16,7 +16,7 @@ impl Member {
                 let granted = match self.lease.on_request(now_ms, &request) {
                     Err(NoGrant::Stale { .. }) if self.sabotage == Sabotage::TakesLowerEpochs => {
                         let (epoch, run, sent_ms) = (request.epoch, request.run, request.sent_ms);
-                        Ok(Grant { epoch, from: self.id, run, sent_ms, lasts_ms: LEASE })
+                        Ok(Grant { epoch, from: self.id, run, sent_ms, lasts_ms: LEASE, is_only_one: false })
                     }
                     granted => granted,
                 };

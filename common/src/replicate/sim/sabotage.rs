@@ -159,8 +159,14 @@ impl Sabotage {
         }
         let Some(request) = member.lease().request(now_ms) else { return };
         for brick in member.lease().needed().collect::<Vec<_>>() {
-            let grant =
-                Grant { epoch: request.epoch, from: brick, run: request.run, sent_ms: now_ms, lasts_ms: LEASE_MS };
+            let grant = Grant {
+                epoch: request.epoch,
+                from: brick,
+                run: request.run,
+                sent_ms: now_ms,
+                lasts_ms: LEASE_MS,
+                is_only_one: false,
+            };
             member.on_message(now_ms, brick, Message::Grant(grant));
         }
     }

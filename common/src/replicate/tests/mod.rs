@@ -378,3 +378,17 @@ fn the_lead_goes_to_another_at_once_when_who_led_has_granted_it() {
     set.pass(250);
     assert_eq!(set.take_replies(), [2]);
 }
+
+#[test] // R5, PROTOCOL 15
+fn who_still_owes_a_grant_to_a_former_primary_frees_no_successor() {
+    let mut set = Set::new(3);
+    set.silent.insert(P);
+    set.change(removal(P, LeaveReason::Lost, Some(A)));
+    set.tick();
+    set.change(SetChange::PromotePrimary { brick: B });
+    let now_ms = set.now_ms;
+    let request = set.member(B).lease().request(now_ms).unwrap();
+    let mut lease = set.member(A).lease().clone();
+    let frees = [now_ms, now_ms + 2_200].map(|at_ms| lease.on_request(at_ms, &request).unwrap().is_only_one);
+    assert_eq!(frees, [false, true]);
+}

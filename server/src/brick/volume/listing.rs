@@ -102,6 +102,10 @@ impl<S: BrickStore> Volume<S> {
             self.outcome_of(set, tx, false).await?;
         }
         let attr = self.directory(directory).await?;
+        if after == u64::MAX {
+            // Nothing comes behind it: a mount only wants to hear from this set.
+            return Ok(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done(request) });
+        }
         let names = self.lock().sorted_names(set, directory.gfid, after)?;
         let next = names.partition_point(|(cookie, _)| *cookie <= after);
         let mut listing = Page { set, directory: directory.gfid, names, next, limit: page.0, plus: page.1, bytes: 0 };
