@@ -389,6 +389,23 @@ fn what_was_flushed_outlives_a_loss_of_power_of_any_members() {
 }
 
 #[test] // PROTOCOL 19
+fn a_primary_that_only_writes_passes_barriers_too() {
+    case(NEEDS, |case| {
+        let (safe, _disks) = start_on_ext4(case)?;
+        let mount = safe.mount(3, "m")?;
+        let (path, text) = (mount.path().join("file"), b"written, and synced by nobody");
+        File::create(&path).and_then(|mut file| file.sync_all().and_then(|()| file.write_all(text))).at(&path)?;
+        let image = safe.dir.join(format!("disk-{}.img", safe.primary(0, 3)?.0));
+        // The kernel by itself writes pages after 30 s.
+        eventually_ok("it is on the disk", SEEN_WITHIN / 2, || {
+            ensure!(fs::read(&image).at(&image)?.chunks(1024).any(|block| block.starts_with(text)));
+            Ok(())
+        })?;
+        mount.unmount()
+    });
+}
+
+#[test] // PROTOCOL 19
 fn pages_that_reached_one_disk_before_all_lost_power_make_no_difference() {
     case(NEEDS, |case| {
         let (mut safe, disks) = start_on_disks(case)?;

@@ -119,6 +119,8 @@ pub struct SetEngine<S> {
     pub applied: u64,
     /// See `applied`.
     pub flushed: u64,
+    /// It has written data as a primary since the last barrier was asked for.
+    pub has_written: bool,
     /// Why this set takes no more changes: its disk has failed to keep some (R8).
     pub failed: Option<String>,
     /// The other members of the set, if it has any.
@@ -150,6 +152,7 @@ impl<S: BrickStore> SetEngine<S> {
             strays: BTreeSet::new(),
             applied: 0,
             flushed: 0,
+            has_written: false,
             failed: None,
             replica: None,
             cut_write: None,

@@ -181,6 +181,7 @@ impl State<PosixStore> {
             });
         }
         if engine.replica.is_some() {
+            engine.has_written = true;
             engine.replicate(&effect, Some(mtime_of(&file)?), Some(data))?;
         }
         self.clients.remember(object.home, &effect);

@@ -193,10 +193,10 @@ impl Volume<PosixStore> {
         }
         let mut state = self.lock();
         for set in state.set_ids().collect::<Vec<_>>() {
-            let Some(engine) = state.replicated(set).filter(|engine| engine.applied != engine.flushed) else {
-                continue;
-            };
-            if let Some(replica) = &mut engine.replica {
+            let Some(engine) = state.replicated(set) else { continue };
+            // What a primary writes to files is not counted in `applied`, which says whether names have to be flushed.
+            let has_changed = std::mem::take(&mut engine.has_written) || engine.applied != engine.flushed;
+            if has_changed && let Some(replica) = &mut engine.replica {
                 replica.member.barrier();
             }
             self.drive(&mut state, set);
