@@ -388,6 +388,25 @@ fn what_was_flushed_outlives_a_loss_of_power_of_any_members() {
     });
 }
 
+#[test] // PROTOCOL 35
+fn a_flush_that_another_node_asks_for_waits_for_no_tick() {
+    case(NEEDS, |case| {
+        let safe = Copies::start(case, 3, 2)?;
+        let mount = safe.mount(1, "m")?;
+        let dir = File::open(mount.path()).at(mount.path())?;
+        let sync = |_| {
+            let begun = Instant::now();
+            dir.sync_all().map(|()| begun.elapsed())
+        };
+        let mut times = (0..41).map(sync).collect::<Result<Vec<_>, _>>()?;
+        times.sort_unstable();
+        // About 2 ms; ticks are 100 ms apart.
+        ensure!(times[20] < Duration::from_millis(40), "{times:.1?}");
+        drop(dir);
+        mount.unmount()
+    });
+}
+
 #[test] // PROTOCOL 19
 fn a_primary_that_only_writes_passes_barriers_too() {
     case(NEEDS, |case| {

@@ -111,6 +111,11 @@ fn behind_a_cut_only_the_side_of_the_voter_is_written() {
         let write = |mount: &Mount, text: &str| fs::write(mount.path().join("file"), text);
         write(&between, "old")?;
         net.lose(&[(VOTER, OTHER), (OTHER, VOTER)])?;
+        // First: a change that is sent before the voter leads all may be applied on the other node too, and show there.
+        eventually_ok("the voter goes on alone", SEEN_WITHIN, || {
+            ensure!(between.log().contains("a set has got another primary") && behind.log().contains("may be old"));
+            Ok(())
+        })?;
         write(&between, "newer")?;
         ensure!(read(&behind)? == "old");
         fails_with(write(&behind, "refused"), libc::EROFS)?;

@@ -176,6 +176,7 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> A
     let sets = map.sets.iter().map(&mut slot).collect();
     let world = ThisNode { volume: map.id, nodes: Mutex::new(nodes_of(&map)), ask: ways.ask.clone() };
     let volume = Volume::new(map.clone(), sets, Arc::new(world));
+    volume.drive_members();
     {
         let mut state = volume.lock();
         state.applied = applied;

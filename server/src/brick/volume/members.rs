@@ -95,7 +95,12 @@ impl<S: BrickStore> Volume<S> {
             let mut state = self.lock();
             // Also that it leads.
             let engine = state.set(set)?;
-            engine.replica.as_mut().and_then(|replica| replica.flush())
+            let waiting = engine.replica.as_mut().and_then(|replica| replica.flush());
+            // Now: until the flush has begun nothing that comes behind it leaves the set, and the next tick is 100 ms away.
+            if let (Some(drive), Some(me)) = (self.drive.get(), self.me.upgrade()) {
+                drive(&me, &mut state, set);
+            }
+            waiting
         };
         if let Some(waiting) = waiting
             && !waiting.await.unwrap_or(false)
@@ -107,6 +112,11 @@ impl<S: BrickStore> Volume<S> {
 }
 
 impl Volume<PosixStore> {
+    /// Lets the code that is for every kind of store drive members, which only real bricks have. Before the volume is used.
+    pub fn drive_members(&self) {
+        self.drive.get_or_init(|| Volume::drive);
+    }
+
     /// A message of another member.
     pub fn on_member_message(self: &Arc<Self>, set: SetId, from: BrickId, to: BrickId, message: Message) {
         let mut state = self.lock();

@@ -67,7 +67,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -168,6 +168,9 @@ pub struct State<S> {
     read_check: ReadCheck,
 }
 
+/// Does what the member of a set has asked for.
+type Drive<S> = fn(&Arc<Volume<S>>, &mut State<S>, SetId);
+
 /// The volume.
 pub struct Volume<S: BrickStore> {
     state: Mutex<State<S>>,
@@ -176,6 +179,8 @@ pub struct Volume<S: BrickStore> {
     has_replicas: bool,
     /// `SetEngine::told_loss` of the sets with one member, by number: it stays while the brick is open.
     losses: Box<[u64]>,
+    /// See `drive_members`.
+    drive: OnceLock<Drive<S>>,
     /// See `stand_in`.
     stands_in: AtomicBool,
     me: Weak<Volume<S>>,
@@ -221,8 +226,8 @@ impl<S: BrickStore> Volume<S> {
             read_check: ReadCheck::Off,
         };
         state.read_options();
-        let (state, stands_in) = (Mutex::new(state), AtomicBool::new(false));
-        Arc::new_cyclic(|me| Volume { state, world, has_replicas, losses, stands_in, me: me.clone() })
+        let (state, drive, stands_in) = (Mutex::new(state), OnceLock::new(), AtomicBool::new(false));
+        Arc::new_cyclic(|me| Volume { state, world, has_replicas, losses, drive, stands_in, me: me.clone() })
     }
 
     /// The volume's state. A panic in an operation has been reported; the log makes the bricks whole at
