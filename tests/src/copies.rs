@@ -5,10 +5,10 @@ use crate::case::Case;
 use crate::eventually::eventually_ok;
 use crate::mount::Mount;
 use crate::nodes::{Nodes, brick_on, name_of};
-use crate::tree::{Detail, Tree};
+use crate::tree::Tree;
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The volume.
@@ -101,20 +101,13 @@ impl Copies {
     /// The members of each set hold the same. Nothing changes meanwhile.
     pub fn members_are_equal(&self) -> anyhow::Result<()> {
         for set in &self.sets {
-            let first = tree_of(&set[0].1)?;
+            let first = Tree::of_brick(&set[0].1)?;
             for (_, other) in &set[1..] {
                 first
-                    .must_equal(&tree_of(other)?)
+                    .must_equal(&Tree::of_brick(other)?)
                     .with_context(|| format!("{} and {}", set[0].1.display(), other.display()))?;
             }
         }
         Ok(())
     }
-}
-
-/// What a brick holds, what is its own apart.
-pub fn tree_of(brick: &Path) -> anyhow::Result<Tree> {
-    let mut tree = Tree::of(brick, Detail::Contents)?;
-    tree.0.retain(|path, _| !path.starts_with(".brickfs"));
-    Ok(tree)
 }

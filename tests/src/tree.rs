@@ -1,6 +1,7 @@
 //! What a directory tree holds, for comparing two of them: types, modes, owners, sizes, times, links, contents, xattrs.
 
 use crate::at::At as _;
+use crate::bricks::DOT_DIR;
 use anyhow::ensure;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -29,6 +30,15 @@ pub struct Tree(pub BTreeMap<PathBuf, String>);
 impl Tree {
     /// Reads the tree below `root`, the root itself apart.
     pub fn of(root: &Path, detail: Detail) -> anyhow::Result<Tree> {
+        Tree::without(root, detail, None)
+    }
+
+    /// What a brick holds. Its own directory is not looked into: records come and go there while no program is at work.
+    pub fn of_brick(brick: &Path) -> anyhow::Result<Tree> {
+        Tree::without(brick, Detail::Contents, Some(Path::new(DOT_DIR)))
+    }
+
+    fn without(root: &Path, detail: Detail, left_out: Option<&Path>) -> anyhow::Result<Tree> {
         let mut tree = BTreeMap::new();
         let mut waiting = vec![PathBuf::new()];
         while let Some(directory) = waiting.pop() {
@@ -36,6 +46,9 @@ impl Tree {
             for entry in fs::read_dir(&path).at(&path)? {
                 let entry = entry.at(&path)?;
                 let name = directory.join(entry.file_name());
+                if Some(name.as_path()) == left_out {
+                    continue;
+                }
                 let path = entry.path();
                 let meta = fs::symlink_metadata(&path).at(&path)?;
                 if meta.is_dir() {

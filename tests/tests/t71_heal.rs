@@ -121,12 +121,6 @@ fn edit(brick: &Path) -> anyhow::Result<Vec<(String, String)>> {
     Ok(expected)
 }
 
-fn tree_of(brick: &Path) -> anyhow::Result<Tree> {
-    let mut tree = Tree::of(brick, Detail::Contents)?;
-    tree.0.retain(|path, _| !path.starts_with(".brickfs"));
-    Ok(tree)
-}
-
 #[test]
 fn what_a_hand_has_changed_in_a_brick_is_found_named_and_healed() {
     case(NEEDS, |case| {
@@ -145,7 +139,7 @@ fn what_a_hand_has_changed_in_a_brick_is_found_named_and_healed() {
         let healed = site.heal(2, "full", 0)?;
         ensure!(healed["sets"][0]["healed_count"].as_u64() == Some(expected.len() as u64), "{healed:#}");
         site.heal(1, "check", 0)?;
-        tree_of(primary)?.must_equal(&tree_of(backup)?)?;
+        Tree::of_brick(primary)?.must_equal(&Tree::of_brick(backup)?)?;
         before.must_equal(&Tree::of(mount.path(), Detail::Contents)?)?;
         let kept = fs::read_dir(backup.join(".brickfs/aside")).at(backup)?.count();
         ensure!(kept == 2, "what lay in the way is kept: {kept}");

@@ -74,11 +74,7 @@ impl Site {
 
     /// Two bricks hold the same. Nothing changes meanwhile.
     fn are_equal(&self, one: usize, other: usize) -> anyhow::Result<()> {
-        let tree = |number| -> anyhow::Result<Tree> {
-            let mut tree = Tree::of(&self.brick(number), Detail::Contents)?;
-            tree.0.retain(|path, _| !path.starts_with(".brickfs"));
-            Ok(tree)
-        };
+        let tree = |number| Tree::of_brick(&self.brick(number));
         tree(one)?.must_equal(&tree(other)?).with_context(|| format!("bricks {one} and {other}"))
     }
 }
