@@ -172,6 +172,23 @@ fn a_full_brick_lets_one_write_over_what_is_there() {
     });
 }
 
+#[test] // PROTOCOL 32
+fn a_child_process_does_not_take_the_error_of_a_write_away() {
+    case(MOUNT, |case| {
+        let full = fill_a_brick(&case.in_memory()?)?;
+        fill_to_the_end(&full.on_full[0])?;
+        let tellers: [fn(File) -> std::io::Result<()>; 2] = [|file| file.sync_all(), close];
+        for (path, tell) in full.on_full.iter().zip(tellers) {
+            let file = File::options().write(true).open(path).at(path)?;
+            file.write_all_at(&[1; 64 << 10], 200 * MIB).at(path)?;
+            shell("true", &[])?.ok()?;
+            let told = tell(file).map_err(|error| error.raw_os_error());
+            ensure!(told == Err(Some(libc::ENOSPC)), "{told:?}");
+        }
+        full.mount.unmount()
+    });
+}
+
 /// The call that tells of an error.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Teller {
@@ -200,8 +217,8 @@ fn an_error_of_a_queued_write_is_told_once_on_each_descriptor_that_wrote() {
             // All is written or has failed then; who wrote nothing is told nothing.
             idle.sync_all().context("fsync of a descriptor that wrote nothing").at(path)?;
             told_once(teller, one).at(path)?;
-            // The same open file, told already; and one of its own.
-            close(copy).context("the last close of what was told").at(path)?;
+            // The same open file: told already, unless by a close, of which nobody knows whether it was looked at.
+            ensure!(close(copy).is_err() == (teller == Teller::Close), "the last close after {teller:?}");
             told_once(teller, two).at(path)?;
             let mut content = Vec::new();
             std::io::Read::read_to_end(&mut &idle, &mut content).at(path)?;

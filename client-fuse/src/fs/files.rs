@@ -180,7 +180,7 @@ impl Fs {
             let Some(object) = object else { return done(waited) };
             match waited {
                 Ok(()) => fs.look_for_loss(caller, (ino, object), move |fs| {
-                    let failed = lock(&fs.writes).take_error(handle);
+                    let failed = lock(&fs.writes).show_error(handle);
                     let result = failed.map_or_else(|| lock(&fs.unsynced).end_close(handle), Err);
                     fs.end_locks_of(caller, (ino, object, owner), move || done(result));
                 }),

@@ -106,13 +106,9 @@ impl Unsynced {
         if is_first || has_to { Err(Errno::EIO) } else { Ok(()) }
     }
 
-    /// What a close has to report.
-    pub fn end_close(&mut self, handle: u64) -> Result<(), Errno> {
-        if self.to_tell.get(&handle) != Some(&true) {
-            return Ok(());
-        }
-        self.to_tell.remove(&handle);
-        Err(Errno::EIO)
+    /// What a close has to report. It stays, for this may be the close of a copy (`WriteQueues::show_error`).
+    pub fn end_close(&self, handle: u64) -> Result<(), Errno> {
+        if self.to_tell.get(&handle) == Some(&true) { Err(Errno::EIO) } else { Ok(()) }
     }
 
     /// A descriptor is gone.
@@ -195,7 +191,7 @@ mod tests {
         let mut unsynced = Unsynced::default();
         let (writer, closer, reader, later) = (1, 2, 3, 4);
         unsynced.lost(F, &[writer, closer], &[writer, closer, reader]);
-        assert_eq!((unsynced.end_close(closer), unsynced.end_close(closer)), (EIO, Ok(())));
+        assert_eq!((unsynced.end_close(closer), unsynced.end_close(closer)), (EIO, EIO), "a copy, then itself");
         assert_eq!(unsynced.end_close(reader), Ok(()), "it wrote nothing");
         assert_eq!(unsynced.end_sync(&F, later), EIO, "no fsync has said it yet");
         assert_eq!(unsynced.end_sync(&F, later), Ok(()));

@@ -185,7 +185,8 @@ pub struct Waiter<A> {
 /// The queues of all inodes that have writes queued or in flight, and errors not yet reported.
 pub struct WriteQueues<A> {
     queues: HashMap<u64, Queue<A>>,
-    errors: HashMap<u64, Errno>,
+    /// By descriptor, with whether a close has shown it.
+    errors: HashMap<u64, (Errno, bool)>,
     total_bytes: usize,
     next_number: u64,
 }
@@ -254,7 +255,7 @@ impl<A> WriteQueues<A> {
         self.total_bytes = self.total_bytes + queue.bytes() - before;
         if let Some(errno) = failure {
             for handle in queue.handles() {
-                self.errors.entry(*handle).or_insert(errno);
+                self.errors.entry(*handle).or_insert((errno, false));
             }
             actions.push(Action::Invalidate(ino));
         }
@@ -346,7 +347,15 @@ impl<A> WriteQueues<A> {
 
     /// Takes the error that a descriptor has to report.
     pub fn take_error(&mut self, handle: u64) -> Option<Errno> {
-        self.errors.remove(&handle)
+        self.errors.remove(&handle).map(|(errno, _)| errno)
+    }
+
+    /// The same for a close, which leaves it there. A program that starts another one has a copy of each descriptor closed,
+    /// and nobody looks at that result: its own fsync would then succeed, with the data lost.
+    pub fn show_error(&mut self, handle: u64) -> Option<Errno> {
+        let (errno, is_shown) = self.errors.get_mut(&handle)?;
+        *is_shown = true;
+        Some(*errno)
     }
 
     /// A descriptor is gone: what it had to report and nobody asked for.
@@ -354,7 +363,7 @@ impl<A> WriteQueues<A> {
         if let Some(queue) = self.queues.get_mut(&ino) {
             queue.forget_handle(handle);
         }
-        self.errors.remove(&handle)
+        self.errors.remove(&handle).and_then(|(errno, is_shown)| (!is_shown).then_some(errno))
     }
 
     /// The threads that have waited since `before` or longer, for writes or for room.

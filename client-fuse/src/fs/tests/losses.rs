@@ -55,7 +55,7 @@ fn a_write_that_is_answered_after_the_loss_shows_it_and_is_not_lost() {
     write(&rig, ino, two, 5);
     assert_eq!(close(&rig, ino, two).take(), Ok(()), "what it wrote is there");
     assert_eq!(close(&rig, ino, one).take(), Err(Errno::EIO));
-    assert_eq!(close(&rig, ino, one).take(), Ok(()));
+    assert_eq!(close(&rig, ino, one).take(), Err(Errno::EIO), "the first was that of a copy");
     assert_eq!(fsync(&rig, ino, two, 5), Err(Errno::EIO), "no fsync has said it yet");
     assert_eq!(fsync(&rig, ino, two, 5), Ok(()));
     assert_eq!(rig.count_of("unsynced"), 0);
@@ -75,7 +75,7 @@ fn a_close_asks_the_brick_once_in_each_session() {
         rig.answer(says(loss));
         rig.answer(says(loss));
         assert_eq!(closes.map(|close| close.take()), [result, Ok(())]);
-        assert_eq!(close(&rig, ino, writer).take(), Ok(()));
+        assert_eq!(close(&rig, ino, writer).take(), result);
     }
 }
 

@@ -161,7 +161,11 @@ fn a_close_waits_and_reports_an_error_once_on_each_descriptor() {
     rig.answer(written(1));
     let results = closes.map(|close| close.take());
     assert_eq!(results, [Err(Errno::ENOSPC), Err(Errno::ENOSPC), Ok(())]);
+    // Those were copies, as a child process has them.
     for handle in [one, two] {
+        let fsync = rig.ask(|fs, a| fs.fsync(ME, (ino, handle), false, a));
+        rig.answer(done());
+        assert_eq!(fsync.take(), Err(Errno::ENOSPC));
         assert_eq!(rig.ask(|fs, a| fs.flush(ME, ino, (handle, OWNER), a)).take(), Ok(()));
     }
     assert_eq!(rig.fs.invalidations.next().map(|(ino, _)| ino), Some(ino), "the kernel's pages are wrong");
