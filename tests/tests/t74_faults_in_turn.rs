@@ -111,10 +111,12 @@ impl Site {
     fn fill(&self, node: usize) -> anyhow::Result<Duration> {
         let (filled, before) = (Instant::now(), self.recorders.refused());
         let path = self.disks[node - 1].path().join("filler");
-        let file = File::create(&path).at(&path)?;
-        let free = statvfs(self.disks[node - 1].path()).map(|space| space.f_bavail * space.f_frsize).at(&path)?;
-        fallocate(&file, FallocateFlags::empty(), 0, free - free / 200).at(&path)?;
-        drop(file);
+        // The programs take room between the two calls.
+        eventually_ok("the disk is filled", SEEN_WITHIN, || {
+            let file = File::create(&path).at(&path)?;
+            let free = statvfs(self.disks[node - 1].path()).map(|space| space.f_bavail * space.f_frsize).at(&path)?;
+            fallocate(&file, FallocateFlags::empty(), 0, free - free / 200).at(&path)
+        })?;
         eventually_ok("programs are told, or the member has left", SEEN_WITHIN, || {
             let status = self.safe.status(node % NODES + 1)?;
             let sets = status["sets"].as_array().context("no sets")?;

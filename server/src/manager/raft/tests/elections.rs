@@ -14,7 +14,7 @@ async fn what_the_leader_was_told_is_the_state_of_all() {
     let mut seen: watch::Receiver<Published> = mesh.member(leader % 3 + 1).watch();
     let outcome = mesh.member(leader).propose(rename(1, "alpha"), soon()).await.unwrap();
     assert_eq!(outcome, Outcome { number: 1, refusal: None });
-    mesh.member(leader).read_barrier(soon()).await.unwrap();
+    assert_eq!(mesh.leader(&[]).await, leader, "a majority still follows it");
     mesh.caught_up(leader).await;
     for number in 1..=3 {
         let member = mesh.member(number);
@@ -30,6 +30,8 @@ async fn what_the_leader_was_told_is_the_state_of_all() {
     let asked_wrongly = ProposeError::NotLeader { leader: Some(node(leader)) };
     assert_eq!(follower.propose(rename(2, "beta"), soon()).await, Err(asked_wrongly.clone()));
     assert_eq!(follower.read_barrier(soon()).await, Err(asked_wrongly));
+    let has_heard = |status: &RaftStatus| status.followers.values().all(|follower| follower.lag == 0);
+    mesh.member(leader).wait_for(soon(), has_heard).await.unwrap();
     let status = mesh.member(leader).status().await;
     assert_eq!((status.role, status.voters.len()), (Role::Leader, 3));
     assert!(status.last_log.is_some() && status.committed == status.last_log, "{status:?}");

@@ -3,7 +3,7 @@
 
 use crate::manager::cluster_db::ClusterDb;
 use crate::manager::raft::{
-    LinkError, ManagerThread, Outcome, PeerLink, Proposal, ProposeError, RaftCall, RaftMember, RaftStatus, Role, Timing,
+    LinkError, ManagerThread, Outcome, PeerLink, Proposal, ProposeError, RaftCall, RaftMember, RaftStatus, Timing,
 };
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
@@ -186,16 +186,22 @@ impl Mesh {
         self.dirs[&node(number)].path().join("cluster.json")
     }
 
-    /// The number of the node that leads, as a node that is not in `except` sees it.
+    /// The number of the node that leads, as a node that is not in `except` sees it. Elected is not enough: openraft lets
+    /// two that ask at once both win a term, the higher id last. Once a majority has followed one, it votes for no other.
     pub async fn leader(&self, except: &[u64]) -> u64 {
         let asked = (1..).find(|number| !except.contains(number) && self.nodes.contains_key(&node(*number))).unwrap();
         let except: BTreeSet<NodeId> = except.iter().copied().map(node).collect();
         let known = |status: &RaftStatus| status.leader.is_some_and(|leader| !except.contains(&leader));
-        let status = self.member(asked).wait_for(soon(), known).await.expect("a leader is elected");
-        let leader = (1..).find(|number| status.leader == Some(node(*number))).unwrap();
-        let leads = |status: &RaftStatus| status.role == Role::Leader;
-        self.member(leader).wait_for(soon(), leads).await.expect("who is followed knows that it leads");
-        leader
+        let give_up = soon();
+        loop {
+            let status = self.member(asked).wait_for(give_up, known).await.expect("a leader is elected");
+            let leader = (1..).find(|number| status.leader == Some(node(*number))).unwrap();
+            match self.member(leader).read_barrier(give_up).await {
+                Ok(()) => return leader,
+                Err(error) => assert!(Instant::now() < give_up, "no majority follows {leader}: {error}"),
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Proposes at whoever leads, again and again until it is done: what the asking node does.
