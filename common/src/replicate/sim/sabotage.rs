@@ -73,7 +73,7 @@ pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::HealsWithoutRecord, 1_900),
     (Sabotage::ForgetsTheJoiner, 0),
     (Sabotage::AppliesAsTheyCome, 0),
-    (Sabotage::GoesOnForTheFormer, 800),
+    (Sabotage::GoesOnForTheFormer, 22_389),
     (Sabotage::BelievesOlderCopies, 0),
 ];
 
