@@ -102,7 +102,7 @@ fn an_unpacked_archive_is_the_same_on_a_second_mount() {
         let source = Path::new("/usr/include");
         let second = cluster.second_mount("second", &[])?;
         shell(
-            "set -e; mkdir \"$2/include\"; tar -C \"$1\" -cf - . | tar -C \"$2/include\" -xpf -",
+            "set -e; mkdir \"$2/include\"; tar --format=posix -C \"$1\" -cf - . | tar -C \"$2/include\" -xpf -",
             &[&source, &cluster.mount()],
         )?
         .ok()?;
