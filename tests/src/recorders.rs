@@ -10,8 +10,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -29,22 +29,6 @@ struct Common {
     stop: AtomicBool,
     /// How often a disk was full.
     refused: AtomicU64,
-    /// Records that may still be begun, see `Recorders::at_most`.
-    left: Mutex<Option<u64>>,
-    freed: Condvar,
-}
-
-impl Common {
-    fn wait_for_turn(&self) {
-        let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut left = self.freed.wait_while(left, |left| *left == Some(0)).unwrap_or_else(PoisonError::into_inner);
-        *left = left.map(|left| left - 1);
-    }
-
-    fn allow(&self, count: Option<u64>) {
-        *self.left.lock().unwrap_or_else(PoisonError::into_inner) = count;
-        self.freed.notify_all();
-    }
 }
 
 /// Programs at work.
@@ -89,7 +73,6 @@ fn work(root: &Path, who: usize, common: &Common, count: &AtomicU64) -> anyhow::
         if common.stop.load(Ordering::Relaxed) {
             break;
         }
-        common.wait_for_turn();
         let (text, [new, kept, link]) = (record(who, number), paths(root, who, number));
         with_room(common, || log.write_all(text.as_bytes())).at(&shared)?;
         with_room(common, || {
@@ -138,15 +121,6 @@ impl Recorders {
         };
         let threads = (0..count).map(start).collect();
         Ok(Recorders { common, counts, threads })
-    }
-
-    /// Runs `work` beside so many records at most. What takes longer the more records there are would else make each round
-    /// longer than the last by a factor.
-    pub fn at_most<R>(&self, count: u64, work: impl FnOnce() -> R) -> R {
-        self.common.allow(Some(count));
-        let result = work();
-        self.common.allow(None);
-        result
     }
 
     fn counted(&self) -> Vec<u64> {
