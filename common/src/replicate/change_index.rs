@@ -88,8 +88,7 @@ impl ChangeIndex {
                 Key::Data { gfid, start, end: TO_END } => self.put(Noted::Tail(*gfid, start / BLOCK_BYTES), position),
                 Key::Data { gfid, start, end } => {
                     let (first, behind) = (start / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
-                    let known = self.blocks.get(gfid).copied().unwrap_or_default();
-                    if behind - first > (BLOCKS_PER_FILE_MAX.saturating_sub(known)) as u64 {
+                    if !self.has_room(*gfid, first, behind) {
                         self.put(Noted::Tail(*gfid, first), position);
                     } else {
                         (first..behind).for_each(|block| self.put(Noted::Block(*gfid, block), position));
@@ -100,6 +99,13 @@ impl ChangeIndex {
         if self.last.len() > self.keys_max.unwrap_or(KEYS_MAX) {
             self.give_up_half();
         }
+    }
+
+    /// Whether these blocks of a file can be noted one by one. Those that are noted already take no more room.
+    fn has_room(&self, gfid: Gfid, first: u64, behind: u64) -> bool {
+        let room = BLOCKS_PER_FILE_MAX.saturating_sub(self.blocks.get(&gfid).copied().unwrap_or_default()) as u64;
+        let noted = || self.last.range(Noted::Block(gfid, first)..Noted::Block(gfid, behind)).count() as u64;
+        behind - first <= room || behind - first <= room + noted()
     }
 
     fn put(&mut self, noted: Noted, position: Position) {
@@ -337,5 +343,18 @@ mod tests {
         stored.insert(Noted::Object(F).encode(), at(1));
         let mut garbage = ChangeIndex::restore(at(1), at(3), stored).unwrap();
         assert_eq!(garbage.take_unstored().keys, [(Noted::Object(F).encode(), None)], "it goes with the next part");
+    }
+
+    #[test] // R9
+    fn a_block_that_is_noted_already_needs_no_room() {
+        let blocks = |first: u64, count: u64| Key::Data {
+            gfid: F,
+            start: first * BLOCK_BYTES,
+            end: (first + count) * BLOCK_BYTES,
+        };
+        let (mut index, full) = (ChangeIndex::default(), Position { epoch: 1, seq: 1 });
+        index.note(full, &[blocks(0, BLOCKS_PER_FILE_MAX as u64)]);
+        index.note(Position { seq: 2, ..full }, &[blocks(80, 1)]);
+        assert_eq!(index.since(full).unwrap().collect::<Vec<_>>(), [blocks(80, 1)]);
     }
 }
