@@ -4,6 +4,7 @@ PREFIX ?= /usr/local
 DESTDIR ?=
 CARGO ?= cargo
 BINARIES := brickd brickfs brickctl
+PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
 # mount(8) looks for brickfs in these directories only.
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
 SOAK_ROUNDS ?= 10
@@ -101,20 +102,20 @@ fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
 
 build:
-	$(CARGO) build --release --workspace
+	$(CARGO) build --release $(PROGRAMS)
 
 try: root deps build
 	target/release/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
 
 test: root deps tools build
-	$(CARGO) test --release --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
+	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
 
 verify: root deps tools
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(CARGO) build --release --workspace
-	$(CARGO) test --release --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
+	$(CARGO) build --release $(PROGRAMS)
+	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
 
 fix:
@@ -125,8 +126,8 @@ bench: build
 	$(CARGO) bench -p brickfs-benches --benches
 
 sim:
-	BRICKFS_SIM_NODES=$(SIM_NODES) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --release -p brickfs-server sim::
-	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --release -p brickfs-common --lib replicate::sim::no_history -- --nocapture
+	BRICKFS_SIM_NODES=$(SIM_NODES) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server sim::
+	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-common --lib replicate::sim::no_history -- --nocapture
 
 # What a fuzzer finds is in fuzz/artifacts, with the command that runs it again; what it learned stays in target/fuzz.
 fuzz: fuzz-tools
@@ -141,7 +142,7 @@ fuzz: fuzz-tools
 soak: root deps tools fuzz-tools build
 	@for round in $$(seq 1 $(SOAK_ROUNDS)); do \
 	  echo "soak round $$round of $(SOAK_ROUNDS)"; \
-	  SOAK=1 $(CARGO) test --release --workspace $(NOT_TESTED) -- --test-threads=1 || exit 1; \
+	  SOAK=1 $(CARGO) test --workspace $(NOT_TESTED) -- --test-threads=1 || exit 1; \
 	done
 	$(MAKE) fuzz
 

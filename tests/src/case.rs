@@ -107,7 +107,7 @@ impl Case {
 impl Drop for Case {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("to run it again: BRICKFS_SEED={} cargo test --release -- --exact {}", self.seed, self.name);
+            eprintln!("to run it again: BRICKFS_SEED={} cargo test -- --exact {}", self.seed, self.name);
             for scratch in lock(&self.scratches).iter() {
                 show_logs(scratch.path());
             }

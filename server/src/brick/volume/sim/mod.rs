@@ -268,7 +268,7 @@ fn run_seed(seed: u64, loses_power: bool) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{}seed {seed}, {:?}, {:?}:\n{}\nreplay: BRICKFS_SIM_SEED={seed} cargo test --release -p brickfs-server sim::seeds",
+        "{}seed {seed}, {:?}, {:?}:\n{}\nreplay: BRICKFS_SIM_SEED={seed} cargo test -p brickfs-server sim::seeds",
         sim.cluster.shared.history(),
         sim.cluster.shape,
         sim.weather,
