@@ -25,11 +25,7 @@ macro_rules! id128 {
             }
             /// The 32 lower-case hexadecimal digits, without dashes.
             pub fn hex(&self) -> String {
-                use fmt::Write as _;
-                self.0.iter().fold(String::with_capacity(32), |mut text, byte| {
-                    let _ = write!(text, "{byte:02x}");
-                    text
-                })
+                format!("{:032x}", u128::from_be_bytes(self.0))
             }
         }
         impl fmt::Display for $name {

@@ -3,16 +3,19 @@
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
 use super::dirs::{limbo_gfid, read_meta_of_dir};
-use super::{PosixStore, ReadError, claim_path, dir_handle_path, errno, handle_path, open_dir, proc_path, records};
+use super::{
+    PosixStore, ReadError, claim_path, dir_handle_path, errno, handle_path, open_dir, proc_path, read_meta, records,
+    xattr_at,
+};
 use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::format::DOT_DIR;
-use crate::brick::meta::{HAS_DEFAULT_ACL, Meta};
+use crate::brick::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::replica::overwrites::Overwriting;
 use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use rustix::fs::{Access, AtFlags, Mode, OFlags, Stat, StatxFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat, StatxFlags};
 use std::os::fd::AsFd as _;
 
 /// Lines about damage that are kept for `volume status`.
@@ -126,13 +129,7 @@ impl BrickStore for PosixStore {
             Err(Errno::ENOENT) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Cheaper than the way through /proc, and what is to be made is not there.
-        let found = rustix::fs::accessat(&*dir, name, Access::EXISTS, AtFlags::SYMLINK_NOFOLLOW);
-        if found == Err(rustix::io::Errno::NOENT) {
-            self.seen.put(parent, name, None);
-            return Ok(None);
-        }
-        let meta = match self.read_meta_at(&proc_path(dir.as_fd(), name)) {
+        let meta = match read_meta(|bytes| xattr_at::read(dir.as_fd(), name, META_XATTR, bytes)) {
             Ok(meta) => meta,
             Err(ReadError::Errno(error)) => return Err(error),
             Err(ReadError::Damaged(problem)) => {

@@ -29,6 +29,7 @@ mod records;
 mod redo;
 mod seen;
 mod transactions;
+mod xattr_at;
 
 use super::BrickStore;
 use crate::brick::effect::Stamp;
@@ -227,18 +228,7 @@ impl PosixStore {
     }
 
     fn read_meta_at(&self, path: &[u8]) -> Result<Option<Meta>, ReadError> {
-        let mut bytes = [0u8; META_LEN_MAX];
-        let problem = match rustix::fs::lgetxattr(path, META_XATTR, &mut bytes[..]) {
-            Ok(n) => match Meta::decode(&bytes[..n]) {
-                Ok(meta) => return Ok(Some(meta)),
-                Err(error @ (MetaError::Damaged | MetaError::Newer(_))) => error.to_string(),
-            },
-            Err(rustix::io::Errno::NOENT) => return Ok(None),
-            Err(rustix::io::Errno::NODATA) => "it has no record of ours".to_owned(),
-            Err(rustix::io::Errno::RANGE) => "the record is damaged".to_owned(),
-            Err(error) => return Err(ReadError::Errno(errno(error))),
-        };
-        Err(ReadError::Damaged(problem))
+        read_meta(|bytes| rustix::fs::lgetxattr(path, META_XATTR, bytes))
     }
 
     /// The record of a file by a handle or another path of ours.
@@ -298,6 +288,22 @@ impl PosixStore {
         }
         Ok(names)
     }
+}
+
+/// An object's record from the xattr that `read` gives; `None` if there is no such object.
+fn read_meta(read: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Result<Option<Meta>, ReadError> {
+    let mut bytes = [0u8; META_LEN_MAX];
+    let problem = match read(&mut bytes) {
+        Ok(n) => match Meta::decode(&bytes[..n]) {
+            Ok(meta) => return Ok(Some(meta)),
+            Err(error @ (MetaError::Damaged | MetaError::Newer(_))) => error.to_string(),
+        },
+        Err(rustix::io::Errno::NOENT) => return Ok(None),
+        Err(rustix::io::Errno::NODATA) => "it has no record of ours".to_owned(),
+        Err(rustix::io::Errno::RANGE) => "the record is damaged".to_owned(),
+        Err(error) => return Err(ReadError::Errno(errno(error))),
+    };
+    Err(ReadError::Damaged(problem))
 }
 
 /// Why a record could not be read.
