@@ -271,6 +271,11 @@ impl<S: BrickStore> Volume<S> {
 
     /// Why a name is not there: ENOENT in a directory that lives.
     async fn absent(&self, parent: ObjectRef, name: &Name) -> Errno {
+        // The reply waits for the set that was asked, which may be the home of what the name once led to (R5, R10).
+        let set = self.lock().dentry_set(&parent.gfid, name);
+        if self.is_here(set) && !self.settle_reply(set).await {
+            return Errno::EHOSTDOWN;
+        }
         match self.is_alive_here(parent, name) {
             Ok(true) => Errno::ENOENT,
             Ok(false) => self.directory(parent).await.err().unwrap_or(Errno::ENOENT),
