@@ -55,6 +55,20 @@ pub fn drive(shared: &Shared, runtime: &Runtime) {
     }
 }
 
+/// Sends what is due and does not wait for the answers: the caller drives the session later, unless somebody else does by then.
+pub fn send_ahead(shared: &Shared, runtime: &Runtime) {
+    if !shared.take_wheel() {
+        return;
+    }
+    let wheel = Wheel(shared);
+    runtime.block_on(async {
+        shared.wake_stream();
+        tokio::task::yield_now().await;
+    });
+    std::mem::forget(wheel);
+    shared.free_wheel();
+}
+
 /// Left with calls waiting, also when what is called from the session panics.
 struct Wheel<'a>(&'a Shared);
 

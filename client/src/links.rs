@@ -310,6 +310,9 @@ impl Links {
     /// one may submit to another.
     pub fn drive(&self) {
         loop {
+            // So that the other nodes work while the first one is waited for: a listing asks all.
+            let others = self.all().filter(|link| link.shared.needs_driver()).skip(1);
+            others.for_each(|link| driving::send_ahead(&link.shared, &link.runtime));
             self.all().for_each(|link| driving::drive(&link.shared, &link.runtime));
             let is_one = self.all().nth(1).is_none();
             if is_one || !self.all().any(|link| link.shared.needs_driver()) {

@@ -65,6 +65,12 @@ impl Shared {
         is_quiet
     }
 
+    /// Leaves the wheel to whoever comes; who does so while calls are due comes back.
+    pub(crate) fn free_wheel(&self) {
+        let mut state = self.lock();
+        (state.wheel, state.free_since) = (Wheel::Free, Some(Instant::now()));
+    }
+
     /// Whether locks are waited for that may be granted soon.
     pub(crate) fn expects_locks(&self) -> bool {
         self.lock().pending.has_unsettled()
