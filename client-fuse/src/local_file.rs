@@ -4,13 +4,11 @@
 //! Only for reading, and only what needs no sleep: the threads that serve the kernel never wait for a disk. All
 //! else is asked of the brick, errors too.
 
-#![allow(unsafe_code)] // rustix's preadv2 takes initialised room only: 256 KiB of zeros for each read
-
+use brickfs_client::page_cache;
 use brickfs_common::fop::Descriptor;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
-use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// `statfs::f_type` of tmpfs (magic.h): it has no RWF_NOWAIT, and sleeps for swapped pages only.
@@ -69,25 +67,10 @@ impl LocalFile {
     fn read_some(&self, data: &mut Vec<u8>, offset: u64) -> rustix::io::Result<usize> {
         let at = offset + data.len() as u64;
         match self.manner() {
-            Manner::NoWait => self.read_cached(data, at),
+            Manner::NoWait => page_cache::read(&self.file.0, data, at),
             Manner::Plain => rustix::io::pread(&self.file.0, spare_capacity(data), at),
             Manner::Never => Err(Errno::AGAIN),
         }
-    }
-
-    /// Reads what the page cache has into the spare room; AGAIN if it has nothing there.
-    fn read_cached(&self, data: &mut Vec<u8>, at: u64) -> rustix::io::Result<usize> {
-        let at = i64::try_from(at).map_err(|_| Errno::INVAL)?;
-        let room = data.spare_capacity_mut();
-        let room = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
-        // SAFETY: the iovec is the vector's own spare room, which nothing else refers to.
-        let read = unsafe { libc::preadv2(self.file.0.as_raw_fd(), &raw const room, 1, at, libc::RWF_NOWAIT) };
-        let read = usize::try_from(read)
-            .map_err(|_| Errno::from_io_error(&std::io::Error::last_os_error()))
-            .map_err(|errno| errno.unwrap_or(Errno::IO))?;
-        // SAFETY: preadv2(2) has written this many bytes to the front of the spare room.
-        unsafe { data.set_len(data.len() + read) };
-        Ok(read)
     }
 
     fn choose_manner(&self) {

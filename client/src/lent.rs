@@ -27,8 +27,9 @@ use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Pieces of which there is room at once. More than what is on its way (2 MiB), for an answer may be late.
-const SLOTS: u32 = 8;
+/// Pieces of which there is room at once. The kernel reads four ahead of each program, and what finds no room takes the
+/// socket. The slot that was used last is used next, so the others take no memory until they are needed.
+const SLOTS: u32 = 32;
 /// Bytes of the memory of a session.
 const LENT_BYTES: usize = PIECE_BYTES * SLOTS as usize;
 /// Less goes with the message: it costs more to look after than to copy.

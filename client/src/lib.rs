@@ -11,6 +11,7 @@ mod numbers;
 pub mod open_files;
 mod opens;
 mod outgoing;
+pub mod page_cache;
 mod pending;
 mod placing;
 pub mod polling;
