@@ -18,6 +18,10 @@
 //!
 //! Owner, mode and times of a file that is being written may be changed through the queue as well (`changes.rs`): what
 //! unpacks or copies files sets all three of each before it closes it. What shows them, and the close, waits.
+//!
+//! One queue at a time may be *plugged*, as Linux plugs those of disks: its first small write stays here, with what is merged
+//! into it and the changes behind it, until somebody waits for it, it is large, or the driver has another call to send. So a
+//! small file costs one message between its making and its close.
 
 mod changes;
 mod queue;
@@ -49,6 +53,8 @@ pub const CROWDED_PIECE_BYTES: usize = 128 << 10;
 pub enum Answered {
     /// When it is queued.
     Queued,
+    /// The same, and it waits for what follows it; see the module.
+    Plugged,
     /// With its own result.
     Done,
 }
@@ -187,13 +193,15 @@ pub struct WriteQueues<A> {
     queues: HashMap<u64, Queue<A>>,
     /// By descriptor, with whether a close has shown it.
     errors: HashMap<u64, (Errno, bool)>,
+    /// The inode whose queue was plugged last; no other one is.
+    plugged: Option<u64>,
     total_bytes: usize,
     next_number: u64,
 }
 
 impl<A> Default for WriteQueues<A> {
     fn default() -> Self {
-        WriteQueues { queues: HashMap::new(), errors: HashMap::new(), total_bytes: 0, next_number: 0 }
+        WriteQueues { queues: HashMap::new(), errors: HashMap::new(), plugged: None, total_bytes: 0, next_number: 0 }
     }
 }
 
@@ -202,9 +210,14 @@ impl<A> WriteQueues<A> {
     pub fn push(&mut self, write: Write<A>, now: Instant) -> Vec<Action<A>> {
         self.next_number += 1;
         let size = write.data.len();
-        let mut actions = Vec::with_capacity(2);
         let ino = write.ino;
+        // An answer that is withheld waits for one of the brick.
+        let plugs = write.answered == Answered::Plugged && self.total_bytes + size <= TOTAL_BYTES;
+        let mut actions = if plugs && self.plugged == Some(ino) { Vec::new() } else { self.unplug() };
         let queue = self.queues.entry(ino).or_insert_with(|| Queue::new(ino));
+        if plugs && queue.is_empty() {
+            (queue.is_plugged, self.plugged) = (true, Some(ino));
+        }
         let before = queue.bytes();
         let answer = queue.push(write, self.next_number);
         queue.send_ready(&mut actions);
@@ -215,6 +228,17 @@ impl<A> WriteQueues<A> {
             } else {
                 actions.push(Action::Answer(answer, Ok(size as u32)));
             }
+        }
+        actions
+    }
+
+    /// Sends what is plugged. To be called before any other call is sent, and several times a second.
+    pub fn unplug(&mut self) -> Vec<Action<A>> {
+        let mut actions = Vec::new();
+        if let Some(queue) = self.plugged.take().and_then(|ino| self.queues.get_mut(&ino))
+            && std::mem::take(&mut queue.is_plugged)
+        {
+            queue.send_ready(&mut actions);
         }
         actions
     }

@@ -71,6 +71,8 @@ pub struct Queue<A> {
     /// Descriptors that had writes answered before they were done, since the queue was last empty.
     handles: Vec<u64>,
     bytes: usize,
+    /// Nothing of it has been sent, and nothing is while it has one small write.
+    pub is_plugged: bool,
 }
 
 impl<A> Queue<A> {
@@ -85,6 +87,7 @@ impl<A> Queue<A> {
             waiters: Vec::new(),
             handles: Vec::new(),
             bytes: 0,
+            is_plugged: false,
         }
     }
 
@@ -158,7 +161,7 @@ impl<A> Queue<A> {
 
     /// Queues a write; gives back the answer that is due now, with who waits for it.
     pub fn push(&mut self, write: Write<A>, number: u64) -> Option<(A, u32)> {
-        let (pid, is_behind) = (write.caller.pid, write.answered == Answered::Queued);
+        let (pid, is_behind) = (write.caller.pid, write.answered != Answered::Done);
         if is_behind && !self.handles.contains(&write.handle) {
             self.handles.push(write.handle);
         }
@@ -246,6 +249,10 @@ impl<A> Queue<A> {
     }
 
     fn send(&mut self, may_hold: bool, actions: &mut Vec<Action<A>>) {
+        self.is_plugged &= may_hold && self.waiting.len() == 1 && self.bytes < HELD_BYTES;
+        if self.is_plugged {
+            return;
+        }
         if !self.changes.are_submitted() {
             return; // what follows a change must not overtake it on the way to the stream
         }

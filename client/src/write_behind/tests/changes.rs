@@ -131,7 +131,7 @@ fn changes_are_bounded() {
 /// where one of both is a change.
 #[test]
 fn writes_and_changes_keep_their_order_on_the_stream() {
-    for seed in 0..300 {
+    for seed in 0..600 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut queues: WriteQueues<u32> = WriteQueues::default();
         let (mut in_hand, mut stream) = (Vec::<VecDeque<Action<u32>>>::new(), Vec::new());
@@ -145,7 +145,8 @@ fn writes_and_changes_keep_their_order_on_the_stream() {
             } else {
                 let Write { ino, handle, object, caller, flags, .. } = write(1, 0, 1, "");
                 let (offset, data) = (u64::from(step), Bytes::from_static(b"x"));
-                let (piece_bytes, answered) = (usize::MAX, Answered::Queued);
+                let (piece_bytes, answered) =
+                    (usize::MAX, if seed < 300 { Answered::Queued } else { Answered::Plugged });
                 let write =
                     Write { ino, handle, object, caller, flags, offset, data, piece_bytes, answered, answer: step };
                 queues.push(write, Instant::now())

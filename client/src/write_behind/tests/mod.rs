@@ -364,3 +364,23 @@ fn apply_one(rig: &mut Rig, rng: &mut StdRng, brick: &mut [u8]) {
     let count = piece.data.len() as u32;
     rig.brick_answers(index, Ok(count));
 }
+
+#[test]
+fn a_plug_holds_one_small_write_with_what_is_merged_into_it() {
+    fn plugged(offset: u64, size: usize) -> Write<&'static str> {
+        Write { answered: Answered::Plugged, ..write(1, offset, size, "plugged") }
+    }
+    let sent_after = |then: fn(&mut Rig)| {
+        let mut rig = Rig::new();
+        rig.push(plugged(0, 10));
+        rig.push(plugged(10, 10));
+        assert_eq!((rig.offsets(), rig.take_answers().len()), (vec![], 2));
+        then(&mut rig);
+        rig.offsets()
+    };
+    assert_eq!(sent_after(|rig| rig.wait(Range::new(3, 1), "a read")), [(0, 20)]);
+    assert_eq!(sent_after(|rig| rig.push(plugged(20, 128 << 10))), [(0, 20 + (128 << 10))]);
+    assert_eq!(sent_after(|rig| rig.push(plugged(50, 1))), [(0, 20), (50, 1)]);
+    assert_eq!(sent_after(|rig| rig.push(through(write(2, 50, 1, "direct")))), [(0, 20), (50, 1)]);
+    assert_eq!(sent_after(|rig| rig.push(Write { ino: INO + 1, ..plugged(0, 1) })), [(0, 20)]);
+}
