@@ -117,6 +117,8 @@ pub enum Fop {
     LookupOpen {
         parent: ObjectRef,
         name: Name,
+        /// As of `Open`.
+        wants_content: bool,
     },
     GetAttr {
         object: ObjectRef,
@@ -162,6 +164,8 @@ pub enum Fop {
         writes: bool,
         /// For reading: the brick's file may come with the reply.
         wants_descriptor: bool,
+        /// Where that does not, all of a file of `CONTENT_MAX_BYTES` at most may be the answer. Its access time stays.
+        wants_content: bool,
     },
     Release {
         object: ObjectRef,
@@ -535,6 +539,8 @@ pub const FEATURE_LENT_DATA: u64 = 1;
 pub const FEATURE_STAND_IN: u64 = 2;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
+/// Largest file that comes with the answer to its open, in bytes: sending so much in vain costs about one round trip.
+pub const CONTENT_MAX_BYTES: u32 = 60 * 1024;
 /// Longest message that a decoder accepts, in bytes: one piece, its names and some room.
 pub const MESSAGE_MAX_BYTES: usize = PIECE_BYTES + 256 * 1024;
 /// Longest message that a server accepts, in bytes: a greeting tells of all that a client has open and locked.

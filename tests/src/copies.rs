@@ -57,8 +57,13 @@ impl Copies {
 
     /// Mounts the volume by a node, on `name` in the directory.
     pub fn mount(&self, node: usize, name: &str) -> anyhow::Result<Mount> {
+        self.mount_with(node, name, &["-o", "strict"])
+    }
+
+    /// The same with these arguments instead of `-o strict`.
+    pub fn mount_with(&self, node: usize, name: &str, args: &[&str]) -> anyhow::Result<Mount> {
         let source = format!("{}:/{VOLUME}", name_of(node));
-        Mount::start(&self.nodes.socket(node), &source, &self.dir.join(name), &["-o", "strict"])
+        Mount::start(&self.nodes.socket(node), &source, &self.dir.join(name), args)
     }
 
     /// `volume status` by a node.

@@ -134,6 +134,8 @@ fn files_in_the_making_survive_brickd() {
             rustix::fs::fchown(&file, Some(Uid::from_raw(0)), Some(Gid::from_raw(0)))?;
             rustix::fs::fchmod(&file, Mode::from_raw_mode(0o4711))?;
             if is_late {
+                // Any other call takes them along to the brick.
+                rustix::fs::fstatvfs(&file)?;
                 cluster.kill_brickd()?;
             }
             let close = std::thread::spawn(move || brickfs_tests::close::close(file));

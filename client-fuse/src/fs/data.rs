@@ -34,7 +34,8 @@ impl Fs {
     /// Reads; own writes show.
     pub fn read(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
         let (offset, size) = at;
-        let object = match self.usable_file(handle) {
+        let file = self.usable_file(handle);
+        let object = match file {
             Ok(file) => Ok(file.object),
             Err(Errno::EBADF) => self.object(ino),
             Err(errno) => Err(errno),
@@ -44,7 +45,11 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         if !self.is_busy(ino) {
-            return self.read_written(caller, object, at, done);
+            let is_cached = file.is_ok_and(|file| !file.direct);
+            return match is_cached.then(|| self.read_content(caller, object, at, Instant::now())).flatten() {
+                Some(data) => done(Ok(data)),
+                None => self.read_written(caller, object, at, done),
+            };
         }
         let range = Range::new(offset, u64::from(size));
         self.after_writes(ino, range, caller.pid, move |fs, waited| match waited {
@@ -123,6 +128,12 @@ impl Fs {
         let data = Bytes::copy_from_slice(write.data);
         let is_large = data.len() > CROWDED_PIECE_BYTES;
         let is_split = is_large && self.backend.is_crowded();
+        let now = Instant::now();
+        let answered = match is_through {
+            true => Answered::Done,
+            false if lock(&self.tables).may_plug(write.ino, write.handle, now) => Answered::Plugged,
+            false => Answered::Queued,
+        };
         let mut writes = lock(&self.writes);
         if let Some(errno) = writes.take_error(write.handle) {
             drop(writes);
@@ -137,11 +148,11 @@ impl Fs {
             data,
             flags: WriteFlags { append: file.append, kill_priv: write.kill_priv, sync: file.sync },
             piece_bytes: if is_split { CROWDED_PIECE_BYTES } else { PIECE_BYTES },
-            answered: if is_through { Answered::Done } else { Answered::Queued },
+            answered,
             answer: done,
         };
         let (ino, end) = (write.ino, write.offset.saturating_add(write.data.len() as u64));
-        let actions = writes.push(write, Instant::now());
+        let actions = writes.push(write, now);
         drop(writes);
         if is_through {
             lock(&self.tables).changed(ino)
@@ -172,8 +183,9 @@ impl Fs {
 
     fn send(self: &Arc<Self>, piece: Piece) -> Vec<Action<Reply<u32>>> {
         let Piece { ino, id, handle, object, caller, offset, data, flags } = piece;
+        self.send_accesses();
         let changing = self.changing((ino, object), Some(handle), Some(id));
-        self.submit(caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
+        self.submit_now(None, caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
             if !flags.sync {
                 fs.note_unsynced(changing, &reply);
             }

@@ -25,6 +25,11 @@ pub struct Creating<'a> {
     pub flags: i32,
 }
 
+/// Whether a file that is opened with these flags is read through the page cache, and no more than that.
+fn is_for_reading(flags: i32) -> bool {
+    flags & (libc::O_ACCMODE | libc::O_DIRECT | libc::O_TRUNC) == libc::O_RDONLY
+}
+
 impl Fs {
     /// Opens a file. What the brick counts as open already is opened without asking it.
     pub fn open(self: &Arc<Self>, caller: Caller, ino: u64, flags: i32, done: Reply<Opened>) {
@@ -34,6 +39,7 @@ impl Fs {
         };
         let truncate = flags & libc::O_TRUNC != 0;
         lock(&self.tables).opens(&object.gfid);
+        lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
             return done(Ok(self.opened(caller, object, flags)));
         }
@@ -63,12 +69,14 @@ impl Fs {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
         let wants_descriptor = reads && lock(&self.holds).has_room_for_files();
-        let fop = Fop::Open { object, truncate, writes, wants_descriptor };
+        let wants_content = is_for_reading(flags) && lock(&self.tables).may_be_late(ino);
+        let fop = Fop::Open { object, truncate, writes, wants_descriptor, wants_content };
         self.submit(caller, fop, move |fs, mut reply, asked| match reply.result {
             Ok(_) => {
                 fs.learn(reply.attr.as_ref(), asked);
                 lock(&fs.holds).opened(object);
                 fs.keep_file(&object, &mut reply);
+                fs.keep_content(caller, &reply, asked);
                 done(Ok(fs.opened(caller, object, flags)));
             }
             Err(errno) => {
@@ -101,6 +109,7 @@ impl Fs {
     }
 
     fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
+        lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
         Opened { handle: lock(&self.files).open(file), file, is_read_only }
@@ -167,6 +176,7 @@ impl Fs {
 
     /// A descriptor is gone.
     fn let_go(&self, object: ObjectRef) {
+        lock(&self.contents).forget(&object.gfid);
         let due = lock(&self.holds).closed(&object.gfid, Instant::now());
         self.send_releases(due);
     }

@@ -175,7 +175,8 @@ impl Fs {
 
     /// An open file is closed for good: what is left was its own.
     pub(super) fn end_locks_through(self: &Arc<Self>, ino: u64, handle: u64, object: ObjectRef) {
-        for owner in lock(&self.lock_owners).take(ino, |(_, last)| *last == handle) {
+        let owners = lock(&self.lock_owners).take(ino, |(_, last)| *last == handle);
+        for owner in owners {
             self.submit(Caller::default(), all_of(object, owner), |_, _, _| ());
         }
     }

@@ -3,11 +3,12 @@
 //!
 //! No method but `drive` blocks: an answer that is not known here goes out where the session is driven.
 //!
-//! Locks: `tables`, `files`, `holds`, `dirs`, `writes`, `unsynced`, `unsynced_dirs` and `lock_owners` are each held for a few
-//! lines, never two at once, and never while an operation is submitted or an answer is given.
+//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs` and `lock_owners` are each
+//! held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
 
 mod attrs;
 mod backend;
+mod contents;
 mod data;
 mod dir_stream;
 mod dir_sync;
@@ -33,7 +34,9 @@ use brickfs_client::{open_files, signals};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
+use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;
+use contents::Contents;
 pub use data::Writing;
 use dir_sync::UnsyncedDirs;
 pub use files::Creating;
@@ -93,6 +96,7 @@ pub struct Fs {
     tables: Mutex<Tables>,
     files: Mutex<Handles<OpenFile>>,
     holds: Mutex<Holds>,
+    contents: Mutex<Contents>,
     dirs: Mutex<Handles<Arc<Mutex<OpenDir>>>>,
     writes: Mutex<WriteQueues<Reply<u32>>>,
     unsynced: Mutex<Unsynced>,
@@ -123,6 +127,7 @@ impl Fs {
             tables: Mutex::new(Tables::new(root, timeout)),
             files: Mutex::default(),
             holds: Mutex::new(Holds::new(timeout, open_files::for_caches())),
+            contents: Mutex::default(),
             dirs: Mutex::default(),
             writes: Mutex::default(),
             unsynced: Mutex::default(),
@@ -159,9 +164,48 @@ impl Fs {
         fop: Fop,
         done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
     ) {
+        self.submit_at(None, caller, fop, done);
+    }
+
+    /// The same at the set that will probably be the one to run it. If it is not, it says which one is.
+    fn submit_at(
+        self: &Arc<Self>,
+        set: Option<SetId>,
+        caller: Caller,
+        fop: Fop,
+        done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
+    ) {
+        self.send_deferred();
+        self.submit_now(set, caller, fop, done);
+    }
+
+    /// The same for writes, whose queues have put them in order.
+    fn submit_now(
+        self: &Arc<Self>,
+        set: Option<SetId>,
+        caller: Caller,
+        fop: Fop,
+        done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
+    ) {
         self.note_changed_names(&fop);
-        let (fs, asked) = (self.clone(), self.asked());
-        self.backend.submit(caller, fop, Box::new(move |reply| done(&fs, reply, asked)));
+        let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
+        let done = Box::new(move |reply| {
+            if outdates {
+                lock(&fs.contents).forget_all(Instant::now());
+            }
+            done(&fs, reply, asked);
+        });
+        match set {
+            Some(set) => self.backend.submit_to(set, caller, fop, done),
+            None => self.backend.submit(caller, fop, done),
+        }
+    }
+
+    /// Sends what only waits for another call to share a message with. It came first, and goes first.
+    fn send_deferred(self: &Arc<Self>) {
+        self.send_accesses();
+        let actions = lock(&self.writes).unplug();
+        self.perform(actions);
     }
 
     /// Runs `then` when the writes of the inode that are queued now and touch the range are done.
@@ -275,6 +319,7 @@ impl Fs {
     /// reached. What was closed last is still held open: without a word from here a brick would keep it for a lease, also if it
     /// is removed.
     pub fn end(self: &Arc<Self>) {
+        self.send_deferred();
         let (sender, answers) = mpsc::channel();
         let busy: Vec<u64> = lock(&self.writes).busy().collect();
         for ino in busy {
@@ -302,8 +347,9 @@ impl Fs {
         while answers.recv_timeout(timeout).is_ok() {}
     }
 
-    /// Called several times a second: ends holds, and the waiting of threads that have a signal to act on.
+    /// Called several times a second: sends what is deferred, ends holds and the waiting of threads that have a signal to act on.
     pub fn tick(self: &Arc<Self>, now: Instant) {
+        self.send_deferred();
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };

@@ -18,22 +18,28 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         let session = self.backend.session();
-        let (lacks_name, expects_open) = {
+        let (lacks_name, expects_open, may_be_late) = {
             let mut tables = lock(&self.tables);
             tables.in_session(session);
-            (tables.lacks_name(tables.key(parent, name), Instant::now()), tables.expects_open(parent))
+            (
+                tables.lacks_name(tables.key(parent, name), Instant::now()),
+                tables.expects_open(parent),
+                tables.may_be_late(parent),
+            )
         };
         if lacks_name {
             return done(Err(Errno::ENOENT));
         }
         let (parent_ref, name) = (object, wire_name);
+        let wants_content = may_be_late && lock(&self.contents).are_wanted;
         let fop = match expects_open && lock(&self.holds).has_room() {
-            true => Fop::LookupOpen { parent: parent_ref, name: name.clone() },
+            true => Fop::LookupOpen { parent: parent_ref, name: name.clone(), wants_content },
             false => Fop::Lookup { parent: parent_ref, name: name.clone() },
         };
         self.submit(caller, fop, move |fs, mut reply, asked| {
             let name = name.as_bytes();
             fs.opened_ahead(&mut reply);
+            fs.keep_content(caller, &reply, asked);
             {
                 let mut tables = lock(&fs.tables);
                 if reply.result.is_ok() {

@@ -1,4 +1,5 @@
-//! Names that go or move: unlink, rmdir, rename.
+//! Names that go or move: unlink, rmdir, rename. The home of the object runs these, so they are sent there where it is known:
+//! after a rename it is not the set of the name.
 
 use super::names::outcome_of;
 use super::{Fs, Reply, lock};
@@ -49,7 +50,7 @@ impl Fs {
             (key, target, target.and_then(|ino| tables.object(ino)))
         };
         self.end_holds(&[object]);
-        self.submit(caller, fop, move |fs, reply, asked| {
+        self.submit_at(object.map(|object| object.home), caller, fop, move |fs, reply, asked| {
             fs.removed(key, target, &reply, asked);
             done(reply.result.map(|_| ()));
         });
@@ -147,7 +148,7 @@ impl Fs {
         done: Reply<()>,
     ) {
         let session = self.backend.session();
-        let targets = {
+        let (moved, targets) = {
             let mut tables = lock(&self.tables);
             tables.in_session(session);
             let (source, target) = (tables.find(old_key), tables.find(new_key));
@@ -158,10 +159,10 @@ impl Fs {
             if old_key.parent != new_key.parent {
                 tables.begin_change(old_key.parent, None);
             }
-            target.map(|ino| tables.object(ino))
+            (source.and_then(|ino| tables.object(ino)), target.map(|ino| tables.object(ino)))
         };
         self.end_holds(targets.as_slice());
-        self.submit(caller, fop, move |fs, reply, asked| {
+        self.submit_at(moved.map(|object| object.home), caller, fop, move |fs, reply, asked| {
             fs.renamed((old_key, new_key), flags, &reply, asked);
             done(reply.result.map(|_| ()));
         });

@@ -72,6 +72,11 @@ impl MadeFiles {
         self.0.get(&ino).is_some_and(holds)
     }
 
+    /// How long ago a file was made, if by this descriptor.
+    pub fn age(&self, ino: u64, handle: u64, now: Instant) -> Option<Duration> {
+        self.0.get(&ino).filter(|made| made.handle == handle).map(|made| now.saturating_duration_since(made.at))
+    }
+
     /// Something else happened to the file, or it was closed by who made it.
     pub fn forget(&mut self, ino: u64) {
         self.0.remove(&ino);

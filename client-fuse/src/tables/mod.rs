@@ -118,6 +118,17 @@ impl Tables {
         has_locks(parent) && !has_locks(ino)
     }
 
+    /// Whether mounts may see each other's changes of an object late: not with `-o strict`, nor where files are locked.
+    pub fn may_be_late(&self, ino: u64) -> bool {
+        let has_locks = |ino| self.inodes.get(ino).is_some_and(|inode| inode.has_locks);
+        !self.ttl.is_zero() && !has_locks(ino) && !self.parent(ino).is_some_and(has_locks)
+    }
+
+    /// Whether a write may wait for what follows: this descriptor has made the file a moment ago, and is about to be closed.
+    pub fn may_plug(&self, ino: u64, handle: u64, now: Instant) -> bool {
+        self.made.age(ino, handle, now).is_some_and(|age| age < self.ttl) && self.may_be_late(ino)
+    }
+
     /// A file has been locked. Answers which other files of its directory the kernel was told of so lately that it must
     /// ask again.
     pub fn locked(&mut self, ino: u64, now: Instant) -> Vec<ToldFile> {

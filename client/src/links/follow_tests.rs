@@ -233,7 +233,7 @@ fn stat(set: u16) -> Fop {
 #[test] // R6; PROTOCOL 13, 16
 fn a_set_moves_under_calls_and_each_is_answered_once_and_asked_under_one_number() {
     let mut rig = Rig::new(&[&[1, 2], &[2, 1]]);
-    let open = Fop::Open { object: FILE, truncate: false, writes: true, wants_descriptor: true };
+    let open = Fop::Open { object: FILE, truncate: false, writes: true, wants_descriptor: true, wants_content: false };
     assert!(call(&rig.links, open).result.is_ok());
     for (to, from) in [(2_u8, 1_u8), (1, 2), (2, 1)] {
         let (old, new) = (rig.nodes[usize::from(from) - 1].clone(), rig.nodes[usize::from(to) - 1].clone());

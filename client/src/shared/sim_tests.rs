@@ -231,7 +231,7 @@ impl Sim {
         let kind = self.rng.next(6);
         let is_open = self.open.lock().unwrap().contains_key(&gfid);
         let fop = match kind {
-            0 => Fop::Open { object, truncate: false, writes: false, wants_descriptor: false },
+            0 => Fop::Open { object, truncate: false, writes: false, wants_descriptor: false, wants_content: false },
             1 if is_open => Fop::Release { object },
             2 | 3 => Fop::RemoveXattr { object, name: b"user.a".as_slice().into() },
             _ => Fop::GetAttr { object },

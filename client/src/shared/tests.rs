@@ -114,7 +114,7 @@ fn stat(object: ObjectRef) -> Fop {
 }
 
 fn open(object: ObjectRef) -> Fop {
-    Fop::Open { object, truncate: false, writes: true, wants_descriptor: true }
+    Fop::Open { object, truncate: false, writes: true, wants_descriptor: true, wants_content: false }
 }
 
 fn lock(object: ObjectRef, first: u64, waits: bool) -> Fop {
@@ -346,7 +346,8 @@ fn a_stand_in_is_not_for_who_reaches_the_voter_or_knows_a_later_epoch() {
 #[test] // R6, PROTOCOL 16, 24
 fn only_reads_go_to_a_stand_in_and_what_they_opened_goes_home_after_it() {
     let mut rig = Rig::new(&[&[1, 2]]);
-    let open = Fop::Open { object: FILE, truncate: false, writes: false, wants_descriptor: false };
+    let open =
+        Fop::Open { object: FILE, truncate: false, writes: false, wants_descriptor: false, wants_content: false };
     let change = Fop::Fallocate { object: FILE, mode: 0, offset: 0, length: 1 };
     rig.submit(0, 0, open.clone());
     rig.answer(0, 1);

@@ -159,8 +159,8 @@ pub fn call_to_wire(header: &CallHeader, fop: Fop) -> v1::Call {
 fn put_fop(c: &mut v1::Call, fop: Fop) -> Op {
     match fop {
         Fop::Lookup { parent, name } => put_name(c, parent, name, Op::Lookup),
-        Fop::LookupOpen { parent, name } => {
-            c.flags = LOOKUP_OPENS;
+        Fop::LookupOpen { parent, name, wants_content } => {
+            (c.flags, c.wants_content) = (LOOKUP_OPENS, wants_content);
             put_name(c, parent, name, Op::Lookup)
         }
         Fop::Unlink { parent, name } => put_name(c, parent, name, Op::Unlink),
@@ -196,7 +196,8 @@ fn put_fop(c: &mut v1::Call, fop: Fop) -> Op {
 
 fn put_data_fop(c: &mut v1::Call, fop: Fop) -> Op {
     match fop {
-        Fop::Open { object, truncate, writes, wants_descriptor } => {
+        Fop::Open { object, truncate, writes, wants_descriptor, wants_content } => {
+            c.wants_content = wants_content;
             c.flags = bit(truncate, YES) | bit(writes, OPEN_WRITES) | bit(wants_descriptor, WANTS_DESCRIPTOR);
             with_object(c, object, Op::Open)
         }
@@ -398,7 +399,7 @@ fn read_name_fop(c: &v1::Call) -> Result<Fop, Errno> {
     }
     let name = Name::new(c.name.clone())?;
     Ok(match c.op() {
-        Op::Lookup if c.flags & LOOKUP_OPENS != 0 => Fop::LookupOpen { parent, name },
+        Op::Lookup if c.flags & LOOKUP_OPENS != 0 => Fop::LookupOpen { parent, name, wants_content: c.wants_content },
         Op::Lookup => Fop::Lookup { parent, name },
         Op::Unlink => Fop::Unlink { parent, name },
         Op::Rmdir => Fop::Rmdir { parent, name },
@@ -471,6 +472,7 @@ fn read_data_fop(c: v1::Call) -> Result<Fop, Errno> {
             object,
             truncate: c.flags & YES != 0,
             writes: c.flags & OPEN_WRITES != 0,
+            wants_content: c.wants_content,
             wants_descriptor: c.flags & WANTS_DESCRIPTOR != 0,
         },
         Op::Fsync => Fop::Fsync { object, data_only: c.flags & YES != 0 },

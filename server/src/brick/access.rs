@@ -71,6 +71,13 @@ impl Access {
             header.uid = if header.uid == 0 { NOBODY } else { header.uid };
             header.gid = if header.gid == 0 { NOBODY } else { header.gid };
             kill_privileges(fop);
+            if let Fop::LookupOpen { wants_content, .. }
+            | Fop::Open { wants_content, writes: true, .. }
+            | Fop::Open { wants_content, truncate: true, .. } = fop
+            {
+                // These are not judged by the right to read.
+                *wants_content = false;
+            }
         }
         if let Some(cipher) = &self.cipher {
             for object in fop.objects_mut().into_iter().flatten() {

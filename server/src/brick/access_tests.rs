@@ -46,12 +46,13 @@ fn all_fops() -> Vec<(Fop, bool)> {
     let (one, two, name) = (object(1), object(2), name());
     let bytes = Bytes::from_static(b"user.x");
     let range = LockRange::new(0, 9).unwrap();
-    let open = |truncate, writes| Fop::Open { object: one, truncate, writes, wants_descriptor: false };
+    let open =
+        |truncate, writes| Fop::Open { object: one, truncate, writes, wants_descriptor: false, wants_content: false };
     let make = |making| Fop::Make { parent: one, name: Name::new("n").unwrap(), making, perm: 0o644, umask: 0 };
     let lock = |kind| Fop::Lock { object: one, owner: 1, range, kind, pid: 1, waits: false };
     vec![
         (Fop::Lookup { parent: one, name: name.clone() }, true),
-        (Fop::LookupOpen { parent: one, name: name.clone() }, true),
+        (Fop::LookupOpen { parent: one, name: name.clone(), wants_content: false }, true),
         (Fop::GetAttr { object: one }, true),
         (Fop::SetAttr { object: one, set: SetAttr::default() }, false),
         (Fop::ReadLink { object: one }, true),
@@ -218,4 +219,19 @@ fn what_a_greeting_announces_is_deciphered() {
     confined().admit_hello(&mut announced).unwrap();
     assert_ne!(announced.open_objects[0].0.gfid, Gfid([1; 16]));
     assert_eq!(announced.open_objects[0].0.gfid, announced.locks[0].gfid);
+}
+
+#[test]
+fn who_is_judged_gets_a_content_only_by_what_asks_for_the_right_to_read() {
+    let admitted = |mut fop| {
+        access(ClientState { squash_root: true, ..client() }).admit(&mut CallHeader::default(), &mut fop).unwrap();
+        fop
+    };
+    let look_up = |wants_content| Fop::LookupOpen { parent: object(1), name: name(), wants_content };
+    assert_eq!(admitted(look_up(true)), look_up(false));
+    for (truncate, writes, gets_it) in [(false, false, true), (false, true, false), (true, false, false)] {
+        let open =
+            |wants_content| Fop::Open { object: object(1), truncate, writes, wants_descriptor: false, wants_content };
+        assert_eq!(admitted(open(true)), open(gets_it));
+    }
 }

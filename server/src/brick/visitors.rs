@@ -6,6 +6,7 @@ use crate::brick::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
 use crate::security::allowance::Allowance;
 use crate::security::grants::Grants;
 use brickfs_common::cluster::state::CLIENTS_MAX;
+use brickfs_common::fop::CONTENT_MAX_BYTES;
 use brickfs_common::fop::Hello;
 use brickfs_common::ids::NodeId;
 use brickfs_proto::v1::{Call, Op};
@@ -153,6 +154,7 @@ fn bytes_of(call: &Call) -> u32 {
     let asked = u32::try_from(call.length).unwrap_or(u32::MAX);
     let more = match call.op() {
         Op::Read => asked,
+        Op::Open | Op::Lookup if call.wants_content => CONTENT_MAX_BYTES,
         Op::Readdir => asked.saturating_mul(ENTRY_BYTES),
         Op::Getxattr | Op::Listxattr => XATTR_BYTES,
         _ => 0,

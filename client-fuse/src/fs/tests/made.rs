@@ -50,7 +50,7 @@ fn what_is_unpacked_is_answered_from_here_until_it_is_closed() {
     rig.set(ME, ino, owner(0, 0)).take().unwrap();
     let told = rig.set(ME, ino, mode(0o4755)).take().unwrap().attr;
     assert_eq!((told.perm, told.mtime), (0o4755, TIME));
-    assert_eq!(rig.waiting(), ["Write"]);
+    assert!(rig.waiting().is_empty(), "the queue is plugged");
     let close = rig.ask(|fs, a| fs.flush(ME, ino, (handle, OWNER), a));
     assert_eq!(rig.waiting(), ["Write", "SetAttr"], "all three in one");
     rig.answer(written(5));
@@ -62,6 +62,25 @@ fn what_is_unpacked_is_answered_from_here_until_it_is_closed() {
     assert_eq!(rig.count_of("made"), 0);
     rig.set(ME, ino, times());
     assert_eq!(rig.waiting(), ["SetAttr"]);
+}
+
+#[test]
+fn a_plugged_write_goes_ahead_of_any_other_call_or_with_the_next_tick() {
+    let waiting_after = |is_strict, then: fn(&Rig, (u64, u64))| {
+        let rig = Rig::with_strict(is_strict);
+        let (ino, handle) = rig.create(7, libc::O_WRONLY);
+        rig.write(ino, handle, 0, b"hello").take().unwrap();
+        then(&rig, (ino, handle));
+        rig.waiting()
+    };
+    assert!(waiting_after(false, |_, _| ()).is_empty());
+    assert_eq!(waiting_after(true, |_, _| ()), ["Write"]);
+    assert_eq!(waiting_after(false, |rig, _| rig.fs.tick(std::time::Instant::now())), ["Write"]);
+    assert_eq!(waiting_after(false, |rig, _| drop(rig.look_up(ROOT, "other"))), ["Write", "Lookup"]);
+    assert_eq!(
+        waiting_after(false, |rig, file| drop(rig.ask(|fs, a| fs.fsync(ME, file, true, a)))),
+        ["Write", "Fsync"]
+    );
 }
 
 #[test]

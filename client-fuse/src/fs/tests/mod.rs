@@ -1,6 +1,7 @@
 //! The file system against a brick whose answers the test gives by hand: one file for each kind of question.
 
 mod caching;
+mod contents;
 mod listing;
 mod local_reads;
 mod locks;

@@ -6,14 +6,14 @@ use crate::brick::effect::{Outcome, Step};
 use crate::brick::set::Asker;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::{PosixStore, errno};
-use brickfs_common::attr::{Kind, Timestamp, without_suidgid};
+use brickfs_client::page_cache;
+use brickfs_common::attr::{Attr, Kind, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, Descriptor, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
 use brickfs_common::ids::SetId;
-use brickfs_common::volume_spec::Atime;
+use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
-use rustix::io::ReadWriteFlags;
-use std::io::IoSliceMut;
+use rustix::buffer::spare_capacity;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -71,6 +71,22 @@ impl State<PosixStore> {
         }
         self.clients.count_open(ask.asker.client, object.gfid, object.home, 1);
         FopReply { descriptor, opened: true, ..found }
+    }
+
+    /// The reply to an open, with all of the file if that is small and in the page cache.
+    pub(super) fn with_content(&mut self, ask: &Ask, reply: FopReply) -> FopReply {
+        // Else each read is to be compared, or to be counted.
+        let is_plain = self.read_check == ReadCheck::Off && self.atime != Atime::Strict;
+        // The reply waits for the set that was asked, and for no other one (R5, R10).
+        let is_fit = |attr: &&Attr| attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size);
+        let content =
+            reply.attr.as_ref().filter(is_fit).filter(|_| is_plain && reply.descriptor.is_none()).and_then(|attr| {
+                let file = self.set(attr.home).ok()?.store.file(&attr.gfid).ok()?;
+                // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
+                let data = read_cached(&file, 0, attr.size as usize + 1).ok()??;
+                (data.len() as u64 == attr.size).then_some(data)
+            });
+        FopReply { result: Ok(content.map_or(Answer::Done, Answer::Data)), ..reply }
     }
 
     /// The file for a client on this machine to read from, where its reads leave the access time that the volume's
@@ -382,17 +398,13 @@ pub(super) fn mark_read(file: &OwnedFd, policy: Atime, ctime: Timestamp) {
 
 /// Reads what the page cache holds without sleeping; `None` if the disk must be asked.
 pub(super) fn read_cached(file: &OwnedFd, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
-    let mut data = vec![0u8; size];
-    match rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut data)], offset, ReadWriteFlags::NOWAIT) {
-        Ok(n) if n == size => Ok(Some(Bytes::from(data))),
+    let mut data = Vec::with_capacity(size);
+    match page_cache::read(file, &mut data, offset) {
         Ok(n) => {
-            let end = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
-            if offset + n as u64 >= end {
-                data.truncate(n);
-                Ok(Some(Bytes::from(data)))
-            } else {
-                Ok(None)
-            }
+            let is_all = n >= size || offset + n as u64 >= rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
+            // The allocator may have given more room than was asked for.
+            data.truncate(size);
+            Ok(is_all.then(|| Bytes::from(data)))
         }
         Err(rustix::io::Errno::AGAIN) => Ok(None),
         Err(rustix::io::Errno::OPNOTSUPP) => read_all(file, offset, size).map(Some),
@@ -404,17 +416,16 @@ pub(super) fn read_cached(file: &OwnedFd, offset: u64, size: usize) -> Result<Op
 
 /// Reads up to `size` bytes, fewer only at the end of the file.
 pub(super) fn read_all(file: &OwnedFd, offset: u64, size: usize) -> Result<Bytes, Errno> {
-    let mut data = vec![0u8; size];
-    let mut filled = 0;
-    while filled < size {
-        match rustix::io::pread(file, &mut data[filled..], offset + filled as u64) {
+    let mut data = Vec::with_capacity(size);
+    while data.len() < size {
+        let at = offset + data.len() as u64;
+        match rustix::io::pread(file, spare_capacity(&mut data), at) {
             Ok(0) => break,
-            Ok(n) => filled += n,
-            Err(rustix::io::Errno::INTR) => {}
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(errno(error)),
         }
     }
-    data.truncate(filled);
+    data.truncate(size);
     Ok(Bytes::from(data))
 }
 

@@ -168,8 +168,9 @@ impl Volume<PosixStore> {
         let result = match fop {
             Fop::GetAttr { object } => state.get_attr(request, *object),
             Fop::ReadLink { object } => state.read_link(request, *object),
-            Fop::Open { object, truncate, wants_descriptor, .. } => {
-                state.open_file(ask, *object, *truncate, *wants_descriptor)
+            Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
+                let opened = state.open_file(ask, *object, *truncate, *wants_descriptor);
+                opened.map(|reply| if *wants_content { state.with_content(ask, reply) } else { reply })
             }
             Fop::Release { object } => Ok(state.release(asker, *object)),
             Fop::Read { object, offset, size, wants_descriptor } => {
@@ -194,9 +195,11 @@ impl Volume<PosixStore> {
     /// Operations that may concern several sets.
     async fn run(&self, ask: Ask, fop: Fop) -> Ran {
         match fop {
-            Fop::LookupOpen { parent, name } => {
+            Fop::LookupOpen { parent, name, wants_content } => {
                 let found = self.lookup(ask, parent, &name).await?;
-                Ok(self.lock().open_found(&ask, found))
+                let mut state = self.lock();
+                let reply = state.open_found(&ask, found);
+                Ok(if wants_content && reply.opened { state.with_content(&ask, reply) } else { reply })
             }
             Fop::SetXattr { object, name, value, flags } => {
                 self.change_xattr(ask, object, &name, Some(&value), flags).await

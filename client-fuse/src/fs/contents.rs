@@ -1,0 +1,139 @@
+//! Small files that came whole with the answer to their open: the reads that follow ask nobody. This is no cache. A content is
+//! for the moment between an open and its reads; it ends with the read of its last byte, a close or another open, and
+//! all end when a change of data or a lock of this mount is answered.
+//!
+//! Who opens a file need not read it, so the brick leaves the access time alone. Where a read would have moved it, one byte is
+//! read from the brick, which nobody waits for and which travels with the next call.
+
+use super::{Asked, Fs, lock};
+use brickfs_client::volume::Caller;
+use brickfs_common::attr::Attr;
+use brickfs_common::fop::{Answer, Fop, FopReply, Making, ObjectRef};
+use brickfs_common::ids::Gfid;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// Contents kept: one for each program that is between an open and its read.
+const FILES_MAX: usize = 64;
+/// For how long, from when the brick was asked.
+const AGE_MAX: Duration = Duration::from_millis(100);
+/// `relatime` moves an access time of this age in any case.
+const DAY_S: i64 = 24 * 3600;
+
+#[derive(Clone)]
+struct Content {
+    data: Bytes,
+    attr: Attr,
+    asked: Asked,
+    /// `Backend::session` that it came over.
+    session: u64,
+    /// The thread that it was asked for, until the kernel is told that the file is open.
+    opener: Option<Caller>,
+}
+
+/// See the file's head.
+#[derive(Default)]
+pub(super) struct Contents {
+    files: VecDeque<Content>,
+    /// What was asked for until then may be of before an own change.
+    changed_at: Option<Instant>,
+    /// Reads that bricks are to hear of. No more than `files` had: the call for the next content takes them along.
+    accessed: Vec<(Caller, ObjectRef)>,
+    /// The last open was for reading: so will be that of the file that is looked up next.
+    pub are_wanted: bool,
+}
+
+impl Contents {
+    /// An operation that `outdates` them was answered.
+    pub fn forget_all(&mut self, now: Instant) {
+        self.files.clear();
+        self.changed_at = self.changed_at.max(Some(now));
+    }
+
+    /// A file is opened. Its content is for one open: who opens it later may know of a close on another mount since.
+    pub fn opened(&mut self, gfid: &Gfid, caller: Caller) {
+        self.files.retain_mut(|content| content.attr.gfid != *gfid || content.opener.take() == Some(caller));
+    }
+
+    /// A file was closed.
+    pub fn forget(&mut self, gfid: &Gfid) {
+        self.files.retain(|content| content.attr.gfid != *gfid);
+    }
+}
+
+/// Whether reads after an operation have to show more than those before it.
+pub(super) fn outdates(fop: &Fop) -> bool {
+    match fop {
+        Fop::Write { .. } | Fop::Fallocate { .. } | Fop::CopyRange { .. } | Fop::Lock { .. } => true,
+        Fop::Open { truncate, .. } | Fop::Make { making: Making::File { truncate, .. }, .. } => *truncate,
+        Fop::SetAttr { set, .. } => set.size.is_some(),
+        _ => false,
+    }
+}
+
+/// Whether `relatime` moves the access time with the next read.
+fn is_access_due(attr: &Attr) -> bool {
+    let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
+    attr.atime <= attr.mtime.max(attr.ctime) || attr.atime.sec < now_s - DAY_S
+}
+
+impl Fs {
+    /// Keeps the content that came with a reply.
+    pub(super) fn keep_content(&self, caller: Caller, reply: &FopReply, asked: Asked) {
+        let (Ok(Answer::Data(data)), Some(attr)) = (&reply.result, &reply.attr) else { return };
+        let content = Content {
+            data: data.clone(),
+            attr: attr.clone(),
+            asked,
+            session: self.backend.session(),
+            opener: Some(caller),
+        };
+        let mut contents = lock(&self.contents);
+        contents.forget(&attr.gfid);
+        if contents.files.len() == FILES_MAX {
+            contents.files.pop_front();
+        }
+        if contents.changed_at < Some(asked.at) {
+            contents.files.push_back(content);
+        }
+    }
+
+    /// Reads a file that has no writes queued from its content; `None`: the brick is to be asked.
+    pub(super) fn read_content(
+        &self,
+        caller: Caller,
+        object: ObjectRef,
+        (offset, size): (u64, u32),
+        now: Instant,
+    ) -> Option<Bytes> {
+        let Content { data, attr, asked, session, .. } =
+            lock(&self.contents).files.iter().find(|content| content.attr.gfid == object.gfid)?.clone();
+        let is_young = now.saturating_duration_since(asked.at) < AGE_MAX && session == self.backend.session();
+        // The kernel takes a short read for the end of the file, whatever size it has been told since.
+        if !is_young || offset >= data.len() as u64 || !lock(&self.tables).is_current(&attr, asked) {
+            return None;
+        }
+        let (start, mut contents) = (offset as usize, lock(&self.contents));
+        let end = data.len().min(start + size as usize);
+        if end == data.len() {
+            contents.forget(&object.gfid);
+        }
+        if is_access_due(&attr) && contents.accessed.iter().all(|(_, other)| *other != object) {
+            contents.accessed.push((caller.unattended(), object));
+        }
+        Some(data.slice(start..end))
+    }
+
+    /// Lets bricks hear of the reads that move access times.
+    pub(super) fn send_accesses(&self) {
+        let accessed = std::mem::take(&mut lock(&self.contents).accessed);
+        for (caller, object) in accessed {
+            self.backend.submit(
+                caller,
+                Fop::Read { object, offset: 0, size: 1, wants_descriptor: false },
+                Box::new(|_| ()),
+            );
+        }
+    }
+}
