@@ -15,11 +15,13 @@ SIM_NODES ?= 3
 # The POSIX test suite that 'make test' runs.
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
-# What 'make fuzz' runs its fuzzers with, on a nightly compiler, and for how long each.
+# What 'make fuzz' runs its fuzzers with, and for how long each.
 CARGO_FUZZ_VERSION := 0.13.1
 FUZZERS := wire set_question effect_log brick_format brick_orders cluster_state security
 FUZZ_SECONDS ?= 600
 FUZZ_DIR := target/fuzz
+# The address sanitizer needs a nightly compiler; panics, hangs and hunger for memory are found without it.
+FUZZ_RUN = $(if $(shell rustup toolchain list 2>/dev/null | grep '^nightly-[a-z]'),rustup run nightly cargo fuzz run,$(CARGO) fuzz run --sanitizer none)
 TOOLS := target/tools
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
@@ -39,7 +41,7 @@ help:
 	@echo "make fix       apply formatting and the lints' suggestions"
 	@echo "make bench     benchmarks of the hot paths: layout, wire, bricks, session"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories on SIM_NODES (3) nodes, and as many of replicated sets"
-	@echo "make fuzz      each fuzzer of what is decoded for FUZZ_SECONDS (600); needs a nightly compiler"
+	@echo "make fuzz      each fuzzer of what is decoded for FUZZ_SECONDS (600)"
 	@echo "make soak      every test, the long ones too, SOAK_ROUNDS times, and the fuzzers"
 	@echo "make install   binaries to DESTDIR/PREFIX/bin, mount helper to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
@@ -97,8 +99,6 @@ tools:
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
 
 fuzz-tools:
-	@rustup run nightly rustc --version >/dev/null 2>&1 || \
-	  { echo "the fuzzers need a nightly compiler: run 'rustup toolchain install nightly'" >&2; exit 1; }
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
 
 build:
@@ -134,7 +134,7 @@ fuzz: fuzz-tools
 	@for fuzzer in $(FUZZERS); do \
 	  echo "fuzzing $$fuzzer for $(FUZZ_SECONDS) s"; \
 	  mkdir -p "$(FUZZ_DIR)/corpus/$$fuzzer" || exit 1; \
-	  PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" rustup run nightly cargo fuzz run --target-dir $(FUZZ_DIR)/build "$$fuzzer" \
+	  PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" $(FUZZ_RUN) --target-dir $(FUZZ_DIR)/build "$$fuzzer" \
 	    "$(FUZZ_DIR)/corpus/$$fuzzer" -- -max_total_time=$(FUZZ_SECONDS) -max_len=65536 -timeout=10 -rss_limit_mb=2048 \
 	    -print_final_stats=1 || exit 1; \
 	done
