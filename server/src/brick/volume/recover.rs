@@ -10,7 +10,6 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -18,8 +17,6 @@ use std::time::Instant;
 const SWEEP_MAX: usize = 4_096;
 /// Those that are deleted while others wait.
 const SWEEP_TURN: usize = 32;
-/// Transactions that are looked after together: they share their messages, and a program waits behind no more.
-const TRANSACTIONS_TURN: usize = 16;
 
 impl<S: BrickStore> Volume<S> {
     /// Settles what an earlier process of any node has left between the sets. `last` are the last effects
@@ -52,13 +49,10 @@ impl<S: BrickStore> Volume<S> {
     /// answer, an abort or a finish may have been lost on its way.
     async fn settle_all(&self) {
         let (held, committed) = self.lock().unsettled();
-        let settle = |(set, tx, coordinator): (SetId, TxId, SetId)| async move {
+        for (set, tx, coordinator) in held {
             if let Err(error) = self.settle(set, tx, coordinator).await {
                 tracing::warn!(%set, %tx, "a transaction waits for the set that decided it: {error}");
             }
-        };
-        for some in held.chunks(TRANSACTIONS_TURN) {
-            join_all(some.iter().copied().map(settle)).await;
         }
         for (set, tx) in committed {
             self.finish(set, tx).await;
@@ -130,7 +124,7 @@ impl<S: BrickStore> Volume<S> {
         self.mend_strays();
         self.tell_all_touches().await;
         self.pass_on_untold().await;
-        let mut waiting = self.lock().waiting_for_barriers();
+        let waiting = self.lock().waiting_for_barriers();
         let mut sets: Vec<SetId> =
             waiting.iter().flat_map(|(set, _, _, others)| others.iter().copied().chain([*set])).collect();
         sets.sort_unstable();
@@ -142,18 +136,9 @@ impl<S: BrickStore> Volume<S> {
                 Err(error) => tracing::warn!(%set, "a barrier failed: {error}"),
             }
         }
-        waiting.retain(|(set, _, _, others)| others.iter().chain([set]).all(|involved| lives.contains_key(involved)));
-        for of_set in waiting.chunk_by(|one, other| one.0 == other.0) {
-            for some in of_set.chunks(TRANSACTIONS_TURN) {
-                let passes: Vec<_> = some
-                    .iter()
-                    .map(|(set, tx, stage, others)| self.pass_stage((*set, *tx, *stage), others, &lives))
-                    .collect();
-                join_all(passes).await;
-                // Each stage is an effect, and replies to programs wait for all that are on their way.
-                if !self.settle_reply(some[0].0).await {
-                    break;
-                }
+        for (set, tx, stage, others) in waiting {
+            if others.iter().chain([&set]).all(|involved| lives.contains_key(involved)) {
+                self.pass_stage((set, tx, stage), &others, &lives).await;
             }
         }
     }

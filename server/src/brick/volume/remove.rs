@@ -10,7 +10,6 @@ use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::name::Name;
-use futures::future::join;
 
 impl<S: BrickStore> Volume<S> {
     pub(super) async fn unlink(&self, ask: Ask, parent: ObjectRef, name: &Name) -> Ran {
@@ -21,7 +20,8 @@ impl<S: BrickStore> Volume<S> {
             }
             let Some(effect) = self.try_unlink(&ask, parent, name, &found)? else { continue };
             let home = found.object.home;
-            let ((), fresh) = join(self.drop_claim_of(&found, parent, name), self.send_touches(home, &effect)).await;
+            self.drop_claim_of(&found, parent, name).await;
+            let fresh = self.send_touches(home, &effect).await;
             let is_gone = matches!(effect.steps.first(), Some(Step::Unlink { rest: Rest::Gone, .. }));
             let has_names = if is_gone { None } else { self.attr_of(found.object).await };
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
