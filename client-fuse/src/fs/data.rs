@@ -183,9 +183,8 @@ impl Fs {
 
     fn send(self: &Arc<Self>, piece: Piece) -> Vec<Action<Reply<u32>>> {
         let Piece { ino, id, handle, object, caller, offset, data, flags } = piece;
-        self.send_accesses();
         let changing = self.changing((ino, object), Some(handle), Some(id));
-        self.submit_now(None, caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
+        self.submit(caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
             if !flags.sync {
                 fs.note_unsynced(changing, &reply);
             }

@@ -175,18 +175,12 @@ impl Fs {
         fop: Fop,
         done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
     ) {
-        self.send_deferred();
-        self.submit_now(set, caller, fop, done);
-    }
-
-    /// The same for writes, whose queues have put them in order.
-    fn submit_now(
-        self: &Arc<Self>,
-        set: Option<SetId>,
-        caller: Caller,
-        fop: Fop,
-        done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
-    ) {
+        // Writes were put in order by their queues.
+        if matches!(fop, Fop::Write { .. }) {
+            self.send_accesses();
+        } else {
+            self.send_deferred();
+        }
         self.note_changed_names(&fop);
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
         let done = Box::new(move |reply| {
