@@ -1,7 +1,7 @@
 //! `volume heal` as text for people.
 
 use crate::clock::{date, span};
-use crate::output::{size, table};
+use crate::output::{not_healthy, size, table};
 use brickfs_common::cluster::heal_report::{CompareReport, Difference, HealInfo, HealJob, MemberHeal};
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -11,7 +11,11 @@ const BAR: usize = 30;
 
 /// What is left to be healed.
 pub fn describe_info(info: &HealInfo) -> String {
-    let health = if info.healthy { "every brick is in sync, nothing is left to be healed" } else { "not healthy" };
+    let health = if info.healthy {
+        "every brick is in sync, nothing is left to be healed"
+    } else {
+        not_healthy(info.may_be_old)
+    };
     let mut text = format!("Volume {}: {health}\n", info.volume);
     let heading = ["SET", "BRICK", "STATE", "NAMES", "OBJECTS", "DATA", "DONE", "TIME LEFT"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
@@ -173,7 +177,7 @@ mod tests {
         };
         let (members, undecided) = (vec![well, healing], vec![file]);
         let set = SetHeal { set: SetId(1), state: "degraded".into(), note, members, undecided };
-        let text = describe_info(&HealInfo { volume: "v".into(), healthy: false, sets: vec![set] });
+        let text = describe_info(&HealInfo { volume: "v".into(), healthy: false, may_be_old: false, sets: vec![set] });
         assert!(text.contains("1    n2:/b  catching up (healing)  3      2        2.0 KiB  40%   1.5 s\n"), "{text}");
         assert!(text.contains("set 1: n2:/b is catching up since 1970-01-01 00:00:00 UTC: lost: nobody"), "{text}");
         assert!(text.contains("last failure at 1970-01-01 00:00:00 UTC: no room\n"), "{text}");

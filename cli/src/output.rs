@@ -23,6 +23,11 @@ pub fn write_to_reader(text: &str) -> anyhow::Result<bool> {
     }
 }
 
+/// What a report says of what it does not call healthy.
+pub fn not_healthy(may_be_old: bool) -> &'static str {
+    if may_be_old { "health unknown (no leader has confirmed what this node knows: ask again)" } else { "not healthy" }
+}
+
 /// Prints that a change was made.
 pub fn print_done(global: &Global, text: &str) -> anyhow::Result<()> {
     match global.output {

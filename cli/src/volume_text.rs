@@ -1,7 +1,7 @@
 //! Volumes as text for people: what they are, how their bricks and sets are.
 
 use crate::clock::date;
-use crate::output::{size, table};
+use crate::output::{not_healthy, size, table};
 use crate::raft_table::describe_no_majority;
 use brickfs_common::cluster::admin::{VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::set_report::{LeftReport, ReplaceReport, SetReport};
@@ -38,7 +38,7 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
 /// How a volume is, as `volume status` prints it.
 pub fn describe_status(status: &VolumeStatus) -> String {
     let state = if status.started { "started" } else { "stopped" };
-    let health = if status.healthy { "healthy" } else { "not healthy" };
+    let health = if status.healthy { "healthy" } else { not_healthy(status.may_be_old) };
     let mut text = format!("Volume {}: {state}, {health}\n", status.name);
     let mut rows = vec![["BRICK", "SET", "ONLINE", "SIZE", "FREE"].map(str::to_owned).to_vec()];
     for brick in &status.bricks {
@@ -159,6 +159,7 @@ mod tests {
             name: "vol".into(),
             started: true,
             healthy: false,
+            may_be_old: false,
             bricks: Vec::new(),
             sets: vec![set.clone()],
             no_majority: None,

@@ -200,6 +200,22 @@ fn a_removed_leader_gives_its_place_away() {
 }
 
 #[test]
+fn no_voter_is_removed_without_which_there_is_no_majority() {
+    case(NODES, |case| {
+        let mut nodes = Nodes::cluster(&case.in_memory()?, 3)?;
+        let id = nodes.status(1)?["nodes"][1]["id"].as_str().context("no id")?.to_owned();
+        nodes.kill(3)?;
+        nodes.leader()?;
+        for named in ["node-2", &id] {
+            let line = nodes.brickctl(1, &["peer", "remove", named])?.refused(FAILED)?;
+            ensure!(line.contains("only 1 of 3 voters"), "{line}");
+        }
+        nodes.brickctl(1, &["peer", "remove", "node-3"])?.ok()?;
+        nodes.make_volume(1, VOLUME)
+    });
+}
+
+#[test]
 fn the_only_voter_is_not_removed_or_gives_its_place_away() {
     case(NODES, |case| {
         let nodes = Nodes::cluster(&case.in_memory()?, 2)?;

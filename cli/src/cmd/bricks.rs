@@ -151,7 +151,15 @@ mod tests {
         };
         let bricks = vec![report("/a", None), report("/b", Some(7))];
         let sets = vec![set];
-        let status = VolumeStatus { name: "v".into(), started: true, healthy: true, bricks, sets, no_majority: None };
+        let status = VolumeStatus {
+            name: "v".into(),
+            started: true,
+            healthy: true,
+            may_be_old: false,
+            bricks,
+            sets,
+            no_majority: None,
+        };
         assert_eq!(progress_of(&status, "n1:/a"), Progress::InSync);
         assert_eq!(progress_of(&status, "n1:/b"), Progress::OnItsWay("is catching up".into(), Some(7)));
         assert_eq!(progress_of(&status, "n1:/c"), Progress::Gone);

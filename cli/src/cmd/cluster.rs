@@ -3,7 +3,7 @@
 use crate::admin::{call, unexpected};
 use crate::args::{ClusterCommand, Format, Global};
 use crate::cmd::backup::{Order, backup, restore};
-use crate::output::{print_json, table, write_out, write_to_reader};
+use crate::output::{not_healthy, print_json, table, write_out, write_to_reader};
 use crate::raft_table::{describe_changes, describe_no_majority, describe_raft};
 use crate::{Outcome, members, playground};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
@@ -96,7 +96,7 @@ fn print_raft(global: &Global, report: &RaftReport) -> anyhow::Result<()> {
 }
 
 fn describe_cluster(report: &ClusterReport) -> String {
-    let health = if report.healthy { "healthy" } else { "not healthy" };
+    let health = if report.healthy { "healthy" } else { not_healthy(report.may_be_old) };
     let leader = report.leader.as_deref().unwrap_or("nobody");
     let mut text = format!("Cluster {}: {health}, {leader} leads\n", report.cluster);
     let mut rows = vec![["NODE", "ROLE", "ADDRESSES", "VOTES", "REACHABLE", "VERSION"].map(str::to_owned).to_vec()];
@@ -167,6 +167,7 @@ mod tests {
             leader: None,
             no_majority: Some(NoMajority::new(2, vec!["node-2".to_owned()], Some(0))),
             healthy: false,
+            may_be_old: false,
             degraded_sets: vec!["vol set 0".to_owned()],
             degraded_count: 2,
             nodes: vec![node("node-1", true), node("node-2", false)],

@@ -353,6 +353,9 @@ pub struct VolumeStatus {
     pub started: bool,
     /// Whether everything that should work does.
     pub healthy: bool,
+    /// All looks well to this node, but the leader has not confirmed that it knows the newest state: not healthy.
+    #[serde(default)]
+    pub may_be_old: bool,
     /// Its bricks in order.
     pub bricks: Vec<BrickReport>,
     /// Its sets in order, if they have several bricks each.

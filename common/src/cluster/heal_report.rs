@@ -15,6 +15,9 @@ pub struct HealInfo {
     pub volume: String,
     /// Whether every member of every set is in sync, and nothing is left to be healed or decided.
     pub healthy: bool,
+    /// As in `VolumeStatus`.
+    #[serde(default)]
+    pub may_be_old: bool,
     /// Its sets in order.
     pub sets: Vec<SetHeal>,
 }

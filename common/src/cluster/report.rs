@@ -25,6 +25,9 @@ pub struct ClusterReport {
     /// Whether somebody leads, all nodes reach each other, Raft works on all that answer, as many vote as should, and every
     /// set of a started volume has all its bricks in sync.
     pub healthy: bool,
+    /// As in `VolumeStatus`.
+    #[serde(default)]
+    pub may_be_old: bool,
     /// Sets of started volumes that do without some of their bricks, or take no changes: `VOLUME set N`, at most
     /// `DEGRADED_SHOWN`.
     #[serde(default)]

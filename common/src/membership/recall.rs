@@ -74,7 +74,8 @@ fn choose(set: &mut SetMap) {
     if !was_last(set.primary) {
         set.primary = set.in_sync[0];
     }
-    let is_fresh = |brick: &BrickId| told.get(brick) == Some(&0) && !set.in_sync.contains(brick);
+    // All others are compared in full: one may have been given up after the backup, with changes that no index has.
+    let is_fresh = |brick: &BrickId| !set.in_sync.contains(brick);
     set.fresh = set.bricks().map(|member| member.brick).filter(is_fresh).collect();
     set.recalled = None;
     set.epoch += 1;
@@ -133,7 +134,7 @@ mod tests {
         assert_eq!(apply_node_loss(&waits, waits.members[2].node, &reachable), waits);
         let set = told(&waits, C, Some(7));
         assert_eq!((set.primary, set.in_sync.as_slice(), set.standing(A)), (B, [B, C].as_slice(), Some(Standing::Out)));
-        assert!(set.epoch > EPOCHS_APART && set.recalled.is_none() && set.fresh.is_empty());
+        assert!(set.epoch > EPOCHS_APART && set.recalled.is_none() && set.fresh == BTreeSet::from([A]));
         let again = SetChange::Recall { brick: C, incarnation: 1, epoch: 9, in_sync: Some(7) };
         assert_eq!(apply_change(&set, set.epoch, &again), Err(SetRefusal::NotRestored));
     }

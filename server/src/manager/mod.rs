@@ -58,7 +58,6 @@ use node::{CommandError, Node, now_ms};
 use records::Records;
 use reset_set::ResetOrder;
 use startup::Opened;
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The identity that a client gives a change, so that a retried one runs once.
@@ -123,12 +122,11 @@ impl Manager {
     /// Runs one call, on a thread that may block. A change that this `id` already made is not made again: the answer
     /// is then how things are now. `caller` is for what the state remembers of who asked.
     pub fn run(&self, id: Option<CommandId>, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
-        if reads_state(&call) {
-            let node = self.node.clone();
-            self.block_on(async move { node.read_index().await })?;
-        }
+        let node = self.node.clone();
+        let may_be_old = reads_state(&call) && !self.block_on(async move { node.read_index().await })?;
         if !call.is_change() {
-            return self.answer(call, caller);
+            let result = self.answer(call, caller)?;
+            return Ok(if may_be_old { read_index::unconfirmed(result) } else { result });
         }
         let Some(id) = id else { bail!("a change needs a command id of 16 bytes") };
         match &call {
@@ -160,6 +158,31 @@ impl Manager {
         self.answer(call, caller)
     }
 
+    /// Nobody listens to a removed voter any more: the others have to be a majority, or its vote can never be given away.
+    fn check_votes_without(&self, removed: NodeId, name: &str) -> anyhow::Result<()> {
+        let (state, voters, node) = (self.state()?, self.node.member.voters(), self.node.clone());
+        if state.nodes.len() == 1 || !state.nodes.contains_key(&removed) || !voters.contains(&removed) {
+            return Ok(());
+        }
+        if voters.len() == 1 {
+            bail!(
+                "'{name}' is the only voter, and the cluster ends with it: let a third node join first, at least a \
+                 witness, so that others vote as well"
+            );
+        }
+        let reached = self.block_on(async move { node.look_at_all().await })?;
+        let stays =
+            |voter: &&NodeId| **voter != removed && state.nodes.contains_key(voter) && reached.contains_key(voter);
+        let (left, all) = (voters.iter().filter(stays).count(), voters.len());
+        if 2 * left <= all {
+            bail!(
+                "without '{name}' only {left} of {all} voters can be reached, which is no majority: first bring back or \
+                 remove the nodes that 'brickctl cluster status' misses"
+            );
+        }
+        Ok(())
+    }
+
     fn command_of(&self, call: &AdminCall) -> anyhow::Result<Command> {
         Ok(match call.clone() {
             AdminCall::VolumeStart { name } => Command::StartVolume { name },
@@ -169,17 +192,8 @@ impl Manager {
             AdminCall::VolumeReset { name, key } => Command::ResetOption { name, key },
             AdminCall::PeerRemove { node } => {
                 // A repetition finds no such node any more; its id says that it was done.
-                let state = self.state()?;
-                let found = state.node_by_name(&node).unwrap_or_default();
-                if state.nodes.len() > 1 && self.node.member.voters() == BTreeSet::from([found]) {
-                    // Once it is removed nobody listens to it any more, and nobody but it could give the vote away.
-                    bail!(
-                        "'{node}' is the only voter, and the cluster ends with it: let a third node join first, at \
-                         least a witness, so that others vote as well"
-                    );
-                }
-                let known = found != NodeId::default();
-                let removed = if known { found } else { node.parse().unwrap_or_default() };
+                let removed = self.state()?.node_by_name(&node).or(node.parse().ok()).unwrap_or_default();
+                self.check_votes_without(removed, &node)?;
                 Command::RemoveNode { node: removed, now_ms: now_ms() }
             }
             AdminCall::VolumeCreate { .. } => bail!("a create is more than a command"),

@@ -10,6 +10,7 @@
 
 use crate::manager::node::Node;
 use crate::manager::raft::ProposeError;
+use brickfs_common::cluster::admin::AdminResult;
 use brickfs_proto::v1::ReadIndexRequest;
 use std::time::{Duration, Instant};
 use tokio::time::timeout_at;
@@ -43,4 +44,15 @@ impl Node {
         self.member.read_barrier(deadline).await?;
         Ok(self.member.state().map_or(0, |state| state.applied))
     }
+}
+
+/// An answer from a state that no leader has confirmed calls nothing healthy. A node that has just started still has the state
+/// in which its bricks were in sync, and who believed that would stop the node with the only good copy.
+pub fn unconfirmed(mut result: AdminResult) -> AdminResult {
+    match &mut result {
+        AdminResult::Status(status) => status.may_be_old = std::mem::take(&mut status.healthy),
+        AdminResult::Heal(info) => info.may_be_old = std::mem::take(&mut info.healthy),
+        _ => {}
+    }
+    result
 }

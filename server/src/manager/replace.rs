@@ -128,6 +128,11 @@ impl Manager {
         let (at, node) = (found.at(), found.member.node);
         let command = Command::RenewBrick(at);
         try_out(&state, &command)?;
+        if !self.volume(name)?.started {
+            bail!(
+                "volume '{name}' is stopped, so nobody knows whether its other copies are still good: start it first"
+            );
+        }
         self.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;
         self.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
     }

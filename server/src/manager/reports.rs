@@ -26,7 +26,16 @@ impl Node {
     /// How the cluster is, as this node and those that it reaches see it.
     pub async fn cluster_report(&self) -> Result<ClusterReport, CommandError> {
         let state = self.state()?;
-        Ok(compute_report(&state, self.id, &self.look_at_all().await))
+        let looks = self.look_at_all().await;
+        let report = compute_report(&state, self.id, &looks);
+        // Bad news do not wait for a leader; good ones need its word (see `read_index::unconfirmed`).
+        if !report.healthy {
+            return Ok(report);
+        }
+        Ok(match self.read_index().await {
+            true => compute_report(&*self.state()?, self.id, &looks),
+            false => ClusterReport { healthy: false, may_be_old: true, ..report },
+        })
     }
 
     /// Whether too few voters are there for anybody to lead.
@@ -44,7 +53,7 @@ impl Node {
         Ok(compute_raft_report(&state, &self.look_at_all().await))
     }
 
-    async fn look_at_all(&self) -> Looks {
+    pub(super) async fn look_at_all(&self) -> Looks {
         let mut looks = self.peers.look_at_all().await;
         // After the others, so that what they did not answer is in it.
         looks.insert(self.id, self.look().await);
@@ -106,6 +115,7 @@ fn compute_report(state: &ClusterState, own: NodeId, looks: &Looks) -> ClusterRe
         leader: leader.map(|leader| leader.name.clone()),
         no_majority: find_no_majority(state, own, looks, now_ms()),
         healthy: leader.is_some() && is_seen && votes && works && degraded.is_empty(),
+        may_be_old: false,
         degraded_count: degraded.len(),
         degraded_sets: degraded.into_iter().take(DEGRADED_SHOWN).collect(),
         nodes,
@@ -215,6 +225,7 @@ impl Manager {
             name: volume.map.name.clone(),
             started: volume.started,
             healthy: volume.started && are_well && is_whole && no_majority.is_none(),
+            may_be_old: false,
             sets: set_reports(volume, &bricks, no_majority.is_some(), self.bricks.stands_in(volume.map.id)),
             bricks,
             no_majority,

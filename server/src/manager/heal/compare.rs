@@ -34,6 +34,8 @@ pub struct Comparing {
     pub(super) asker: Asker,
     volume: VolumeId,
     set: SetId,
+    /// Who led when the command was given: of two copies, the one that the operator has chosen.
+    pub(super) source: BrickId,
     sets_count: u64,
     action: HealAction,
     job: Arc<Job>,
@@ -46,8 +48,14 @@ pub struct Comparing {
 }
 
 impl Comparing {
-    /// A compare of one set.
-    pub fn new(asker: Asker, volume: VolumeId, set: SetId, action: HealAction, job: Arc<Job>) -> Comparing {
+    /// A compare of one set, which `source` leads.
+    pub fn new(
+        asker: Asker,
+        volume: VolumeId,
+        (set, source): (SetId, BrickId),
+        action: HealAction,
+        job: Arc<Job>,
+    ) -> Comparing {
         let report = SetCompare {
             set,
             compared: Vec::new(),
@@ -61,6 +69,7 @@ impl Comparing {
             asker,
             volume,
             set,
+            source,
             sets_count: 1,
             action,
             job,

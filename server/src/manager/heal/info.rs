@@ -31,7 +31,7 @@ impl Manager {
         let is_whole =
             |set: &SetHeal| set.note.is_none() && set.undecided.is_empty() && set.members.iter().all(is_well);
         let healthy = sets.iter().all(is_whole);
-        Ok(HealInfo { volume: name.to_owned(), healthy, sets })
+        Ok(HealInfo { volume: name.to_owned(), healthy, may_be_old: false, sets })
     }
 }
 

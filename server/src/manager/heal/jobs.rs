@@ -7,7 +7,7 @@ use crate::manager::Manager;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob, SetCompare};
 use brickfs_common::cluster::state::VolumeState;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{BrickId, SetId};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -119,10 +119,10 @@ impl Manager {
     }
 }
 
-fn compare_all(volume: &VolumeState, begin: impl Fn(SetId) -> Comparing) -> anyhow::Result<CompareReport> {
+fn compare_all(volume: &VolumeState, begin: impl Fn((SetId, BrickId)) -> Comparing) -> anyhow::Result<CompareReport> {
     let (mut sets, count) = (Vec::new(), volume.map.sets.len());
     for set in &volume.map.sets {
-        let compared = begin(set.id).over(count).run().with_context(|| format!("set {}", set.id))?;
+        let compared = begin((set.id, set.primary)).over(count).run().with_context(|| format!("set {}", set.id))?;
         sets.push(compared);
     }
     let is_equal = |set: &SetCompare| set.notes.is_empty() && set.differences_count == set.healed_count;

@@ -118,7 +118,11 @@ impl Comparing {
 
     /// Has a member healed of these keys, and waits until it is in sync again.
     fn mend_member(&self, brick: BrickId, keys: &[Key]) -> anyhow::Result<()> {
-        let epoch = self.now()?.set.epoch;
+        let set = self.now()?.set;
+        if brick == self.source && set.in_sync.len() <= 2 {
+            bail!("it led when this began, and another brick leads now: see with 'check' which copy is the right one");
+        }
+        let epoch = set.epoch;
         for some in keys.chunks(KEYS_AT_ONCE) {
             let read = |answer| match answer {
                 Answer::Mending(Mending::NotPrimary) => None,
