@@ -5,6 +5,7 @@
 //! A call that was given up while it waited for a lock may have got it all the same. Its answer tells; then the server
 //! is told again what this owner holds, once no other of its calls is on the way.
 
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::locks::{FileLocks, LockKind, LockRange};
@@ -50,6 +51,8 @@ pub struct HeldLocks {
     files: HashMap<Gfid, HeldFile>,
     /// Calls on their way, by file and owner.
     asking: HashMap<Key, usize>,
+    /// Those of them that ask for a lock for reading. A greeting has to count on their being granted.
+    weakening: Vec<LockCall>,
     /// Calls that were given up, until their answers come.
     abandoned: HashMap<u64, LockCall>,
     /// Whom the server may have given more than is known here.
@@ -59,12 +62,9 @@ pub struct HeldLocks {
 impl HeldLocks {
     /// A call is made.
     pub fn asked(&mut self, call: &LockCall) {
-        *self.asking.entry(call.key()).or_default() += 1;
-        match call.kind {
-            None if !self.splits_too_far(call) => self.set(call),
-            // What it had more is given up, too.
-            Some(LockKind::Shared) => self.weaken(call),
-            _ => {}
+        self.comes(call);
+        if call.kind.is_none() && !self.splits_too_far(call) {
+            self.set(call);
         }
     }
 
@@ -116,7 +116,14 @@ impl HeldLocks {
     /// An answer came that nobody waits for. Answers what is to be asked now.
     pub fn answered_late(&mut self, reply: &FopReply) -> Vec<Fop> {
         let Some(call) = self.abandoned.remove(&reply.request) else { return Vec::new() };
+        if reply.result == Err(Errno::EHOSTDOWN) {
+            // It may have run or not, and nobody asks again.
+            self.in_doubt.insert(call.key());
+        }
         if reply.result.is_ok() && call.kind.is_some() {
+            if call.kind == Some(LockKind::Shared) {
+                self.weaken(&call);
+            }
             self.in_doubt.insert(call.key());
         }
         self.is_over(&call)
@@ -132,6 +139,9 @@ impl HeldLocks {
     }
 
     fn is_over(&mut self, call: &LockCall) -> Vec<Fop> {
+        if let Some(at) = self.weakening.iter().position(|other| other == call) {
+            self.weakening.swap_remove(at);
+        }
         let key = call.key();
         if let Some(count) = self.asking.get_mut(&key) {
             *count -= 1;
@@ -184,11 +194,13 @@ impl HeldLocks {
 
     /// A call comes that was another node's.
     pub fn comes(&mut self, call: &LockCall) {
+        self.weakening.extend(Some(*call).filter(|call| call.kind == Some(LockKind::Shared)));
         *self.asking.entry(call.key()).or_default() += 1;
     }
 
     /// What a greeting announces. It tells the server of no call that was given up.
     pub fn announce(&mut self) -> Vec<OwnedLock> {
+        std::mem::take(&mut self.weakening).iter().for_each(|call| self.weaken(call));
         for call in std::mem::take(&mut self.abandoned).into_values() {
             self.is_over(&call);
         }
@@ -209,7 +221,6 @@ impl HeldLocks {
 mod tests {
     use super::*;
     use LockKind::{Exclusive, Shared};
-    use brickfs_common::errno::Errno;
 
     const OBJECT: ObjectRef = ObjectRef { gfid: Gfid([1; 16]), home: SetId(0) };
 
@@ -352,5 +363,8 @@ mod tests {
         let told = held.abandon(2, &give, false);
         let expected = [fop(0, 4, None, 0), fop(5, 9, Some(Exclusive), 9), fop(10, LockRange::END, None, 0)];
         assert_eq!(told, expected);
+        held.asked(&give);
+        held.abandon(3, &give, true);
+        assert_eq!(held.answered_late(&FopReply::failed(3, Errno::EHOSTDOWN)), expected, "or was sent back");
     }
 }

@@ -68,6 +68,8 @@ struct State {
     greeted: Option<Instant>,
     /// When the newest call was sent that the node has answered: the lease runs from then on at least.
     confirmed: Option<Instant>,
+    /// Files whose locks did not come along from a former primary, where the lease was over. Told with the next welcome.
+    expired: Vec<ObjectRef>,
     lease: Duration,
     /// What the node has passed over this session is not to be read any more.
     are_files_void: bool,

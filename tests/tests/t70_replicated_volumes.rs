@@ -283,6 +283,30 @@ fn locks_and_open_files_outlive_who_led() {
     });
 }
 
+#[test] // PROTOCOL 16
+fn a_lock_whose_lease_has_ended_does_not_come_back_with_the_next_primary() {
+    case(NEEDS, |case| {
+        let mut safe = Copies::start(case, 1, 2)?;
+        let (mount, other) = (safe.mount(3, "m")?, safe.mount(3, "other")?);
+        let node = safe.primary(0, 3)?.0;
+        let (ours, theirs) = (File::create(mount.path().join("file"))?, File::create(other.path().join("file"))?);
+        locks::set(&ours, Lock::Exclusive, (0, 0))?;
+        mount.process()?.signal(rustix::process::Signal::STOP)?;
+        let taken = locks::wait(&theirs, Lock::Exclusive, (0, 0)).at(other.path()).and_then(|()| safe.nodes.kill(node));
+        mount.process()?.signal(rustix::process::Signal::CONT)?;
+        taken?;
+        ensure!(
+            ours.write_all_at(b"not ours any more", 0).and_then(|()| ours.sync_all()).is_err(),
+            "two hold the lock"
+        );
+        theirs.write_all_at(b"theirs", 0).and_then(|()| theirs.sync_all())?;
+        ensure!(fs::read(other.path().join("file"))? == b"theirs");
+        drop((ours, theirs));
+        other.unmount()?;
+        mount.unmount()
+    });
+}
+
 #[test]
 fn a_client_that_is_killed_in_mid_write_leaves_equal_copies() {
     const BLOCK_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@ use crate::pending::PendingCall;
 use crate::signals;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::Fop;
+use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -95,6 +95,10 @@ impl Shared {
             }
             if let Some(call) = &pending.lock {
                 to_ask.extend(state.locks.abandon(request, call, was_sent));
+                if state.later.remove(&request) {
+                    // Its answer has come already.
+                    to_ask.extend(state.locks.answered_late(&FopReply::failed(request, Errno::EHOSTDOWN)));
+                }
             }
         }
         if state.pending.due_len() == 0 {

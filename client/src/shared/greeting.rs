@@ -77,18 +77,20 @@ impl Shared {
             state.confirmed = state.greeted;
             state.are_files_void = false;
         }
-        if welcome.locks_lost {
-            self.lose_locks();
-        }
+        self.lose_locks(welcome.locks_lost);
         Ok(())
     }
 
-    /// This client was away for longer than its lease: what it would still do under its locks must not happen
-    /// (PROTOCOL 16).
-    fn lose_locks(&self) {
+    /// Where this client was away for longer than its lease, `here` or at a former primary: what it would still do under its
+    /// locks must not happen (PROTOCOL 16).
+    fn lose_locks(&self, here: bool) {
         let (lost, given_up) = {
             let mut state = self.lock();
-            let lost = state.locks.lose_all();
+            let mut lost = if here { state.locks.lose_all() } else { Vec::new() };
+            lost.append(&mut state.expired);
+            if lost.is_empty() {
+                return;
+            }
             let given_up = state.pending.take_io_on(&lost);
             for call in given_up.iter().filter_map(|pending| pending.lock.as_ref()) {
                 state.locks.answered(call, &FopReply::failed(0, Errno::EIO));

@@ -32,6 +32,8 @@ struct Moved {
     calls: Vec<PendingCall>,
     opens: Vec<(ObjectRef, u32)>,
     locks: Vec<HeldFile>,
+    /// See `State::expired`.
+    expired: Vec<ObjectRef>,
 }
 
 /// How calls go from now on.
@@ -94,7 +96,8 @@ fn move_to_leads(states: &mut [MutexGuard<'_, State>], leads: &[Lead], concerned
         concerned.insert(place);
         place
     };
-    for Moved { calls, opens, locks } in moved {
+    for Moved { calls, opens, locks, expired } in moved {
+        expired.into_iter().for_each(|object| states[target(object.home)].expired.push(object));
         calls.into_iter().for_each(|call| states[target(set_of(&call))].add_call(call));
         opens.into_iter().for_each(|(object, count)| states[target(object.home)].opens.add(object, count));
         locks.into_iter().for_each(|held| states[target(held.0.home)].locks.add(held));
@@ -113,7 +116,7 @@ fn set_of(pending: &PendingCall) -> SetId {
 
 impl Moved {
     fn is_empty(&self) -> bool {
-        self.calls.is_empty() && self.opens.is_empty() && self.locks.is_empty()
+        self.calls.is_empty() && self.opens.is_empty() && self.locks.is_empty() && self.expired.is_empty()
     }
 }
 
@@ -123,7 +126,13 @@ impl State {
         for call in calls.iter().filter_map(|pending| pending.lock.as_ref()) {
             self.locks.leaves(call);
         }
-        Moved { calls, opens: self.opens.take_of(&is_moved), locks: self.locks.take_of(&is_moved) }
+        let mut locks = self.locks.take_of(&is_moved);
+        let mut expired: Vec<_> = self.expired.extract_if(.., |object| is_moved(object.home)).collect();
+        if !self.lease.is_zero() && self.confirmed.is_some_and(|at| at.elapsed() > self.lease) {
+            // That node may have given them to others, and the next one cannot know.
+            expired.extend(locks.drain(..).map(|(object, _)| object));
+        }
+        Moved { calls, opens: self.opens.take_of(&is_moved), locks, expired }
     }
 
     fn add_call(&mut self, pending: PendingCall) {
