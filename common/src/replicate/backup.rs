@@ -10,6 +10,7 @@
 
 use super::base::Base;
 use super::compare::is_at;
+use super::key::{Key, TO_END};
 use super::message::{Acked, Action, Did, Flusher, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use super::position::Position;
 use super::space::FreeSpace;
@@ -37,6 +38,15 @@ pub struct Backup {
     running: BTreeSet<Position>,
     /// The last question for a flush, as long as what it is to come behind is not here.
     flush: Option<(Flusher, BTreeSet<Position>)>,
+}
+
+/// What a heal is answered with that was taken over before: the answer that was lost may have said that data are missing.
+fn healed_again(base: &Base, position: Position, key: Key) -> Vec<Key> {
+    match (&key, base.journal.keys_at(position)) {
+        (Key::Object { .. }, Some(said)) => said.to_vec(),
+        (&Key::Object { gfid }, None) => vec![key, Key::Data { gfid, start: 0, end: TO_END }],
+        _ => vec![key],
+    }
 }
 
 impl Backup {
@@ -79,7 +89,8 @@ impl Backup {
                 self.take(base, from, effect, is_dropped);
             }
             ToMember::Heal { position, key, .. } if base.journal.has(position) => {
-                answer(base, from, stream, ToPrimary::Healed { position, keys: vec![key] });
+                let keys = healed_again(base, position, key);
+                answer(base, from, stream, ToPrimary::Healed { position, keys });
             }
             ToMember::Heal { position, key, content } => {
                 base.out.push(Action::TakeOver { stream, from, position, key, content });

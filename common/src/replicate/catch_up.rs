@@ -93,10 +93,15 @@ impl HealPlan {
         data.find(|key| is_there(key) && !is_busy(&first_piece(key))).map(HealStep::Copy)
     }
 
-    /// A step is done; of data it may have been less than was asked for.
+    /// A step is done; of data it may have been less than was asked for. Data that are named with an object are those that
+    /// the member lacks: it had to make the file anew, and may have lost more than what changed (R7).
     pub fn done(&mut self, step: &HealStep, healed: &[Key]) {
         match step {
             HealStep::TakeOut(names) => names.iter().for_each(|key| self.standing.remove(key)),
+            HealStep::Copy(object @ Key::Object { .. }) => {
+                self.dirty.remove(object);
+                self.add(healed.iter().filter(|key| matches!(key, Key::Data { .. })));
+            }
             HealStep::Copy(_) => healed.iter().for_each(|key| self.dirty.remove(key)),
         }
     }

@@ -97,6 +97,11 @@ impl Journal {
         Some(self.records.get(&position)?.1)
     }
 
+    /// What the record at a position touched, if it is kept.
+    pub fn keys_at(&self, position: Position) -> Option<&[Key]> {
+        Some(&self.records.get(&position)?.0)
+    }
+
     /// These records count no more.
     pub fn void_these(&mut self, positions: &[Position]) {
         for position in positions {

@@ -8,6 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The end of a range that reaches to the end of its file.
 pub const TO_END: u64 = u64::MAX;
 
+/// A key of every effect that may give a directory another parent. Whether that can be done depends on where all directories
+/// above it lie, of which it has no keys. No object has this gfid.
+pub const SHAPE_OF_TREE: Key = Key::Touch { gfid: Gfid([0; 16]) };
+
 /// Something that an effect touches or a decision looked at.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Key {
@@ -143,6 +147,11 @@ impl KeySet {
     /// Whether any of the keys overlaps one of these.
     pub fn overlaps_any(&self, keys: &[Key]) -> bool {
         !self.is_empty() && keys.iter().any(|key| self.overlaps(key))
+    }
+
+    /// Whether an entry of a directory is one of these.
+    pub fn has_entry_of(&self, dir: &Gfid) -> bool {
+        self.entries.range((*dir, Vec::new())..).next().is_some_and(|(parent, _)| parent == dir)
     }
 
     /// Whether an object itself is one of these.

@@ -344,14 +344,19 @@ impl Primary {
         } else if stream.unlisted != (None, None) {
             stream.stage = Stage::Listing;
         } else {
-            stream.stage = Stage::Healing;
+            let was_listed = std::mem::replace(&mut stream.stage, Stage::Healing) == Stage::Listing;
             // What was ordered before is dirty where its keys turned out to be (PROTOCOL 17). A member that catches up gets all
             // that is in doubt into its log, also what it was to be healed of meanwhile: it may have to lead by it.
             let owed = std::mem::take(&mut stream.owed);
-            match base.map.in_sync.contains(&brick) {
-                true => owed.into_values().for_each(|owed| stream.owe(owed.effect)),
-                false => self.window.owe(brick, &BTreeSet::new()).into_iter().for_each(|effect| stream.owe(effect)),
+            let effects = match base.map.in_sync.contains(&brick) {
+                true => owed.into_values().map(|owed| owed.effect).collect(),
+                false => self.window.owe(brick, &BTreeSet::new()),
+            };
+            if was_listed {
+                // What was removed meanwhile is in no listing, and the member may never have had it.
+                stream.plan.add(effects.iter().flat_map(|effect| &effect.keys));
             }
+            effects.into_iter().for_each(|effect| stream.owe(effect));
         }
     }
 

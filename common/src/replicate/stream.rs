@@ -11,7 +11,7 @@
 
 use super::catch_up::{HealPlan, HealStep};
 use super::healing::Healing;
-use super::key::Key;
+use super::key::{Key, SHAPE_OF_TREE};
 use super::message::{Ordered, Stream};
 use super::position::Position;
 use super::space::FreeSpace;
@@ -157,9 +157,14 @@ impl MemberStream {
     }
 
     /// Takes an effect that is to be sent. What touches a dirty key is dropped there, and all its keys are dirty
-    /// (PROTOCOL 17).
+    /// (PROTOCOL 17). So is the removal of a directory that is not empty there yet, and the move of one while others may
+    /// lie in old places.
     pub fn owe(&mut self, effect: Arc<Ordered>) {
-        let is_dropped = self.is_dirty(&effect.keys);
+        let may_fail = |key: &Key| match key {
+            Key::Data { gfid, .. } => self.plan.dirty().has_entry_of(gfid),
+            _ => *key == SHAPE_OF_TREE && self.plan.dirty().objects().next().is_some(),
+        };
+        let is_dropped = self.is_dirty(&effect.keys) || effect.keys.iter().any(may_fail);
         self.heals.values_mut().for_each(|heal| heal.disturb(&effect.keys));
         if is_dropped {
             self.plan.add(&effect.keys);

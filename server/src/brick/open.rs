@@ -332,10 +332,11 @@ fn in_doubt(reading: &LogReading) -> Result<Vec<Ordered>, Errno> {
     let mut recent: Vec<Ordered> = Vec::new();
     for (effect, keys) in reading.effects().filter(|(effect, _)| reading.is_above_mark(effect.position)) {
         let request = effect.client().map(|client| Request { client, number: effect.request });
-        let stands_on = stands_on(effect);
-        let is_before = |other: &&Ordered| other.position < effect.position && overlap(&stands_on, &other.keys);
-        let before = recent.iter().rev().filter(|_| !stands_on.is_empty()).find(is_before);
-        let after = before.map(|before| before.position).into_iter().collect();
+        let last_of = |key: &[_]| {
+            let is_before = |other: &&Ordered| other.position < effect.position && overlap(key, &other.keys);
+            recent.iter().rev().find(is_before).map(|before| before.position)
+        };
+        let after = stands_on(effect).chunks(1).filter_map(last_of).collect();
         let payload = encode_payload(effect, None, None)?;
         recent.push(Ordered { position: effect.position, keys: keys.to_vec(), after, request, payload });
     }

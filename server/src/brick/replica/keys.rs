@@ -5,7 +5,7 @@
 //!
 //! - a name: its `Entry`, a `Touch` of its directory;
 //! - an object's record, attributes, place: its `Object`; what cuts or removes it also its `Data` to the end, because a
-//!   member that did so alone has to get them back;
+//!   member that did so alone has to get them back; of a directory that stands for its entries;
 //! - what a transaction keeps here: an `Object` whose gfid is the transaction's id.
 //!
 //! What is not in the steps is told by the objects: where a directory lies (`RemoveDir` names no place), and which claims
@@ -15,7 +15,7 @@
 use crate::brick::effect::{Effect, Item, Old, Place, Rest, Step};
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::replicate::key::{Key, SHAPE_OF_TREE, TO_END};
 
 /// A change of a longer range than this counts to the end of its file: it can be a hole larger than anybody would copy
 /// piece by piece.
@@ -33,18 +33,37 @@ pub fn keys_of(effect: &Effect) -> Vec<Key> {
     let objects: Vec<Gfid> = keys.0.iter().filter_map(object_of).collect();
     // Who orders and heals an object orders and heals its touches.
     keys.0.retain(|key| !matches!(key, Key::Touch { gfid } if objects.contains(gfid)));
+    keys.0.extend(may_move_directory(effect).then_some(SHAPE_OF_TREE));
     keys.0
 }
 
-/// What an effect does not touch and would be wrong without: of an append the end of the file.
+/// Steps do not say of which kind their objects are; a directory that moves by itself changes a count.
+fn may_move_directory(effect: &Effect) -> bool {
+    let counts = |step: &Step| matches!(step, Step::TouchDir { subdirs: Some(_), .. });
+    let crosses = |item: &Item| matches!(item, Item::Move { from, to, .. } if from.parent != to.parent);
+    effect.steps.iter().any(|step| match step {
+        Step::Move { from, to, .. } => from.parent != to.parent && effect.steps.iter().any(counts),
+        Step::Exchange { from, to, .. } => from.parent != to.parent,
+        Step::Finish { items, .. } => items.iter().any(crosses),
+        _ => matches!(step, Step::Follow { .. }),
+    })
+}
+
+/// What an effect does not touch and would be wrong without: of an append the end of the file, of a preparation the end of
+/// the transaction that held the same before.
 pub fn stands_on(effect: &Effect) -> Vec<Key> {
-    let end = |step: &Step| match step {
-        Step::Write { gfid, offset, append: true, .. } if *offset > 0 => {
-            Some(Key::Data { gfid: Gfid(*gfid), start: offset - 1, end: *offset })
+    let mut keys = Keys(Vec::new());
+    for step in &effect.steps {
+        match step {
+            Step::Write { gfid, offset, append: true, .. } if *offset > 0 => keys.data(gfid, offset - 1, 1),
+            Step::Prepare { items, .. } => items.iter().for_each(|item| match item {
+                Item::Name { place, .. } => keys.entry(place),
+                Item::Drop { gfid, .. } | Item::Move { gfid, .. } | Item::Close { gfid } => keys.object(gfid),
+            }),
+            _ => {}
         }
-        _ => None,
-    };
-    effect.steps.iter().filter_map(end).collect()
+    }
+    keys.0
 }
 
 fn object_of(key: &Key) -> Option<Gfid> {
@@ -91,8 +110,11 @@ impl Keys {
         }
     }
 
+    /// An item that is not undone keeps its number by a place without a name, which nobody could be healed of.
     fn entry(&mut self, place: &Place) {
-        self.add(Key::Entry { parent: place.parent(), name: place.name.clone() });
+        if !place.name.is_empty() {
+            self.add(Key::Entry { parent: place.parent(), name: place.name.clone() });
+        }
     }
 
     /// An object that loses a name.
@@ -139,7 +161,8 @@ impl Keys {
             // A count comes in the order in which it was counted.
             Step::TouchDir { gfid, subdirs: Some(_) } => self.object(gfid),
             Step::TouchDir { gfid, subdirs: None } => self.touch(gfid),
-            Step::RemoveDir { gfid } | Step::Xattr { gfid, .. } => self.object(gfid),
+            Step::RemoveDir { gfid } => self.loser(gfid, Rest::Gone),
+            Step::Xattr { gfid, .. } => self.object(gfid),
             Step::Inherit { copy } => self.object(&copy.gfid),
             Step::SetAttr { gfid, size, .. } => {
                 self.object(gfid);
@@ -171,7 +194,7 @@ impl Keys {
             Step::Note(_) => {}
             Step::Release { tx, parked, .. } => {
                 self.add(tx_key(tx));
-                parked.iter().for_each(|(_, gfid, rest)| self.loser(gfid, rest.unwrap_or(Rest::Linked)));
+                parked.iter().for_each(|(_, gfid, rest)| self.loser(gfid, rest.unwrap_or(Rest::Gone)));
             }
         }
     }
@@ -198,7 +221,7 @@ impl Keys {
                 self.name(to);
                 self.object(gfid);
             }
-            Item::Close { gfid } => self.object(gfid),
+            Item::Close { gfid } => self.loser(gfid, Rest::Gone),
         }
     }
 }
@@ -265,6 +288,20 @@ mod tests {
         Step::SetAttr { gfid: F, perm: None, uid: None, gid: None, size, atime: None, mtime: None }
     }
 
+    #[test] // PROTOCOL 17
+    fn a_place_without_a_name_is_no_key() {
+        let (items, rests) = (vec![Item::Name { place: place([0; 16], ""), new: None, old: Old::Absent }], vec![None]);
+        let undone = Step::Finish { tx: TX, is_committed: false, items, rests, parts: 1, is_parked: false };
+        assert_eq!(keys(vec![undone]), [tx_key(&TX)]);
+    }
+
+    #[test] // PROTOCOL 7
+    fn a_preparation_comes_after_the_end_of_what_held_the_same() {
+        let items = vec![Item::Name { place: place(D, "f"), new: None, old: Old::Absent }, Item::Close { gfid: E }];
+        let prepare = effect(vec![Step::Prepare { tx: TX, part: 0, coordinator: SetId(1), items }]);
+        assert_eq!(stands_on(&prepare), [entry(D, "f"), object(E)]);
+    }
+
     #[test] // PROTOCOL 17, 21
     fn names_are_entries_objects_and_touches_of_their_directories() {
         let make = Step::Make { place: place(D, "f"), object: new(F) };
@@ -277,7 +314,10 @@ mod tests {
         let moved = Step::Move { gfid: F, from: place(D, "f"), to: place(E, "g"), replaced: None };
         assert_eq!(keys(vec![moved]), [entry(D, "f"), touch(D), entry(E, "g"), touch(E), object(F)]);
         let swapped = Step::Exchange { first: F, from: place(D, "f"), second: G, to: place(E, "g") };
-        assert_eq!(keys(vec![swapped]), [entry(D, "f"), touch(D), entry(E, "g"), touch(E), object(F), object(G)]);
+        assert_eq!(
+            keys(vec![swapped]),
+            [entry(D, "f"), touch(D), entry(E, "g"), touch(E), object(F), object(G), SHAPE_OF_TREE]
+        );
         assert_eq!(keys(vec![Step::DropClaim { place: place(D, "f"), gfid: F }]), [entry(D, "f")]);
     }
 
@@ -300,8 +340,8 @@ mod tests {
         let made = keys(vec![Step::Copy { place: place(D, "e"), copy: copy(E) }]);
         assert_eq!(made, [entry(D, "e"), touch(D), object(E)]);
         let followed = keys(vec![Step::Follow { gfid: E, to: place(D, "x"), position: Position::default() }]);
-        assert_eq!(followed, [entry(D, "x"), touch(D), object(E)]);
-        assert_eq!(keys(vec![Step::RemoveDir { gfid: D }]), [object(D)]);
+        assert_eq!(followed, [entry(D, "x"), touch(D), object(E), SHAPE_OF_TREE]);
+        assert_eq!(keys(vec![Step::RemoveDir { gfid: D }]), [object(D), tail(D, 0)]);
         assert_eq!(keys(vec![Step::Inherit { copy: copy(D) }]), [object(D)]);
         assert_eq!(keys(vec![Step::TouchDir { gfid: D, subdirs: None }]), [touch(D)]);
     }
@@ -356,13 +396,15 @@ mod tests {
             entry(E, "e"),
             object(E),
             object([9; 16]),
+            tail([9; 16], 0),
             entry(D, "h"),
             object([8; 16]),
+            SHAPE_OF_TREE,
         ];
         assert_eq!(finish, expected);
         let parked = vec![(0, F, Some(Rest::Gone)), (1, D, None)];
         let release = keys(vec![Step::Release { tx: TX, parts: 1, parked }]);
-        assert_eq!(release, [tx(), object(F), tail(F, 0), object(D)]);
+        assert_eq!(release, [tx(), object(F), tail(F, 0), object(D), tail(D, 0)]);
         let commitment = Commitment { participants: Vec::new(), change: None };
         for step in [Step::Commit { tx: TX, commitment }, Step::Flushed { tx: TX }, Step::Forget { tx: TX }] {
             assert_eq!(keys(vec![step]), [tx()]);

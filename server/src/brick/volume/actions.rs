@@ -31,6 +31,20 @@ fn encode_results(results: &[Effect]) -> Result<Bytes, Errno> {
     postcard::to_allocvec(results).map(Bytes::from).map_err(|_| Errno::EPROTO)
 }
 
+/// What the heal of a key changes, and what the primary is answered (`HealPlan::done`).
+fn keys_of_heal(store: &mut PosixStore, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
+    let alone = vec![key.clone()];
+    let (Key::Object { gfid } | Key::Touch { gfid }) = key else { return (alone.clone(), alone) };
+    let with_data = vec![key.clone(), Key::Data { gfid: *gfid, start: 0, end: TO_END }];
+    if store.lacks_data(gfid, content) {
+        (with_data.clone(), with_data)
+    } else if PosixStore::is_gone(content) {
+        (with_data, alone)
+    } else {
+        (alone.clone(), alone)
+    }
+}
+
 impl State<PosixStore> {
     /// See `SetEngine::tell_cut_write`. What cannot be told now is told with one of the next events.
     pub(super) fn tell_cut_write(&mut self, set: SetId) {
@@ -140,14 +154,8 @@ impl State<PosixStore> {
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.delay(action.clone()));
             }
             Action::TakeOver { stream, from, position, key, content } => {
-                let mut keys = vec![key.clone()];
-                if let Key::Object { gfid } | Key::Touch { gfid } = &key
-                    && PosixStore::is_gone(&content)
-                {
-                    // Its data go with it.
-                    keys.push(Key::Data { gfid: *gfid, start: 0, end: TO_END });
-                }
-                engine.note(position, Note::Healed(keys))?;
+                let (changed, answered) = keys_of_heal(&mut engine.store, &key, &content);
+                engine.note(position, Note::Healed(changed))?;
                 engine.note_position(position);
                 if let Err(error) = engine.store.take_over(&key, &content) {
                     engine.note_heal_failure(format!("what this member lacks cannot be taken over: {error} ({key:?})"));
@@ -156,7 +164,7 @@ impl State<PosixStore> {
                 }
                 engine.applied += 1;
                 if let Some(replica) = &mut engine.replica {
-                    replica.member.healed((stream, from), position, vec![key]);
+                    replica.member.healed((stream, from), position, answered);
                 }
             }
             Action::TakeOut { stream, from, position, keys } => {

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Version of the form of messages: they are postcard of the types themselves.
-const FORM_VERSION: u32 = 4;
+const FORM_VERSION: u32 = 5;
 /// Messages that wait to be sent to one node; what is beyond is lost, and sent again by the machines.
 const MESSAGES_MAX: usize = 4096;
 

@@ -36,7 +36,7 @@ use super::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
-use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::key::{Key, TO_END};
 use bytes::Bytes;
 use data::DataState;
 use entry::EntryState;
@@ -98,6 +98,13 @@ impl PosixStore {
     /// Whether a content says that there is no such object.
     pub fn is_gone(content: &[u8]) -> bool {
         matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
+    }
+
+    /// Whether a content is that of a file with a size, of which not one byte is here.
+    pub fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
+        let Ok(Content::Object(content)) = Content::decode(content) else { return false };
+        content.object.is_some_and(|object| object.size > 0)
+            && !matches!(self.read_data(gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
     }
 
     /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.

@@ -160,12 +160,11 @@ impl PosixStore {
         Ok(())
     }
 
-    /// A directory that is homed here is put by its name's key, but for one that a removal took from here alone; the
-    /// copy of another set's directory follows its home without one (PROTOCOL 26).
+    /// A directory that is healed lies in its place or in the limbo: left in an old one, it could lie above what it is to be
+    /// below. The copy of another set's directory follows its home without a name's key (PROTOCOL 26).
     fn settle_place(&mut self, meta: &Meta, wanted: Option<&Place>) -> Result<(), Errno> {
         let here = self.place_of_dir(&meta.gfid)?;
-        let is_copy = meta.home != self.set;
-        if here.as_ref() == wanted || (here.is_some() && !is_copy) {
+        if here.as_ref() == wanted {
             return Ok(());
         }
         self.dir_to_limbo(&meta.gfid)?;
