@@ -185,7 +185,7 @@ impl Session {
     /// Sends a call with the last request number, as if its reply had been lost.
     pub async fn ask_again(&mut self, mut call: Call) -> anyhow::Result<Reply> {
         (call.request, call.lowest_unanswered) = (self.request, self.request);
-        (call.deadline_ms, call.epoch, call.generation) = (10_000, 1, 1);
+        (call.deadline_ms, call.epoch, call.generation) = (10_000, call.epoch.max(1), 1);
         self.send.reserve_capacity(64 << 10);
         self.send.send_data(message(&call), false)?;
         loop {

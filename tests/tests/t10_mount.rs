@@ -360,6 +360,7 @@ fn a_volume_is_served_again_after_a_restart_and_gone_after_stop_and_delete() {
         cluster.brickctl(&["volume", "stop", VOLUME, "-y"])?.ok()?;
         eventually("a stopped volume is not read", Duration::from_secs(1), || fs::read(&path).is_err())?;
         cluster.brickctl(&["volume", "start", VOLUME])?.ok()?;
+        ensure!(fs::read(&path).at(&path)? == b"content", "the mount goes on");
         cluster.remount()?;
         ensure!(fs::read(&path).at(&path)? == b"content");
         cluster.brickctl(&["volume", "stop", VOLUME, "-y"])?.ok()?;

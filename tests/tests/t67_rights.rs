@@ -5,6 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_proto::v1::{Call, Op, Reply, SetAttr};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
+use brickfs_tests::copies::{self, Copies};
 use brickfs_tests::impostor::{Shown, connect};
 use brickfs_tests::needs::MOUNT as NEEDS;
 use brickfs_tests::run::run;
@@ -323,6 +324,24 @@ fn a_client_that_reads_no_replies_takes_its_share_of_the_node_and_no_more() {
         })?;
         // Its own mount goes on once that is over.
         ensure!(fs::read(&path).at(&path)?.len() == 1 << 20);
+        mount.unmount()
+    });
+}
+
+#[test]
+fn an_epoch_that_never_comes_holds_up_nobody_else() {
+    case(NEEDS, |case| {
+        let safe = Copies::start(case, 1, 2)?;
+        let (mount, primary) = (safe.mount(3, "mount")?, safe.primary(0, 3)?.0);
+        let site = Site { nodes: safe.nodes, dir: safe.dir };
+        let shown = Shown::of_bundle(&site.bundle(primary, "reader", &["--ro"])?)?;
+        block_on(async {
+            let (mut session, _) = greet(&site, primary, &shown, copies::VOLUME).await?;
+            let reply = session.ask(Call { epoch: u64::MAX, ..lookup(&ROOT, "file") }).await;
+            ensure!(reply.is_err(), "its session goes on: {reply:?}");
+            Ok(())
+        })?;
+        fs::write(mount.path().join("file"), "text")?;
         mount.unmount()
     });
 }

@@ -68,8 +68,9 @@ impl Access {
             return Err(Errno::EROFS);
         }
         if self.grant.client.squash_root {
-            header.uid = if header.uid == 0 { NOBODY } else { header.uid };
-            header.gid = if header.gid == 0 { NOBODY } else { header.gid };
+            // To chown(2) the highest number means "as it is", and what is new is root's.
+            let squashed = |id| if matches!(id, 0 | u32::MAX) { NOBODY } else { id };
+            (header.uid, header.gid) = (squashed(header.uid), squashed(header.gid));
             kill_privileges(fop);
             if let Fop::LookupOpen { wants_content, .. }
             | Fop::Open { wants_content, writes: true, .. }

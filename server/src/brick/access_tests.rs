@@ -111,7 +111,12 @@ fn one_that_may_change_nothing_reads_and_locks() {
 #[test]
 fn root_is_nobody_and_others_are_who_they_are() {
     let squashing = access(ClientState { squash_root: true, ..client() });
-    for ((uid, gid), expected) in [((0, 0), (NOBODY, NOBODY)), ((5, 0), (5, NOBODY)), ((0, 6), (NOBODY, 6))] {
+    for ((uid, gid), expected) in [
+        ((0, 0), (NOBODY, NOBODY)),
+        ((u32::MAX, u32::MAX), (NOBODY, NOBODY)),
+        ((5, 0), (5, NOBODY)),
+        ((0, 6), (NOBODY, 6)),
+    ] {
         let mut header = CallHeader { uid, gid, ..CallHeader::default() };
         assert!(squashing.admit(&mut header, &mut Fop::StatFs).unwrap(), "it is judged");
         assert_eq!((header.uid, header.gid), expected);

@@ -14,7 +14,7 @@ use brickfs_common::ids::{Gfid, SetId, TxId};
 use std::collections::HashMap;
 use tokio::sync::oneshot;
 
-/// Most transactions that one set takes part in at once; above it a preparation is refused as busy.
+/// Most transactions that one set takes part in at once; above it a preparation is to be asked for again.
 pub const HELD_MAX: usize = 65536;
 
 /// A transaction that this set takes part in.
@@ -146,6 +146,11 @@ impl Held {
     /// Adds items to a transaction. The caller has seen that nothing is in the way.
     pub fn hold(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
         assert!(self.blocker(&tx, &items).is_none(), "what is held is not held twice");
+        self.hold_recorded(tx, coordinator, items, parts);
+    }
+
+    /// The same for what a brick has a record of. One that is half healed can have two for one name; it does not lead.
+    pub fn hold_recorded(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
         for item in &items {
             match key(item) {
                 Key::Name(place) => drop(self.names.insert(place.clone(), tx)),

@@ -54,7 +54,7 @@ pub struct Host {
     /// See `note_voter_lost`.
     is_voter_lost: AtomicBool,
     /// Dropping them ends the ticking threads.
-    _tickers: [mpsc::Sender<()>; 5],
+    _tickers: [mpsc::Sender<()>; 6],
 }
 
 /// A volume, and what has changed about it.
@@ -176,7 +176,8 @@ impl Host {
         let (member_ticker, member_ticks) = mpsc::channel::<()>();
         let (flush_ticker, flush_ticks) = mpsc::channel::<()>();
         let (open_ticker, open_ticks) = mpsc::channel::<()>();
-        let _tickers = [ticker, barrier_ticker, member_ticker, flush_ticker, open_ticker];
+        let (settle_ticker, settle_ticks) = mpsc::channel::<()>();
+        let _tickers = [settle_ticker, ticker, barrier_ticker, member_ticker, flush_ticker, open_ticker];
         let (nodes, volumes) = (Mutex::default(), Mutex::new(HashMap::new()));
         let is_voter_lost = AtomicBool::new(false);
         let host = Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, is_voter_lost, _tickers });
@@ -192,6 +193,8 @@ impl Host {
         let pass = |volume: &Arc<Volume<PosixStore>>| block_on(volume.pass_barriers());
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
         start_ticking("brick-barrier", &host, (barrier_ticks, TICK), pass);
+        let settle = |volume: &Arc<Volume<PosixStore>>| block_on(volume.settle_unfinished());
+        start_ticking("brick-settle", &host, (settle_ticks, TICK), settle);
         let this = Arc::downgrade(&host);
         let members = move |volume: &Arc<Volume<PosixStore>>| {
             volume.tick_members();
@@ -302,6 +305,7 @@ impl Host {
             // This waits for disks: between the next two a brick could be opened by the former map.
             volume.note_map(&map);
             volume.close_former(&map, self.node);
+            volume.note_resets(&map);
             volume.on_map(applied, map);
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
@@ -364,6 +368,17 @@ impl Host {
             Err(error) => Err(error),
         };
         found.map_err(|error| format!("the directory {path} of the volume, which is this client's root: {error}"))
+    }
+
+    /// Whether the volume of a session, which was stopped, has been started since.
+    pub fn is_served_again(&self, session: &SessionHandle) -> bool {
+        let id = session.volume.lock().map.id;
+        lock(&self.volumes).contains_key(&id)
+    }
+
+    /// Whether a call names an epoch of its set that this node has not heard of.
+    pub fn is_unheard_of(&self, session: &SessionHandle, set: u32, epoch: u64) -> bool {
+        u16::try_from(set).is_ok_and(|set| session.volume.is_unheard_of(SetId(set), epoch))
     }
 
     /// Where a new name goes of a client that cannot know its set: the header is set to it if it is on this node, else it

@@ -22,6 +22,7 @@ use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
 use brickfs_proto::v1::fops_server::{Fops, FopsServer};
 use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
+use bytes::Bytes;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError, mpsc as std_mpsc};
 use std::task::{Context, Poll};
@@ -303,6 +304,21 @@ impl FopsService {
         Ok((welcome, session))
     }
 
+    /// A call of a client from elsewhere must cost others nothing while it waits.
+    async fn take_from_visitor(&self, session: &SessionHandle, call: &mut Call) -> Result<(), Status> {
+        // One byte would keep its whole message in memory, however that was padded.
+        for part in [&mut call.name, &mut call.name2, &mut call.data] {
+            *part = Bytes::copy_from_slice(part);
+        }
+        if self.host.is_unheard_of(session, call.set, call.epoch) {
+            (self.catch_up)().await;
+            if self.host.is_unheard_of(session, call.set, call.epoch) {
+                return Err(Status::unavailable("a call names an epoch that this node has not heard of: greet again"));
+            }
+        }
+        Ok(())
+    }
+
     /// Serves a session until its stream ends, or its client is not let in any more.
     async fn serve(
         &self,
@@ -335,8 +351,14 @@ impl FopsService {
                 () = &mut removed, if visitor.is_some() => return Err(not_let_in()),
             };
             let Some(mut call) = message? else { return Ok(()) };
+            if !is_served && self.host.is_served_again(session) {
+                return Err(Status::unavailable("the volume was started again: greet again"));
+            }
             if call.lent_length > 0 && !take_lent(replies.lender.as_deref(), &mut call) {
                 return Err(Status::invalid_argument("data in memory that was not lent"));
+            }
+            if visitor.is_some() {
+                self.take_from_visitor(session, &mut call).await?;
             }
             let room = match visitor {
                 None => None,

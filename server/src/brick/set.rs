@@ -92,7 +92,7 @@ pub struct SetEngine<S> {
     pub undecided: HashMap<TxId, Undecided>,
     /// Transactions of this set that are decided and not yet forgotten.
     pub committed: BTreeMap<TxId, Committed>,
-    /// Counts closings of directories that were not here, and changes of what their children inherit, over restarts too:
+    /// Counts closings of directories, and changes of what their children inherit, over restarts too:
     /// what a materialise asked before is void.
     pub closings: u64,
     /// Which process over this brick this is: what was done in another one a power loss may have undone.
@@ -171,7 +171,7 @@ impl<S: BrickStore> SetEngine<S> {
         for part in parts {
             match finished.contains(&part.tx) {
                 true => held.hold_finished(part.tx, part.coordinator, part.items),
-                false => held.hold(part.tx, part.coordinator, part.items, 1),
+                false => held.hold_recorded(part.tx, part.coordinator, part.items, 1),
             }
         }
         let stage = |is_flushed| if is_flushed { Stage::Flushed } else { Stage::Finishing };
@@ -462,12 +462,16 @@ impl<S: BrickStore> SetEngine<S> {
 
     /// Whether a directory is here and takes new entries; `Err` is the transaction that closes it.
     pub fn takes_entries(&mut self, dir: &Gfid) -> Result<Result<bool, TxId>, Errno> {
-        if let Some(tx) = self.held.object_holder(dir)
-            && self.held.get(&tx).is_some_and(|h| h.items.iter().any(|i| closes(i, dir)))
-        {
-            return Ok(Err(tx));
+        match self.closer_of(dir) {
+            Some(tx) => Ok(Err(tx)),
+            None => self.store.has_dir(dir).map(Ok),
         }
-        self.store.has_dir(dir).map(Ok)
+    }
+
+    /// The transaction that closes a directory.
+    pub fn closer_of(&self, dir: &Gfid) -> Option<TxId> {
+        let tx = self.held.object_holder(dir)?;
+        self.held.get(&tx)?.items.iter().any(|item| closes(item, dir)).then_some(tx)
     }
 
     /// Whether a directory has an entry that is homed here; copies of subdirectories do not count: their

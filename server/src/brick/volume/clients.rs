@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 /// How long a silent client keeps what it has open.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(15);
 
-/// How long results are kept of a client that is not heard here, where another member leads: it may be heard there, and
-/// ask again here once that one is lost.
-const RESULTS_ELSEWHERE: Duration = Duration::from_secs(3_600);
+/// How long results are kept of a client that is not heard here. Its calls wait for longer than its lease lasts; or it is
+/// heard where another member leads, and asks again here once that one is lost.
+const RESULTS_KEPT: Duration = Duration::from_secs(3_600);
+/// Of sets that are led here these are its newest so many, or the second number where all clients have `RESULTS_MAX` together.
+const RESULTS_LEFT: (usize, usize) = (1_024, 8);
 
 /// A look for silent clients that comes so late was held up.
 const STALL: Duration = Duration::from_secs(4);
@@ -182,12 +184,6 @@ impl Clients {
         behind.map(|(id, _)| *id).collect()
     }
 
-    /// This member begins to lead a set: who has results there has a lease's time to ask for them.
-    pub fn await_retries(&mut self, set: SetId) {
-        let has_results = |client: &&mut Client| client.results.values().any(|kept| kept.set == set);
-        self.by_id.values_mut().filter(has_results).for_each(|client| client.last_seen = Some(Instant::now()));
-    }
-
     /// A client, known from now on.
     pub fn client(&mut self, id: ClientId) -> &mut Client {
         self.by_id.entry(id).or_default()
@@ -261,7 +257,10 @@ impl Clients {
             tracing::info!(client = %id, "the lease of a client has ended");
             let Some(mut client) = self.by_id.remove(&id) else { continue };
             closed.extend(self.close_all(std::mem::take(&mut client.opens)));
-            client.results.retain(|_, kept| led_elsewhere.contains(&kept.set));
+            let has_room = self.by_id.values().map(|other| other.results.len()).sum::<usize>() < RESULTS_MAX;
+            let left = if has_room { RESULTS_LEFT.0 } else { RESULTS_LEFT.1 };
+            let too_old = client.results_here(led_elsewhere).nth(left);
+            client.results.retain(|request, kept| Some(*request) > too_old || led_elsewhere.contains(&kept.set));
             if client.may_ask_later(now) {
                 let left = Client { last_seen: client.last_seen, results: client.results, ..Client::default() };
                 self.by_id.insert(id, left);
@@ -359,7 +358,7 @@ impl Client {
 
     /// Whether it has results, and was heard not too long ago to ask for them.
     fn may_ask_later(&self, now: Instant) -> bool {
-        let is_recent = self.last_seen.is_some_and(|at| now.saturating_duration_since(at) <= RESULTS_ELSEWHERE);
+        let is_recent = self.last_seen.is_some_and(|at| now.saturating_duration_since(at) <= RESULTS_KEPT);
         is_recent && !self.results.is_empty()
     }
 
@@ -368,7 +367,12 @@ impl Client {
         self.may_ask_later(now)
             && self.session == 0
             && self.opens.is_empty()
-            && self.results.values().all(|kept| led_elsewhere.contains(&kept.set))
+            && self.results_here(led_elsewhere).nth(RESULTS_LEFT.0).is_none()
+    }
+
+    /// The requests that have results in sets which are led here, the newest first.
+    fn results_here(&self, led_elsewhere: &[SetId]) -> impl Iterator<Item = u64> {
+        self.results.iter().rev().filter(|(_, kept)| !led_elsewhere.contains(&kept.set)).map(|(request, _)| *request)
     }
 
     /// A message came: the lease goes on, results that the client has seen are dropped.
@@ -496,7 +500,7 @@ mod tests {
     }
 
     #[test] // R6
-    fn results_outlive_the_lease_at_a_member_that_does_not_lead() {
+    fn results_outlive_the_lease() {
         let (mut clients, led_elsewhere) = (Clients::new(), [SetId(1)]);
         let effect = |set: u64| Effect {
             position: Position { epoch: 2, seq: set },
@@ -507,6 +511,7 @@ mod tests {
             outcome: Outcome::default(),
         };
         [0, 1].into_iter().for_each(|set| clients.remember(SetId(set as u16), &effect(set)));
+        (2..).take(RESULTS_LEFT.0).for_each(|request| clients.remember(SetId(0), &effect(request)));
         clients.client(A).session = 1;
         clients.count_open(A, F, SetId(1), 1);
         let later = |clients: &mut Clients, after: Duration| {
@@ -516,9 +521,9 @@ mod tests {
         assert_eq!(later(&mut clients, CLIENT_LEASE * 2), [(F, SetId(1))]);
         assert!(!clients.has_result(&effect(0)) && clients.has_result(&effect(1)));
         assert!(!clients.has_lease(&A) && clients.behind(SetId(1), 9).len() == 1);
-        assert!(later(&mut clients, RESULTS_ELSEWHERE / 2).is_empty());
-        assert!(clients.has_result(&effect(1)));
-        later(&mut clients, RESULTS_ELSEWHERE * 2);
+        assert!(later(&mut clients, RESULTS_KEPT / 2).is_empty());
+        assert!(clients.has_result(&effect(1)) && clients.has_result(&effect(2)));
+        later(&mut clients, RESULTS_KEPT * 2);
         assert!(!clients.has_result(&effect(1)), "not for ever");
     }
 

@@ -15,6 +15,15 @@ use std::collections::HashSet;
 /// Deepest path that a copy is made for; a bound for damaged handles, not for users.
 const DEPTH_MAX: usize = 100_000;
 
+/// How an attempt to bring a directory to a set ended.
+enum Ensured {
+    There,
+    /// Something came in between.
+    Disturbed,
+    /// The directory, or this one above it, is not at its home.
+    Gone(Gfid),
+}
+
 impl<S: BrickStore> Volume<S> {
     /// Makes sure that a set has a directory and takes entries in it, after asking the home whether it
     /// lives: ESTALE if it does not.
@@ -26,16 +35,20 @@ impl<S: BrickStore> Volume<S> {
         if self.is_here(set) && self.lock().set(set)?.in_doubt {
             self.directory(dir).await?;
         }
+        let mut last_gone = None;
         for _ in 0..ATTEMPTS_MAX {
-            if self.try_ensure_dir(set, dir).await? {
-                return Ok(());
+            match self.try_ensure_dir(set, dir).await? {
+                Ensured::There => return Ok(()),
+                Ensured::Disturbed => {}
+                Ensured::Gone(gone) if gone == dir.gfid || last_gone == Some(gone) => return Err(Errno::ESTALE),
+                // It may have been moved out of that one while the homes were asked.
+                Ensured::Gone(above) => last_gone = Some(above),
             }
         }
-        Err(Errno::EIO)
+        Err(Errno::EHOSTDOWN)
     }
 
-    /// False: something came in between.
-    async fn try_ensure_dir(&self, set: SetId, dir: ObjectRef) -> Result<bool, Errno> {
+    async fn try_ensure_dir(&self, set: SetId, dir: ObjectRef) -> Result<Ensured, Errno> {
         let mut copies = Vec::new();
         let mut asked_at = None;
         let mut at = dir;
@@ -46,22 +59,22 @@ impl<S: BrickStore> Volume<S> {
                 _ => return Err(Errno::EPROTO),
             }
             if at.gfid == Gfid::ROOT || at.home == set || copies.len() > DEPTH_MAX {
-                return Err(Errno::ESTALE);
+                return Ok(Ensured::Gone(at.gfid));
             }
             match self.peer(at.home, PeerCall::Describe { dir: at.gfid, is_patient: false }).await {
                 Ok(PeerReply::Described(described)) => {
                     at = described.parent;
                     copies.push((Place { parent: at.gfid.0, name: described.name }, described.copy));
                 }
-                Ok(_) | Err(Errno::ENOENT) => return Err(Errno::ESTALE),
+                Ok(_) | Err(Errno::ENOENT) => return Ok(Ensured::Gone(at.gfid)),
                 Err(error) => return Err(error),
             }
         }
-        let Some(closings) = asked_at else { return Ok(true) };
+        let Some(closings) = asked_at else { return Ok(Ensured::There) };
         copies.reverse();
         match self.peer(set, PeerCall::MakeCopies { closings, copies }).await? {
-            PeerReply::Done => Ok(true),
-            _ => Ok(false),
+            PeerReply::Done => Ok(Ensured::There),
+            _ => Ok(Ensured::Disturbed),
         }
     }
 
@@ -75,59 +88,62 @@ impl<S: BrickStore> Volume<S> {
         self.tell_touches(set).await
     }
 
-    /// Tells what homes have to be told of changes on a set, if it is of this node. Answers what they say of the
+    /// Tells what homes have to be told of recent changes on a set, if it is of this node. Answers what they say of the
     /// directories after it.
     pub(super) async fn tell_touches(&self, set: SetId) -> Vec<Attr> {
-        let (mut not_told, mut attrs) = (HashSet::new(), Vec::new());
-        loop {
-            let next = match self.lock().next_touch(set, &not_told) {
-                Ok(Some(next)) => next,
-                Ok(None) | Err(_) => return attrs,
-            };
-            let (dir, home, touch, subdirs) = next;
+        self.tell_homes(set, false).await
+    }
+
+    /// The same, `with_late` also what could not be told in its time, which no program is to wait for. Each directory is told
+    /// once: what others change meanwhile is told beside the caller, whose reply would else wait for as long as they go on.
+    pub(super) async fn tell_homes(&self, set: SetId, with_late: bool) -> Vec<Attr> {
+        let (mut away, mut attrs, mut has_more) = (HashSet::new(), Vec::new(), false);
+        let dirs = self.lock().set(set).map(|engine| engine.to_be_told(with_late)).unwrap_or_default();
+        for dir in dirs {
+            let Some((home, touch, subdirs)) = self.lock().begin_touch(set, dir, &away) else { continue };
             let at = TouchedAt { time: Some(touch.time), is_late: touch.is_late };
             let told = self.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
             if let Err(error) = &told {
                 tracing::warn!(%dir, %home, "the home of a directory could not be told of a change yet: {error}");
-                not_told.insert(dir);
+                away.extend((*error == Errno::EHOSTDOWN).then_some(home));
             }
             if let Ok(engine) = self.lock().set(set) {
                 engine.end_touch(&dir, &touch, told.is_ok());
+                has_more |= told.is_ok() && engine.touches.contains_key(&dir);
             }
             if let Ok(PeerReply::Attr(Some(attr))) = told {
                 attrs.push(*attr);
             }
         }
+        if has_more {
+            self.tell_touches_later(set);
+        }
+        attrs
     }
 }
 
-/// What a home is told: directory, home, the touch, subdirectories on this set now.
-type Told = (Gfid, SetId, Touch, Option<u32>);
+/// Who is told what of a directory: its home, the touch, subdirectories on this set now.
+type Told = (SetId, Touch, Option<u32>);
 
 impl<S: BrickStore> State<S> {
-    /// The next directory whose home is to be told of changes on a set.
-    fn next_touch(&mut self, set: SetId, not_told: &HashSet<Gfid>) -> Result<Option<Told>, Errno> {
+    /// The home of a directory is going to be told of changes on a set, unless it is `away` or somebody else does so.
+    fn begin_touch(&mut self, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Told> {
         let root_home = self.map.root_home;
-        let engine = self.set(set)?;
-        let waiting: Vec<Gfid> = engine
-            .touches
-            .iter()
-            .filter(|(dir, touch)| !touch.is_sent && !not_told.contains(dir))
-            .map(|(dir, _)| *dir)
-            .collect();
-        for dir in waiting {
-            let meta = engine.store.meta(&dir).ok();
-            let home = if dir == Gfid::ROOT { Some(root_home) } else { meta.as_ref().map(|meta| meta.home) };
-            match (home.filter(|home| *home != set), engine.touches.get_mut(&dir)) {
-                (Some(home), Some(touch)) => {
-                    touch.is_sent = true;
-                    return Ok(Some((dir, home, *touch, meta.map(|meta| meta.subdirs))));
-                }
-                // It is homed here, or gone.
-                _ => drop(engine.touches.remove(&dir)),
-            }
+        let engine = self.set(set).ok()?;
+        let touch = engine.touches.get_mut(&dir).filter(|touch| !touch.is_sent)?;
+        let meta = engine.store.meta(&dir).ok();
+        let home = if dir == Gfid::ROOT { Some(root_home) } else { meta.as_ref().map(|meta| meta.home) };
+        let Some(home) = home.filter(|home| *home != set) else {
+            // It is homed here, or gone.
+            engine.touches.remove(&dir);
+            return None;
+        };
+        if away.contains(&home) {
+            touch.is_late = true;
+            return None;
         }
-        Ok(None)
+        touch.is_sent = true;
+        Some((home, *touch, meta.map(|meta| meta.subdirs)))
     }
 }
 
@@ -140,6 +156,12 @@ impl<S: BrickStore> SetEngine<S> {
             touch.time = touch.time.max(effect.time);
             touch.changes += 1;
         }
+    }
+
+    /// The directories whose homes nobody is telling yet.
+    pub(super) fn to_be_told(&self, with_late: bool) -> Vec<Gfid> {
+        let waiting = self.touches.iter().filter(|(_, touch)| !touch.is_sent && (with_late || !touch.is_late));
+        waiting.map(|(dir, _)| *dir).collect()
     }
 
     /// A home was told, or not.

@@ -45,7 +45,7 @@ impl<S: BrickStore> Volume<S> {
             let fresh = self.send_touches(object.home, &effect).await;
             return Ok(self.reply_names(&ask, Some(object), new_parent, None, &fresh).await);
         }
-        Err(Errno::EIO.into())
+        Err(Errno::EHOSTDOWN.into())
     }
 
     /// Holds the new name, which must not exist.

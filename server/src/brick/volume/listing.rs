@@ -45,6 +45,8 @@ struct Page {
     limit: u32,
     plus: bool,
     bytes: usize,
+    /// Names were left out that could not be read.
+    has_gaps: bool,
 }
 
 /// Sorted listings, so that each page of a large directory does not read all of it again.
@@ -108,11 +110,24 @@ impl<S: BrickStore> Volume<S> {
         }
         let names = self.lock().sorted_names(set, directory.gfid, after)?;
         let next = names.partition_point(|(cookie, _)| *cookie <= after);
-        let mut listing = Page { set, directory: directory.gfid, names, next, limit: page.0, plus: page.1, bytes: 0 };
+        let mut listing = Page {
+            set,
+            directory: directory.gfid,
+            names,
+            next,
+            limit: page.0,
+            plus: page.1,
+            bytes: 0,
+            has_gaps: false,
+        };
         let mut entries = Vec::new();
-        while self.lock().list_some(&mut listing, &mut entries) {
+        while self.lock().list_some(&mut listing, &mut entries)? {
             // A page takes milliseconds: others' calls go on meanwhile.
             tokio::task::yield_now().await;
+        }
+        if listing.has_gaps {
+            // Damage of single names is reported; a disk that has failed ends the listing, which is never short (PROTOCOL 34).
+            self.lock().set(set)?.store.check_disk()?;
         }
         let end = listing.next == listing.names.len();
         if end {
@@ -143,37 +158,42 @@ impl<S: BrickStore> State<S> {
     }
 
     /// Lists some more names of a page; whether there are more in it.
-    fn list_some(&mut self, page: &mut Page, entries: &mut Vec<DirEntry>) -> bool {
+    fn list_some(&mut self, page: &mut Page, entries: &mut Vec<DirEntry>) -> Result<bool, Errno> {
         let names = page.names.clone();
         for (cookie, name) in names.iter().skip(page.next).take(NAMES_AT_ONCE) {
             let is_full = entries.len() >= page.limit as usize || page.bytes > PAGE_BYTES_MAX;
             // A page ends between cookies, for that is where the next one begins.
             if is_full && entries.last().is_some_and(|last| last.cookie != *cookie) {
-                return false;
+                return Ok(false);
             }
-            if let Some(entry) = self.list_entry(page.set, page.directory, name, *cookie, page.plus) {
+            if let Some(entry) = self.list_entry(page, name, *cookie)? {
                 page.bytes += name.len() + ENTRY_BYTES;
                 entries.push(entry);
             }
             page.next += 1;
         }
-        page.next < names.len()
+        Ok(page.next < names.len())
     }
 
     /// One entry; none for copies of directories, names that went away and what is damaged (which the
     /// store has reported).
-    fn list_entry(&mut self, set: SetId, parent: Gfid, name: &[u8], cookie: u64, plus: bool) -> Option<DirEntry> {
-        let store = &mut self.set(set).ok()?.store;
-        let meta = store.entry(&parent, name).ok()??;
-        if meta.kind == Kind::Directory && meta.home != set {
-            return None;
-        }
+    fn list_entry(&mut self, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Errno> {
+        let Page { set, directory: parent, plus, .. } = *page;
+        let store = &mut self.set(set)?.store;
+        let meta = match store.entry(&parent, name) {
+            Err(Errno::EIO) => {
+                page.has_gaps = true;
+                None
+            }
+            found => found?,
+        };
+        let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
+        let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
         let attr = if plus { store.attr(&meta.gfid).ok() } else { None };
-        let name = Name::new(name.to_vec()).ok()?;
         if is_without_lease() && self.is_replaced(meta.gfid, &name, parent) {
-            return None;
+            return Ok(None);
         }
-        Some(DirEntry { name, cookie, gfid: meta.gfid, kind: meta.kind, attr })
+        Ok(Some(DirEntry { name, cookie, gfid: meta.gfid, kind: meta.kind, attr }))
     }
 
     /// Whether a committed transaction that was not waited for has given this name to another object, whose home lists it.

@@ -31,7 +31,7 @@ struct Order<'a> {
 /// What came of an attempt on the dentry set.
 enum Attempt {
     Made(Box<Effect>, ObjectRef),
-    /// Something is there, or a transaction holds the name.
+    /// Something is there, or a transaction holds the name or closes the directory.
     InTheWay,
 }
 
@@ -48,7 +48,7 @@ impl<S: BrickStore> Volume<S> {
             return Err(Errno::EPERM.into());
         }
         let set = self.lock().dentry_set(&parent.gfid, name);
-        if !self.is_here(set) {
+        if self.check_asked(&ask, set).is_err() {
             // Sent on by the dentry set, because the object that bears the name is here.
             return match self.see(parent.gfid, name, true).await? {
                 Seen::Found(found) => self.make_existing(&ask, parent, &found, &making).await,
@@ -73,22 +73,26 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
-    /// O_CREAT of a name that exists.
+    /// O_CREAT of a name that exists. The caller's kernel takes the file for new and has checked no permission: so it is
+    /// opened for root, and for an owner who may read and write it. Others get EEXIST, and look it up.
     async fn make_existing(&self, ask: &Ask, parent: ObjectRef, found: &Found, making: &Making) -> Ran {
         let Making::File { open, exclusive: false, truncate } = making else { return Err(Errno::EEXIST.into()) };
         match found.kind {
             Kind::File => {}
             Kind::Directory => return Err(Errno::EISDIR.into()),
-            Kind::Symlink => return Err(Errno::ELOOP.into()),
-            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice => return Err(Errno::EEXIST.into()),
+            Kind::Symlink | Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice => {
+                return Err(Errno::EEXIST.into());
+            }
         }
-        if !self.is_here(found.object.home) {
-            return Err(super::Stop::GoTo(found.object.home));
+        self.check_asked(ask, found.object.home)?;
+        let attr = self.lock().set(found.object.home)?.store.attr(&found.object.gfid)?;
+        if ask.uid != 0 && (ask.uid != attr.uid || attr.perm & 0o600 != 0o600) {
+            return Err(Errno::EEXIST.into());
         }
         if *open {
             self.lock().open_existing(ask, found.object, *truncate)?;
         }
-        Ok(FopReply { attr: self.attr_of(found.object).await, ..self.reply_names(ask, None, parent, None, &[]).await })
+        Ok(self.reply_names(ask, Some(found.object), parent, None, &[]).await)
     }
 }
 
@@ -99,6 +103,10 @@ impl<S: BrickStore> State<S> {
         let (parent, name) = (order.parent.gfid, order.name);
         let mut steps = Vec::with_capacity(3);
         let engine = self.settled(set)?;
+        if engine.takes_entries(&parent)? != Ok(true) {
+            // It was closed while the set's word that it is there waited for other members (PROTOCOL 9).
+            return Ok(Attempt::InTheWay);
+        }
         match engine.look(&parent, name.as_bytes())? {
             Look::Absent => {}
             Look::Claim(claim) if denied == Some((claim, engine.name_changes)) => {

@@ -24,7 +24,7 @@ use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::FopReply;
+use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::{Action, Flusher, Message};
 use brickfs_common::replicate::position::Position;
@@ -65,6 +65,9 @@ impl<S: BrickStore> Volume<S> {
     /// this member still leads. False: it must not go, who asked asks again.
     pub(super) async fn settle_reply(&self, set: SetId) -> bool {
         if !self.has_replicas || is_without_lease() {
+            if let Some(played) = self.world.acknowledgement() {
+                played.await;
+            }
             return true;
         }
         let waiting = match self.lock().replicated(set) {
@@ -292,7 +295,6 @@ impl Volume<PosixStore> {
         state.tell_cut_write(set);
         // What they have open and locked here they say when they greet again (PROTOCOL 16).
         let behind = state.clients.behind(set, since_epoch);
-        state.clients.await_retries(set);
         state.clients.expect(behind);
         state.look_at_grace();
         state.are_orphans_swept = false;
@@ -414,6 +416,11 @@ impl Volume<PosixStore> {
             Err(error) if reply.go_to.is_none() => FopReply { result: Err(engine.judge_error(error)), ..reply },
             _ => FopReply { loss: engine.told_loss(), ..reply },
         };
+        if matches!(called.fop, Fop::Release { .. }) {
+            // It tells nothing, and has no result: were its reply dropped, it would be counted twice.
+            self.drive(&mut state, set);
+            return Ok(reply);
+        }
         let changed = state.clients.set_of_result(called.client, called.header.request).filter(|other| *other != set);
         let mut waiting = Vec::new();
         for set in [Some(set), changed].into_iter().flatten() {

@@ -250,6 +250,9 @@ impl<S: BrickStore> Volume<S> {
             mended += pass.count(set, &dir, self.mend_name(set, dir, name, pass).await);
         }
         mended += self.mend_count(set, ObjectRef { gfid: dir, home }).await?;
+        if home == set && pass.again && dir != Gfid::ROOT && self.place_in_circle(set, dir).await?.is_some() {
+            mended += self.break_circle(set, dir).await?.map_or_else(|| pass.leave(), |()| 1);
+        }
         Ok(mended)
     }
 

@@ -88,6 +88,10 @@ pub trait World: Send + Sync + 'static {
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         self.spawn(Box::pin(async move { work() }));
     }
+    /// What an answer of a set without other members waits for: nothing, but where a simulation plays their acknowledgement.
+    fn acknowledgement(&self) -> Option<BoxFuture<()>> {
+        None
+    }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}
 }
@@ -226,6 +230,7 @@ impl<S: BrickStore> Volume<S> {
             read_check: ReadCheck::Off,
         };
         state.read_options();
+        state.hold_again();
         let (state, drive, stands_in) = (Mutex::new(state), OnceLock::new(), AtomicBool::new(false));
         Arc::new_cyclic(|me| Volume { state, world, has_replicas, losses, drive, stands_in, me: me.clone() })
     }

@@ -161,7 +161,7 @@ impl<S: BrickStore> Volume<S> {
                     Some(attr) => Some(attr),
                     None => self.sure_attr_of(found.object).await?,
                 };
-                let Some(attr) = attr else { return Err(self.report_lost(parent.gfid, name, &found).into()) };
+                let Some(attr) = attr else { return Err(self.why_gone(parent.gfid, name, &found).await.into()) };
                 Ok(FopReply { attr: Some(attr), ..done(ask.asker.request) })
             }
             Seen::Absent(_) => {
@@ -172,13 +172,11 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
-    /// The name is there and its object is not: damage, not absence.
-    fn report_lost(&self, parent: Gfid, name: &Name, found: &Found) -> Errno {
-        if let Ok(engine) = self.lock().set(found.object.home) {
-            let path = engine.store.shown_path(&parent, name.as_bytes());
-            engine.store.report_damage(format!("{path}: object {} has no handle", found.object.gfid));
-        }
-        Errno::EIO
+    /// A name has led to an object that is not there. That is damage, which its home reports, unless it was removed just now:
+    /// then the client asks again.
+    async fn why_gone(&self, parent: Gfid, name: &Name, found: &Found) -> Errno {
+        let claim = Claim { gfid: found.object.gfid.0, home: found.object.home };
+        self.confirm(parent, name, claim, 0).await.err().unwrap_or(Errno::EHOSTDOWN)
     }
 
     /// A directory's attributes: ESTALE if it is gone, ENOTDIR if it is something else.
@@ -208,15 +206,21 @@ impl<S: BrickStore> Volume<S> {
     /// Where a name is made whose sender could not place it. Set and epoch are those of the sender's choice: the
     /// generation of its map is checked as for others.
     pub fn place(&self, header: &mut CallHeader, parent: &Gfid, name: &Name) -> Option<SetId> {
-        let state = self.lock();
-        let set = state.dentry_set(parent, name);
+        let mut state = self.lock();
+        let (set, asked) = (state.dentry_set(parent, name), SetId(header.set));
+        if asked != set
+            && matches!(state.set(asked).and_then(|engine| engine.native(parent, name.as_bytes())), Ok(Some(_)))
+        {
+            // The dentry set would send it here again, to the object that bears the name.
+            return None;
+        }
         if !state.is_here(set) {
             return Some(set);
         }
         if header.set != set.0 {
             let epoch_of = |set: u16| state.map.sets.get(usize::from(set)).map_or(0, |set| set.epoch);
             // Who knows the newest map of the set that it chose knows that of the other one.
-            if header.epoch >= epoch_of(header.set) {
+            if header.epoch >= epoch_of(header.set).min(epoch_of(set.0)) {
                 header.epoch = epoch_of(set.0);
             }
             header.set = set.0;

@@ -131,7 +131,7 @@ impl<S: BrickStore> Volume<S> {
         for (tx, coordinator) in kept {
             let decided = self.is_committed(tx, coordinator).await.map_err(|error| (coordinator, error))?;
             if let Some(is_committed) = decided
-                && let Err(error) = self.settle_as(set, tx, is_committed).await
+                && let Err(error) = self.settle_as((set, tx, coordinator), is_committed).await
             {
                 // It stays held, and is tried again with each barrier.
                 tracing::warn!(%set, %tx, "a transaction cannot be brought to its end after a loss of power: {error}");
@@ -378,7 +378,7 @@ impl<S: BrickStore> SetEngine<S> {
 
     /// What was lost with it may be in the way: a directory has entries again whose removal is lost too, or the place of
     /// an object is taken or gone. Looking through the brick puts that right.
-    fn can_be_done(&mut self, item: &Item) -> Result<bool, Errno> {
+    pub(super) fn can_be_done(&mut self, item: &Item) -> Result<bool, Errno> {
         match item {
             Item::Close { gfid } => Ok(!self.store.has_dir(&Gfid(*gfid))? || !self.has_entries(&Gfid(*gfid))?),
             Item::Move { gfid, to, .. } => {

@@ -105,9 +105,9 @@ impl<S: BrickStore> Volume<S> {
 
 impl<S: BrickStore> Volume<S> {
     /// Tells homes of changes on a set beside the caller, who must not wait for a third set.
-    fn tell_touches_later(&self, set: SetId) {
+    pub(super) fn tell_touches_later(&self, set: SetId) {
         let Some(me) = self.me.upgrade() else { return };
-        if me.lock().set(set).is_ok_and(|engine| engine.touches.values().any(|touch| !touch.is_sent)) {
+        if me.lock().set(set).is_ok_and(|engine| !engine.to_be_told(false).is_empty()) {
             self.world.spawn(Box::pin(async move { drop(me.tell_touches(set).await) }));
         }
     }
@@ -165,7 +165,7 @@ fn serve<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &PeerCa
             Ok(look) => Answer::Now(Ok(PeerReply::Name { old: old_of(look), name_changes: set.name_changes })),
             Err(error) => Answer::Now(Err(error)),
         },
-        PeerCall::Await { tx, items } => match set.held.blocker(tx, items).and_then(|b| set.held.wait(&b)) {
+        PeerCall::Await { tx, items } => match set.in_the_way(tx, items).and_then(|other| set.held.wait(&other)) {
             Some(receiver) => Answer::After(receiver),
             None => Answer::Now(Ok(PeerReply::Done)),
         },
@@ -303,6 +303,25 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
 }
 
 impl<S: BrickStore> SetEngine<S> {
+    /// Another transaction because of which these items cannot be prepared now.
+    fn in_the_way(&mut self, tx: &TxId, items: &[Item]) -> Option<TxId> {
+        let mut others = Vec::new();
+        for item in items {
+            match item {
+                // A closed directory takes no name.
+                Item::Name { place, .. } => others.extend(self.closer_of(&place.parent())),
+                // Also where the directory is not: a claim below it needs no copy of it.
+                Item::Close { gfid } => others.extend(self.held.holders_in(&Gfid(*gfid))),
+                Item::Move { to, .. } => {
+                    others.extend(self.leaving(to).map(|(_, other)| other));
+                    others.extend(self.closer_of(&to.parent()));
+                }
+                Item::Drop { place, .. } => others.extend(self.closer_of(&place.parent())),
+            }
+        }
+        self.held.blocker(tx, items).or(others.into_iter().find(|other| other != tx))
+    }
+
     /// The transaction that will take away what is still where a copy is to be: the directory's home knows
     /// that it is committed, this set does not yet.
     fn place_holder(&mut self, copies: &[(Place, CopyOf)]) -> Option<TxId> {
@@ -324,7 +343,7 @@ impl<S: BrickStore> SetEngine<S> {
     }
 }
 
-/// Makes copies of directories for who has asked their homes. `Busy`: a closing that found nothing here came
+/// Makes copies of directories for who has asked their homes. `Busy`: a closing came
 /// in between, so that the homes must be asked again.
 fn make_copies<S: BrickStore>(
     set: &mut SetEngine<S>,
@@ -345,6 +364,10 @@ fn make_copies<S: BrickStore>(
         // What a home said of a place may be old: then another object can be there by now.
         if !set.store.has_dir(&place.parent())? || set.native(&place.parent(), &place.name)?.is_some() {
             return Ok(PeerReply::Busy);
+        }
+        if set.store.has_dir(&Gfid(copy.gfid))? {
+            // It lies there, and the look at its name has given it back the handle that a loss of power had left behind.
+            continue;
         }
         let step = Step::Copy { place: place.clone(), copy: copy.clone() };
         set.commit(None, context.now, vec![step], Default::default())?;
@@ -409,30 +432,24 @@ fn prepare<S: BrickStore>(
     items: &[Item],
 ) -> Result<PeerReply, Errno> {
     if set.held.len() >= HELD_MAX {
-        return Err(Errno::EAGAIN);
+        // Its client asks again; barriers make room.
+        return Err(Errno::EHOSTDOWN);
+    }
+    if set.in_the_way(&tx, items).is_some() {
+        return Ok(PeerReply::Busy);
     }
     let (mut olds, mut held) = (Vec::new(), Vec::new());
     for item in items {
         match item {
             Item::Name { place, new, .. } => {
-                // A closed directory takes no name; one that is not here has nothing under it.
-                if let Err(closing) = set.takes_entries(&place.parent())?
-                    && closing != tx
-                {
-                    return Ok(PeerReply::Busy);
-                }
                 let old = old_of(set.look_below(&place.parent(), &place.name)?);
                 olds.push(old);
                 held.push(Item::Name { place: place.clone(), new: *new, old });
             }
             Item::Close { gfid } => {
                 let dir = Gfid(*gfid);
-                // Also where the directory is not: a claim below it needs no copy of it.
-                if set.held.holders_in(&dir).iter().any(|other| *other != tx) {
-                    return Ok(PeerReply::Busy);
-                }
+                set.closings += 1;
                 if !set.store.has_dir(&dir)? {
-                    set.closings += 1;
                     // Claims that were denied and left go with the directory.
                     if set.store.has_claims(&dir)? {
                         held.push(item.clone());
@@ -444,10 +461,11 @@ fn prepare<S: BrickStore>(
                 }
                 held.push(item.clone());
             }
-            Item::Move { to, .. } => {
+            Item::Move { gfid, from, to } => {
                 let own: Vec<Gfid> = set.leaving(to).map(|(gfid, _)| Gfid(gfid)).into_iter().collect();
                 set.check_way(to, &own)?;
-                if set.leaving(to).is_some_and(|(_, other)| other != tx) {
+                // It may have been unlinked since its coordinator asked.
+                if !set.store.bears(&Gfid(*gfid), &from.parent(), &from.name)? {
                     return Ok(PeerReply::Busy);
                 }
                 // Its coordinator has seen to it that the directory is here.

@@ -1,6 +1,7 @@
 //! The start of a volume, and what goes on in the background: transactions that a crash cut are finished
 //! or undone before anybody is served; barriers let go what other disks were waited for (PROTOCOL 5, 8).
 
+use super::directories::touched;
 use super::peer_call::TxState;
 use super::{PeerCall, PeerReply, State, Volume};
 use crate::brick::effect::{Effect, Item, Outcome, Stamp, Step};
@@ -10,6 +11,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -17,17 +19,15 @@ use std::time::Instant;
 const SWEEP_MAX: usize = 4_096;
 /// Those that are deleted while others wait.
 const SWEEP_TURN: usize = 32;
+/// Transactions that are looked after together: they share their messages, and a program waits behind no more.
+const TRANSACTIONS_TURN: usize = 16;
 
 impl<S: BrickStore> Volume<S> {
-    /// Settles what an earlier process of any node has left between the sets. `last` are the last effects
-    /// of the sets of this node, and all those that changed numbers of subdirectories: homes may not have
-    /// been told of them. What cannot be told now is told with the next barrier.
+    /// Settles what an earlier process of any node has left between the sets. `last` are the effects of the sets of
+    /// this node that homes may not have been told of (`untold`).
+    /// What cannot be told now is told with the next barrier.
     pub async fn recover(&self, last: Vec<(SetId, Effect)>) {
-        {
-            let mut state = self.lock();
-            state.hold_again();
-            state.finish_again();
-        }
+        self.lock().finish_again();
         self.end_doubts().await;
         self.settle_all().await;
         for (set, effect) in last {
@@ -41,27 +41,53 @@ impl<S: BrickStore> Volume<S> {
     async fn tell_all_touches(&self) {
         let sets: Vec<SetId> = self.lock().set_ids().collect();
         for set in sets {
-            self.tell_touches(set).await;
+            self.tell_homes(set, true).await;
         }
     }
 
     /// Asks what became of transactions that others decide, and tells others of what was decided here: an
-    /// answer, an abort or a finish may have been lost on its way.
-    async fn settle_all(&self) {
-        let (held, committed) = self.lock().unsettled();
-        for (set, tx, coordinator) in held {
-            if let Err(error) = self.settle(set, tx, coordinator).await {
-                tracing::warn!(%set, %tx, "a transaction waits for the set that decided it: {error}");
-            }
-        }
+    /// answer, an abort or a finish may have been lost on its way. Programs wait for these, so they have a turn every
+    /// second, however long barriers take.
+    pub async fn settle_unfinished(&self) {
+        self.settle_held(false).await;
+        let committed = self.lock().finishing();
         for (set, tx) in committed {
             self.finish(set, tx).await;
         }
     }
 
-    async fn settle(&self, set: SetId, tx: TxId, coordinator: SetId) -> Result<(), Errno> {
+    /// Those too that are finished here: a coordinator that lost power takes them back.
+    async fn settle_all(&self) {
+        self.settle_unfinished().await;
+        self.settle_held(true).await;
+    }
+
+    /// A coordinator that is away is asked for one turn, not for each of its transactions.
+    async fn settle_held(&self, are_finished: bool) {
+        let mut held = self.lock().held_for_others(are_finished);
+        held.sort_by_key(|(set, _, coordinator)| (*set, *coordinator));
+        for of_pair in held.chunk_by(|one, other| (one.0, one.2) == (other.0, other.2)) {
+            for some in of_pair.chunks(TRANSACTIONS_TURN) {
+                let settled = join_all(some.iter().copied().map(|holder| self.settle(holder))).await;
+                if let Some(error) = settled.iter().find_map(|settled| settled.err()) {
+                    let (set, _, coordinator) = some[0];
+                    tracing::warn!(%set, %coordinator, "transactions wait for the set that decided them: {error}");
+                }
+                if settled.iter().all(|settled| *settled == Err(Errno::EHOSTDOWN)) {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn settle(&self, (set, tx, coordinator): Holder) -> Result<(), Errno> {
+        let has_record = self.lock().peer_context().needs_record(set, coordinator);
         match self.is_committed(tx, coordinator).await? {
-            Some(is_committed) => self.settle_as(set, tx, is_committed).await,
+            // Its coordinator finishes it. A set without a record cannot know that it has done so already, and would do
+            // it again over what has become of the name since (N3, N5).
+            Some(true) if !has_record => Ok(()),
+            Some(true) if self.lock().set(set)?.held.get(&tx).is_none_or(|holding| holding.is_finished) => Ok(()),
+            Some(is_committed) => self.settle_as((set, tx, coordinator), is_committed).await,
             None => Ok(()),
         }
     }
@@ -77,30 +103,44 @@ impl<S: BrickStore> Volume<S> {
     }
 
     /// Does on a set of this node what was decided of a transaction that it holds.
-    pub(super) async fn settle_as(&self, set: SetId, tx: TxId, is_committed: bool) -> Result<(), Errno> {
+    pub(super) async fn settle_as(&self, (set, tx, coordinator): Holder, is_committed: bool) -> Result<(), Errno> {
         self.peer(set, PeerCall::Finish { tx, is_committed, items: Vec::new() }).await?;
+        if is_committed {
+            self.note_finished_by(coordinator, tx, set);
+        }
         self.tell_touches(set).await;
         Ok(())
     }
 
     /// A participant has finished a transaction. One that shares this set's fate keeps no record of its own:
-    /// what it has done is written off here, where others keep the transaction alive.
+    /// what it has done is written off here, and on the disk too where others keep the transaction alive.
     pub(super) fn note_finished_by(&self, set: SetId, tx: TxId, by: SetId) {
         let mut state = self.lock();
         let context = state.peer_context();
         let Ok(engine) = state.set(set) else { return };
         let Some(committed) = engine.committed.get(&tx) else { return };
         let outlives = |other: &SetId| context.needs_record(*other, set);
-        if outlives(&by) || !committed.commitment.participants.iter().any(|(other, _)| outlives(other)) {
+        if outlives(&by) {
             return;
         }
         let mut rest = committed.commitment.clone();
         rest.participants.retain(|(other, _)| *other != by);
         let at = engine.next_stamp(context.now);
-        match engine.store.apply(&Step::Commit { tx, commitment: rest.clone() }, &at) {
+        let written = match rest.participants.iter().any(|(other, _)| outlives(other)) {
+            true => engine.store.apply(&Step::Commit { tx, commitment: rest.clone() }, &at),
+            false => Ok(()),
+        };
+        match written {
             Ok(()) => drop(engine.committed.get_mut(&tx).map(|committed| committed.commitment = rest)),
             Err(error) => tracing::warn!(%set, %tx, "what a set has finished could not be written off: {error}"),
         }
+    }
+
+    /// Whether a participant was written off, and must not be told to finish again.
+    pub(super) fn is_written_off(&self, set: SetId, tx: TxId, by: SetId) -> bool {
+        let mut state = self.lock();
+        let committed = state.set(set).ok().and_then(|engine| engine.committed.get(&tx));
+        committed.is_some_and(|committed| committed.commitment.participants.iter().all(|(other, _)| *other != by))
     }
 
     /// All participants of a transaction have finished it.
@@ -124,7 +164,7 @@ impl<S: BrickStore> Volume<S> {
         self.mend_strays();
         self.tell_all_touches().await;
         self.pass_on_untold().await;
-        let waiting = self.lock().waiting_for_barriers();
+        let mut waiting = self.lock().waiting_for_barriers();
         let mut sets: Vec<SetId> =
             waiting.iter().flat_map(|(set, _, _, others)| others.iter().copied().chain([*set])).collect();
         sets.sort_unstable();
@@ -136,9 +176,18 @@ impl<S: BrickStore> Volume<S> {
                 Err(error) => tracing::warn!(%set, "a barrier failed: {error}"),
             }
         }
-        for (set, tx, stage, others) in waiting {
-            if others.iter().chain([&set]).all(|involved| lives.contains_key(involved)) {
-                self.pass_stage((set, tx, stage), &others, &lives).await;
+        waiting.retain(|(set, _, _, others)| others.iter().chain([set]).all(|involved| lives.contains_key(involved)));
+        for of_set in waiting.chunk_by(|one, other| one.0 == other.0) {
+            for some in of_set.chunks(TRANSACTIONS_TURN) {
+                let passes: Vec<_> = some
+                    .iter()
+                    .map(|(set, tx, stage, others)| self.pass_stage((*set, *tx, *stage), others, &lives))
+                    .collect();
+                join_all(passes).await;
+                // Each stage is an effect, and replies to programs wait for all that are on their way.
+                if !self.settle_reply(some[0].0).await {
+                    break;
+                }
             }
         }
     }
@@ -263,26 +312,37 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
+/// A transaction that a set holds for another: that set, itself, its coordinator.
+type Holder = (SetId, TxId, SetId);
+
 /// A transaction on its way through the barriers: its set, itself, its stage, the other sets.
 type Waiting = (SetId, TxId, Stage, Vec<SetId>);
 
 impl<S: BrickStore> State<S> {
-    /// What is held for others (set, transaction, coordinator), and own transactions to finish.
-    #[allow(clippy::type_complexity)] // used in this file only
-    fn unsettled(&mut self) -> (Vec<(SetId, TxId, SetId)>, Vec<(SetId, TxId)>) {
-        let (mut held, mut committed) = (Vec::new(), Vec::new());
+    /// What is held for others, and is finished here or is not.
+    fn held_for_others(&mut self, are_finished: bool) -> Vec<Holder> {
+        let mut held = Vec::new();
         for engine in self.open_sets() {
-            let elsewhere = engine.held.decided_elsewhere(engine.id);
+            let mut elsewhere = engine.held.decided_elsewhere(engine.id);
+            elsewhere.retain(|(tx, _)| engine.held.get(tx).is_some_and(|holding| holding.is_finished == are_finished));
             held.extend(elsewhere.into_iter().map(|(tx, coordinator)| (engine.id, tx, coordinator)));
+        }
+        held
+    }
+
+    /// Own transactions that others have still to finish.
+    fn finishing(&mut self) -> Vec<(SetId, TxId)> {
+        let mut committed = Vec::new();
+        for engine in self.open_sets() {
             let unfinished = engine.committed.iter().filter(|(_, c)| c.stage == Stage::Finishing);
             committed.extend(unfinished.map(|(tx, _)| (engine.id, *tx)));
         }
-        (held, committed)
+        committed
     }
 
     /// A set that shares the fate of a coordinator has no record of what it holds for it: after a restart the
     /// coordinator's record says so, until the set has finished.
-    fn hold_again(&mut self) {
+    pub(super) fn hold_again(&mut self) {
         let context = self.peer_context();
         let mut to_hold = Vec::new();
         for engine in self.open_sets() {
@@ -394,12 +454,18 @@ impl<S: BrickStore> crate::brick::set::SetEngine<S> {
     }
 }
 
-/// The effects of a set's log whose touches may not have reached the homes of the directories: the last,
-/// and, since counts of subdirectories must be right in the end, all that changed one.
+/// The effects of a set's log whose touches may not have reached the homes of the directories: the last one of each, for its
+/// home may have been away for long.
 pub fn untold(effects: &[Effect]) -> impl Iterator<Item = &Effect> {
-    let last = effects.iter().filter(|effect| !effect.steps.is_empty()).map(|effect| effect.position).max();
-    let changes_count = |step: &Step| matches!(step, Step::TouchDir { subdirs: Some(_), .. });
-    effects.iter().filter(move |effect| Some(effect.position) == last || effect.steps.iter().any(changes_count))
+    let mut last: BTreeMap<Gfid, &Effect> = BTreeMap::new();
+    for effect in effects {
+        for (dir, _) in touched(effect) {
+            if last.get(&dir).is_none_or(|known| known.position < effect.position) {
+                last.insert(dir, effect);
+            }
+        }
+    }
+    last.into_values()
 }
 
 /// Where the order of a set goes on. A power loss may have cut the log below positions that objects carry:

@@ -4,12 +4,13 @@
 use super::names::Found;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{Ask, PeerCall, Ran, Stop, Volume, known};
-use crate::brick::effect::{Effect, Item, Outcome, Place, Rest, Step};
+use crate::brick::effect::{Claim, Effect, Item, Old, Outcome, Place, Rest, Step};
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::name::Name;
+use futures::future::join;
 
 impl<S: BrickStore> Volume<S> {
     pub(super) async fn unlink(&self, ask: Ask, parent: ObjectRef, name: &Name) -> Ran {
@@ -20,14 +21,13 @@ impl<S: BrickStore> Volume<S> {
             }
             let Some(effect) = self.try_unlink(&ask, parent, name, &found)? else { continue };
             let home = found.object.home;
-            self.drop_claim_of(&found, parent, name).await;
-            let fresh = self.send_touches(home, &effect).await;
+            let ((), fresh) = join(self.drop_claim_of(&found, parent, name), self.send_touches(home, &effect)).await;
             let is_gone = matches!(effect.steps.first(), Some(Step::Unlink { rest: Rest::Gone, .. }));
             let has_names = if is_gone { None } else { self.attr_of(found.object).await };
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
             return Ok(FopReply { attr: has_names, ..reply });
         }
-        Err(Errno::EIO.into())
+        Err(Errno::EHOSTDOWN.into())
     }
 
     /// `None`: the file lost the name to somebody else meanwhile.
@@ -37,7 +37,8 @@ impl<S: BrickStore> Volume<S> {
         let context = state.peer_context();
         let engine = state.settled(home)?;
         let gfid = found.object.gfid;
-        if !engine.store.bears(&gfid, &parent.gfid, name.as_bytes())? {
+        let is_moved = engine.held.mover(&gfid, &Place::new(parent.gfid, name)).is_some();
+        if is_moved || !engine.store.bears(&gfid, &parent.gfid, name.as_bytes())? {
             return Ok(None);
         }
         let rest = engine.rest_without(&context, &gfid)?;
@@ -90,7 +91,7 @@ impl<S: BrickStore> Volume<S> {
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
             return Ok(FopReply { attr: last, ..reply });
         }
-        Err(Errno::EIO.into())
+        Err(Errno::EHOSTDOWN.into())
     }
 
     /// Holds the name and closes the directory everywhere.
@@ -104,7 +105,11 @@ impl<S: BrickStore> Volume<S> {
         let dir = found.object;
         let dentry_set = self.lock().dentry_set(&parent.gfid, name);
         let item = super::rename::name_item(Place::new(parent.gfid, name), None);
-        self.hold_names(tx, vec![(dentry_set, item)]).await?;
+        match self.hold_names(tx, vec![(dentry_set, item)]).await?[0] {
+            Old::Native(gfid, _) | Old::Claim(Claim { gfid, .. }) if gfid == dir.gfid.0 => {}
+            // The name has changed since it was looked up.
+            _ => return Err(NotPrepared::Busy(dentry_set, Vec::new())),
+        }
         self.prepare(tx, dir.home, vec![Item::Close { gfid: dir.gfid.0 }], false).await?;
         self.close_copies(tx, dir.gfid, dir.home).await
     }
@@ -118,6 +123,10 @@ impl<S: BrickStore> Volume<S> {
             return Err(Errno::ENOENT);
         }
         let mut steps = vec![Step::RemoveDir { gfid: dir.gfid.0 }];
+        if engine.replica.is_some() {
+            // There is no claim; the step names the entry, which a member that misses this has to be healed of (PROTOCOL 17).
+            steps.push(Step::DropClaim { place: Place::new(parent.gfid, name), gfid: dir.gfid.0 });
+        }
         steps.extend(engine.touch_steps(&[(parent.gfid, -1)])?);
         let outcome = Outcome { object: None, parent: known(parent), ..Outcome::default() };
         self.commit_tx(&mut state, tx, ask.asker, time, steps, outcome)

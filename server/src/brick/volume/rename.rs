@@ -13,6 +13,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef, RenameFlags};
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::Name;
+use std::collections::HashSet;
 
 /// One of the two names of a rename.
 #[derive(Clone)]
@@ -104,7 +105,7 @@ impl<S: BrickStore> Volume<S> {
                 return Ok(done);
             }
         }
-        Err(Errno::EIO.into())
+        Err(Errno::EHOSTDOWN.into())
     }
 
     fn side<'a>(&self, parent: ObjectRef, name: &'a Name) -> Side<'a> {
@@ -156,7 +157,7 @@ impl<S: BrickStore> Volume<S> {
 
     /// Takes the volume's lock on directory renames (PROTOCOL 25). It has an id of its own: the
     /// transaction may hold other things on the same set.
-    async fn lock_renames(&self, tx: &Tx) -> Result<(), Errno> {
+    pub(super) async fn lock_renames(&self, tx: &Tx) -> Result<(), Errno> {
         let id = rename_lock_id(tx.id);
         let root_home = {
             let mut state = self.lock();
@@ -167,7 +168,7 @@ impl<S: BrickStore> Volume<S> {
         self.peer(root_home, PeerCall::LockRenames { tx: id, coordinator: tx.set }).await.map(drop)
     }
 
-    async fn unlock_renames(&self, set: SetId, tx: TxId) {
+    pub(super) async fn unlock_renames(&self, set: SetId, tx: TxId) {
         let id = rename_lock_id(tx);
         let root_home = {
             let mut state = self.lock();
@@ -334,9 +335,13 @@ impl<S: BrickStore> Volume<S> {
     }
 
     /// Whether `dir` is `ancestor` or lies below it, asked from home to home.
-    async fn is_below(&self, dir: ObjectRef, ancestor: Gfid) -> Result<bool, Errno> {
-        let mut at = dir;
+    pub(super) async fn is_below(&self, dir: ObjectRef, ancestor: Gfid) -> Result<bool, Errno> {
+        let (mut at, mut passed) = (dir, HashSet::new());
         while at.gfid != Gfid::ROOT {
+            if !passed.insert(at.gfid) {
+                // A loss of power has left a circle, until the bricks are looked through.
+                return Err(Errno::EHOSTDOWN);
+            }
             if at.gfid == ancestor {
                 return Ok(true);
             }
@@ -378,7 +383,7 @@ impl<S: BrickStore> Volume<S> {
         Ok(())
     }
 
-    /// `None`: the directory that the object moves into is being closed here.
+    /// `None`: the directory that the object moves into is being closed here, or an object has lost its name.
     fn commit_rename(&self, it: &Move<'_>, tx: &Tx) -> Result<Option<Effect>, NotPrepared> {
         let mut state = self.lock();
         let context = state.peer_context();
@@ -402,12 +407,11 @@ impl<S: BrickStore> Volume<S> {
             }
         }
         let target = it.target.as_ref();
-        let source = it.source.object;
-        let own: Vec<_> = target.map(|target| target.object.gfid).into_iter().chain([source.gfid]).collect();
+        let own: Vec<_> = target.map(|target| target.object.gfid).into_iter().chain([it.source.object.gfid]).collect();
         for place in [&it.new.place, &it.old.place] {
             engine.check_way(place, &own)?;
         }
-        if source.home == tx.set && !engine.store.bears(&source.gfid, &it.old.parent.gfid, it.old.name.as_bytes())? {
+        if !bear_their_names(&mut engine.store, it, tx.set)? {
             return Ok(None);
         }
         // Before the change of the object, by whose record a restart knows whether any of this is missing.
@@ -451,6 +455,22 @@ impl<S: BrickStore> Volume<S> {
         };
         Ok(Some(self.commit_tx(&mut state, tx, it.ask.asker, context.now, steps, outcome)?))
     }
+}
+
+/// Whether those of the objects that are homed on a set are still where they were seen, and have a directory to go to.
+/// An unlink is its home's affair alone, and goes on although the name is held elsewhere by now.
+fn bear_their_names(store: &mut impl BrickStore, it: &Move<'_>, set: SetId) -> Result<bool, Errno> {
+    if it.source.object.home == set && !store.has_dir(&it.new.parent.gfid)? {
+        return Ok(false);
+    }
+    for (found, side) in [(Some(&it.source), &it.old), (it.target.as_ref(), &it.new)] {
+        if let Some(found) = found.filter(|found| found.object.home == set)
+            && !store.bears(&found.object.gfid, &side.parent.gfid, side.name.as_bytes())?
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The lock on directory renames that a transaction takes.

@@ -48,6 +48,36 @@ impl<S: BrickStore> Volume<S> {
         Ok(Some(()))
     }
 
+    /// Where a directory that is homed on `set` lies, if that is below itself (N4): the power has taken its move out of
+    /// another one, and another disk has kept that one's move into it.
+    pub(super) async fn place_in_circle(&self, set: SetId, dir: Gfid) -> Result<Option<Place>, Errno> {
+        let walk = async {
+            let PeerReply::Described(at) = self.peer(set, PeerCall::Describe { dir, is_patient: true }).await? else {
+                return Err(Errno::EPROTO);
+            };
+            Ok(self.is_below(at.parent, dir).await?.then_some(Place { parent: at.parent.gfid.0, name: at.name }))
+        };
+        match walk.await {
+            Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
+            walked => walked,
+        }
+    }
+
+    /// Rescues such a directory, as `rescue`. Renames beside a walk can look like a circle: it is seen again without them.
+    pub(super) async fn break_circle(&self, set: SetId, dir: Gfid) -> Result<Option<()>, Errno> {
+        let tx = self.begin(set, 0)?;
+        let locked = async {
+            self.lock_renames(&tx).await?;
+            let Some(place) = self.place_in_circle(set, dir).await? else { return Ok(None) };
+            let meta = self.lock().set(set)?.store.meta(&dir)?;
+            self.rescue(set, place, &meta).await
+        };
+        let rescued = locked.await;
+        self.unlock_renames(set, tx.id).await;
+        self.abort(tx).await;
+        rescued
+    }
+
     /// The directory, made if it is not there; `None` if somebody is changing its name. EACCES if it is another's,
     /// or open to others: what comes there may have been in a directory that was not.
     async fn lost_and_found(&self, by: SetId) -> Result<Option<ObjectRef>, Errno> {

@@ -23,7 +23,7 @@ use brickfs_common::ids::{Gfid, SetId, TxId};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 
-/// How often an operation starts anew because others were in the way, before EAGAIN becomes EIO.
+/// How often an operation starts anew because others were in the way, before its client is told to ask again later.
 pub(super) const ATTEMPTS_MAX: usize = 1000;
 
 /// A transaction that this node coordinates.
@@ -199,6 +199,7 @@ impl<S: BrickStore> Volume<S> {
 }
 
 async fn finish_all<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, participants: Vec<Participant>) {
+    let sets: Vec<SetId> = participants.iter().map(|(to, _)| *to).collect();
     let is_done = finish_each(volume, set, tx, participants).await;
     if let Ok(engine) = volume.lock().set(set)
         && let Some(committed) = engine.committed.get_mut(&tx)
@@ -208,23 +209,34 @@ async fn finish_all<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, par
     if is_done {
         volume.note_finished(set, tx);
     }
+    // Last, for it waits for other nodes: until the transaction is noted as finished, a restart finishes it again.
+    for to in sets {
+        volume.tell_touches(to).await;
+    }
 }
 
-/// Objects before names.
+/// Objects before names; one that is away keeps no names of the others held.
 async fn finish_each<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, participants: Vec<Participant>) -> bool {
     let holds_name = |(_, items): &Participant| items.iter().any(|item| matches!(item, Item::Name { .. }));
     let (last, first): (Vec<_>, Vec<_>) = participants.into_iter().partition(holds_name);
+    let mut is_done = true;
     for (to, items) in first.into_iter().chain(last) {
+        if volume.is_written_off(set, tx, to) {
+            continue;
+        }
         // What is not on all members may not come true.
         let done = volume.tell(set, to, PeerCall::Finish { tx, is_committed: true, items }).await;
         if let Err(error) = volume.note_life(set, tx, to, done) {
-            tracing::warn!(%set, %to, %tx, "a set could not finish a transaction yet: {error}");
-            return false;
+            // That a set is away is said elsewhere, and not for each transaction.
+            if error != Errno::EHOSTDOWN {
+                tracing::warn!(%set, %to, %tx, "a set could not finish a transaction yet: {error}");
+            }
+            is_done = false;
+            continue;
         }
         volume.note_finished_by(set, tx, to);
-        volume.tell_touches(to).await;
     }
-    true
+    is_done
 }
 
 impl Tx {
@@ -329,6 +341,10 @@ impl<S: BrickStore> SetEngine<S> {
         if !is_committed && parts == 0 {
             self.held.release(tx);
             return Ok(());
+        }
+        if self.in_doubt && parts == 0 {
+            // A loss of power has brought entries back: the directory stays until the brick is looked through.
+            items.retain(|item| !matches!(item, Item::Close { .. }) || self.can_be_done(item).unwrap_or(true));
         }
         let late = match is_committed {
             true => self.drop_lost_moves(&mut items).map(|()| Vec::new())?,
@@ -473,7 +489,9 @@ impl<S: BrickStore> SetEngine<S> {
             Item::Name { old, new, place } => {
                 let own = if let Old::Native(gfid, _) = old { Some(*gfid) } else { None };
                 let is_later = |claim| Some(claim) != *new && *old != Old::Claim(claim);
-                if self.store.claim(&place.parent(), &place.name)?.is_some_and(is_later) {
+                let dir = place.parent();
+                let has_no_way = own.is_some() && !self.store.has_dir(&dir)? && !self.held.concerns(&dir);
+                if has_no_way || self.store.claim(&dir, &place.name)?.is_some_and(is_later) {
                     return Ok(true);
                 }
                 (own, place.clone())

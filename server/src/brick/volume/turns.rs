@@ -23,6 +23,7 @@ use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::replicate::base::Admission;
 use brickfs_common::replicate::message::Request;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// A call as it came.
 #[derive(Clone)]
@@ -86,6 +87,11 @@ pub(super) async fn reply_of(request: u64, outcome: Outcome) -> FopReply {
 }
 
 impl Volume<PosixStore> {
+    /// Whether a call of this epoch would wait here until it is heard of, and all others of its set behind it.
+    pub fn is_unheard_of(&self, set: SetId, epoch: u64) -> bool {
+        self.lock().replica(set).is_some_and(|replica| epoch > replica.member.map().epoch)
+    }
+
     /// Decides a call, in its turn.
     pub(super) fn call_in_turn(self: &Arc<Self>, called: Called) -> Outcome {
         match self.try_call(&called, None) {
@@ -116,6 +122,15 @@ impl Volume<PosixStore> {
     fn turn(&self, called: &Called, woken: Option<Woken>) -> Turn {
         let (header, is_change) = (&called.header, called.fop.is_mutation());
         let mut state = self.lock();
+        if state.is_stopped {
+            return Turn::Refused(Errno::EIO);
+        }
+        if let Some(client) = state.clients.by_id.get_mut(&called.client).filter(|_| woken.is_none())
+            && client.session == called.session
+        {
+            // A sign of life, however long it waits.
+            client.last_seen = Some(Instant::now());
+        }
         let to_compare = state.to_compare(called);
         let Some(replica) = state.replica(called.set()) else { return Turn::Refused(Errno::EHOSTDOWN) };
         let epoch = replica.member.map().epoch;

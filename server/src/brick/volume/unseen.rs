@@ -8,6 +8,7 @@ use super::peer::Context;
 use crate::brick::effect::Step;
 use crate::brick::set::SetEngine;
 use crate::brick::store::posix::PosixStore;
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 use futures::executor::block_on;
@@ -58,6 +59,23 @@ impl SetEngine<PosixStore> {
 }
 
 impl Volume<PosixStore> {
+    /// A set that an operator has reset goes back in time, and with it names and directories of what lives on other sets:
+    /// all of them are looked through.
+    pub fn note_resets(&self, map: &VolumeMap) {
+        let mut state = self.lock();
+        if map.sets.len() == 1
+            || state.map.sets.iter().zip(&map.sets).all(|(old, new)| old.last_reset == new.last_reset)
+        {
+            return;
+        }
+        for engine in state.bricks() {
+            if engine.replica.as_ref().is_some_and(|replica| map.sets.iter().any(|set| set.primary == replica.me)) {
+                engine.store.note_unseen(true);
+            }
+        }
+        state.look_soon(Instant::now());
+    }
+
     /// Looks through the bricks on a thread of its own, if power may have been lost.
     pub fn mend_beside(self: &Arc<Self>) {
         let mut state = self.lock();

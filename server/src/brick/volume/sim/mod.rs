@@ -115,6 +115,9 @@ impl Sim {
         }
         self.cluster.flush();
         self.cluster.shared.lock().loses_one_in = self.weather.loses_one_in;
+        // Sets with several members share their fate with no other.
+        let Shape { seed, shares_device, .. } = self.cluster.shape;
+        self.cluster.shared.lock().waits_for_members = !shares_device && seed % 3 > 0;
         for _ in 0..TURNS_MAX {
             if !self.clients.iter().any(|client| client.ops_left > 0) || !self.is_alive() {
                 break;
@@ -213,6 +216,7 @@ impl Sim {
     /// The weather clears: all nodes come back, all that was begun comes to its end.
     fn clear_up(&mut self) {
         self.cluster.shared.lock().loses_one_in = 0;
+        self.cluster.shared.lock().waits_for_members = false;
         for node in 0..self.cluster.nodes.len() {
             self.cluster.nodes[node].is_paused = false;
             self.cluster.nodes[node].process.live();

@@ -8,7 +8,9 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use tokio::sync::oneshot;
 
 /// Lines of history that a failure shows.
@@ -49,6 +51,8 @@ pub struct Inner {
     pub backs: Vec<(CallId, Back)>,
     /// A message in so many is lost; 0 for none.
     pub loses_one_in: usize,
+    /// Others go on between an answer of a set and its use, also on one node: as where sets have several members.
+    pub waits_for_members: bool,
     pub holds: Option<Holds>,
     pub meddle: Option<Meddle>,
     lines: VecDeque<String>,
@@ -66,6 +70,7 @@ impl Shared {
             spawned: Vec::new(),
             backs: Vec::new(),
             loses_one_in: 0,
+            waits_for_members: false,
             holds: None,
             meddle: None,
             lines: VecDeque::new(),
@@ -143,6 +148,16 @@ impl World for NodeWorld {
         id[..8].copy_from_slice(&inner.rng.next().to_be_bytes());
         id[8..].copy_from_slice(&inner.rng.next().to_be_bytes());
         id
+    }
+
+    fn acknowledgement(&self) -> Option<BoxFuture<()>> {
+        let mut inner = self.shared.lock();
+        let mut turns = 0..inner.waits_for_members.then(|| inner.rng.pick(&[0, 0, 1, 2, 20]))?;
+        Some(Box::pin(poll_fn(move |context| {
+            let Some(_) = turns.next() else { return Poll::Ready(()) };
+            context.waker().wake_by_ref();
+            Poll::Pending
+        })))
     }
 
     fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {

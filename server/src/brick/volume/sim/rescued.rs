@@ -1,7 +1,7 @@
 //! What a loss of power leaves without a place: it goes to `lost+found`, or stays where
 //! it is and is reported, or goes where nothing is lost with it (PROTOCOL 8, 19).
 
-use super::stage::{Stage, make, unlink};
+use super::stage::{Stage, make, rename, unlink};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -230,4 +230,24 @@ fn a_file_that_was_renamed_is_not_lost_with_its_old_name() {
         assert_eq!(stage.look_up(found, &file.gfid.to_string()).map(|attr| attr.gfid), Ok(file.gfid));
         stage.finish(&format!("renamed to a name of set {is_new_on}"));
     }
+}
+
+#[test] // N4
+fn directories_that_are_left_inside_each_other_are_rescued() {
+    let mut stage = two_bricks();
+    let root = stage.root();
+    let [out, a] = [0, 1].map(|set| stage.name_on(set, root, 0));
+    let outer = stage.mkdir(root, &a);
+    let b = stage.name_on(0, outer, 0);
+    let inner = stage.mkdir(outer, &b);
+    stage.cluster.flush();
+    stage.run(rename((outer, &b), (root, &out)));
+    stage.run(rename((root, &a), (inner, &stage.name_on(1, inner, 0))));
+    set_0_forgets(&mut stage);
+    stage.restart(0);
+    stage.cluster.mend(0);
+    stage.settle();
+    let found = lost_and_found(&mut stage).unwrap();
+    assert_eq!(stage.look_up(found, &inner.gfid.to_string()).map(|attr| attr.gfid), Ok(inner.gfid));
+    stage.finish("a circle");
 }

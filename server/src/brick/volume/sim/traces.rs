@@ -431,3 +431,130 @@ fn a_removed_directory_takes_no_child_before_its_copies_are_let_go() {
     assert_eq!(stage.errno(op), Some(Errno::ESTALE));
     stage.finish("parked copy");
 }
+
+#[test] // N3
+fn a_finish_that_another_node_has_held_up_takes_no_later_name_away() {
+    let mut stage = Stage::new(&[0, 1, 0], true);
+    let root = stage.root();
+    let [a, b, c] = [0, 1, 2].map(|set| stage.name_on(set, root, 0));
+    let f = stage.create(root, &a);
+    stage.run(rename((root, &a), (root, &c)));
+    stage.hold(|_, call| matches!(call, PeerCall::Finish { .. }));
+    stage.run(rename((root, &c), (root, &b)));
+    stage.pass_barriers();
+    let links = stage.start(link(f, root, &c));
+    stage.settle();
+    stage.let_go();
+    assert_eq!(stage.errno(links), None);
+    assert_eq!(stage.look_up(root, &c).map(|attr| attr.gfid), Ok(f.gfid));
+    stage.finish("a late finish");
+}
+
+#[test] // N3
+fn a_restart_while_a_home_is_told_finishes_nothing_again() {
+    for seed in 0..ORDERS {
+        let mut stage = Stage::with_seed(seed, &[1, 0, 0], true);
+        let root = stage.root();
+        let [a, b, c] = [(1, 0), (1, 1), (2, 0)].map(|(set, nth)| stage.name_on(set, root, nth));
+        let [_, g, _] = [&a, &b, &c].map(|name| stage.create(root, name));
+        stage.hold(|_, call| matches!(call, PeerCall::Touch { .. }));
+        for old in [&a, &b] {
+            stage.start(rename((root, old), (root, &c)));
+            stage.settle();
+        }
+        stage.forget_all();
+        stage.restart(0);
+        stage.let_go();
+        assert_eq!(stage.look_up(root, &c).map(|attr| attr.gfid), Ok(g.gfid), "order {seed}");
+        stage.finish("a restart after a finish");
+    }
+}
+
+#[test] // PROTOCOL 9
+fn a_directory_whose_former_parent_is_removed_is_not_stale() {
+    let mut stage = Stage::new(&[0, 1], false);
+    let root = stage.root();
+    let [a, b] = [0, 1].map(|nth| stage.name_on(0, root, nth));
+    let above = stage.mkdir(root, &a);
+    let d = stage.name_on(0, above, 0);
+    let dir = stage.mkdir(above, &d);
+    stage.hold(move |_, call| matches!(call, PeerCall::Describe { dir, .. } if *dir == above.gfid));
+    let makes = stage.start(make(dir, &stage.name_on(1, dir, 0), file()));
+    stage.settle();
+    stage.run(rename((above, &d), (root, &b)));
+    stage.run(rmdir(root, &a));
+    assert!(stage.waits(makes));
+    stage.let_go();
+    assert_eq!(stage.errno(makes), None);
+    stage.finish("a former parent");
+}
+
+#[test] // PROTOCOL 28
+fn who_tells_a_home_does_not_wait_for_what_others_change_meanwhile() {
+    let mut stage = two_nodes();
+    let root = stage.root();
+    stage.hold(|_, call| matches!(call, PeerCall::Touch { .. }));
+    let [first, _] = [0, 1].map(|nth| {
+        let op = stage.start(make(root, &stage.name_on(1, root, nth), Making::Directory));
+        stage.settle();
+        op
+    });
+    stage.hold(|_, call| matches!(call, PeerCall::Touch { subdirs: Some(2), .. }));
+    stage.settle();
+    assert_eq!(stage.errno(first), None);
+    stage.let_go();
+    stage.finish("two in one directory");
+}
+
+#[test] // PROTOCOL 7
+fn an_rmdir_waits_for_a_name_that_is_held_in_its_directory() {
+    let mut stage = two_nodes();
+    let root = stage.root();
+    let d = stage.name_on(0, root, 0);
+    let dir = stage.mkdir(root, &d);
+    let [a, b] = [1, 0].map(|set| stage.name_on(set, dir, 0));
+    stage.create(dir, &a);
+    stage.hold(|_, call| matches!(call, PeerCall::Finish { .. }));
+    stage.run(rename((dir, &a), (dir, &b)));
+    let removes = stage.start(rmdir(root, &d));
+    stage.settle();
+    stage.let_go();
+    assert_eq!(stage.errno(removes), Some(Errno::ENOTEMPTY));
+    stage.finish("rmdir beside a rename");
+}
+
+#[test] // N1, N3
+fn of_an_exchange_and_an_unlink_of_its_target_one_comes_first() {
+    for seed in 0..ORDERS * 10 {
+        let mut stage = Stage::with_seed(seed, &[0, 1], false);
+        let root = stage.root();
+        let [made, a, b] = [(0, 0), (1, 0), (1, 1)].map(|(set, nth)| stage.name_on(set, root, nth));
+        stage.create(root, &made);
+        stage.create(root, &a);
+        stage.run(rename((root, &made), (root, &b)));
+        let [exchanges, unlinks] = [exchange((root, &a), (root, &b)), unlink(root, &b)].map(|fop| stage.start(fop));
+        stage.settle();
+        assert!(matches!(stage.errno(exchanges), None | Some(Errno::ENOENT)), "order {seed}");
+        assert_eq!(stage.errno(unlinks), None, "order {seed}");
+        assert_eq!([&a, &b].map(|name| stage.look_up(root, name).is_ok()), [true, false], "order {seed}");
+        stage.finish("exchange and unlink");
+    }
+}
+
+#[test] // PROTOCOL 28
+fn a_home_hears_after_a_restart_of_a_change_that_was_not_the_last_one() {
+    let mut stage = two_nodes();
+    let root = stage.root();
+    let names = [0, 1].map(|set| stage.name_on(set, root, 0));
+    let [far, near] = names.each_ref().map(|name| stage.mkdir(root, name));
+    stage.create(far, &stage.name_on(1, far, 0));
+    let before = stage.look_up(root, &names[0]).unwrap().mtime;
+    stage.cluster.kill(0);
+    for dir in [far, near] {
+        stage.create(dir, &stage.name_on(1, dir, 1));
+    }
+    stage.restart(1);
+    stage.restart(0);
+    stage.pass_barriers();
+    assert!(stage.look_up(root, &names[0]).unwrap().mtime > before);
+}
