@@ -251,8 +251,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
             "strict" => plan.strict = true,
             "poll=on" => plan.poll = true,
             "poll=off" => plan.poll = false,
-            "suid" | "nosuid" | "dev" | "nodev" | "exec" | "noexec" | "atime" | "noatime" | "nodiratime" | "sync"
-            | "dirsync" => {
+            "suid" | "nosuid" | "dev" | "nodev" | "exec" | "noexec" | "atime" | "noatime" | "nodiratime" | "sync" => {
                 plan.flags.push(option.to_owned());
             }
             _ if option.starts_with("timeout=") => plan.timeout = seconds(&option[8..])?,

@@ -74,7 +74,6 @@ fn mount_flags(options: &KernelOptions) -> MountFlags {
         ("noatime", MountFlags::NOATIME),
         ("nodiratime", MountFlags::NODIRATIME),
         ("sync", MountFlags::SYNCHRONOUS),
-        ("dirsync", MountFlags::DIRSYNC),
     ];
     let read_only = if options.read_only { MountFlags::RDONLY } else { MountFlags::empty() };
     named.into_iter().filter(|(name, _)| has(options, name)).fold(read_only, |all, (_, flag)| all | flag)
@@ -87,12 +86,7 @@ fn helper_options(options: &KernelOptions) -> Vec<MountOption> {
         MountOption::DefaultPermissions,
         if options.read_only { MountOption::RO } else { MountOption::RW },
     ];
-    let named = [
-        ("noexec", MountOption::NoExec),
-        ("noatime", MountOption::NoAtime),
-        ("sync", MountOption::Sync),
-        ("dirsync", MountOption::DirSync),
-    ];
+    let named = [("noexec", MountOption::NoExec), ("noatime", MountOption::NoAtime), ("sync", MountOption::Sync)];
     all.extend(named.into_iter().filter(|(name, _)| has(options, name)).map(|(_, option)| option));
     all
 }

@@ -248,13 +248,15 @@ impl Filesystem for Mount {
         offset: u64,
         data: &[u8],
         write_flags: fuser::WriteFlags,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let kill_priv = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let is_writeback = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE);
-        let writing = Writing { ino: ino.0, handle: fh.0, offset, data, kill_priv, is_writeback };
+        let is_append = !is_writeback && flags.0 & libc::O_APPEND != 0;
+        let is_sync = flags.0 & libc::O_DSYNC != 0;
+        let writing = Writing { ino: ino.0, handle: fh.0, offset, data, kill_priv, is_writeback, is_append, is_sync };
         self.fs().write(caller(req), writing, replies::written(reply));
     }
 

@@ -3,7 +3,7 @@
 use super::{Asked, Fs, Reply, Told, lock};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
-use brickfs_common::attr::{SetAttr, StatFs};
+use brickfs_common::attr::{Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use bytes::Bytes;
@@ -14,6 +14,13 @@ use std::time::{Duration, Instant};
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// What a write takes away.
 const CAPABILITY: &[u8] = b"security.capability";
+
+/// A request names one group of its caller; /proc has the others.
+fn is_of_group(caller: Caller, gid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).unwrap_or_default();
+    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
+    caller.gid == gid || groups.split_whitespace().any(|group| group.parse() == Ok(gid))
+}
 
 impl Fs {
     /// Attributes of an inode, from memory if they still hold there; all own writes show.
@@ -151,6 +158,40 @@ impl Fs {
     ) {
         let name = Bytes::copy_from_slice(name);
         let value = value.map(|(value, flags)| (Bytes::copy_from_slice(value), flags));
+        if name != ACCESS_ACL || value.is_none() || caller.uid == 0 {
+            return self.send_xattr(caller, ino, (name, value), done);
+        }
+        let fs = self.clone();
+        let then = move |dropped: Result<Told, Errno>| match dropped {
+            Ok(_) => fs.send_xattr(caller, ino, (name, value), done),
+            Err(errno) => done(Err(errno)),
+        };
+        self.drop_foreign_setgid(caller, ino, Box::new(then));
+    }
+
+    /// An access list can make a file a program. Like a chmod it takes setgid away if the caller is not of that group, which
+    /// the kernel leaves to FUSE.
+    fn drop_foreign_setgid(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
+        let fs = self.clone();
+        let then = move |told: Result<Told, Errno>| match told {
+            Ok(Told { attr, .. })
+                if attr.kind == Kind::File && attr.perm & libc::S_ISGID != 0 && !is_of_group(caller, attr.gid) =>
+            {
+                let set = SetAttr { perm: Some(attr.perm & !libc::S_ISGID), ..SetAttr::default() };
+                fs.set_attr(caller, ino, set, done);
+            }
+            other => done(other),
+        };
+        self.get_attr(caller, ino, Box::new(then));
+    }
+
+    fn send_xattr(
+        self: &Arc<Self>,
+        caller: Caller,
+        ino: u64,
+        (name, value): (Bytes, Option<(Bytes, u32)>),
+        done: Reply<()>,
+    ) {
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| {
             let object = match waited.and_then(|()| fs.object(ino)) {
                 Ok(object) => object,

@@ -28,6 +28,10 @@ pub struct Writing<'a> {
     pub kill_priv: bool,
     /// The kernel writes pages back that somebody has mapped: it notes an error itself.
     pub is_writeback: bool,
+    /// O_APPEND as it is now, which fcntl(2) may have changed since the open; never for pages that are written back.
+    pub is_append: bool,
+    /// RWF_DSYNC, `-o sync`. The kernel sends an fsync for them only where it writes through its page cache.
+    pub is_sync: bool,
 }
 
 impl Fs {
@@ -124,7 +128,9 @@ impl Fs {
             return done(Err(Errno::EROFS));
         }
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
-        let is_through = file.append || file.direct || file.sync || write.is_writeback;
+        let done = if write.is_append && !file.append { self.dropping_pages(write.ino, done) } else { done };
+        let is_through = write.is_append || file.append || file.direct || file.sync || write.is_writeback;
+        let sync = file.sync || write.is_sync && (file.append || file.direct);
         let data = Bytes::copy_from_slice(write.data);
         let is_large = data.len() > CROWDED_PIECE_BYTES;
         let is_split = is_large && self.backend.is_crowded();
@@ -146,7 +152,7 @@ impl Fs {
             caller,
             offset: write.offset,
             data,
-            flags: WriteFlags { append: file.append, kill_priv: write.kill_priv, sync: file.sync },
+            flags: WriteFlags { append: write.is_append, kill_priv: write.kill_priv, sync },
             piece_bytes: if is_split { CROWDED_PIECE_BYTES } else { PIECE_BYTES },
             answered,
             answer: done,
@@ -160,6 +166,15 @@ impl Fs {
             lock(&self.tables).wrote(ino, end)
         }
         self.perform(actions);
+    }
+
+    /// For an append that came through the page cache, which has it at the kernel's own idea of the end (PROTOCOL 31).
+    fn dropping_pages(self: &Arc<Self>, ino: u64, done: Reply<u32>) -> Reply<u32> {
+        let fs = self.clone();
+        Box::new(move |written| {
+            fs.invalidations.ask(ino);
+            done(written);
+        })
     }
 
     /// Does what the write-behind queues want done.

@@ -66,8 +66,8 @@ impl DirStream {
 
     /// Goes on after `offset`.
     pub fn seek(&mut self, offset: u64) {
-        let offset = offset.max(DOT_DOT);
-        if offset == self.position {
+        let (is_rewound, offset) = (offset == 0, offset.max(DOT_DOT));
+        if offset == self.position && !is_rewound {
             return;
         }
         let before = (offset >> COOKIE_ORDINAL_BITS << COOKIE_ORDINAL_BITS).saturating_sub(1);

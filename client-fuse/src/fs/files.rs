@@ -124,6 +124,10 @@ impl Fs {
         let has = |flag: i32| flags & flag != 0;
         let making = Making::File { open: true, exclusive: has(libc::O_EXCL), truncate: has(libc::O_TRUNC) };
         self.make_with(caller, (parent, name), (making, perm, umask), move |fs, name, reply, asked| {
+            if matches!(reply.result, Err(Errno::EEXIST)) && flags & libc::O_EXCL == 0 {
+                // Another mount has made it. On this the kernel walks the path again, and checks who may open what it finds.
+                return done(Err(Errno::ESTALE));
+            }
             fs.created(caller, (parent, name), (reply, asked), flags, done);
         });
     }

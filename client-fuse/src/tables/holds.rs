@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 pub const OPEN_MAX: usize = 24_000;
 /// Most objects held that nobody has open.
 const IDLE_MAX: usize = 4096;
+/// Most opens that the brick goes on counting of an object that is never idle: each needs its own release.
+const COUNTED_MAX: u32 = 4;
 
 struct Held {
     object: ObjectRef,
@@ -110,17 +112,20 @@ impl Holds {
     pub fn closed(&mut self, gfid: &Gfid, now: Instant) -> Releases {
         let Some(held) = self.held.get_mut(gfid) else { return Releases::new() };
         held.handles = held.handles.saturating_sub(1);
+        let mut due = Releases::new();
+        if held.brick_opens > COUNTED_MAX {
+            due.push((held.object, std::mem::replace(&mut held.brick_opens, 1) - 1));
+        }
         if held.handles > 0 {
-            return Releases::new();
+            return due;
         }
         held.idle_since = Some(now);
         if !std::mem::replace(&mut held.is_queued, true) {
             self.idle.push_back((*gfid, now));
         }
         if self.hold.is_zero() {
-            return self.take_idle();
+            due.extend(self.take_idle());
         }
-        let mut due = Releases::new();
         while self.idle.len() > IDLE_MAX {
             self.take_oldest(&mut due);
         }
@@ -192,6 +197,14 @@ mod tests {
         let mut gfid = Gfid([0; 16]);
         gfid.0[..2].copy_from_slice(&n.to_be_bytes());
         ObjectRef { gfid, home: SetId(0) }
+    }
+
+    #[test]
+    fn opens_of_what_is_never_idle_do_not_pile_up() {
+        let (mut holds, now, a) = (Holds::new(HOLD, 10), Instant::now(), object(1));
+        let released: u32 = (0..1_000).flat_map(|_| holds.opened_ahead(a, now)).map(|(_, count)| count).sum();
+        assert!((1..=COUNTED_MAX).contains(&(1_000 - released)), "{released}");
+        assert_eq!(holds.take_idle(), [(a, 1_000 - released)]);
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct Inode {
     pub is_linked: bool,
     /// A file that was locked, or a directory with one.
     pub has_locks: bool,
+    /// A directory in which more than one file was locked.
+    pub has_more_locks: bool,
 }
 
 /// What no inode has as directory of its name.
@@ -51,6 +53,7 @@ impl Inode {
             has_acl: true,
             is_linked: true,
             has_locks: false,
+            has_more_locks: false,
         }
     }
 

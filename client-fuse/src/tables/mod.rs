@@ -111,11 +111,11 @@ impl Tables {
         Some((attr, left))
     }
 
-    /// Whether other files of the directory are locked, but not this one: what a mount knows of a file that it locks is
+    /// Whether other files of the directory are locked. What a mount knows of a file that it locks itself is
     /// dropped whenever it gets the lock.
     fn is_beside_locks(&self, ino: u64, parent: u64) -> bool {
         let has_locks = |ino| self.inodes.get(ino).is_some_and(|inode| inode.has_locks);
-        has_locks(parent) && !has_locks(ino)
+        self.inodes.get(parent).is_some_and(|dir| dir.has_more_locks || dir.has_locks && !has_locks(ino))
     }
 
     /// Whether mounts may see each other's changes of an object late: not with `-o strict`, nor where files are locked.
@@ -133,10 +133,12 @@ impl Tables {
     /// ask again.
     pub fn locked(&mut self, ino: u64, now: Instant) -> Vec<ToldFile> {
         let Some(file) = self.inodes.get_mut(ino) else { return Vec::new() };
-        file.has_locks = true;
+        let was_locked = std::mem::replace(&mut file.has_locks, true);
         let Some(parent) = file.name().map(|name| name.parent) else { return Vec::new() };
         let Some(directory) = self.inodes.get_mut(parent) else { return Vec::new() };
-        if std::mem::replace(&mut directory.has_locks, true) {
+        if std::mem::replace(&mut directory.has_locks, true)
+            && (was_locked || std::mem::replace(&mut directory.has_more_locks, true))
+        {
             return Vec::new();
         }
         self.known.forget(parent);

@@ -178,7 +178,9 @@ impl Rig {
     }
 
     fn write(&self, ino: u64, handle: u64, offset: u64, data: &[u8]) -> Answered<u32> {
-        let writing = Writing { ino, handle, offset, data, kill_priv: false, is_writeback: false };
+        let is_append = self.fs.usable_file(handle).is_ok_and(|file| file.append);
+        let writing =
+            Writing { ino, handle, offset, data, kill_priv: false, is_writeback: false, is_append, is_sync: false };
         self.ask(|fs, reply| fs.write(ME, writing, reply))
     }
 

@@ -221,7 +221,16 @@ fn appends_sync_writes_and_writeback_are_answered_with_their_result() {
     }
     let rig = Rig::new();
     let (ino, handle) = rig.open_file(7);
-    let page = Writing { ino, handle, offset: 0, data: b"page", kill_priv: false, is_writeback: true };
+    let page = Writing {
+        ino,
+        handle,
+        offset: 0,
+        data: b"page",
+        kill_priv: false,
+        is_writeback: true,
+        is_append: false,
+        is_sync: false,
+    };
     let write = rig.ask(|fs, a| fs.write(ME, page, a));
     assert!(!write.is_there());
     rig.answer(written(4));
@@ -275,4 +284,16 @@ fn the_last_close_leaves_nothing_behind() {
     rig.fs.tick(due);
     assert_eq!(rig.waiting(), ["Release"]);
     assert_eq!(rig.fs.counts().iter().map(|(_, count)| count).sum::<usize>(), 1, "the root alone");
+}
+
+#[test] // PROTOCOL 35
+fn a_write_with_rwf_dsync_that_passes_the_page_cache_is_flushed() {
+    let rig = Rig::new();
+    let ino = rig.file(7);
+    let handle = rig.open_by_brick(ino, libc::O_RDWR | libc::O_DIRECT);
+    let (kill_priv, is_writeback, is_append) = (false, false, false);
+    let record = Writing { ino, handle, offset: 0, data: b"data", kill_priv, is_writeback, is_append, is_sync: true };
+    let write = rig.ask(|fs, a| fs.write(ME, record, a));
+    assert!(matches!(rig.answer(written(4)), Fop::Write { flags, .. } if flags.sync));
+    assert_eq!(write.take(), Ok(4));
 }
