@@ -155,7 +155,7 @@ fn it_is_killed_again_while_trees_are_built_over_all_sets() {
 
 /// Changes by chance of so few names that programs get in each other's way. Nothing but that may be an error.
 fn jostle(root: &Path, round: usize) -> anyhow::Result<()> {
-    use libc::{EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, EPERM, ESTALE};
+    use libc::{EEXIST, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, ENOTEMPTY, EPERM, ESTALE};
     let name = |_| ["a", "b", "c", "d"][random_range(0..4)];
     for _ in 0..30 {
         let [one, other] = [(); 2].map(|()| root.join((0..random_range(1..4)).map(name).collect::<PathBuf>()));
@@ -170,8 +170,11 @@ fn jostle(root: &Path, round: usize) -> anyhow::Result<()> {
             _ => ("chmod", fs::set_permissions(&one, Permissions::from_mode(random_range(0o700..0o777)))),
         };
         let errno = done.err().and_then(|error| error.raw_os_error());
-        let is_fair =
-            matches!(errno, None | Some(ENOENT | EEXIST | ENOTDIR | EISDIR | ENOTEMPTY | EINVAL | EPERM | ESTALE));
+        // ELOOP is the kernel's, which finds a directory below one that it still takes for its child.
+        let is_fair = matches!(
+            errno,
+            None | Some(ENOENT | EEXIST | ENOTDIR | EISDIR | ENOTEMPTY | EINVAL | EPERM | ESTALE | ELOOP)
+        );
         ensure!(is_fair, "{what} {one:?} {other:?}: {errno:?}");
     }
     Ok(())
