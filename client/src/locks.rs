@@ -177,6 +177,8 @@ impl HeldLocks {
     /// Takes what is held of these sets, which another node is told of from now on. The calls that were given up are left
     /// to the next greeting; for those that go there as well see `leaves` and `comes`.
     pub fn take_of(&mut self, is_of: impl Fn(SetId) -> bool) -> Vec<HeldFile> {
+        let given_up: Vec<_> = self.weakening.extract_if(.., |call| is_of(call.object.home)).collect();
+        given_up.iter().for_each(|call| self.weaken(call));
         self.files.extract_if(|_, (object, _)| is_of(object.home)).map(|(_, file)| file).collect()
     }
 

@@ -70,6 +70,8 @@ struct State {
     confirmed: Option<Instant>,
     /// Files whose locks did not come along from a former primary, where the lease was over. Told with the next welcome.
     expired: Vec<ObjectRef>,
+    /// When the lease was last renewed by a call of its own.
+    renewed: Option<Instant>,
     lease: Duration,
     /// What the node has passed over this session is not to be read any more.
     are_files_void: bool,

@@ -107,11 +107,13 @@ impl Shared {
         self.ask_for_locks(state, to_ask);
     }
 
-    /// Any message keeps the client's lease; a silent client sends one.
+    /// Any message keeps the client's lease, and any answer says so; a client that lacks either sends one.
     fn renew(self: &Arc<Self>, now: Instant) {
-        let state = self.lock();
-        let silent = state.last_sent.is_none_or(|at| now.saturating_duration_since(at) > state.lease / 3);
-        if silent && state.outgoing.is_open() {
+        let mut state = self.lock();
+        let is_old = |at: Instant| now.saturating_duration_since(at) > state.lease / 3;
+        let is_due = state.last_sent.is_none_or(is_old) || state.confirmed.max(state.renewed).is_some_and(is_old);
+        if is_due && state.outgoing.is_open() {
+            state.renewed = Some(now);
             // For the node, whether or not it leads any set.
             let (set, caller) = (SetId(0), Caller::default());
             let new = NewCall { set, placed: self.told.place(set), caller, fop: Fop::Renew };

@@ -11,7 +11,8 @@
 //! set's new primary before the calls that were there already. From then until it is greeted a session sends nothing
 //! and believes no answer: those of the old primary that come late belong to calls that are sent again, and what has
 //! run there is in the set's effect log, so that it is answered from its result. The old primary's session is greeted
-//! as well: a node that goes on is to know that nothing of that set is open there.
+//! as well: a node that goes on is to know that nothing of that set is open there. Locks come along only while the
+//! lease at the old primary is known to last.
 
 use super::wheel::Wheel;
 use super::{Shared, State};

@@ -48,6 +48,8 @@ pub struct Client {
     pub epochs: Vec<u64>,
     /// Results of mutations that the client has not acknowledged.
     pub results: BTreeMap<u64, Kept>,
+    /// It is known by results alone that were kept or copied: it may be long gone, and is not waited for.
+    is_hearsay: bool,
 }
 
 /// A result, and the effect whose it is.
@@ -181,7 +183,7 @@ impl Clients {
         let knows = |client: &Client| client.session > 0 && epoch_of(&client.epochs, set) >= since_epoch;
         // Also those that are known by their effects alone; of the long silent ones only results are left.
         let behind = self.by_id.iter().filter(|(_, client)| !knows(client) && !client.is_silent(Instant::now()));
-        behind.map(|(id, _)| *id).collect()
+        behind.filter(|(_, client)| client.session > 0 || !client.is_hearsay).map(|(id, _)| *id).collect()
     }
 
     /// A client, known from now on.
@@ -313,6 +315,7 @@ impl Clients {
     pub fn remember(&mut self, set: SetId, effect: &Effect) {
         let Some(id) = effect.client() else { return };
         let client = self.by_id.entry(id).or_default();
+        client.is_hearsay = effect.steps.is_empty() && (client.is_hearsay || client.is_silent(Instant::now()));
         if client.session == 0 || client.last_seen.is_none() {
             // It speaks to another node, whose effects come here.
             client.last_seen = Some(Instant::now());
@@ -512,6 +515,7 @@ mod tests {
         };
         [0, 1].into_iter().for_each(|set| clients.remember(SetId(set as u16), &effect(set)));
         (2..).take(RESULTS_LEFT.0).for_each(|request| clients.remember(SetId(0), &effect(request)));
+        assert!(clients.behind(SetId(1), 9).is_empty(), "results alone give it no lease");
         clients.client(A).session = 1;
         clients.count_open(A, F, SetId(1), 1);
         let later = |clients: &mut Clients, after: Duration| {

@@ -75,7 +75,7 @@ impl PosixStore {
         result
     }
 
-    /// The directory is here, and, where no name's key will say so, where it is to be.
+    /// The directory is here, and where it is to be unless something is in the way.
     pub(super) fn put_dir(&mut self, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
         let gfid = &meta.gfid;
         if *gfid == Gfid::ROOT {
