@@ -6,7 +6,7 @@
 use crate::brick::open::{Ways, open_volume};
 use crate::brick::replica::MemberMessage;
 use crate::brick::slots::tell_map;
-use crate::brick::store::BrickStore as _;
+use crate::brick::status::{BrickStatus, brick_status};
 use crate::brick::store::posix::PosixStore;
 use crate::brick::visitors::OPENS_MAX;
 use crate::brick::volume::clients::CLIENT_LEASE;
@@ -23,7 +23,6 @@ use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, Vol
 use brickfs_common::name::Name;
 use bytes::Bytes;
 use futures::executor::block_on;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
@@ -69,35 +68,6 @@ impl Served {
     fn note_change(&self) {
         self.changes.send_modify(|changes| changes.count += 1);
     }
-}
-
-/// One brick as `volume status` shows it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct BrickStatus {
-    /// The brick.
-    pub brick: BrickId,
-    /// Its set.
-    pub set: SetId,
-    /// Its directory.
-    pub path: String,
-    /// Whether it is served.
-    pub online: bool,
-    /// Why not.
-    pub error: Option<String>,
-    /// Size of its file system in bytes.
-    pub total_bytes: u64,
-    /// Free bytes of its file system.
-    pub free_bytes: u64,
-    /// What was found damaged.
-    pub damage: Vec<String>,
-    /// It is being looked through for what a loss of power left.
-    pub is_mending: bool,
-    /// What it has sent to other members to heal them, since it was opened.
-    #[serde(default)]
-    pub heal_sent_bytes: u64,
-    /// Members that this one brings in sync, with how many keys are left of each.
-    #[serde(default)]
-    pub left: Vec<(BrickId, u64)>,
 }
 
 /// A client's session with one volume.
@@ -537,47 +507,6 @@ fn forget_ended(volume: &Volume<PosixStore>) {
     }
     state.clients.ended.clear();
     state.look_at_grace();
-}
-
-fn brick_status(
-    node: NodeId,
-    set: &brickfs_common::cluster::map::SetMap,
-    slot: &Slot<PosixStore>,
-) -> Option<BrickStatus> {
-    let member = set.member_on(node)?;
-    let store = match slot {
-        Slot::Open(engine) => Ok(&engine.store),
-        Slot::Failed(reason) => Err(reason.clone()),
-        Slot::Elsewhere => return None,
-    };
-    let failed = match slot {
-        Slot::Open(engine) => {
-            engine.failed.clone().or_else(|| engine.replica.as_ref().and_then(|replica| replica.describe_older()))
-        }
-        Slot::Failed(_) | Slot::Elsewhere => None,
-    };
-    let space = store.as_ref().ok().and_then(|store| store.space().ok()).unwrap_or_default();
-    let replica = match slot {
-        Slot::Open(engine) => engine.replica.as_ref(),
-        Slot::Failed(_) | Slot::Elsewhere => None,
-    };
-    let left = replica.and_then(|replica| replica.member.primary()).map(|primary| {
-        let count = |(brick, count): (BrickId, usize)| (brick, count as u64);
-        primary.left().map(count).collect()
-    });
-    Some(BrickStatus {
-        left: left.unwrap_or_default(),
-        brick: member.brick,
-        set: set.id,
-        path: member.path.clone(),
-        online: store.is_ok(),
-        total_bytes: space.total_bytes,
-        free_bytes: space.available_bytes,
-        damage: store.as_ref().map(|store| store.damage.clone()).unwrap_or_default(),
-        is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || engine.is_to_be_looked_through()),
-        heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),
-        error: store.err().or(failed),
-    })
 }
 
 fn start_ticking(

@@ -15,6 +15,7 @@ pub mod replica;
 pub mod session;
 pub mod set;
 pub mod slots;
+pub mod status;
 pub mod store;
 pub mod visitors;
 pub mod volume;

@@ -20,7 +20,7 @@ use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings}
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::PosixStore;
-use crate::brick::volume::recover::{first_seq, make_whole, untold};
+use crate::brick::volume::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume, World};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;

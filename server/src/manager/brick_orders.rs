@@ -6,7 +6,7 @@
 //! ```
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
-use crate::brick::host::BrickStatus;
+use crate::brick::status::BrickStatus;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::create::{self, Order, Site};
 use crate::manager::node::now_ms;

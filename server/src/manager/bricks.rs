@@ -1,7 +1,8 @@
 //! The bricks of this node follow the cluster state: each change of it is taken to the host once, by whoever comes
 //! first, the watcher of the state or a command that answers how things are after it.
 
-use crate::brick::host::{BrickStatus, Host};
+use crate::brick::host::Host;
+use crate::brick::status::BrickStatus;
 use crate::brick::volume::compare::{Answer, Question};
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;

@@ -1,6 +1,6 @@
 //! What this node measures of itself for `metrics`.
 
-use crate::brick::host::BrickStatus;
+use crate::brick::status::BrickStatus;
 use crate::manager::Manager;
 use crate::metrics::Source;
 use crate::metrics::text::{BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};

@@ -9,7 +9,7 @@
 use super::clients::epoch_of;
 use super::list::Wanted;
 use super::listing::Snapshots;
-use super::recover::untold;
+use super::replay::untold;
 use super::stand_in::is_without_lease;
 use super::sync::expect_unflushed;
 use super::turns::Called;

@@ -32,9 +32,10 @@ mod peer;
 mod peer_call;
 mod ranges;
 mod read_check;
-pub mod recover;
+mod recover;
 mod remove;
 mod rename;
+pub mod replay;
 mod rescue;
 mod room;
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! The start of a volume, and what goes on in the background: transactions that a crash cut are finished
 //! or undone before anybody is served; barriers let go what other disks were waited for (PROTOCOL 5, 8).
 
-use super::directories::touched;
 use super::peer_call::TxState;
 use super::{PeerCall, PeerReply, State, Volume};
-use crate::brick::effect::{Effect, Item, Outcome, Stamp, Step};
+use crate::brick::effect::{Effect, Outcome, Step};
 use crate::brick::set::Stage;
 use crate::brick::store::BrickStore;
-use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -24,7 +23,7 @@ const TRANSACTIONS_TURN: usize = 16;
 
 impl<S: BrickStore> Volume<S> {
     /// Settles what an earlier process of any node has left between the sets. `last` are the effects of the sets of
-    /// this node that homes may not have been told of (`untold`).
+    /// this node that homes may not have been told of (`replay::untold`).
     /// What cannot be told now is told with the next barrier.
     pub async fn recover(&self, last: Vec<(SetId, Effect)>) {
         self.lock().finish_again();
@@ -451,167 +450,5 @@ impl<S: BrickStore> crate::brick::set::SetEngine<S> {
             Ok(()) => drop(self.committed.remove(tx)),
             Err(error) => tracing::warn!(set = %self.id, %tx, "a transaction could not be forgotten: {error}"),
         }
-    }
-}
-
-/// The effects of a set's log whose touches may not have reached the homes of the directories: the last one of each, for its
-/// home may have been away for long.
-pub fn untold(effects: &[Effect]) -> impl Iterator<Item = &Effect> {
-    let mut last: BTreeMap<Gfid, &Effect> = BTreeMap::new();
-    for effect in effects {
-        for (dir, _) in touched(effect) {
-            if last.get(&dir).is_none_or(|known| known.position < effect.position) {
-                last.insert(dir, effect);
-            }
-        }
-    }
-    last.into_values()
-}
-
-/// Where the order of a set goes on. A power loss may have cut the log below positions that objects carry:
-/// the clock in microseconds, which no set's effects outrun, is above those. There is a gap to what is logged,
-/// by which the effects of two processes are told apart.
-pub fn first_seq(effects: &[Effect], now: Timestamp) -> u64 {
-    let logged = effects.iter().map(|effect| effect.position.seq).max().unwrap_or(0);
-    let micros = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1000));
-    (logged + 1).max(u64::try_from(micros).unwrap_or(0))
-}
-
-/// Makes a brick whole before it is used: what its log says of the end of the last process, and what a power loss has left
-/// of transactions.
-pub fn make_whole<S: BrickStore>(
-    store: &mut S,
-    set: SetId,
-    effects: &mut Vec<Effect>,
-    lost_power: bool,
-) -> Result<(), Errno> {
-    if lost_power {
-        // Also before: the brick may be older than the last process, of which an effect is done again. That gives an object a
-        // later position, by which a change that an earlier process made and the power took looks done.
-        drop_unchanged(store, set)?;
-    }
-    redo_last(store, effects, lost_power);
-    drop_unchanged(store, set)
-}
-
-/// Takes back commitments whose change here a power loss has lost: nobody has let go anything for them, because that
-/// takes a barrier of this set. What `redo_last` does again gets its record again.
-fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno> {
-    for (tx, commitment, is_flushed) in store.commits()? {
-        let Some(change) = commitment.change.filter(|_| !is_flushed) else { continue };
-        let (gfid, position) = (Gfid(change.gfid), change.position);
-        let is_named = match &change.name {
-            Some(place) => store.bears(&gfid, &place.parent(), &place.name)?,
-            None => false,
-        };
-        match store.meta(&gfid) {
-            Ok(meta) if meta.home == set && meta.position < position && !is_named => {
-                tracing::warn!(%set, %tx, "a transaction is undone: a power loss has kept its record alone");
-                store.apply(&Step::Forget { tx }, &Stamp { position, time: meta.ctime })?;
-            }
-            Ok(_) | Err(Errno::ESTALE) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// Finishes the effect of a set's log that was cut and says what of the log still counts. After the death of a
-/// process that is the last one; a power loss may leave a log that is newer than the brick, and then it is the
-/// first that the brick has not seen. What comes behind it is lost.
-fn redo_last<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, lost_power: bool) {
-    let Some(cut) = find_cut(store, effects) else { return };
-    let mut lost: Vec<Effect> = effects.extract_if(.., |effect| effect.position > cut.position).collect();
-    let redone = if lost_power && has_moved(store, &cut) { Ok(false) } else { store.redo(&cut) };
-    match redone {
-        Ok(true) => {}
-        Ok(false) => lost.extend(effects.extract_if(.., |effect| effect.position == cut.position)),
-        // What it stands on is not there either; or it is refused now as it would have been then, which nobody has heard.
-        Err(error) if lost_power || (!error.is_of_disk() && is_unnamed(store, &cut)) => {
-            tracing::info!("the effect {:?} is lost: {error}", cut.position);
-            lost.extend(effects.extract_if(.., |effect| effect.position == cut.position));
-        }
-        Err(error) => {
-            let gfid = cut.outcome.object.map(|(gfid, _)| Gfid(gfid).to_string()).unwrap_or_default();
-            store.report_damage(format!(
-                "the last effect before the restart could not be finished: object {gfid}: {error}"
-            ));
-        }
-    }
-    write_off(store, effects, lost);
-}
-
-/// Whether an effect was to give an object a name that it does not bear.
-fn is_unnamed<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
-    let Some(change) = effect.steps.iter().find_map(|step| step.change(effect.position)) else { return false };
-    change.name.is_some_and(|place| store.bears(&Gfid(change.gfid), &place.parent(), &place.name) == Ok(false))
-}
-
-/// Whether an effect made a directory of which there is a handle that leads nowhere. It may never have got its name, or a
-/// later effect that the log has lost gave it another: made again, it would be there twice. A copy may be anywhere, and is
-/// made again when it is needed.
-fn has_moved<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
-    let is_it = |step: &Step| match step {
-        Step::Make { object, .. } if object.kind == Kind::Directory => {
-            let gfid = Gfid(object.gfid);
-            matches!(store.dir_place(&gfid), Ok(Some(_))) && store.meta(&gfid) == Err(Errno::ESTALE)
-        }
-        Step::Copy { .. } => true,
-        _ => false,
-    };
-    effect.steps.iter().any(is_it)
-}
-
-/// What did not happen must not be found in the log again: each of it gets a record that says so, in its
-/// order, with a gap before each, so that nothing behind is taken for a part of what comes.
-fn write_off<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, mut lost: Vec<Effect>) {
-    lost.sort_unstable_by_key(|effect| effect.position);
-    let Some(mut position) = lost.last().map(|effect| effect.position) else { return };
-    for effect in lost {
-        position.seq += 2;
-        let outcome = Outcome { aborted: true, ..Outcome::default() };
-        let gone = Effect { position, steps: Vec::new(), outcome, ..effect };
-        if let Err(error) = store.append(&gone) {
-            store.report_damage(format!("an effect that did not happen could not be written off: {error}"));
-        }
-        effects.push(gone);
-    }
-}
-
-fn find_cut<S: BrickStore>(store: &mut S, effects: &[Effect]) -> Option<Effect> {
-    let mut order: Vec<&Effect> =
-        effects.iter().filter(|effect| !effect.steps.is_empty() || effect.outcome.aborted).collect();
-    order.sort_unstable_by_key(|effect| std::cmp::Reverse(effect.position));
-    let mut cut = *order.first()?;
-    // Each process starts with a gap, and what an earlier one left has been settled.
-    let one_process = order.windows(2).take_while(|pair| pair[0].position.seq == pair[1].position.seq + 1);
-    for pair in one_process.filter(|pair| !pair[0].outcome.aborted) {
-        match is_applied(store, pair[1]) {
-            Some(true) => break,
-            Some(false) => cut = pair[1],
-            None => {}
-        }
-    }
-    Some(cut.clone())
-}
-
-/// Whether the objects of an effect have seen it; `None` if that cannot be seen.
-fn is_applied<S: BrickStore>(store: &mut S, effect: &Effect) -> Option<bool> {
-    let is_made = |step: &Step| matches!(step, Step::Make { object, .. } if store.meta(&Gfid(object.gfid)).is_ok());
-    if effect.steps.iter().any(is_made) {
-        return Some(true);
-    }
-    let changed = effect.steps.iter().find_map(|step| match step {
-        Step::Finish { is_committed: true, items, .. } => items.iter().find_map(moved_object),
-        step => step.changed_object(),
-    });
-    // What is gone by now cannot be asked.
-    Some(store.meta(&changed?).ok()?.position >= effect.position)
-}
-
-fn moved_object(item: &Item) -> Option<Gfid> {
-    match item {
-        Item::Move { gfid, .. } => Some(Gfid(*gfid)),
-        _ => None,
     }
 }

@@ -10,7 +10,7 @@ use crate::brick::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::disk::{Process, SharedDisks};
-use crate::brick::volume::recover::{first_seq, make_whole, untold};
+use crate::brick::volume::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::{BoxFuture, Ran, Slot, Volume, World as _};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
