@@ -3,6 +3,7 @@
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
 use super::dirs::{limbo_gfid, read_meta_of_dir};
+use super::freeing::unlink_last;
 use super::{
     PosixStore, ReadError, claim_path, dir_handle_path, errno, handle_path, open_dir, proc_path, read_meta, records,
     xattr_at,
@@ -308,7 +309,7 @@ impl BrickStore for PosixStore {
         }
         self.files.pop(gfid);
         self.metas.pop(gfid);
-        apply::unless(rustix::fs::unlinkat(&self.orphans, gfid.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)?;
+        apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
         self.orphaned.remove(gfid);
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! position comes after it.
 
 use super::dirs::limbo_gfid;
+use super::freeing::unlink_last;
 use super::records::dir_handle_text;
 use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
@@ -309,7 +310,7 @@ impl PosixStore {
             Rest::Gone => {
                 self.files.pop(gfid);
                 self.metas.pop(gfid);
-                unless(rustix::fs::unlinkat(&self.handles, path.as_str(), AtFlags::empty()), Sys::NOENT)
+                unless(unlink_last(&self.handles, &path), Sys::NOENT)
             }
         }
     }

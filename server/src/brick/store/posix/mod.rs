@@ -21,6 +21,7 @@ mod changes;
 pub mod copies;
 mod descriptors;
 mod dirs;
+mod freeing;
 mod mounted;
 mod moves;
 mod objects;
