@@ -1,4 +1,5 @@
 //! Reading a file without sleeping, for threads that serve others: `brickd`'s, and those of a mount that was passed the file.
+//! And the other way: having the disk begin with what is dirty.
 
 #![allow(unsafe_code)] // rustix's preadv2 takes initialised room only, and the zeros cost half as much as the read
 
@@ -18,4 +19,11 @@ pub fn read(file: &OwnedFd, data: &mut Vec<u8>, offset: u64) -> Result<usize> {
     // SAFETY: preadv2(2) has written this many bytes to the front of the spare room.
     unsafe { data.set_len(data.len() + read) };
     Ok(read)
+}
+
+/// Starts the writing of a file's dirty pages; may sleep while the disk's queue is full. It makes nothing durable, and leaves
+/// errors to the next fsync, for it does not wait (sync_file_range(2), which rustix lacks).
+pub fn start_writeback(file: &OwnedFd) {
+    // SAFETY: the call takes numbers alone.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

@@ -41,6 +41,7 @@ mod room;
 #[cfg(test)]
 pub mod sim;
 pub mod stand_in;
+mod streams;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -70,6 +71,7 @@ use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
+use streams::Streams;
 use tokio::sync::oneshot;
 
 /// A future that another set's answer or a background task is.
@@ -167,6 +169,7 @@ pub struct State<S> {
     last_time: Timestamp,
     snapshots: Snapshots,
     room: Room,
+    streams: Streams,
     read_only: bool,
     reserve_percent: u8,
     atime: Atime,
@@ -225,6 +228,7 @@ impl<S: BrickStore> Volume<S> {
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
             room: Room::default(),
+            streams: Streams::default(),
             read_only: false,
             reserve_percent: 1,
             atime: Atime::Relatime,
