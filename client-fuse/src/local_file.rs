@@ -8,11 +8,16 @@ use brickfs_client::page_cache;
 use brickfs_common::fop::Descriptor;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
+use rustix::fs::Advice;
 use rustix::io::Errno;
+use std::sync::Once;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// `statfs::f_type` of tmpfs (magic.h): it has no RWF_NOWAIT, and sleeps for swapped pages only.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
+
+/// A read of so many bytes is the kernel's read-ahead for a program that goes through a large file.
+const STREAM_BYTES: usize = 256 << 10;
 
 /// How the file system of a file is read without sleeping.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,12 +37,13 @@ pub struct LocalFile {
     pub session: u64,
     file: Descriptor,
     manner: AtomicU8,
+    advised: Once,
 }
 
 impl LocalFile {
     /// A file that was passed over a session.
     pub fn new(file: Descriptor, session: u64) -> LocalFile {
-        LocalFile { session, file, manner: AtomicU8::new(Manner::NoWait as u8) }
+        LocalFile { session, file, manner: AtomicU8::new(Manner::NoWait as u8), advised: Once::new() }
     }
 
     fn manner(&self) -> Manner {
@@ -50,6 +56,11 @@ impl LocalFile {
 
     /// Reads up to `size` bytes, fewer only at the end of the file. `None` if that would take a sleep, or fails.
     pub fn read(&self, offset: u64, size: usize) -> Option<Bytes> {
+        if size >= STREAM_BYTES {
+            // Doubles how far the disk is read ahead: several such reads come at once, and each that finds its pages still on
+            // their way goes to the brick. Without the advice it is only slower.
+            self.advised.call_once(|| rustix::fs::fadvise(&*self.file.0, 0, None, Advice::Sequential).unwrap_or(()));
+        }
         let mut data = Vec::with_capacity(size);
         while data.len() < size {
             match self.read_some(&mut data, offset) {
