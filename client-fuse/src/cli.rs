@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Where `brickd` of this node listens.
 pub const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
 /// Whether a mount polls unless told: see docs/design/performance.md for the figures.
-const POLL_DEFAULT: bool = false;
+const POLL_DEFAULT: bool = true;
 
 /// Mounts a BrickFS volume.
 #[derive(Parser)]

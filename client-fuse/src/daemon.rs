@@ -5,6 +5,7 @@ use crate::cli::MountPlan;
 use crate::fs::Fs;
 use crate::kernel_mount::{KernelOptions, change_flags, start_session};
 use crate::reach;
+use crate::shifts::Shifts;
 use anyhow::{Context as _, bail, ensure};
 use brickfs_client::open_files;
 use brickfs_client::volume::{Caller, Volume};
@@ -12,7 +13,7 @@ use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
 use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -143,9 +144,12 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
             fs.lose_locks(objects);
         }
     });
-    let session = start_session(Mount(fs.clone()), &plan.mountpoint, &options)?;
+    let shifts = Arc::new(Shifts::new(volume.clone()));
+    let session = start_session(Mount { fs: fs.clone(), shifts: shifts.clone() }, &plan.mountpoint, &options)?;
+    shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
     let session = session.spawn().context("cannot start the FUSE session")?;
     invalidate_as_asked(fs.clone(), session.notifier())?;
+    drop_passed_pages(fs.clone(), session.notifier())?;
     // Answers only when the session serves; from here on the mount is usable.
     let device = rustix::fs::stat(&plan.mountpoint).context("the mount does not answer")?.st_dev;
     raise_readahead(device);

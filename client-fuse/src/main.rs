@@ -8,6 +8,7 @@ mod hosts;
 mod kernel_mount;
 mod local_file;
 mod reach;
+mod shifts;
 mod tables;
 
 use std::process::ExitCode;

@@ -15,6 +15,8 @@
 //! the wheel from becoming free: threads that submit other calls drive as ever, and hear of a grant as well; when nobody
 //! has for 2 ms, the session's thread watches, until it has served another call.
 //!
+//! Who polls (`Links::poll`) has the wheel for one turn at a time, and leaves it free in between, though calls wait.
+//!
 //! The session's thread also looks after a free wheel a few times a second, for what comes by itself: the
 //! ticks, news, the end of a connection.
 
@@ -55,14 +57,17 @@ pub fn drive(shared: &Shared, runtime: &Runtime) {
     }
 }
 
-/// Sends what is due and does not wait for the answers: the caller drives the session later, unless somebody else does by then.
-pub fn send_ahead(shared: &Shared, runtime: &Runtime) {
+/// Sends what is due, hands out the answers that are there, and waits for nothing: the caller comes again while calls are due,
+/// unless somebody else drives by then.
+pub fn take_turn(shared: &Shared, runtime: &Runtime) {
     if !shared.take_wheel() {
         return;
     }
     let wheel = Wheel(shared);
     runtime.block_on(async {
         shared.wake_stream();
+        // The runtime runs what is ready and looks at its socket, then runs what that has woken.
+        tokio::task::yield_now().await;
         tokio::task::yield_now().await;
     });
     std::mem::forget(wheel);

@@ -15,7 +15,7 @@ use crate::pending::PendingCall;
 use crate::placing::{Lead, choose_beside, choose_leads, nodes_of};
 use crate::session;
 use crate::shared::{Client, OnLocksLost, Shared, Switch, choose_stand_in};
-use crate::volume::{Caller, ConnectError, ConnectOptions, Done, Target};
+use crate::volume::{Caller, ConnectError, ConnectOptions, Done, Polled, Target};
 use brickfs_common::attr::StatFs;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
@@ -312,11 +312,28 @@ impl Links {
         loop {
             // So that the other nodes work while the first one is waited for: a listing asks all.
             let others = self.all().filter(|link| link.shared.needs_driver()).skip(1);
-            others.for_each(|link| driving::send_ahead(&link.shared, &link.runtime));
+            others.for_each(|link| driving::take_turn(&link.shared, &link.runtime));
             self.all().for_each(|link| driving::drive(&link.shared, &link.runtime));
             let is_one = self.all().nth(1).is_none();
             if is_one || !self.all().any(|link| link.shared.needs_driver()) {
                 return;
+            }
+        }
+    }
+
+    /// See `Volume::poll`.
+    pub fn poll(&self, mut is_called_away: impl FnMut() -> bool) -> Polled {
+        if !self.options.poll || self.all().any(|link| link.shared.activity.is_paused()) {
+            return Polled::GaveUp;
+        }
+        loop {
+            self.all().for_each(|link| driving::take_turn(&link.shared, &link.runtime));
+            let Some(due) = self.all().find(|link| link.shared.needs_driver()) else { return Polled::Quiet };
+            if is_called_away() {
+                return Polled::CalledAway;
+            }
+            if !due.shared.activity.goes_on() {
+                return Polled::GaveUp;
             }
         }
     }

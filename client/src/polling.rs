@@ -1,118 +1,139 @@
-//! Polling before sleeping. A thread that sleeps between two messages is woken through an interrupt of its
-//! CPU, which on virtual machines costs more than the message; so for a moment after each one the thread
-//! that drives the session looks for the next instead. It gives the CPU away at every look: where somebody else wants it, a
-//! look takes long, and polling stops for a while. Beside bulk transfers there is nothing to gain.
+//! Polling before sleeping. A thread that sleeps between two messages is woken through an interrupt of its CPU, which on
+//! virtual machines costs more than the message; so for a moment after each one it looks for the next instead.
+//!
+//! The moment adapts as that of Linux's haltpoll governor does: it doubles when a message came that a longer one would have
+//! caught, and halves when none came in time. So little traffic, or a slow network, costs little CPU time.
+//!
+//! The CPU is given away at every look. Where somebody else wants it a look takes long, and polling pauses: for longer each time
+//! that this happens before it has caught some messages. Beside bulk transfers there is nothing to gain.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How long without a message before the thread sleeps: longer than a program, the kernel and the mount take from an
-/// answer to the next question, which is about 100 us where four threads share a CPU.
-const QUIET: Duration = Duration::from_micros(250);
+/// The longest moment of a server: between two calls a program and the kernel may ask a dozen things of their mount alone.
+pub const SERVER_QUIET_MAX: Duration = Duration::from_millis(2);
+/// The longest moment of a client: beside a longer wait for an answer a wake-up does not count.
+pub const CLIENT_QUIET_MAX: Duration = Duration::from_micros(500);
+/// The shortest one: about what a wake-up costs both sides.
+const QUIET_MIN: Duration = Duration::from_micros(62);
 /// A look that took this long means that somebody else wants the CPU.
 const SLOW_LOOK: Duration = Duration::from_micros(300);
-/// For how long polling is off then: the first time, and twice as long each time that it happens again
-/// within a second, because a single slow look may be the host's doing.
-const PAUSE_BUSY_FIRST: Duration = Duration::from_millis(4);
+/// For how long polling is off then, at first and at most.
+const PAUSE_BUSY_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_BUSY_MAX: Duration = Duration::from_millis(300);
-const PAUSE_BUSY_MEMORY: Duration = Duration::from_secs(1);
+/// So many messages that were caught, each some 12 us sooner, have paid for a slow look of a whole time slice.
+const CAUGHT_ENOUGH: u32 = 256;
 /// A message of this many bytes is part of a bulk transfer, and polling is off for a while.
 const BULK_BYTES: usize = 64 << 10;
 const PAUSE_BULK: Duration = Duration::from_millis(2);
 
-/// What the poller watches.
-pub struct Activity {
-    messages: AtomicU64,
-    /// Until when polling is off, in nanoseconds of this object's life.
-    off_until_ns: AtomicU64,
-    born: Instant,
-    /// When somebody else wanted the CPU last, and for how long polling was off.
-    last_busy: Mutex<Option<(Instant, Duration)>>,
-    is_asleep: AtomicBool,
-    wake: Notify,
+/// When to poll. No I/O; the clock comes in.
+struct Patience {
+    quiet_max: Duration,
+    /// For how long after the last message.
+    quiet: Duration,
+    last_message: Instant,
+    off_until: Instant,
+    /// The pause after the next slow look.
+    pause: Duration,
+    /// Messages that came while it polled, since the last slow look.
+    caught: u32,
+    /// Nobody polls: the next message is to wake who does.
+    is_asleep: bool,
 }
 
-impl Default for Activity {
-    fn default() -> Activity {
-        Activity::new()
+impl Patience {
+    fn new(quiet_max: Duration, now: Instant) -> Patience {
+        let (quiet, pause) = (QUIET_MIN, PAUSE_BUSY_FIRST);
+        Patience { quiet_max, quiet, last_message: now, off_until: now, pause, caught: 0, is_asleep: false }
     }
-}
 
-impl Activity {
-    /// Nothing has happened yet.
-    pub fn new() -> Activity {
-        Activity {
-            messages: AtomicU64::new(0),
-            off_until_ns: AtomicU64::new(0),
-            born: Instant::now(),
-            last_busy: Mutex::new(None),
-            is_asleep: AtomicBool::new(false),
-            wake: Notify::new(),
+    fn polls(&self, now: Instant) -> bool {
+        now >= self.off_until && now.saturating_duration_since(self.last_message) < self.quiet
+    }
+
+    fn message(&mut self, data_bytes: usize, now: Instant) {
+        if self.polls(now) {
+            self.caught = self.caught.saturating_add(1);
+        }
+        match now.saturating_duration_since(std::mem::replace(&mut self.last_message, now)) {
+            gap if gap < self.quiet => {}
+            gap if gap < self.quiet_max => self.quiet = self.quiet_max.min(self.quiet * 2),
+            _ => self.quiet = QUIET_MIN.max(self.quiet / 2),
+        }
+        if data_bytes >= BULK_BYTES {
+            self.off_until = self.off_until.max(now + PAUSE_BULK);
         }
     }
 
-    /// A message was sent or has come. Called where the session is driven.
+    fn slow_look(&mut self, now: Instant) {
+        if std::mem::take(&mut self.caught) >= CAUGHT_ENOUGH {
+            self.pause = PAUSE_BUSY_FIRST;
+        }
+        self.off_until = self.off_until.max(now + self.pause);
+        self.pause = PAUSE_BUSY_MAX.min(self.pause * 2);
+    }
+}
+
+/// What a poller watches: the messages of a server, or of one session of a client.
+pub struct Activity {
+    /// Guards itself alone.
+    patience: Mutex<Patience>,
+    wake: Notify,
+}
+
+impl Activity {
+    /// Nothing has happened yet. Polling ends `quiet_max` after a message at the latest.
+    pub fn new(quiet_max: Duration) -> Activity {
+        Activity { patience: Mutex::new(Patience::new(quiet_max, Instant::now())), wake: Notify::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Patience> {
+        self.patience.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A message with so many bytes of data was sent or has come.
     pub fn message(&self, data_bytes: usize) {
-        self.messages.fetch_add(1, Ordering::Relaxed);
-        if data_bytes >= BULK_BYTES {
-            self.pause(Instant::now(), PAUSE_BULK);
-        } else if self.is_asleep.swap(false, Ordering::Relaxed) {
+        let (now, mut patience) = (Instant::now(), self.lock());
+        patience.message(data_bytes, now);
+        if patience.polls(now) && std::mem::take(&mut patience.is_asleep) {
             self.wake.notify_one();
         }
     }
 
-    fn pause(&self, now: Instant, pause: Duration) {
-        let until_ns = self.age_ns(now) + pause.as_nanos() as u64;
-        self.off_until_ns.fetch_max(until_ns, Ordering::Relaxed);
+    /// Whether polling pauses, whatever comes.
+    pub fn is_paused(&self) -> bool {
+        Instant::now() < self.lock().off_until
     }
 
-    fn pause_busy(&self, now: Instant) {
-        let mut last = self.last_busy.lock().unwrap_or_else(PoisonError::into_inner);
-        let pause = match *last {
-            Some((at, pause)) if now.saturating_duration_since(at) < PAUSE_BUSY_MEMORY => PAUSE_BUSY_MAX.min(pause * 2),
-            _ => PAUSE_BUSY_FIRST,
-        };
-        *last = Some((now, pause));
-        self.pause(now, pause);
-    }
-
-    fn age_ns(&self, now: Instant) -> u64 {
-        now.saturating_duration_since(self.born).as_nanos() as u64
-    }
-
-    fn is_off(&self, now: Instant) -> bool {
-        self.age_ns(now) < self.off_until_ns.load(Ordering::Relaxed)
-    }
-}
-
-/// Polls whenever there is something to expect. Never ends.
-pub async fn poll(activity: &Activity) {
-    loop {
-        activity.is_asleep.store(true, Ordering::Relaxed);
-        activity.wake.notified().await;
-        poll_until_quiet(activity).await;
-    }
-}
-
-async fn poll_until_quiet(activity: &Activity) {
-    let mut seen = activity.messages.load(Ordering::Relaxed);
-    let mut now = Instant::now();
-    let mut quiet_since = now;
-    while !activity.is_off(now) && now - quiet_since < QUIET {
+    /// Between two looks: gives the CPU to whoever wants it. False: it is time to sleep.
+    pub fn goes_on(&self) -> bool {
+        let before = Instant::now();
+        if !self.lock().polls(before) {
+            return false;
+        }
         std::thread::yield_now();
         let after = Instant::now();
-        if after - now > SLOW_LOOK {
-            activity.pause_busy(after);
-            return;
+        let is_slow = after - before > SLOW_LOOK;
+        if is_slow {
+            self.lock().slow_look(after);
         }
-        // Lets the runtime look at its sockets and run what is ready.
-        tokio::task::yield_now().await;
-        now = Instant::now();
-        let messages = activity.messages.load(Ordering::Relaxed);
-        if messages != seen {
-            (seen, quiet_since) = (messages, now);
+        !is_slow
+    }
+}
+
+/// Keeps the runtime that it runs on polling whenever there is something to expect. Never ends.
+pub async fn poll(activity: &Activity) {
+    loop {
+        activity.lock().is_asleep = true;
+        activity.wake.notified().await;
+        loop {
+            // Lets the runtime run what is ready, such as the sending of an answer, and look at its sockets.
+            tokio::task::yield_now().await;
+            if !activity.goes_on() {
+                break;
+            }
         }
     }
 }
@@ -121,45 +142,66 @@ async fn poll_until_quiet(activity: &Activity) {
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "current_thread")]
-    async fn polling_ends_when_it_is_quiet_and_never_begins_beside_bulk() {
-        let activity = Activity::new();
-        activity.message(10);
-        poll_until_quiet(&activity).await;
-        assert!(!activity.is_off(Instant::now()) || activity.off_until_ns.load(Ordering::Relaxed) > 0);
-        activity.message(BULK_BYTES);
-        assert!(activity.is_off(Instant::now()));
-        assert!(!activity.is_off(Instant::now() + PAUSE_BUSY_MAX + PAUSE_BULK));
+    const US: Duration = Duration::from_micros(1);
+
+    /// Messages at these distances; answers the time of the last one.
+    fn messages(patience: &mut Patience, count: u32, gap: Duration) -> Instant {
+        (0..count).for_each(|_| patience.message(10, patience.last_message + gap));
+        patience.last_message
     }
 
     #[test]
-    fn polling_is_off_for_longer_the_more_often_others_want_the_cpu() {
-        let activity = Activity::new();
-        let mut now = Instant::now();
-        let mut pauses = Vec::new();
-        for _ in 0..9 {
-            activity.pause_busy(now);
-            pauses.push(activity.last_busy.lock().unwrap().unwrap().1.as_millis());
-            assert!(activity.is_off(now) && !activity.is_off(now + PAUSE_BUSY_MAX));
-            now += PAUSE_BUSY_MAX;
-        }
-        assert_eq!(pauses, [4, 8, 16, 32, 64, 128, 256, 300, 300]);
-        activity.pause_busy(now + PAUSE_BUSY_MEMORY);
-        assert!(!activity.is_off(now + PAUSE_BUSY_MEMORY + PAUSE_BUSY_FIRST));
+    fn the_moment_grows_to_what_catches_the_next_message_and_no_further() {
+        let mut patience = Patience::new(SERVER_QUIET_MAX, Instant::now());
+        let last = messages(&mut patience, 100, 700 * US);
+        assert!(patience.polls(last + 700 * US));
+        assert!(!patience.polls(last + 1400 * US));
+    }
+
+    #[test]
+    fn messages_that_come_seldom_cost_the_shortest_moment() {
+        let mut patience = Patience::new(SERVER_QUIET_MAX, Instant::now());
+        messages(&mut patience, 100, SERVER_QUIET_MAX - US);
+        assert_eq!(patience.quiet, SERVER_QUIET_MAX);
+        let last = messages(&mut patience, 6, SERVER_QUIET_MAX);
+        assert!(patience.polls(last) && !patience.polls(last + QUIET_MIN));
+    }
+
+    #[test]
+    fn nobody_polls_beside_bulk() {
+        let now = Instant::now();
+        let mut patience = Patience::new(SERVER_QUIET_MAX, now);
+        patience.message(BULK_BYTES, now);
+        let last = messages(&mut patience, 1, PAUSE_BULK - US);
+        assert!(!patience.polls(last) && patience.polls(last + US));
+    }
+
+    #[test]
+    fn pauses_grow_while_others_want_the_cpu_and_begin_anew_once_polling_has_paid() {
+        let mut patience = Patience::new(SERVER_QUIET_MAX, Instant::now());
+        let mut pause_after = |caught| {
+            patience.message(10, patience.off_until);
+            let now = messages(&mut patience, caught, US);
+            patience.slow_look(now);
+            assert!(!patience.polls(now));
+            (patience.off_until - now).as_millis()
+        };
+        let pauses: Vec<u128> = (0..11).map(|_| pause_after(2)).collect();
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+        assert_eq!(pause_after(CAUGHT_ENOUGH), 1);
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_message_wakes_the_poller_once() {
-        let activity = std::sync::Arc::new(Activity::new());
+    async fn a_message_wakes_the_poller_and_it_falls_asleep_again() {
+        let activity = std::sync::Arc::new(Activity::new(SERVER_QUIET_MAX));
         let theirs = activity.clone();
         let poller = tokio::spawn(async move { poll(&theirs).await });
         tokio::task::yield_now().await;
-        assert!(activity.is_asleep.load(Ordering::Relaxed));
+        assert!(activity.lock().is_asleep);
         activity.message(1);
-        activity.message(1);
-        assert!(!activity.is_asleep.load(Ordering::Relaxed));
+        assert!(!activity.lock().is_asleep);
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !activity.is_asleep.load(Ordering::Relaxed) {
+        while !activity.lock().is_asleep {
             assert!(Instant::now() < deadline, "it does not fall asleep");
             tokio::task::yield_now().await;
         }

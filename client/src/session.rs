@@ -6,7 +6,6 @@ use crate::away::{Away, explain};
 use crate::descriptors::Inbox;
 use crate::driving;
 use crate::lent::Borrowed;
-use crate::polling::poll;
 use crate::quiet_socket::QuietSocket;
 use crate::security::connect::{connect_to_any, describe};
 use crate::security::identity::Identity;
@@ -84,13 +83,9 @@ pub fn run_beside(shared: &Arc<Shared>, runtime: &Arc<Runtime>) {
 }
 
 fn drive_until_shut_down(shared: &Arc<Shared>, runtime: &Arc<Runtime>, session: Option<Session>) {
-    let mut tasks = vec![runtime.spawn(tick(shared.clone()))];
-    if shared.options.poll {
-        let polled = shared.clone();
-        tasks.push(runtime.spawn(async move { poll(&polled.activity).await }));
-    }
     let kept = shared.clone();
-    tasks.push(runtime.spawn(async move { keep_sessions(&kept, session).await }));
+    let keep = async move { keep_sessions(&kept, session).await };
+    let tasks = [runtime.spawn(tick(shared.clone())), runtime.spawn(keep)];
     driving::look_after(shared, runtime);
     tasks.iter().for_each(JoinHandle::abort);
     for task in tasks {

@@ -23,7 +23,7 @@ use crate::opens::{OpenEffect, Opens};
 use crate::outgoing::Outgoing;
 use crate::pending::{Done, PendingCall, PendingTable};
 use crate::placing::Lead;
-use crate::polling::Activity;
+use crate::polling::{Activity, CLIENT_QUIET_MAX};
 use crate::told::{Placed, Told};
 use crate::volume::{Caller, ConnectOptions};
 use brickfs_common::errno::Errno;
@@ -141,7 +141,7 @@ impl Shared {
             options,
             quiet: Notify::new(),
             wheel_left: Condvar::new(),
-            activity: Activity::new(),
+            activity: Activity::new(CLIENT_QUIET_MAX),
             client: client.id,
             place,
             node: OnceLock::new(),

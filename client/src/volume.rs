@@ -60,6 +60,17 @@ impl Caller {
     }
 }
 
+/// How `Volume::poll` has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Polled {
+    /// No operation waits, or another thread drives.
+    Quiet,
+    /// The caller has other work, and polls or drives again after it.
+    CalledAway,
+    /// It does not pay now: the caller drives.
+    GaveUp,
+}
+
 /// Why a volume could not be reached.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
@@ -176,6 +187,11 @@ impl Volume {
     /// another thread does. Not for what the session calls.
     pub fn drive(&self) {
         self.links.drive();
+    }
+
+    /// The same without sleeping, for as long as `polling` says and `is_called_away`, asked between two looks, does not.
+    pub fn poll(&self, is_called_away: impl FnMut() -> bool) -> Polled {
+        self.links.poll(is_called_away)
     }
 
     /// Sends an operation and waits for its reply. Not for what the session calls.

@@ -4,6 +4,7 @@ mod convert;
 mod replies;
 
 use crate::fs::{Creating, End, Fs, Locking, Writing};
+use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
@@ -30,28 +31,33 @@ const READAHEAD_BYTES: u32 = 1 << 20;
 const BACKGROUND_MAX: u16 = 128;
 
 /// A mounted volume.
-pub struct Mount(pub Arc<Fs>);
+pub struct Mount {
+    /// What answers.
+    pub fs: Arc<Fs>,
+    /// What the threads do between two requests.
+    pub shifts: Arc<Shifts>,
+}
 
 impl Mount {
     fn fs(&self) -> Attended<'_> {
-        Attended(&self.0)
+        Attended(self)
     }
 }
 
 /// The file system for one request: at its end this thread drives the session, if nobody does.
-struct Attended<'a>(&'a Arc<Fs>);
+struct Attended<'a>(&'a Mount);
 
 impl Deref for Attended<'_> {
     type Target = Arc<Fs>;
 
     fn deref(&self) -> &Arc<Fs> {
-        self.0
+        &self.0.fs
     }
 }
 
 impl Drop for Attended<'_> {
     fn drop(&mut self) {
-        self.0.drive();
+        self.0.shifts.end_request();
     }
 }
 
@@ -138,7 +144,7 @@ impl Filesystem for Mount {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        if size.is_some() && fh.is_some_and(|fh| self.fs().is_cut_off(fh.0)) {
+        if size.is_some() && fh.is_some_and(|fh| self.fs.is_cut_off(fh.0)) {
             return reply.error(fuse_errno(Errno::EIO));
         }
         let set = SetAttr {
@@ -321,7 +327,8 @@ impl Filesystem for Mount {
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        match self.fs().open_dir(ino.0) {
+        let fs = self.fs();
+        match fs.open_dir(ino.0) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(errno) => reply.error(fuse_errno(errno)),
         }
