@@ -165,14 +165,31 @@ fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result
                 // An error says that it has forgotten the name by itself.
                 let _ = notifier.inval_entry(fuser::INodeNo(parent), OsStr::from_bytes(&name));
             }
-            if let Err(error) = notifier.inval_inode(fuser::INodeNo(ino), 0, 0) {
-                tracing::warn!(ino, "the kernel keeps pages that may be wrong: {error}");
-            }
+            drop_pages(&notifier, ino, (0, 0));
             then.into_iter().for_each(|then| then());
         }
     };
     std::thread::Builder::new().name("brickfs-inval".into()).spawn(run).context("no thread for the kernel's cache")?;
     Ok(())
+}
+
+/// The same for the pages that writes pass (`fs::pages`). The thread ends with the process.
+fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
+    let droppings = fs.pages.connect();
+    let run = move || {
+        for dropping in droppings {
+            fs.pages.perform(dropping, |ino, span| drop_pages(&notifier, ino, span));
+        }
+    };
+    std::thread::Builder::new().name("brickfs-pages".into()).spawn(run).context("no thread for the kernel's cache")?;
+    Ok(())
+}
+
+/// Of so many bytes from an offset; 0: up to the end.
+fn drop_pages(notifier: &fuser::Notifier, ino: u64, (offset, length): (u64, u64)) {
+    if let Err(error) = notifier.inval_inode(fuser::INodeNo(ino), offset as i64, length as i64) {
+        tracing::warn!(ino, "the kernel keeps pages that may be wrong: {error}");
+    }
 }
 
 /// Walks to the directory that becomes the mount's root.

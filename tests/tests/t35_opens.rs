@@ -1,7 +1,7 @@
 //! Descriptors whose flags change, and what a mount that does not ask every time must not take for granted: that a name is
-//! new, that a file is as it was when it was locked last (PROTOCOL 16, 31, 33).
+//! new, that a file is as it was when it was locked last, that the kernel knows what a write has done (PROTOCOL 16, 31, 33).
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::cluster::Cluster;
@@ -11,11 +11,12 @@ use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::run;
 use rustix::fs::{Dir, OFlags, fcntl_setfl};
 use std::fs::{self, File, Permissions};
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown, symlink};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 const USER: u32 = 1_000;
 
@@ -169,3 +170,31 @@ fn an_access_list_makes_no_program_of_a_foreign_group() {
         Ok(())
     });
 }
+
+/// Reads a file as `tail -f` does until it has so many bytes, none of which may be a zero.
+fn follow(mut file: File, size: usize) -> anyhow::Result<()> {
+    let (mut offset, mut room, started) = (0, [0; 8192], Instant::now());
+    while offset < size {
+        let count = file.read(&mut room)?;
+        ensure!(!room[..count].contains(&0), "zeros that nobody wrote, within {count} bytes from {offset}");
+        ensure!(started.elapsed() < Duration::from_secs(120), "only {offset} of {size} bytes have come");
+        offset += count;
+    }
+    Ok(())
+}
+
+#[test]
+fn who_follows_a_file_that_is_appended_to_reads_only_what_was_written() {
+    const RECORD: [u8; 100] = [b'x'; 100];
+    const RECORDS: usize = 10_000;
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let path = cluster.mount().join("log");
+        let mut log = File::options().append(true).create(true).open(&path).at(&path)?;
+        let readers = [File::open(&path)?, File::open(&path)?];
+        std::thread::scope(|scope| {
+            let readers = readers.map(|file| scope.spawn(move || follow(file, RECORDS * RECORD.len())));
+            (0..RECORDS).try_for_each(|_| log.write_all(&RECORD))?;
+            readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
+        })
+    });

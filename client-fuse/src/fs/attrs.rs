@@ -28,7 +28,7 @@ impl Fs {
         if !self.is_busy(ino) {
             let known = lock(&self.tables).tell_known(ino, Instant::now());
             if let Some((attr, ttl)) = known {
-                return done(Ok(Told { ino, attr, ttl }));
+                return self.pages.after_drops(ino, move || done(Ok(Told { ino, attr, ttl })));
             }
         }
         self.behind_writes(ino, caller.pid, move |fs, waited| {
@@ -50,9 +50,9 @@ impl Fs {
                 let ttl = {
                     let mut tables = lock(&self.tables);
                     tables.told_of(ino, &attr);
-                    tables.tell(ino, attr.kind, None, asked, Instant::now())
+                    tables.tell(ino, &attr, None, asked, Instant::now())
                 };
-                done(Ok(Told { ino, attr, ttl }));
+                self.pages.after_drops(ino, move || done(Ok(Told { ino, attr, ttl })));
             }
             (Ok(_), None) => done(Err(Errno::EIO)),
             (Err(errno), _) => {

@@ -128,7 +128,11 @@ impl Fs {
             return done(Err(Errno::EROFS));
         }
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
-        let done = if write.is_append && !file.append { self.dropping_pages(write.ino, done) } else { done };
+        let done = match file.is_cached() {
+            true if write.is_append => self.dropping_pages(write.ino, done),
+            false if !write.is_writeback => self.passing_pages(&write, file.object, done),
+            true | false => done,
+        };
         let is_through = write.is_append || file.append || file.direct || file.sync || write.is_writeback;
         let sync = file.sync || write.is_sync && (file.append || file.direct);
         let data = Bytes::copy_from_slice(write.data);
@@ -175,6 +179,13 @@ impl Fs {
             fs.invalidations.ask(ino);
             done(written);
         })
+    }
+
+    /// For a write that did not come through the page cache, see `pages`.
+    fn passing_pages(self: &Arc<Self>, write: &Writing<'_>, object: ObjectRef, done: Reply<u32>) -> Reply<u32> {
+        let (fs, file) = (self.clone(), (write.ino, object.gfid));
+        let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
+        Box::new(move |written| fs.pages.drop_then(file, span, move || done(written)))
     }
 
     /// Does what the write-behind queues want done.

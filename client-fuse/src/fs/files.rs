@@ -111,6 +111,9 @@ impl Fs {
     fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
+        if file.is_cached() {
+            self.pages.opened(object.gfid);
+        }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
         Opened { handle: lock(&self.files).open(file), file, is_read_only }
     }
@@ -214,6 +217,9 @@ impl Fs {
         let Some(file) = lock(&self.files).get(handle) else { return };
         self.after_writes(ino, Range::ALL, 0, move |fs, _| {
             lock(&fs.files).close(handle);
+            if file.is_cached() {
+                fs.pages.closed(file.object.gfid);
+            }
             if let Some(errno) = lock(&fs.writes).forget_handle(ino, handle) {
                 tracing::error!(gfid = %file.object.gfid, "a write failed and nobody was left to be told: {errno}");
             }

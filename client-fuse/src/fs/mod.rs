@@ -18,6 +18,7 @@ mod listing;
 mod locks;
 mod losses;
 mod names;
+mod pages;
 mod ranges;
 mod removing;
 #[cfg(test)]
@@ -45,6 +46,7 @@ use listing::OpenDir;
 pub use listing::{Item, Listing};
 use locks::LockOwners;
 pub use locks::Locking;
+use pages::Pages;
 pub use ranges::End;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -106,6 +108,8 @@ pub struct Fs {
     has_cut_off: AtomicBool,
     /// What the kernel has cached and is wrong.
     pub invalidations: Invalidations,
+    /// What it has cached and a write passes.
+    pub pages: Pages,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -135,6 +139,7 @@ impl Fs {
             lock_owners: Mutex::default(),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
+            pages: Pages::default(),
         })
     }
 

@@ -34,6 +34,11 @@ impl OpenFile {
             opener,
         }
     }
+
+    /// Whether it is read and written through the kernel's pages.
+    pub fn is_cached(&self) -> bool {
+        !self.append && !self.direct
+    }
 }
 
 /// Things by number; the kernel closes each once.
