@@ -198,3 +198,21 @@ fn who_follows_a_file_that_is_appended_to_reads_only_what_was_written() {
             readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
         })
     });
+}
+
+#[test]
+fn a_setuid_program_that_a_user_has_changed_runs_as_that_user_at_once() {
+    case(MOUNT, |case| {
+        on_two_mounts(case, |_, one, other| {
+            for (name, written_on) in [("here", one), ("there", other)] {
+                let program = one.join(name);
+                run(Command::new("sh").args(["-c", r#"install -m 4777 "$(command -v id)" $0"#]).arg(&program))?.ok()?;
+                let mut user = Command::new("sh");
+                user.args(["-c", "$0 -u && echo >> $1 && $0 -u"]).arg(&program).arg(written_on.join(name));
+                let ids = run(user.uid(USER).gid(USER))?.ok()?;
+                ensure!(ids.split_whitespace().eq(["0", "1000"]), "written {name}: it ran as {ids:?}");
+            }
+            Ok(())
+        })
+    });
+}

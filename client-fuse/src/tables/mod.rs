@@ -22,7 +22,7 @@ mod told;
 pub mod unsynced;
 
 use attrs::AttrCache;
-use brickfs_common::attr::{Attr, Kind, SetAttr};
+use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use habits::Habits;
@@ -58,6 +58,12 @@ pub struct Tables {
     ttl: Duration,
 }
 
+/// Whether a file runs as its owner or group. A write takes that away, and the kernel hears nothing of it where the write passes its
+/// pages or is another mount's: it would run what was written with those rights. So such attributes hold for no time.
+fn gives_rights(attr: &Attr) -> bool {
+    attr.kind == Kind::File && without_suidgid(attr.perm).is_some()
+}
+
 impl Tables {
     /// Tables with the root alone. What replies say holds for `ttl`; zero: nothing is answered here.
     pub fn new(root: ObjectRef, ttl: Duration) -> Tables {
@@ -86,10 +92,10 @@ impl Tables {
 
     /// The kernel is about to be told of an object: for how long what was answered to a question holds. `name` led to it,
     /// if one did.
-    pub fn tell(&mut self, ino: u64, kind: Kind, name: Option<(u64, &[u8])>, asked: Asked, now: Instant) -> Duration {
-        let ttl = self.remaining(asked, now);
+    pub fn tell(&mut self, ino: u64, attr: &Attr, name: Option<(u64, &[u8])>, asked: Asked, now: Instant) -> Duration {
+        let ttl = if gives_rights(attr) { Duration::ZERO } else { self.remaining(asked, now) };
         let parent = name.map(|(parent, _)| parent).or_else(|| self.parent(ino));
-        let Some(parent) = parent.filter(|_| kind != Kind::Directory && !ttl.is_zero()) else { return ttl };
+        let Some(parent) = parent.filter(|_| attr.kind != Kind::Directory && !ttl.is_zero()) else { return ttl };
         if self.is_beside_locks(ino, parent) {
             return Duration::ZERO;
         }
@@ -224,7 +230,7 @@ impl Tables {
         let parent = self.parent(ino);
         let (attr, left) = self.attrs.get(ino, now)?;
         let holds = attr.kind == Kind::Directory || !parent.is_some_and(|parent| self.is_beside_locks(ino, parent));
-        holds.then_some((attr, left))
+        (holds && !gives_rights(attr)).then_some((attr, left))
     }
 
     /// This mount is about to change an object, or has just been told that a change was made: whatever is
