@@ -9,8 +9,10 @@
 //!              the other one is behind, is going to sleep on a session, or has ended no request for a while
 //! ```
 //!
-//! The last is also how a mount at rest comes to have both on duty, and how both hear of an unmount. It bounds what is lost
-//! where a thread leaves the sessions for a request that never reaches the adapter: fuser answers some itself.
+//! The last is also how a mount at rest comes to have both on duty, and how both hear of an unmount.
+//!
+//! A thread may leave the sessions for a request that never reaches the adapter: its caller was killed, or it is the first of a
+//! kind that fuser refuses itself. Then calls wait for the next request, or for the sessions' own threads (`driving`).
 
 use brickfs_client::volume::{Polled, Volume};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -109,7 +111,7 @@ impl Shifts {
     }
 
     /// Until no call waits, or a request does. True: there is nothing to do, and the other thread polls if anything comes.
-    fn serve_sessions(&self) -> bool {
+    pub fn serve_sessions(&self) -> bool {
         match self.volume.poll(|| self.is_request_waiting()) {
             Polled::GaveUp => self.duty.sleep(|| self.volume.drive()),
             Polled::Quiet if !self.is_request_waiting() => return true,

@@ -44,7 +44,8 @@ impl Mount {
     }
 }
 
-/// The file system for one request: at its end this thread drives the session, if nobody does.
+/// The file system for one request: at its end this thread sees to the sessions. Every request takes it, also one that is refused
+/// here, for the thread may have left them for it.
 struct Attended<'a>(&'a Mount);
 
 impl Deref for Attended<'_> {
@@ -119,7 +120,9 @@ impl Filesystem for Mount {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        self.fs().forget(ino.0, nlookup);
+        self.fs.forget(ino.0, nlookup);
+        // fuser calls this for each inode of a batch, of which the rest must not wait.
+        self.shifts.serve_sessions();
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -144,7 +147,8 @@ impl Filesystem for Mount {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        if size.is_some() && fh.is_some_and(|fh| self.fs.is_cut_off(fh.0)) {
+        let fs = self.fs();
+        if size.is_some() && fh.is_some_and(|fh| fs.is_cut_off(fh.0)) {
             return reply.error(fuse_errno(Errno::EIO));
         }
         let set = SetAttr {
@@ -156,7 +160,7 @@ impl Filesystem for Mount {
             mtime: mtime.map(set_time),
             kill_suidgid: size.is_some() && req.uid() != 0,
         };
-        self.fs().set_attr(caller(req), ino.0, set, replies::attr(reply));
+        fs.set_attr(caller(req), ino.0, set, replies::attr(reply));
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -164,12 +168,13 @@ impl Filesystem for Mount {
     }
 
     fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
+        let fs = self.fs();
         let making = match Kind::from_mode(mode) {
             Some(Kind::File) => Making::File { open: false, exclusive: true, truncate: false },
             Some(kind) => Making::Record(kind, rdev),
             None => return reply.error(fuse_errno(Errno::EINVAL)),
         };
-        self.fs().make(caller(req), at(parent, name), (making, mode & 0o7777, umask), replies::entry(reply));
+        fs.make(caller(req), at(parent, name), (making, mode & 0o7777, umask), replies::entry(reply));
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
@@ -200,10 +205,11 @@ impl Filesystem for Mount {
         flags: fuser::RenameFlags,
         reply: ReplyEmpty,
     ) {
+        let fs = self.fs();
         match RenameFlags::from_bits(flags.bits()) {
             Ok(flags) => {
                 let (old, new) = (at(parent, name), at(newparent, newname));
-                self.fs().rename(caller(req), old, new, flags, replies::empty(reply));
+                fs.rename(caller(req), old, new, flags, replies::empty(reply));
             }
             Err(errno) => reply.error(fuse_errno(errno)),
         }
@@ -282,8 +288,9 @@ impl Filesystem for Mount {
         pid: u32,
         reply: ReplyLock,
     ) {
+        let fs = self.fs();
         match locking((ino, fh, lock_owner), (start, end), typ, pid, false) {
-            Ok(locking) => self.fs().test_lock(caller(req), locking, replies::in_the_way(reply)),
+            Ok(locking) => fs.test_lock(caller(req), locking, replies::in_the_way(reply)),
             Err(errno) => reply.error(fuse_errno(errno)),
         }
     }
@@ -301,8 +308,9 @@ impl Filesystem for Mount {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
+        let fs = self.fs();
         match locking((ino, fh, lock_owner), (start, end), typ, pid, sleep) {
-            Ok(locking) => self.fs().set_lock(caller(req), locking, replies::empty(reply)),
+            Ok(locking) => fs.set_lock(caller(req), locking, replies::empty(reply)),
             Err(errno) => reply.error(fuse_errno(errno)),
         }
     }
@@ -407,12 +415,13 @@ impl Filesystem for Mount {
         flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        let fs = self.fs();
         if !flags.is_empty() {
             return reply.error(fuser::Errno::EINVAL);
         }
         let from = End { ino: ino_in.0, handle: fh_in.0, offset: offset_in };
         let to = End { ino: ino_out.0, handle: fh_out.0, offset: offset_out };
-        self.fs().copy_range(caller(req), from, to, len, replies::written(reply));
+        fs.copy_range(caller(req), from, to, len, replies::written(reply));
     }
 
     fn ioctl(
@@ -426,6 +435,7 @@ impl Filesystem for Mount {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
+        let _fs = self.fs();
         reply.error(fuser::Errno::ENOTTY);
     }
 

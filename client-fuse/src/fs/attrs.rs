@@ -25,10 +25,11 @@ fn is_of_group(caller: Caller, gid: u32) -> bool {
 impl Fs {
     /// Attributes of an inode, from memory if they still hold there; all own writes show.
     pub fn get_attr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
+        let done = self.behind_drops(done);
         if !self.is_busy(ino) {
             let known = lock(&self.tables).tell_known(ino, Instant::now());
             if let Some((attr, ttl)) = known {
-                return self.pages.after_drops(ino, move || done(Ok(Told { ino, attr, ttl })));
+                return done(Ok(Told { ino, attr, ttl }));
             }
         }
         self.behind_writes(ino, caller.pid, move |fs, waited| {
@@ -52,7 +53,7 @@ impl Fs {
                     tables.told_of(ino, &attr);
                     tables.tell(ino, &attr, None, asked, Instant::now())
                 };
-                self.pages.after_drops(ino, move || done(Ok(Told { ino, attr, ttl })));
+                done(Ok(Told { ino, attr, ttl }));
             }
             (Ok(_), None) => done(Err(Errno::EIO)),
             (Err(errno), _) => {

@@ -181,13 +181,6 @@ impl Fs {
         })
     }
 
-    /// For a write that did not come through the page cache, see `pages`.
-    fn passing_pages(self: &Arc<Self>, write: &Writing<'_>, object: ObjectRef, done: Reply<u32>) -> Reply<u32> {
-        let (fs, file) = (self.clone(), (write.ino, object.gfid));
-        let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
-        Box::new(move |written| fs.pages.drop_then(file, span, move || done(written)))
-    }
-
     /// Does what the write-behind queues want done.
     pub(super) fn perform(self: &Arc<Self>, actions: Vec<Action<Reply<u32>>>) {
         let mut actions = VecDeque::from(actions);
@@ -240,12 +233,13 @@ impl Fs {
             Err(errno) => Err(errno),
         };
         let actions = lock(&self.writes).answered(ino, id, result);
-        match reply.attr {
-            // Decided with the write, and nothing else is on its way.
-            Some(attr) if result.is_ok() => self.learn(Some(&attr), asked),
-            _ if result.is_ok() => lock(&self.tables).wrote(ino, 0),
-            _ => lock(&self.tables).changed(ino),
+        match result {
+            Ok(_) if reply.attr.is_some() => {}
+            Ok(_) => lock(&self.tables).wrote(ino, 0),
+            Err(_) => lock(&self.tables).changed(ino),
         }
         self.perform(actions);
+        // Decided with the write. Not before its answer, which is what makes them wait for its pages (`pages`).
+        self.learn(reply.attr.as_ref().filter(|_| result.is_ok()), asked);
     }
 }

@@ -163,7 +163,7 @@ impl Fs {
     fn add(&self, parent: u64, listed: &Listed<'_>, filling: &mut Filling) -> bool {
         let (entry, now) = (listed.entry, Instant::now());
         let ino = lock(&self.tables).ino(&entry.gfid);
-        let is_busy = entry.kind == Kind::File && self.is_busy(ino);
+        let is_busy = entry.kind == Kind::File && (self.is_busy(ino) || self.pages.is_due(ino));
         let mut tables = lock(&self.tables);
         // Attributes that are old, or older than what the kernel knows, are left out: it asks when it needs them.
         let is_told = |attr: &&Attr| !is_busy && tables.is_current(attr, listed.asked) && !is_past(listed.asked, now);

@@ -257,7 +257,7 @@ impl Fs {
             Ok(attr) => attr,
             Err(errno) => return done(Err(errno)),
         };
-        let ino = lock(&self.tables).ino(&attr.gfid);
+        let (ino, done) = (lock(&self.tables).ino(&attr.gfid), self.behind_drops(done));
         let is_busy = attr.kind == Kind::File && self.is_busy(ino);
         if !is_busy && lock(&self.tables).is_current(&attr, asked) {
             return done(Ok(self.told(parent, name, attr, asked)));

@@ -2,17 +2,19 @@
 //! has zeros behind its end; once the kernel knows of a larger size it gives them to programs, unless that page is gone by then.
 //! Before Linux 6.19 such a write does not see to that, and attributes never do: the size is set first, the pages go after.
 //!
-//! So the pages of such a write are dropped before it is answered, and attributes that may tell of it wait for that.
+//! So the pages of such a write are dropped before it is answered, and attributes that may tell of it wait for that. Not those
+//! that answer a truncation: until then the kernel writes no page back, which a drop may wait for.
 //!
 //! It has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
 //! it waits for the lock of a file, which a write holds until it is answered.
 
-use super::lock;
+use super::{Fs, Reply, Told, Writing, lock};
+use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::Hash;
-use std::sync::{Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 /// Bytes of an inode whose pages are dropped: from where, and how many; 0 for all up to its end.
 pub type Span = (u64, u64);
@@ -55,7 +57,7 @@ impl Pages {
     }
 
     /// Runs `then` when the kernel shows no page of these bytes that is from before now.
-    pub(super) fn drop_then(&self, (ino, gfid): (u64, Gfid), span: Span, then: impl FnOnce() + Send + 'static) {
+    fn drop_then(&self, (ino, gfid): (u64, Gfid), span: Span, then: impl FnOnce() + Send + 'static) {
         if !lock(&self.cached_opens).contains_key(&gfid) {
             return then();
         }
@@ -63,10 +65,14 @@ impl Pages {
         self.send(Dropping { ino, span: Some(span), then: Box::new(then) });
     }
 
+    /// Whether pages of an inode are about to be dropped.
+    pub(super) fn is_due(&self, ino: u64) -> bool {
+        lock(&self.due).contains_key(&ino)
+    }
+
     /// Runs `then` when the drops of an inode are done that were asked for until now.
-    pub(super) fn after_drops(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
-        let is_due = lock(&self.due).contains_key(&ino);
-        if is_due { self.send(Dropping { ino, span: None, then: Box::new(then) }) } else { then() }
+    fn after_drops(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
+        if self.is_due(ino) { self.send(Dropping { ino, span: None, then: Box::new(then) }) } else { then() }
     }
 
     fn send(&self, dropping: Dropping) {
@@ -92,6 +98,33 @@ impl Pages {
             count_down(&mut lock(&self.due), ino);
         }
         then();
+    }
+}
+
+impl Fs {
+    /// Answers a write that did not come through the kernel's pages. One that has failed makes the file no larger for the kernel,
+    /// and must not wait: a page is locked for as long as its read waits for a server that is away.
+    pub(super) fn passing_pages(
+        self: &Arc<Self>,
+        write: &Writing<'_>,
+        object: ObjectRef,
+        done: Reply<u32>,
+    ) -> Reply<u32> {
+        let (fs, file) = (self.clone(), (write.ino, object.gfid));
+        let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
+        Box::new(move |written| match written {
+            Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
+            Err(_) => done(written),
+        })
+    }
+
+    /// Tells the kernel attributes once it has no page that they would make wrong.
+    pub(super) fn behind_drops(self: &Arc<Self>, done: Reply<Told>) -> Reply<Told> {
+        let fs = self.clone();
+        Box::new(move |told| match &told {
+            Ok(Told { ino, .. }) => fs.pages.after_drops(*ino, move || done(told)),
+            Err(_) => done(told),
+        })
     }
 }
 
