@@ -120,7 +120,11 @@ impl State<PosixStore> {
                     replica.note_recent(&effect);
                     replica.member.applied((stream, from), &effect, is_dropped, outcome, free);
                 }
-                result.into_iter().for_each(|effect| self.clients.remember(set, &effect));
+                let Some(effect) = result else { return Ok(()) };
+                self.clients.remember(set, &effect);
+                if !is_dropped {
+                    self.follow_stream(set, &effect);
+                }
             }
             Action::Adopt { effect } => {
                 engine.name_adopted(&effect.keys)?;

@@ -201,7 +201,7 @@ impl State<PosixStore> {
             engine.replicate(&effect, Some(mtime_of(&file)?), Some(data))?;
         }
         self.clients.remember(object.home, &effect);
-        self.streams.wrote(&*self.world, &file, offset, u64::from(length));
+        self.follow_stream(object.home, &effect);
         let answer = Answer::Written { count: length, offset };
         let attr = if flags.append { self.set(object.home)?.store.attr(&object.gfid).ok() } else { None };
         Ok(FopReply { result: Ok(answer), attr, ..done(asker.request) })

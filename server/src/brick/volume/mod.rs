@@ -71,7 +71,7 @@ use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
-use streams::Streams;
+use streams::Writeback;
 use tokio::sync::oneshot;
 
 /// A future that another set's answer or a background task is.
@@ -169,7 +169,7 @@ pub struct State<S> {
     last_time: Timestamp,
     snapshots: Snapshots,
     room: Room,
-    streams: Streams,
+    writeback: Writeback,
     read_only: bool,
     reserve_percent: u8,
     atime: Atime,
@@ -228,7 +228,7 @@ impl<S: BrickStore> Volume<S> {
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
             room: Room::default(),
-            streams: Streams::default(),
+            writeback: Writeback::default(),
             read_only: false,
             reserve_percent: 1,
             atime: Atime::Relatime,
