@@ -66,8 +66,11 @@ struct State {
     last_sent: Option<Instant>,
     /// When the last greeting was sent.
     greeted: Option<Instant>,
-    /// When the newest call was sent that the node has answered: the lease runs from then on at least.
+    /// When the newest call was sent that has succeeded: the lease runs from then on at least. An error does not say so: a
+    /// node that leads no more, or whose set takes no changes, refuses before it looks at the lease.
     confirmed: Option<Instant>,
+    /// When the newest call was sent that the node has answered, in whatever way.
+    answered: Option<Instant>,
     /// Files whose locks did not come along from a former primary, where the lease was over. Told with the next welcome.
     expired: Vec<ObjectRef>,
     /// When the lease was last renewed by a call of its own.

@@ -32,12 +32,17 @@ impl Shared {
             && let Some(pending) = state.pending.get_mut(reply.request)
         {
             let since = pending.since;
-            state.confirmed = state.confirmed.max(Some(since));
+            state.answered = state.answered.max(Some(since));
             state.later.insert(reply.request);
             self.told.note_asked_again();
             return;
         }
         let taken = state.pending.take(reply.request);
+        let since = taken.as_ref().map(|pending| pending.since);
+        state.answered = state.answered.max(since);
+        if reply.result.is_ok() {
+            state.confirmed = state.confirmed.max(since);
+        }
         if let Some(OpenEffect::Releases(object)) = taken.as_ref().map(|pending| pending.open_effect)
             && !state.opens.is_open(&object.gfid)
             && self.told.lead(object.home).place != self.place
@@ -47,7 +52,6 @@ impl Shared {
         }
         match taken {
             Some(pending) if reply.go_to.is_some() && pending.hops < HOPS_MAX => {
-                state.confirmed = state.confirmed.max(Some(pending.since));
                 state.has_served = true;
                 if state.pending.due_len() == 0 {
                     self.quiet.notify_one();
@@ -56,7 +60,6 @@ impl Shared {
                 self.send_on(pending, reply);
             }
             Some(pending) => {
-                state.confirmed = state.confirmed.max(Some(pending.since));
                 // These two are answered by a node, whoever leads the set.
                 if reply.result.is_ok() && !matches!(pending.call.op(), Op::Renew | Op::Statfs) {
                     self.told.note_loss(SetId(pending.call.set as u16), reply.loss);

@@ -107,7 +107,7 @@ impl Shared {
         self.ask_for_locks(state, to_ask);
     }
 
-    /// Any message keeps the client's lease, and any answer says so; a client that lacks either sends one.
+    /// Any message keeps the client's lease, and any success says so; a client that lacks either sends one.
     fn renew(self: &Arc<Self>, now: Instant) {
         let mut state = self.lock();
         let is_old = |at: Instant| now.saturating_duration_since(at) > state.lease / 3;

@@ -53,7 +53,8 @@ impl State {
     fn is_out_of_reach(&self, now: Instant) -> bool {
         let is_long = |since: Instant| now.saturating_duration_since(since) >= OUT_OF_REACH_AFTER;
         // The socket of a process that stands still stays open.
-        let is_silent = self.pending.waits_since().is_some_and(|since| is_long(since) && self.confirmed < Some(since));
+        let heard = self.confirmed.max(self.answered);
+        let is_silent = self.pending.waits_since().is_some_and(|since| is_long(since) && heard < Some(since));
         is_silent || self.lost_since.is_some_and(is_long)
     }
 }

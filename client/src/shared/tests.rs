@@ -201,6 +201,42 @@ fn the_new_primary_is_told_what_is_open_and_locked_before_it_is_asked() {
 }
 
 #[test] // PROTOCOL 16
+fn a_refusal_of_the_old_primary_does_not_say_that_the_lease_lasts() {
+    const LEASE: Duration = Duration::from_secs(15);
+    for refusal in [None, Some(Errno::EHOSTDOWN), Some(Errno::EROFS), Some(Errno::EIO)] {
+        let mut rig = Rig::new(&[&[1, 2]]);
+        for (request, fop) in [(1, open(FILE)), (2, lock(FILE, 0, false))] {
+            rig.submit(0, 0, fop);
+            rig.answer(0, request);
+        }
+        {
+            // The mount has slept.
+            let mut state = rig.sessions[0].lock();
+            (state.lease, state.confirmed) = (LEASE, Some(Instant::now() - LEASE * 2));
+        }
+        rig.submit(0, 0, stat(FILE));
+        rig.sessions[0].finish(refusal.map_or(FopReply::done(3), |errno| FopReply::failed(3, errno)));
+        rig.lead_by(2);
+        let (kept, lost) = (rig.greet(1).locks.len(), rig.sessions[1].lock().expired.clone());
+        assert_eq!((kept, lost), if refusal.is_some() { (0, vec![FILE]) } else { (1, Vec::new()) }, "{refusal:?}");
+    }
+}
+
+#[test] // PROTOCOL 16
+fn a_mount_that_is_only_refused_renews_its_lease() {
+    let rig = Rig::new(&[&[1, 2]]);
+    let (session, lease) = (&rig.sessions[0], Duration::from_secs(15));
+    session.lock().lease = lease;
+    session.lock().confirmed = Some(Instant::now() - lease / 2);
+    rig.submit(0, 0, stat(FILE));
+    session.finish(FopReply::failed(1, Errno::EHOSTDOWN));
+    session.tick(Instant::now());
+    assert!(rig.sent(0).iter().any(|call| call.op() == Op::Renew));
+    rig.answer(0, 2);
+    assert!(session.session_with_lease(Instant::now() + lease / 2).is_some());
+}
+
+#[test] // PROTOCOL 16
 fn a_primary_that_may_have_been_another_one_meanwhile_is_told_again() {
     let mut rig = Rig::new(&[&[1, 2]]);
     let waits = rig.submit(0, 0, stat(FILE));
@@ -341,6 +377,15 @@ fn a_stand_in_is_not_for_who_reaches_the_voter_or_knows_a_later_epoch() {
     assert_eq!(rig.client.told.stand_in(), None, "the voter has gone on alone");
     rig.offer(&rig.map.clone());
     assert_eq!(rig.client.told.stand_in(), Some(1));
+}
+
+#[test] // PROTOCOL 24
+fn a_voter_that_refuses_is_reached() {
+    let mut rig = Rig::new(&[&[1, 2]]);
+    rig.submit(0, 0, stat(FILE));
+    rig.sessions[0].finish(FopReply::failed(1, Errno::EHOSTDOWN));
+    rig.offer(&rig.map.clone());
+    assert_eq!(rig.client.told.stand_in(), None);
 }
 
 #[test] // R6, PROTOCOL 16, 24
