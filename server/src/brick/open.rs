@@ -156,11 +156,12 @@ impl World for ThisNode {
 /// Opens this node's bricks of a volume. A brick that does not open is reported; the others are served.
 pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Arc<Volume<PosixStore>> {
     let mut last = Vec::new();
-    let mut results = Vec::new();
+    let (mut results, mut lost) = (Vec::new(), Vec::new());
     let is_elsewhere = |set: &SetMap| set.member_on(node).is_none();
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
-        Ok((engine, effects)) => {
+        Ok((mut engine, mut effects)) => {
             if engine.replica.is_none() {
+                lost.push((set.id, void_lost(&mut engine.store, &mut effects)));
                 last.extend(untold(&effects).map(|effect| (set.id, effect.clone())));
             }
             results.extend(effects.into_iter().map(|effect| (set.id, effect)));
@@ -184,6 +185,11 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> A
             state.clients.remember(*set, effect);
             if let Ok(engine) = state.set(*set) {
                 engine.note_untold_of(effect);
+            }
+        }
+        for (set, positions) in lost {
+            if let Err(error) = state.log_void(set, &positions) {
+                tracing::error!(%set, "a restart may take writes for done that the power has taken: {error}");
             }
         }
         let mut noted = Vec::new();
@@ -230,11 +236,27 @@ pub(super) fn open_set(
     if lost_power {
         engine.note_lost_power();
         engine.store.note_loss(Position::default());
-        let lost = find_lost(effects.iter().collect(), |effect| engine.store.outlived(effect));
-        effects.iter_mut().for_each(|effect| effect.outcome.aborted |= lost.contains(&effect.position));
     }
     engine.loss = engine.store.loss().map_err(open_error)?;
     Ok((engine, effects))
+}
+
+/// Takes back the results of what the only member of a set may have lost with the power, now or before an earlier start.
+/// Answers the effects of which the log does not say that yet.
+fn void_lost(store: &mut PosixStore, effects: &mut [Effect]) -> Vec<Position> {
+    let lost = match store.lost_power() {
+        true => find_lost(effects.iter().collect(), |effect| store.outlived(effect)),
+        false => BTreeSet::new(),
+    };
+    let mut noted = BTreeSet::new();
+    // A note is about what stands before it.
+    for effect in effects.iter_mut().rev() {
+        match &effect.steps[..] {
+            [Step::Note(Note::Void(Some(positions)))] => noted.extend(positions.iter().copied()),
+            _ => effect.outcome.aborted |= noted.contains(&effect.position) || lost.contains(&effect.position),
+        }
+    }
+    lost.difference(&noted).copied().collect()
 }
 
 /// The bytes that an effect writes: where, and how many.

@@ -1,13 +1,32 @@
 //! What a brick's log says when it is opened: which effect was cut short and is done again, which are lost, where the order
 //! goes on, and what homes may not have been told (PROTOCOL 8, 28).
 
+use super::State;
 use super::directories::touched;
-use crate::brick::effect::{Effect, Item, Outcome, Stamp, Step};
+use crate::brick::effect::{Effect, Item, Note, Outcome, Stamp, Step};
+use crate::brick::meta::Position;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::BTreeMap;
+
+/// Void effects that one record names: 240 KiB at most, half of what a record may have.
+const VOID_MAX: usize = 16_384;
+
+impl<S: BrickStore> State<S> {
+    /// Writes down which effects of a set with one member count no more, on the disk, before anything else is done there:
+    /// a later start cannot see it any more (R6).
+    pub fn log_void(&mut self, set: SetId, positions: &[Position]) -> Result<(), Errno> {
+        for some in positions.chunks(VOID_MAX) {
+            let (time, note) = (self.now(), Step::Note(Note::Void(Some(some.to_vec()))));
+            let engine = self.set(set)?;
+            engine.log(None, time, vec![note], Outcome::default())?;
+            engine.store.log_flusher()()?;
+        }
+        Ok(())
+    }
+}
 
 /// The effects of a set's log whose touches may not have reached the homes of the directories: the last one of each, for its
 /// home may have been away for long.

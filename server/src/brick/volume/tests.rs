@@ -1,9 +1,9 @@
-//! A volume with one set of two copies, of which the first is here, and nobody around it.
+//! A volume with one set, of two copies or of one, of which the first is here, and nobody around it.
 
 use super::dispatch::Outcome;
 use super::turns::Called;
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
-use crate::brick::format::{BrickIdentity, initialise};
+use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::open::{Ways, open_volume};
 use crate::brick::replica::disk_check::DiskCheck;
 use crate::brick::replica::{MemberMessage, SetAsk};
@@ -11,11 +11,12 @@ use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{CallHeader, Fop, FopReply, ObjectRef};
+use brickfs_common::fop::{CallHeader, Fop, FopReply, Making, ObjectRef, WriteFlags};
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
 use brickfs_common::name::Name;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -119,4 +120,42 @@ fn a_brick_that_is_about_to_be_opened_after_a_restore_is_not_given_up() {
     volume.give_up_missing(HERE, &ways);
     assert_eq!(asked.lock().unwrap().len(), 1);
     assert!(volume.open_missing(HERE, &ways, false));
+}
+
+/// Runs a request of the client, which has the answers to all before it.
+fn ask(volume: &Arc<Volume<PosixStore>>, request: u64, fop: Fop) -> FopReply {
+    volume.lock().clients.client(CLIENT).session = 1;
+    let header = CallHeader { request, lowest_unanswered: request, generation: 1, epoch: 1, ..Default::default() };
+    let Outcome::Reply(reply) = volume.call(CLIENT, 1, &header, fop) else { panic!("request {request} waits") };
+    assert!(reply.result.is_ok(), "request {request}: {:?}", reply.result);
+    reply
+}
+
+#[test] // R6, PROTOCOL 19
+fn a_write_that_the_only_member_lost_with_the_power_runs_again_after_any_number_of_starts() {
+    // With so many before it, the list of them is longer than a record, and than the room that the log has left.
+    for (append, writes_before) in [(false, 0), (true, 0), (false, 80_000)] {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let mut map = make(dir.path());
+        map.sets[0] = SetMap::first(SetId(0), map.sets[0].members[..1].to_vec());
+        map.options.clear();
+        let start = || open_volume(1, map.clone(), HERE, &ways(&dir.path().join("notes"), &Arc::default()));
+        let (volume, path) = (start(), dir.path().join("b/file"));
+        let (parent, name) = (ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, Name::new(b"file".to_vec()).unwrap());
+        let making = Making::File { open: false, exclusive: true, truncate: false };
+        let made = ask(&volume, 1, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).attr.unwrap();
+        let (object, flags) = (ObjectRef { gfid: made.gfid, ..parent }, WriteFlags { append, ..Default::default() });
+        let write = Fop::Write { object, offset: 0, data: Bytes::from_static(b"data"), flags };
+        let request = 2 + writes_before;
+        (2..=request).for_each(|request| drop(ask(&volume, request, write.clone())));
+        // Not the last record, which a start looks at by itself.
+        volume.lock().set(SetId(0)).unwrap().log_aborted(None, Timestamp::default());
+        drop(volume);
+        std::fs::write(&path, "").unwrap();
+        std::fs::write(dir.path().join("b").join(DOT_DIR).join("mounted"), "another 7\n").unwrap();
+        start().lock().set(SetId(0)).unwrap().store.note_mended();
+        drop(start());
+        ask(&start(), request, write.clone());
+        assert_eq!(std::fs::read(&path).unwrap(), b"data", "append: {append}, request {request}");
+    }
 }
