@@ -33,6 +33,8 @@ pub struct Fs {
     pub entries: BTreeMap<Spot, Gfid>,
     pub handles: BTreeSet<Gfid>,
     pub dir_handles: BTreeMap<Gfid, Spot>,
+    /// In `tmp`: the next handles of directories that are being moved.
+    pub next_handles: BTreeMap<Gfid, Spot>,
     pub orphans: BTreeSet<Gfid>,
     pub claims: BTreeMap<Spot, Claim>,
     pub pending: BTreeMap<(TxId, u16), (SetId, Vec<Item>, Position)>,
@@ -86,6 +88,7 @@ impl Fs {
 
     /// Directories that were being made and have got no name lie in `tmp`, which a start empties.
     pub fn clear_tmp(&mut self) {
+        self.next_handles.clear();
         let placed: BTreeSet<Gfid> = self.entries.values().chain(self.parked.values()).copied().collect();
         self.inodes
             .retain(|gfid, inode| inode.meta.kind != Kind::Directory || *gfid == Gfid::ROOT || placed.contains(gfid));

@@ -12,7 +12,7 @@ mod redo;
 mod transactions;
 
 use super::{BrickStore, DEPTH_MAX, PendingPart, Space, TouchedAt};
-use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
+use crate::brick::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
 use crate::brick::meta::{HAS_DEFAULT_ACL, Meta};
 use crate::brick::replica::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
@@ -57,8 +57,9 @@ impl ModelStore {
             }
         }
         store.fs(|fs| tracing::debug!(%set, "opens {:?}, handles {:?}", fs.entries, fs.dir_handles));
-        store.disks.lock().change(set, Fs::clear_tmp);
         store.heal_limbo();
+        store.heal_moved();
+        store.disks.lock().change(set, Fs::clear_tmp);
         store
     }
 
@@ -108,6 +109,37 @@ impl ModelStore {
     fn drop_dir(&mut self, gfid: &Gfid) {
         if let Some(dirs) = &mut self.dirs {
             dirs.remove(gfid);
+        }
+    }
+
+    /// Moves directories by `rename`, and their handles behind them, which lie in `tmp` before.
+    fn move_dirs(
+        &mut self,
+        dirs: &[(Gfid, &Place)],
+        rename: impl FnOnce(&mut Self) -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
+        for (gfid, to) in dirs {
+            self.call(|fs| {
+                fs.next_handles.insert(*gfid, (to.parent(), to.name.clone()));
+                Ok(())
+            })?;
+        }
+        let renamed = rename(self);
+        for (gfid, _) in dirs {
+            self.call(|fs| {
+                let next = fs.next_handles.remove(gfid).filter(|_| renamed.is_ok());
+                fs.dir_handles.extend(next.map(|spot| (*gfid, spot)));
+                Ok(())
+            })?;
+        }
+        renamed
+    }
+
+    /// A crash may have come between the move of a directory and that of its handle.
+    fn heal_moved(&mut self) {
+        for (parent, name) in self.fs(|fs| fs.next_handles.clone()).into_values() {
+            // Fails on a process that is dead by now, which opens nothing any more.
+            self.entry(&parent, &name).ok();
         }
     }
 

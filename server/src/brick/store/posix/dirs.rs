@@ -1,13 +1,22 @@
 //! Directories by their gfids: how they are found and opened, and handles that a crash has left behind.
 
-use super::{PosixStore, errno, open_dir};
+use super::apply::unless;
+use super::records::{dir_handle_text, read_dir_handle};
+use super::{PosixStore, dir_handle_path, errno, open_dir};
+use crate::brick::effect::Place;
 use crate::brick::meta::{META_LEN_MAX, META_XATTR, Meta};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::name::Name;
+use rustix::fs::AtFlags;
+use rustix::io::Errno as Sys;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+
+/// How the name of a handle ends that waits in `tmp` for its directory to move.
+const NEXT_HANDLE: &str = ".next";
 
 impl PosixStore {
     /// An open descriptor of a directory: ENOENT if this brick has none of that gfid.
@@ -70,6 +79,48 @@ impl PosixStore {
         self.put_dir_handle(&meta.gfid, parent, name)
     }
 
+    /// Moves directories by `rename`, and their handles behind them. The new handles lie in `tmp` before, so that a start
+    /// finds where a directory went: after a loss of power the log need not tell.
+    pub(super) fn move_dirs(
+        &mut self,
+        dirs: &[(Gfid, &Place)],
+        rename: impl FnOnce(&mut Self) -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
+        let next = |gfid: &Gfid| format!("{}{NEXT_HANDLE}", gfid.hex());
+        let remove = |store: &Self, gfid: &Gfid| {
+            unless(rustix::fs::unlinkat(&store.tmp, next(gfid), AtFlags::empty()), Sys::NOENT)
+        };
+        for (gfid, to) in dirs {
+            remove(self, gfid)?;
+            rustix::fs::symlinkat(dir_handle_text(&to.parent(), &to.name), &self.tmp, next(gfid)).map_err(errno)?;
+        }
+        if let Err(error) = rename(self) {
+            // What stays misleads nobody, and goes at the next start.
+            dirs.iter().try_for_each(|(gfid, _)| remove(self, gfid)).ok();
+            return Err(error);
+        }
+        for (gfid, _) in dirs {
+            self.make_bucket(gfid)?;
+            rustix::fs::renameat(&self.tmp, next(gfid), &self.handles, dir_handle_path(gfid)).map_err(errno)?;
+        }
+        Ok(())
+    }
+
+    /// A crash may have come between the move of a directory and that of its handle: who is at the place that a handle in
+    /// `tmp` names gets its handle by being looked at.
+    pub(super) fn heal_moved(&mut self) -> Result<(), Errno> {
+        for next in self.own_names(self.tmp.as_fd())?.into_iter().filter(|name| name.ends_with(NEXT_HANDLE.as_bytes()))
+        {
+            let text = rustix::fs::readlinkat(&self.tmp, next, Vec::new()).ok();
+            let place = text.and_then(|text| read_dir_handle(text.as_bytes()));
+            let Some((parent, Ok(name))) = place.map(|(parent, name)| (parent, Name::new(name))) else { continue };
+            if let Err(error) = self.entry(&parent, name.as_bytes()) {
+                tracing::warn!(%parent, %name, "a directory that was being moved cannot be looked for: {error}");
+            }
+        }
+        Ok(())
+    }
+
     /// A crash may have kept a copy's way into the limbo from its handle.
     pub(super) fn heal_limbo(&mut self) -> Result<(), Errno> {
         for name in self.own_names(self.limbo.as_fd())? {
@@ -92,4 +143,42 @@ pub fn read_meta_of_dir(fd: BorrowedFd<'_>) -> Result<Meta, Errno> {
 /// The parent gfid that stands for `.brickfs/limbo`.
 pub fn limbo_gfid() -> Gfid {
     Gfid([0xff; 16])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::brick::effect::{CopyOf, Stamp, Step};
+    use crate::brick::format::DOT_DIR;
+    use crate::brick::store::posix::mounted::tests::{open, scratch};
+    use brickfs_common::ids::SetId;
+
+    fn copy(gfid: Gfid, place: Place) -> Step {
+        let (home, position) = (SetId(1), Default::default());
+        let copy = CopyOf { gfid: gfid.0, home, position, perm: 0o755, uid: 0, gid: 0, project: 0, default_acl: None };
+        Step::Copy { place, copy }
+    }
+
+    #[test] // PROTOCOL 20, 26
+    fn a_start_in_the_middle_of_a_move_finds_the_directory_without_the_log() {
+        for has_moved in [false, true] {
+            let brick = scratch("moving");
+            let (dir, inner) = (Gfid([7; 16]), Gfid([8; 16]));
+            let place = |parent: Gfid, name: &str| Place { parent: parent.0, name: name.into() };
+            let at = Stamp { position: Default::default(), time: Default::default() };
+            let mut store = open(&brick);
+            store.apply(&copy(dir, place(Gfid::ROOT, "old")), &at).unwrap();
+            store.apply(&copy(inner, place(dir, "inner")), &at).unwrap();
+            let moved = store.move_dirs(&[(dir, &place(Gfid::ROOT, "new"))], |_| {
+                if has_moved {
+                    std::fs::rename(brick.join("old"), brick.join("new")).unwrap();
+                }
+                assert_eq!(open(&brick).has_dir(&inner), Ok(true), "moved: {has_moved}");
+                assert_eq!(std::fs::read_dir(brick.join(DOT_DIR).join("tmp")).unwrap().count(), 0);
+                Err(Errno::EINTR)
+            });
+            assert_eq!(moved, Err(Errno::EINTR));
+            std::fs::remove_dir_all(&brick).unwrap();
+        }
+    }
 }

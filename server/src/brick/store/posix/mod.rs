@@ -8,6 +8,7 @@
 //! - `parked/<tx>-<index>` is what a transaction took away and may have to give back;
 //! - `clients/<client id>` is a symlink for each client that may have something open;
 //! - `limbo/<gfid>` is the copy of a directory whose physical name another one needed;
+//! - `tmp/<gfid>.next` is the next handle of a directory that is being moved;
 //! - `mounted` says under which mount the brick is used.
 //!
 //! This file opens the brick, `answers` says what is on it; `dirs` finds directories by their gfids, `objects` opens and
@@ -216,9 +217,10 @@ impl PosixStore {
             store.lost_power = true;
             store.report_damage(format!("{DOT_DIR}/{name} was missing and is made again"));
         }
-        store.clear_tmp()?;
         store.count_parked_links()?;
         store.heal_limbo()?;
+        store.heal_moved()?;
+        store.clear_tmp()?;
         store.orphaned = store.orphans()?.into_iter().collect();
         Ok(store)
     }

@@ -138,14 +138,14 @@ impl PosixStore {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::brick::log::EffectLog;
     use crate::brick::store::BrickStore as _;
     use brickfs_common::ids::{Gfid, SetId};
 
     /// A new brick for one test.
-    fn scratch(test: &str) -> PathBuf {
+    pub fn scratch(test: &str) -> PathBuf {
         let scratch = std::env::temp_dir().join(format!("brickfs-{test}-{}", std::process::id()));
         let dot = scratch.join(DOT_DIR);
         for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
@@ -155,7 +155,7 @@ mod tests {
         scratch
     }
 
-    fn open(brick: &Path) -> PosixStore {
+    pub fn open(brick: &Path) -> PosixStore {
         let (log, _) = EffectLog::open(&brick.join(DOT_DIR).join("log")).unwrap();
         PosixStore::open(brick, SetId(0), log).unwrap()
     }

@@ -73,7 +73,9 @@ impl PosixStore {
                 Some((parent, name)) if is_dir => Place { parent: parent.0, name },
                 _ => from.clone(),
             };
-            self.rename_physical(gfid, &from, to, replaced.map(|(id, _)| Gfid(id)))?;
+            let dir = is_dir.then_some((gfid, to));
+            let replaced = replaced.map(|(id, _)| Gfid(id));
+            self.move_dirs(dir.as_slice(), |store| store.rename_physical(gfid, &from, to, replaced))?;
         }
         if is_dir {
             self.put_dir_handle(&gfid, &to.parent(), &to.name)?;
@@ -123,20 +125,28 @@ impl PosixStore {
         }
     }
 
+    fn exchange_physical(&mut self, one: (Gfid, &Place), two: (Gfid, &Place)) -> Result<(), Errno> {
+        let (a, b) = (self.dir(&one.1.parent())?, self.dir(&two.1.parent())?);
+        self.seen.clear();
+        let exchange = || rustix::fs::renameat_with(&*a, &one.1.name[..], &*b, &two.1.name[..], RenameFlags::EXCHANGE);
+        match exchange() {
+            Err(Sys::INVAL)
+                if self.clear_way(&one.0, &two.1.parent())? | self.clear_way(&two.0, &one.1.parent())? =>
+            {
+                exchange().map_err(errno)
+            }
+            other => other.map_err(errno),
+        }
+    }
+
     pub(super) fn exchange(&mut self, one: (Gfid, &Place), two: (Gfid, &Place), at: &Stamp) -> Result<(), Errno> {
         if self.bears(&one.0, &one.1.parent(), &one.1.name)? {
-            let (a, b) = (self.dir(&one.1.parent())?, self.dir(&two.1.parent())?);
-            self.seen.clear();
-            let exchange =
-                || rustix::fs::renameat_with(&*a, &one.1.name[..], &*b, &two.1.name[..], RenameFlags::EXCHANGE);
-            match exchange() {
-                Err(Sys::INVAL)
-                    if self.clear_way(&one.0, &two.1.parent())? | self.clear_way(&two.0, &one.1.parent())? =>
-                {
-                    exchange().map_err(errno)?;
-                }
-                other => other.map_err(errno)?,
+            let mut dirs = Vec::new();
+            for (from, to) in [(one.1, two.1), (two.1, one.1)] {
+                let dir = self.entry(&from.parent(), &from.name)?.filter(|meta| meta.kind == Kind::Directory);
+                dirs.extend(dir.map(|meta| (meta.gfid, to)));
             }
+            self.move_dirs(&dirs, |store| store.exchange_physical(one, two))?;
         }
         // Both names are looked at first: directories whose handles still lead to the other get them back.
         for place in [one.1, two.1] {
@@ -167,7 +177,8 @@ impl PosixStore {
         if !self.bears(&gfid, &to.parent(), &to.name)?
             && let Some((parent, name)) = self.dir_place(&gfid)?
         {
-            self.rename_physical(gfid, &Place { parent: parent.0, name }, to, None)?;
+            let from = Place { parent: parent.0, name };
+            self.move_dirs(&[(gfid, to)], |store| store.rename_physical(gfid, &from, to, None))?;
         }
         self.put_dir_handle(&gfid, &to.parent(), &to.name)?;
         self.rewrite_meta(&gfid, |meta| meta.position = position)

@@ -18,17 +18,17 @@ use std::sync::atomic::Ordering;
 const ORDERS: u64 = 40;
 
 /// A set on each node.
-fn nodes(count: usize, seed: u64) -> Stage {
+pub fn nodes(count: usize, seed: u64) -> Stage {
     Stage::with_seed(seed, &[0, 1, 2][..count], false)
 }
 
 /// What is known of a name, as far as that is answered now.
-fn seen(stage: &mut Stage, parent: ObjectRef, text: &str) -> Result<Gfid, Errno> {
+pub fn seen(stage: &mut Stage, parent: ObjectRef, text: &str) -> Result<Gfid, Errno> {
     stage.look_up(parent, text).map(|attr| attr.gfid)
 }
 
 /// All that was done so far is on the disks, and transactions are forgotten.
-fn flush(stage: &mut Stage) {
+pub fn flush(stage: &mut Stage) {
     for _ in 0..4 {
         stage.pass_barriers();
     }
@@ -36,7 +36,7 @@ fn flush(stage: &mut Stage) {
 }
 
 /// A node loses power: all since the last flush is gone.
-fn lose_power(stage: &mut Stage, node: usize) {
+pub fn lose_power(stage: &mut Stage, node: usize) {
     stage.cluster.kill(node);
     let device = (node * 100 + node) as u64;
     stage.cluster.disks.lock().lose_power(device, |_| 0);
