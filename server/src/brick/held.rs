@@ -9,9 +9,9 @@
 //!                       +-- not parked --> (nothing)-+
 //! ```
 
-use crate::brick::effect::{Item, Old, Place};
+use crate::brick::effect::{Claim, Item, Old, Place};
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use tokio::sync::oneshot;
 
 /// Most transactions that one set takes part in at once; above it a preparation is to be asked for again.
@@ -29,8 +29,6 @@ pub struct Holding {
     pub is_finished: bool,
     /// Preparations are counted: what held a thing later has a higher number.
     number: u64,
-    /// It is to be undone, after what came later: see `next_off`.
-    is_off: bool,
     waiters: Vec<oneshot::Sender<()>>,
 }
 
@@ -41,6 +39,8 @@ pub struct Held {
     names: HashMap<Place, TxId>,
     objects: HashMap<[u8; 16], TxId>,
     prepared: u64,
+    /// What is to be undone, after what came later: see `next_off`.
+    off: BTreeSet<TxId>,
 }
 
 /// What an item holds.
@@ -172,7 +172,7 @@ impl Held {
 
     fn holding(&mut self, tx: TxId, coordinator: SetId) -> &mut Holding {
         let (items, waiters) = (Vec::new(), Vec::new());
-        let new = || Holding { coordinator, items, parts: 0, is_finished: false, number: 0, is_off: false, waiters };
+        let new = || Holding { coordinator, items, parts: 0, is_finished: false, number: 0, waiters };
         let holding = self.txs.entry(tx).or_insert_with(new);
         self.prepared += 1;
         holding.number = self.prepared;
@@ -181,16 +181,36 @@ impl Held {
 
     /// What is done here is to be undone; false if it is not done here.
     pub fn call_off(&mut self, tx: &TxId) -> bool {
-        let done = self.txs.get_mut(tx).filter(|holding| holding.is_finished);
-        done.map(|holding| holding.is_off = true).is_some()
+        let is_done = self.txs.get(tx).is_some_and(|holding| holding.is_finished);
+        self.off.extend(is_done.then_some(*tx));
+        is_done
+    }
+
+    /// The items of what waits to be undone.
+    fn items_off(&self) -> impl Iterator<Item = &Item> {
+        self.off.iter().filter_map(|tx| self.txs.get(tx)).flat_map(|holding| &holding.items)
+    }
+
+    /// Whether a name that has this claim, or none, is going to get back what it led to before.
+    pub fn gives_back(&self, parent: &Gfid, name: &[u8], claim: Option<Claim>) -> bool {
+        self.items_off().any(|item| match item {
+            Item::Name { place, new, old } => {
+                place.parent == parent.0 && place.name == name && *new == claim && *old != Old::Absent
+            }
+            _ => false,
+        })
+    }
+
+    /// Whether something that waits to be undone would have to wait for a transaction with these items too.
+    pub fn would_delay_undoing(&self, items: &[Item]) -> bool {
+        self.items_off().any(|off| items.iter().any(|item| key(item) == key(off)))
     }
 
     /// Of what is to be undone, one after which nothing was done to the same things that may be undone too.
     pub fn next_off(&mut self) -> Option<TxId> {
         let is_last = |holding: &Holding| !self.txs.values().any(|other| holding.is_before(other));
-        let tx = self.txs.iter().find(|(_, holding)| holding.is_off && is_last(holding)).map(|(tx, _)| *tx)?;
-        self.txs.get_mut(&tx)?.is_off = false;
-        Some(tx)
+        let tx = *self.off.iter().find(|tx| self.txs.get(tx).is_some_and(is_last))?;
+        self.off.take(&tx)
     }
 
     /// A transaction.
@@ -229,6 +249,7 @@ impl Held {
     /// Forgets a transaction and wakes who waited for it.
     pub fn release(&mut self, tx: &TxId) -> Option<Holding> {
         self.free_keys(tx);
+        self.off.remove(tx);
         let mut holding = self.txs.remove(tx)?;
         wake(&mut holding.waiters);
         Some(holding)

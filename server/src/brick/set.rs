@@ -444,6 +444,8 @@ impl<S: BrickStore> SetEngine<S> {
             Some(_) if self.in_doubt && self.store.claim(parent, name)?.is_some() => Err(Errno::EHOSTDOWN),
             Some(meta) => Ok(Look::Native(meta)),
             None => match self.store.claim(parent, name) {
+                // Its coordinator has lost that with the power, and denies the claim: no absence (N2).
+                Ok(claim) if self.held.gives_back(parent, name, claim) => Err(Errno::EHOSTDOWN),
                 Ok(claim) => Ok(claim.map_or(Look::Absent, Look::Claim)),
                 Err(error) => {
                     let path = self.store.shown_path(parent, name);

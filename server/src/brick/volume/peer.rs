@@ -431,8 +431,8 @@ fn prepare<S: BrickStore>(
     coordinator: SetId,
     items: &[Item],
 ) -> Result<PeerReply, Errno> {
-    if set.held.len() >= HELD_MAX {
-        // Its client asks again; barriers make room.
+    if set.held.len() >= HELD_MAX || set.held.would_delay_undoing(items) {
+        // Its client asks again; barriers make room, and let go what the undoing waits for.
         return Err(Errno::EHOSTDOWN);
     }
     if set.in_the_way(&tx, items).is_some() {

@@ -323,8 +323,12 @@ impl<S: BrickStore> SetEngine<S> {
         if is_committed || !self.held.call_off(tx) {
             return self.decide_part(context, tx, is_committed, items);
         }
-        // A coordinator that lost power tells them off in any order, and each gives back what the one before it had made:
-        // the last one goes first (N2).
+        self.undo_called_off(context)
+    }
+
+    /// A coordinator that lost power tells them off in any order, and each gives back what the one before it had made: the
+    /// last one goes first (N2). One of another coordinator that came later is waited for, until it is undone or let go.
+    fn undo_called_off(&mut self, context: &Context) -> Result<(), Errno> {
         while let Some(next) = self.held.next_off() {
             self.decide_part(context, &next, false, &[])?;
         }
@@ -539,6 +543,6 @@ impl<S: BrickStore> SetEngine<S> {
         let step = Step::Release { tx: *tx, parts, parked };
         self.commit(None, context.now, vec![step], Default::default())?;
         self.held.release(tx);
-        Ok(())
+        self.undo_called_off(context)
     }
 }

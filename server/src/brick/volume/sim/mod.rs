@@ -22,6 +22,7 @@ mod sabotage;
 mod shape;
 mod stage;
 mod traces;
+mod undone;
 
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
