@@ -493,13 +493,13 @@ impl<S: BrickStore> SetEngine<S> {
             Item::Name { old, new, place } => {
                 let own = if let Old::Native(gfid, _) = old { Some(*gfid) } else { None };
                 let is_later = |claim| Some(claim) != *new && *old != Old::Claim(claim);
-                let dir = place.parent();
-                let has_no_way = own.is_some() && !self.store.has_dir(&dir)? && !self.held.concerns(&dir);
-                if has_no_way || self.store.claim(&dir, &place.name)?.is_some_and(is_later) {
+                let has_no_way = own.is_some() && self.has_no_way(place)?;
+                if has_no_way || self.store.claim(&place.parent(), &place.name)?.is_some_and(is_later) {
                     return Ok(true);
                 }
                 (own, place.clone())
             }
+            Item::Drop { place, .. } | Item::Move { from: place, .. } if self.has_no_way(place)? => return Ok(true),
             Item::Drop { place, gfid } | Item::Move { gfid, from: place, .. } => (Some(*gfid), place.clone()),
             Item::Close { gfid } => match self.store.dir_place(&Gfid(*gfid))? {
                 Some((parent, name)) => (Some(*gfid), Place { parent: parent.0, name }),
@@ -509,6 +509,11 @@ impl<S: BrickStore> SetEngine<S> {
         let there = self.native(&place.parent(), &place.name)?;
         // A file that is there may be parked as well: rename(2) between two names of one file does nothing.
         Ok(there.is_some_and(|meta| Some(meta.gfid.0) != own || meta.kind != Kind::Directory))
+    }
+
+    /// Whether the directory of a place is not here, and no transaction may give it back.
+    fn has_no_way(&mut self, place: &Place) -> Result<bool, Errno> {
+        Ok(!self.store.has_dir(&place.parent())? && !self.held.concerns(&place.parent()))
     }
 
     /// What an item of a finished transaction has parked here, with what becomes of it when it goes.

@@ -35,3 +35,23 @@ fn a_name_that_is_still_to_be_given_back_is_no_absence() {
     assert_eq!(seen(&mut stage, root, &old), Ok(later[1].gfid));
     stage.finish("a name that is to be given back");
 }
+
+#[test] // N3; PROTOCOL 8: a seed found it
+fn a_transaction_is_undone_where_the_directory_of_what_it_took_is_lost() {
+    let mut stage = nodes(3, 7);
+    let root = stage.root();
+    let [first, dir_name, other] = [0, 1, 2].map(|set| stage.name_on(set, root, 0));
+    let (dir, moved) = (stage.mkdir(root, &dir_name), stage.create(root, &other));
+    let text = stage.name_on(1, dir, 0);
+    flush(&mut stage);
+    stage.create(root, &first);
+    stage.run(rename((root, &first), (dir, &text)));
+    stage.run(rename((root, &other), (dir, &text)));
+    // The home of what was replaced loses it, with its copy of the directory; then the coordinator loses the replacement.
+    for node in [0, 2] {
+        lose_power(&mut stage, node);
+        stage.restart(node);
+    }
+    assert_eq!(seen(&mut stage, root, &other), Ok(moved.gfid));
+    stage.finish("no directory to go back to");
+}
