@@ -21,7 +21,11 @@ impl<S: BrickStore> Volume<S> {
     /// Moves an object that is homed on `set` to `lost+found`; `None` if that cannot be now.
     pub(super) async fn rescue(&self, set: SetId, from: Place, meta: &Meta) -> Result<Option<()>, Errno> {
         let Some(dir) = self.lost_and_found(set).await? else { return Ok(None) };
-        self.ensure_dir(set, dir).await?;
+        match self.ensure_dir(set, dir).await {
+            // Somebody has removed it just now, or its home has lost it with the power: the next look makes another.
+            Err(Errno::ESTALE) => return Ok(None),
+            ensured => ensured?,
+        }
         let to = Place::new(dir.gfid, &Name::new(meta.gfid.to_string().into_bytes())?);
         let effect = {
             let mut state = self.lock();
@@ -84,7 +88,7 @@ impl<S: BrickStore> Volume<S> {
         let name = Name::new(LOST_AND_FOUND.as_bytes().to_vec())?;
         let denied = match self.see(Gfid::ROOT, &name, true).await? {
             Seen::Found(found) => {
-                let attr = self.attr_of(found.object).await.ok_or(Errno::ESTALE)?;
+                let Some(attr) = self.sure_attr_of(found.object).await? else { return Ok(None) };
                 let is_ours = attr.kind == Kind::Directory && attr.uid == 0 && attr.perm & 0o077 == 0;
                 return if is_ours { Ok(Some(found.object)) } else { Err(Errno::EACCES) };
             }

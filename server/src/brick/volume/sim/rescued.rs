@@ -1,7 +1,9 @@
 //! What a loss of power leaves without a place: it goes to `lost+found`, or stays where
 //! it is and is reported, or goes where nothing is lost with it (PROTOCOL 8, 19).
 
+use super::losses::{flush, lose_power, nodes};
 use super::stage::{Stage, make, rename, unlink};
+use crate::brick::volume::PeerCall;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -250,4 +252,33 @@ fn directories_that_are_left_inside_each_other_are_rescued() {
     let found = lost_and_found(&mut stage).unwrap();
     assert_eq!(stage.look_up(found, &inner.gfid.to_string()).map(|attr| attr.gfid), Ok(inner.gfid));
     stage.finish("a circle");
+}
+
+#[test] // N3; PROTOCOL 8, 19: a seed found it
+fn a_lost_and_found_that_cannot_be_asked_for_now_is_no_damage() {
+    let mut stage = nodes(3, 7);
+    let (root, name) = (stage.root(), super::client::name("lost+found"));
+    stage.run(Fop::Make { parent: root, name, making: Making::Directory, perm: 0o700, umask: 0 });
+    let found = lost_and_found(&mut stage).unwrap();
+    let [away, forgets, keeps] = [0, 1, 2].map(|nth| (found.home.0 + nth) % 3);
+    flush(&mut stage);
+    let outer_name = stage.name_on(forgets, root, 0);
+    let outer = stage.mkdir(root, &outer_name);
+    let text = stage.name_on(keeps, outer, 0);
+    let file = stage.create(outer, &text);
+    stage.cluster.disks.lock().change(SetId(keeps), |fs| fs.inodes.get_mut(&file.gfid).unwrap().size = 1);
+    let [away, forgets, keeps] = [away, forgets, keeps].map(usize::from);
+    lose_power(&mut stage, forgets);
+    stage.restart(forgets);
+    stage.hold(move |_, call| matches!(call, PeerCall::GetAttr { gfid } if *gfid == found.gfid));
+    stage.cluster.mend(keeps);
+    stage.settle();
+    assert_eq!(stage.cluster.shared.lock().flying.len(), 1, "its name has been looked up");
+    stage.cluster.kill(away);
+    stage.let_go();
+    stage.restart(away);
+    stage.cluster.mend(keeps);
+    stage.settle();
+    assert_eq!(stage.look_up(found, &file.gfid.to_string()).map(|attr| attr.gfid), Ok(file.gfid));
+    stage.finish("lost+found was away");
 }
