@@ -347,8 +347,9 @@ impl<S: BrickStore> SetEngine<S> {
             return Ok(());
         }
         if self.in_doubt && parts == 0 {
-            // A loss of power has brought entries back: the directory stays until the brick is looked through.
-            items.retain(|item| !matches!(item, Item::Close { .. }) || self.can_be_done(item).unwrap_or(true));
+            // A loss of power has brought entries back: a directory that has some stays, and so does an object whose new
+            // place is taken, until the brick is looked through.
+            items.retain(|item| self.can_be_done(item).unwrap_or(true));
         }
         let late = match is_committed {
             true => self.drop_lost_moves(&mut items).map(|()| Vec::new())?,

@@ -324,3 +324,8 @@ fn seeds_end_with_a_whole_volume() {
 fn seeds_with_losses_of_power_end() {
     run_seeds(true);
 }
+
+#[test] // PROTOCOL 8: two disks of one node, of which one has forgotten an exchange and the unlink that made room for it
+fn a_move_onto_what_a_loss_of_power_brought_back_is_no_damage() {
+    assert_eq!(run_seed(169_608, true), Ok(()));
+}
