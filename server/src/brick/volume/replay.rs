@@ -3,7 +3,7 @@
 
 use super::State;
 use super::directories::touched;
-use crate::brick::effect::{Effect, Item, Note, Outcome, Stamp, Step};
+use crate::brick::effect::{Change, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::meta::Position;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -96,7 +96,8 @@ fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno>
 fn redo_last<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, lost_power: bool) {
     let Some(cut) = find_cut(store, effects) else { return };
     let mut lost: Vec<Effect> = effects.extract_if(.., |effect| effect.position > cut.position).collect();
-    let redone = if lost_power && has_moved(store, &cut) { Ok(false) } else { store.redo(&cut) };
+    let is_out_of_turn = lost_power && (has_moved(store, &cut) || would_lose_name(store, effects, &cut));
+    let redone = if is_out_of_turn { Ok(false) } else { store.redo(&cut) };
     match redone {
         Ok(true) => {}
         Ok(false) => lost.extend(effects.extract_if(.., |effect| effect.position == cut.position)),
@@ -134,6 +135,20 @@ fn has_moved<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
         _ => false,
     };
     effect.steps.iter().any(is_it)
+}
+
+/// Whether an effect has still to give a file a name that a transaction had taken from it. The power may have taken that too,
+/// or only the note that it is done: then it is done again after the start, and would take the name for good.
+fn would_lose_name<S: BrickStore>(store: &mut S, before: &[Effect], effect: &Effect) -> bool {
+    let change = effect.steps.iter().find_map(|step| step.change(effect.position));
+    let Some(Change { gfid, name: Some(place), .. }) = change else { return false };
+    let takes_it = |other: &&Effect| {
+        other.steps.iter().flat_map(finished_items).any(|item| taken_name(item) == Some((&gfid, &place)))
+    };
+    let Some(taken_at) = before.iter().filter(takes_it).map(|other| other.position).max() else { return false };
+    let Ok(meta) = store.meta(&Gfid(gfid)) else { return false };
+    let has_it_again = meta.position >= taken_at && store.bears(&meta.gfid, &place.parent(), &place.name) == Ok(true);
+    meta.position < effect.position && !has_it_again
 }
 
 /// What did not happen must not be found in the log again: each of it gets a record that says so, in its
@@ -181,6 +196,22 @@ fn is_applied<S: BrickStore>(store: &mut S, effect: &Effect) -> Option<bool> {
     });
     // What is gone by now cannot be asked.
     Some(store.meta(&changed?).ok()?.position >= effect.position)
+}
+
+fn finished_items(step: &Step) -> &[Item] {
+    match step {
+        Step::Finish { is_committed: true, items, .. } => items,
+        _ => &[],
+    }
+}
+
+/// The file that an item takes a name from, and that name.
+fn taken_name(item: &Item) -> Option<(&[u8; 16], &Place)> {
+    match item {
+        Item::Name { place, old: Old::Native(gfid, kind), .. } if *kind != Kind::Directory => Some((gfid, place)),
+        Item::Drop { place, gfid } => Some((gfid, place)),
+        _ => None,
+    }
 }
 
 fn moved_object(item: &Item) -> Option<Gfid> {

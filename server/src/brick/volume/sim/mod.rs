@@ -9,6 +9,7 @@ mod calls;
 mod client;
 mod cluster;
 mod crashes;
+mod halves;
 mod handles;
 mod heirs;
 mod losses;
