@@ -242,6 +242,11 @@ pub enum Note {
 }
 
 impl Step {
+    /// Takes back what the commit of a transaction has done to the claims of its own set.
+    pub fn undo_claims(tx: TxId, items: Vec<Item>) -> Step {
+        Step::Finish { tx, is_committed: false, rests: vec![None; items.len()], items, parts: 0, is_parked: false }
+    }
+
     /// How to see whether the step was done, if it can be seen.
     pub fn change(&self, position: Position) -> Option<Change> {
         let (gfid, name) = match self {

@@ -374,6 +374,8 @@ impl<S: BrickStore> Volume<S> {
         let object = target.object;
         if target.kind == Kind::Directory {
             self.prepare(tx, object.home, vec![Item::Close { gfid: object.gfid.0 }], false).await?;
+            // A start that takes the commit back has to tell the home from the copies, for the claim.
+            tx.put_first(object.home);
             return self.close_copies(tx, object.gfid, object.home).await;
         }
         if object.home != tx.set && target.claim.is_some() {

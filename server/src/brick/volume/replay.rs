@@ -3,7 +3,7 @@
 
 use super::State;
 use super::directories::touched;
-use crate::brick::effect::{Change, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
+use crate::brick::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::meta::Position;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -72,7 +72,7 @@ pub fn make_whole<S: BrickStore>(
 /// takes a barrier of this set. What `redo_last` does again gets its record again.
 fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno> {
     for (tx, commitment, is_flushed) in store.commits()? {
-        let Some(change) = commitment.change.filter(|_| !is_flushed) else { continue };
+        let Some(change) = commitment.change.as_ref().filter(|_| !is_flushed) else { continue };
         let (gfid, position) = (Gfid(change.gfid), change.position);
         let is_named = match &change.name {
             Some(place) => store.bears(&gfid, &place.parent(), &place.name)?,
@@ -81,13 +81,38 @@ fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno>
         match store.meta(&gfid) {
             Ok(meta) if meta.home == set && meta.position < position && !is_named => {
                 tracing::warn!(%set, %tx, "a transaction is undone: a power loss has kept its record alone");
-                store.apply(&Step::Forget { tx }, &Stamp { position, time: meta.ctime })?;
+                let at = Stamp { position, time: meta.ctime };
+                let items = changed_claims(store, set, &commitment);
+                store.apply(&Step::undo_claims(tx, items), &at)?;
+                // Last: a start that is cut finds it again.
+                store.apply(&Step::Forget { tx }, &at)?;
             }
             Ok(_) | Err(Errno::ESTALE) => {}
             Err(error) => return Err(error),
         }
     }
     Ok(())
+}
+
+/// What a commit whose object has not moved may have done to the claims of its own set, which come before the move. Its record
+/// does not name them, but what the others have to do tells who had the new name.
+fn changed_claims<S: BrickStore>(store: &mut S, set: SetId, commitment: &Commitment) -> Vec<Item> {
+    let Some(name) = commitment.change.as_ref().and_then(|change| change.name.as_ref()) else { return Vec::new() };
+    let all = || commitment.participants.iter().flat_map(|(home, items)| items.iter().map(|item| (*home, item)));
+    // Of those that close a directory its home is the first (`Tx::put_first`).
+    let former = all().find_map(|(home, item)| match item {
+        Item::Drop { gfid, .. } | Item::Close { gfid } => Some((Claim { gfid: *gfid, home }, None)),
+        Item::Move { gfid, to, .. } => Some((Claim { gfid: *gfid, home }, Some(to))),
+        Item::Name { .. } => None,
+    });
+    let Some((claim, exchanged)) = former else { return Vec::new() };
+    let made = exchanged.map(|place| Item::Name { place: place.clone(), new: Some(claim), old: Old::Absent });
+    let is_of_another = all().any(|(_, item)| matches!(item, Item::Name { place, .. } if place == name));
+    // What is damaged there is reported, and keeps the name.
+    let there = store.entry(&name.parent(), &name.name);
+    let is_free = there.is_ok_and(|there| there.is_none_or(|meta| meta.kind == Kind::Directory && meta.home != set));
+    let dropped = Item::Name { place: name.clone(), new: None, old: Old::Claim(claim) };
+    made.into_iter().chain((is_free && !is_of_another).then_some(dropped)).collect()
 }
 
 /// Finishes the effect of a set's log that was cut and says what of the log still counts. After the death of a

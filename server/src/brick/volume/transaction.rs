@@ -277,6 +277,11 @@ impl Tx {
         }
     }
 
+    /// Makes a set the first in the record of the commit.
+    pub fn put_first(&mut self, set: SetId) {
+        self.participants.sort_by_key(|(other, _)| *other != set);
+    }
+
     /// The claims that change on the coordinator's own set, as a step of its commit.
     pub fn own_claims(&self) -> Option<Step> {
         let own = self.participants.iter().filter(|(set, _)| *set == self.set).flat_map(|(_, items)| items);
