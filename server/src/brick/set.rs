@@ -382,6 +382,13 @@ impl<S: BrickStore> SetEngine<S> {
         if let Step::Make { object, .. } = failed {
             self.store.undo_make(&Gfid(object.gfid), object.kind);
         }
+        // A rename changes the claims of its own set first: without them the name that it was to get leads nowhere (N2).
+        if matches!(failed, Step::Move { .. })
+            && let Some(Step::Finish { tx, items, .. }) = effect.steps.iter().take_while(|step| *step != failed).last()
+            && let Err(error) = self.store.apply(&Step::undo_claims(*tx, items.clone()), &effect.stamp())
+        {
+            tracing::error!(set = %self.id, %tx, "the claims of a rename that failed could not be put back: {error}");
+        }
         if let Some(Step::Commit { tx, .. }) = effect.steps.first()
             && let Err(error) = self.store.apply(&Step::Forget { tx: *tx }, &effect.stamp())
         {

@@ -3,16 +3,18 @@
 use super::dispatch::Outcome;
 use super::turns::Called;
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
+use crate::brick::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::open::{Ways, open_volume};
 use crate::brick::replica::disk_check::DiskCheck;
 use crate::brick::replica::{MemberMessage, SetAsk};
+use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Making, ObjectRef, WriteFlags};
-use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, TxId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
 use brickfs_common::name::Name;
@@ -158,4 +160,31 @@ fn a_write_that_the_only_member_lost_with_the_power_runs_again_after_any_number_
         ask(&start(), request, write.clone());
         assert_eq!(std::fs::read(&path).unwrap(), b"data", "append: {append}, request {request}");
     }
+}
+
+#[test] // N2
+fn a_rename_that_the_disk_refuses_leaves_the_claim_of_its_new_name() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut map = make(dir.path());
+    map.sets[0] = SetMap::first(SetId(0), map.sets[0].members[..1].to_vec());
+    map.options.clear();
+    let volume = open_volume(1, map, HERE, &ways(&dir.path().join("notes"), &Arc::default()));
+    let [old, new] = ["old", "new"].map(|text| Name::new(text).unwrap());
+    let (from, to) = (Place::new(Gfid::ROOT, &old), Place::new(Gfid::ROOT, &new));
+    let parent = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
+    let make = Fop::Make { parent, name: old, making: Making::Directory, perm: 0o755, umask: 0 };
+    let gfid = ask(&volume, 1, make).attr.unwrap().gfid;
+    let claims = |new, old| {
+        let (tx, items) = (TxId([1; 16]), vec![Item::Name { place: to.clone(), new, old }]);
+        Step::Finish { tx, is_committed: true, items, rests: vec![None], parts: 0, is_parked: false }
+    };
+    let claim = Claim { gfid: [9; 16], home: SetId(1) };
+    let mut state = volume.lock();
+    let (now, engine) = (state.now(), state.set(SetId(0)).unwrap());
+    engine.commit(None, now, vec![claims(Some(claim), Old::Absent)], Default::default()).unwrap();
+    // As on a full disk, its next handle cannot be made.
+    std::fs::remove_dir(dir.path().join("b").join(DOT_DIR).join("tmp")).unwrap();
+    let moves = Step::Move { gfid: gfid.0, from, to: to.clone(), replaced: None };
+    assert!(engine.commit(None, now, vec![claims(None, Old::Claim(claim)), moves], Default::default()).is_err());
+    assert_eq!(engine.store.claim(&Gfid::ROOT, new.as_bytes()), Ok(Some(claim)));
 }
