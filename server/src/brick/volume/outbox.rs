@@ -130,8 +130,9 @@ impl<S: BrickStore> Volume<S> {
         let kept = self.lock().set(set).map_err(here)?.held.decided_elsewhere(set);
         for (tx, coordinator) in kept {
             let decided = self.is_committed(tx, coordinator).await.map_err(|error| (coordinator, error))?;
+            let items = lost.iter().find(|(told, ..)| *told == tx).map_or(Vec::new(), |(.., items)| items.clone());
             if let Some(is_committed) = decided
-                && let Err(error) = self.settle_as((set, tx, coordinator), is_committed).await
+                && let Err(error) = self.settle_as((set, tx, coordinator), is_committed, items).await
             {
                 // It stays held, and is tried again with each barrier.
                 tracing::warn!(%set, %tx, "a transaction cannot be brought to its end after a loss of power: {error}");
@@ -214,6 +215,25 @@ impl<S: BrickStore> SetEngine<S> {
     pub fn note_lost_power(&mut self) {
         self.in_doubt = true;
         self.doubt.stage = Certainty::Asking;
+    }
+
+    /// Whether it has still to hear what others decided.
+    pub(super) fn is_asking(&self) -> bool {
+        self.doubt.stage == Certainty::Asking
+    }
+
+    /// Names and objects are prepared one after the other, and the power may have kept the first record alone: what else a
+    /// committed transaction means here is held again. Without it half an exchange would be done.
+    pub(super) fn hold_lost_parts(&mut self, context: &Context, tx: &TxId, items: &[Item]) -> Result<(), Errno> {
+        let kept = self.held.get(tx).filter(|holding| self.is_asking() && holding.parts > 0 && !holding.is_finished);
+        let Some(kept) = kept else { return Ok(()) };
+        let coordinator = kept.coordinator;
+        let mut lost: Vec<Item> = items.iter().filter(|item| !kept.items.contains(item)).cloned().collect();
+        lost.retain(|item| self.can_be_done(item).unwrap_or(true));
+        if lost.is_empty() || self.held.blocker(tx, &lost).is_some() {
+            return Ok(());
+        }
+        hold(self, context, *tx, coordinator, lost)
     }
 
     /// Nobody is to wait for what another member hears now.

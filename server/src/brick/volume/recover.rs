@@ -3,7 +3,7 @@
 
 use super::peer_call::TxState;
 use super::{PeerCall, PeerReply, State, Volume};
-use crate::brick::effect::{Effect, Outcome, Step};
+use crate::brick::effect::{Effect, Item, Outcome, Step};
 use crate::brick::set::Stage;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::Timestamp;
@@ -86,7 +86,9 @@ impl<S: BrickStore> Volume<S> {
             // it again over what has become of the name since (N3, N5).
             Some(true) if !has_record => Ok(()),
             Some(true) if self.lock().set(set)?.held.get(&tx).is_none_or(|holding| holding.is_finished) => Ok(()),
-            Some(is_committed) => self.settle_as((set, tx, coordinator), is_committed).await,
+            // Its record may be a part of what it has to do: the outbox tells all of it.
+            Some(true) if self.lock().set(set)?.is_asking() => Ok(()),
+            Some(is_committed) => self.settle_as((set, tx, coordinator), is_committed, Vec::new()).await,
             None => Ok(()),
         }
     }
@@ -101,9 +103,11 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
-    /// Does on a set of this node what was decided of a transaction that it holds.
-    pub(super) async fn settle_as(&self, (set, tx, coordinator): Holder, is_committed: bool) -> Result<(), Errno> {
-        self.peer(set, PeerCall::Finish { tx, is_committed, items: Vec::new() }).await?;
+    /// Does on a set of this node what was decided of a transaction that it holds; `items` as its coordinator has them, if
+    /// that is known.
+    pub(super) async fn settle_as(&self, holder: Holder, is_committed: bool, items: Vec<Item>) -> Result<(), Errno> {
+        let (set, tx, coordinator) = holder;
+        self.peer(set, PeerCall::Finish { tx, is_committed, items }).await?;
         if is_committed {
             self.note_finished_by(coordinator, tx, set);
         }

@@ -325,6 +325,9 @@ impl<S: BrickStore> SetEngine<S> {
         is_committed: bool,
         items: &[Item],
     ) -> Result<(), Errno> {
+        if is_committed {
+            self.hold_lost_parts(context, tx, items)?;
+        }
         if is_committed || !self.held.call_off(tx) {
             return self.decide_part(context, tx, is_committed, items);
         }

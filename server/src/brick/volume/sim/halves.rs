@@ -113,3 +113,9 @@ fn a_commit_that_is_taken_back_gives_back_the_claim_that_it_dropped() {
     try_all(Former::Exchanged, 1, 1);
     assert_eq!(run_seed(247_600, true), Ok(()));
 }
+
+#[test] // N1, N3; PROTOCOL 8
+fn an_exchange_is_done_whole_by_a_set_that_kept_a_part_of_its_preparation() {
+    try_all(Former::Exchanged, 0, 0);
+    try_all(Former::Exchanged, 1, 0);
+}
