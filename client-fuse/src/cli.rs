@@ -51,7 +51,7 @@ struct Arguments {
     #[arg(long)]
     timeout: Option<u64>,
     /// Look for the next message for a moment before sleeping: small operations are faster, at the price of
-    /// CPU time that nobody else wants
+    /// CPU time that nobody else wants [default: on]
     #[arg(long, value_name = "on|off")]
     poll: Option<Switch>,
     /// Accepted for mount(8)
@@ -314,6 +314,7 @@ mod tests {
         assert!(plan(&["/mnt"]).unwrap().hosts.is_empty());
         let p = plan(&["h:/v", "/mnt", "-o", "ro,strict,timeout=0"]).unwrap();
         assert!(p.read_only && p.strict && p.timeout.is_none());
+        assert!(p.poll && !plan(&["h:/v", "/mnt", "-o", "poll=off"]).unwrap().poll);
         assert!(plan(&["h:/v", "/mnt", "-o", "poll=on"]).unwrap().poll);
         assert!(!plan(&["h:/v", "/mnt", "-o", "poll=on", "--poll", "off"]).unwrap().poll);
     }

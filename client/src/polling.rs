@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The longest moment of a server: between two calls a program and the kernel may ask a dozen things of their mount alone.
-pub const SERVER_QUIET_MAX: Duration = Duration::from_millis(2);
+const SERVER_QUIET_MAX: Duration = Duration::from_millis(2);
 /// The longest moment of a client: beside a longer wait for an answer a wake-up does not count.
 pub const CLIENT_QUIET_MAX: Duration = Duration::from_micros(500);
 /// The shortest one: about what a wake-up costs both sides.
@@ -81,6 +81,13 @@ pub struct Activity {
     /// Guards itself alone.
     patience: Mutex<Patience>,
     wake: Notify,
+}
+
+impl Default for Activity {
+    /// A server's.
+    fn default() -> Activity {
+        Activity::new(SERVER_QUIET_MAX)
+    }
 }
 
 impl Activity {

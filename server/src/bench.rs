@@ -5,7 +5,6 @@ use crate::brick::volume::dispatch::Outcome;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};
 use anyhow::Context as _;
-use brickfs_client::polling::{Activity, SERVER_QUIET_MAX};
 use brickfs_common::cluster::admin::AdminCall;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::NodeRole;
@@ -56,7 +55,7 @@ impl Bricks {
             opened.cluster,
             opened.node.id,
             opened.identity_path(),
-            opened.ways(runtime.handle(), &Arc::new(Activity::new(SERVER_QUIET_MAX))),
+            opened.ways(runtime.handle(), &Arc::default()),
         );
         let manager = Manager::start(&opened, host.clone(), NodeRole::Server, Vec::new());
         manager.serve_bricks();

@@ -89,7 +89,7 @@ fn serve_until_stopped(config: &Config) -> anyhow::Result<()> {
 fn serve_once(config: &Config) -> anyhow::Result<End> {
     let opened = startup::open(&config.state, &Settings::of(config))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let activity = Arc::new(Activity::new(polling::SERVER_QUIET_MAX));
+    let activity = Arc::new(Activity::default());
     let ways = opened.ways(runtime.handle(), &activity);
     let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways);
     let manager = {
