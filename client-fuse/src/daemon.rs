@@ -11,6 +11,7 @@ use brickfs_client::open_files;
 use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
+use rustix::fs::{AtFlags, StatxFlags};
 use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
@@ -71,6 +72,11 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     let signals = hear_signals()?;
     let session = mount(&plan);
     let session = session.and_then(|up| obey_signals(signals, &plan.mountpoint, &up.2).map(|()| up));
+    // Only for who waits to hear of it: in the foreground somebody may be unmounting by now, and would find it busy.
+    let session = session.and_then(|up| match status {
+        Some(_) => std::fs::metadata(&plan.mountpoint).context("the mount does not answer").map(|_| up),
+        None => Ok(up),
+    });
     if let Some(mut pipe) = status {
         let word = match &session {
             Ok(_) => UP.to_vec(),
@@ -128,6 +134,9 @@ fn check_mountpoint(path: &Path) -> anyhow::Result<()> {
 
 fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
     check_mountpoint(&plan.mountpoint)?;
+    // A path that leads through the mount, such as DIR/., could not be walked before it serves.
+    let resolved =
+        plan.mountpoint.canonicalize().with_context(|| format!("mount point {}", plan.mountpoint.display()))?;
     let (volume, source) = reach::connect(plan)?;
     let root = find_root(&volume, &plan.subdirectory)?;
     let options = KernelOptions { source, read_only: plan.read_only, flags: plan.flags.clone() };
@@ -147,12 +156,10 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let session = start_session(Mount { fs: fs.clone(), shifts: shifts.clone() }, &plan.mountpoint, &options)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    raise_readahead(&resolved);
     let session = session.spawn().context("cannot start the FUSE session")?;
     invalidate_as_asked(fs.clone(), session.notifier())?;
     drop_passed_pages(fs.clone(), session.notifier())?;
-    // Answers only when the session serves; from here on the mount is usable.
-    let device = rustix::fs::stat(&plan.mountpoint).context("the mount does not answer")?.st_dev;
-    raise_readahead(device);
     Ok((session, volume, fs))
 }
 
@@ -210,11 +217,15 @@ fn find_root(volume: &Volume, subdirectory: &[String]) -> anyhow::Result<ObjectR
     Ok(at)
 }
 
-/// INIT alone leaves the kernel's readahead at 128 KiB.
-fn raise_readahead(device: u64) {
-    let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", rustix::fs::major(device), rustix::fs::minor(device));
-    if let Err(error) = std::fs::write(&path, READAHEAD_KIB.to_string()) {
-        tracing::info!("readahead stays as it is: {path}: {error}");
+/// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.
+fn raise_readahead(mountpoint: &Path) {
+    let raise = || -> anyhow::Result<()> {
+        let mount = rustix::fs::statx(rustix::fs::CWD, mountpoint, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", mount.stx_dev_major, mount.stx_dev_minor);
+        std::fs::write(&path, READAHEAD_KIB.to_string()).context(path)
+    };
+    if let Err(error) = raise() {
+        tracing::info!("readahead stays as it is: {error:#}");
     }
 }
 
