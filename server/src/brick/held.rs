@@ -114,6 +114,15 @@ impl Held {
         self.txs.get(&tx).is_some_and(|holding| holding.items.iter().any(concerns)).then_some(tx)
     }
 
+    /// The transaction that will take a name from a file. An unlink may have been first: the file must not get the name
+    /// again meanwhile, for the transaction could not tell that it is a new one.
+    pub fn dropper(&self, gfid: &Gfid, place: &Place) -> Option<TxId> {
+        let is_it =
+            |item: &Item| matches!(item, Item::Drop { gfid: file, place: from } if *file == gfid.0 && from == place);
+        let tx = self.object_holder(gfid)?;
+        self.txs.get(&tx).is_some_and(|holding| holding.items.iter().any(is_it)).then_some(tx)
+    }
+
     /// Transactions that hold names of a directory, or change what is in it.
     pub fn holders_in(&self, dir: &Gfid) -> Vec<TxId> {
         let concerns = |item: &Item| match item {

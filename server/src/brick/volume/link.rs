@@ -102,9 +102,7 @@ impl<S: BrickStore> Volume<S> {
             return Ok(None);
         }
         let place = Place::new(new_parent.gfid, new_name);
-        if let Some((gfid, other)) = engine.leaving(&place)
-            && other != tx.id
-        {
+        if let Some(gfid) = engine.awaited_at(&tx.id, &place, Some(object.gfid)) {
             return Err(NotPrepared::Busy(object.home, vec![Item::Drop { place, gfid }]));
         }
         engine.check_way(&place, &[])?;

@@ -331,6 +331,12 @@ impl<S: BrickStore> SetEngine<S> {
         copies.iter().find_map(|(place, _)| self.leaving(place).map(|(_, tx)| tx))
     }
 
+    /// The object that another transaction has still to take from a place, before `comes` may be put there.
+    pub(super) fn awaited_at(&mut self, tx: &TxId, place: &Place, comes: Option<Gfid>) -> Option<[u8; 16]> {
+        let dropped = comes.and_then(|gfid| Some((gfid.0, self.held.dropper(&gfid, place)?)));
+        self.leaving(place).into_iter().chain(dropped).find(|(_, other)| other != tx).map(|(gfid, _)| gfid)
+    }
+
     /// The object of this set that is still at a place, and the transaction that will take it away from
     /// there: it may be committed, and the name given to another one.
     pub(super) fn leaving(&mut self, place: &Place) -> Option<([u8; 16], TxId)> {

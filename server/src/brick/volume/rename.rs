@@ -400,10 +400,9 @@ impl<S: BrickStore> Volume<S> {
                 return Ok(None);
             }
         }
-        for place in [&it.new.place, &it.old.place] {
-            if let Some((gfid, other)) = engine.leaving(place)
-                && other != tx.id
-            {
+        let back = it.target.as_ref().filter(|_| it.flags.exchange);
+        for (place, comes) in [(&it.new.place, Some(&it.source)), (&it.old.place, back)] {
+            if let Some(gfid) = engine.awaited_at(&tx.id, place, comes.map(|found| found.object.gfid)) {
                 let item = Item::Drop { place: place.clone(), gfid };
                 return Err(NotPrepared::Busy(tx.set, vec![item]));
             }

@@ -16,6 +16,7 @@ mod losses;
 mod network;
 mod oracle;
 mod power;
+mod regained;
 mod rename_lock;
 mod rescued;
 pub mod rng;
