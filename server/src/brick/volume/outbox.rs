@@ -338,16 +338,21 @@ impl<S: BrickStore> SetEngine<S> {
         PeerReply::Outbox { told: told.into_iter().take(PAGE).collect(), is_end }
     }
 
-    /// Does again what was lost. The order is not known: first what finds its objects where it is to take them from.
+    /// Does again what was lost. The order is not known: first what finds its objects where it is to take them from,
+    /// and room where it is to put them.
     /// EHOSTDOWN: not all of it can be done now.
     fn redo_lost(&mut self, context: &Context, mut lost: Vec<Lost>) -> Result<(), Errno> {
         while !lost.is_empty() {
-            let count = lost.len();
-            let (ready, mut left): (Vec<_>, Vec<_>) =
-                lost.into_iter().partition(|(_, _, items)| self.is_ready(items).unwrap_or(true));
-            let next = if left.len() == count { std::mem::take(&mut left) } else { ready };
-            for one in next {
-                self.redo_one(context, one)?;
+            let (count, mut left) = (lost.len(), Vec::new());
+            for one in lost {
+                // Each is judged by what those before it have left.
+                match self.is_ready(&one.2).unwrap_or(true) {
+                    true => self.redo_one(context, one)?,
+                    false => left.push(one),
+                }
+            }
+            if left.len() == count {
+                return left.into_iter().try_for_each(|one| self.redo_one(context, one));
             }
             lost = left;
         }
@@ -357,6 +362,8 @@ impl<S: BrickStore> SetEngine<S> {
     fn is_ready(&mut self, items: &[Item]) -> Result<bool, Errno> {
         for item in items {
             let (gfid, place) = match item {
+                // Also where it is another name of the same file: who takes that one away came first.
+                Item::Move { to, .. } if self.native(&to.parent(), &to.name)?.is_some() => return Ok(false),
                 Item::Name { place, old: Old::Native(gfid, kind), .. } if *kind != Kind::Directory => (gfid, place),
                 Item::Drop { place, gfid } | Item::Move { gfid, from: place, .. } => (gfid, place),
                 Item::Close { .. } if !self.can_be_done(item)? => return Ok(false),

@@ -1,9 +1,9 @@
 //! A file with two names, one of which a transaction is to take from it and an unlink has taken first: the file must not get
 //! that name again before the transaction is done with it (N2, N3).
 
-use super::losses::{nodes, seen};
+use super::losses::{flush, lose_power, nodes, seen};
 use super::network::Cargo;
-use super::stage::{Stage, link, rename, unlink};
+use super::stage::{Stage, exchange, link, rename, unlink};
 use crate::brick::effect::Item;
 use crate::brick::volume::PeerCall;
 use brickfs_common::fop::{Fop, ObjectRef};
@@ -101,5 +101,28 @@ fn a_late_transaction_does_not_take_a_name_that_was_linked_again() {
         let root = scene.stage.root();
         let fops = vec![unlink(root, &scene.lost), link(scene.file, root, &scene.lost)];
         regain(scene, fops);
+    }
+}
+
+#[test] // PROTOCOL 8
+fn a_name_that_an_exchange_gave_back_stays_where_the_home_has_lost_both_with_the_power() {
+    for seed in 0..ORDERS {
+        let mut stage = nodes(3, seed);
+        let root = stage.root();
+        let [first, lost, kept] = [0, 1, HOME.0].map(|set| stage.name_on(set, root, 0));
+        let (file, other) = (stage.create(root, &kept), stage.create(root, &first));
+        assert!(other.gfid < file.gfid, "the other one's home is to decide the exchange");
+        stage.run(link(file, root, &lost));
+        flush(&mut stage);
+        stage.run(rename((root, &first), (root, &lost)));
+        stage.run(exchange((root, &kept), (root, &lost)));
+        lose_power(&mut stage, HOME.0.into());
+        stage.restart(HOME.0.into());
+        assert_eq!(
+            [&lost, &kept].map(|text| seen(&mut stage, root, text)),
+            [Ok(file.gfid), Ok(other.gfid)],
+            "order {seed}"
+        );
+        stage.finish("a name that an exchange gave back");
     }
 }
