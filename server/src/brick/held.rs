@@ -210,6 +210,16 @@ impl Held {
         })
     }
 
+    /// Whether a transaction that is done here and may still be undone has taken a name from an object.
+    pub fn may_give_back(&self, gfid: &Gfid, place: &Place) -> bool {
+        let took_it = |item: &Item| match item {
+            Item::Drop { gfid: of, place: from } | Item::Move { gfid: of, from, .. } => *of == gfid.0 && from == place,
+            Item::Close { gfid: of } => *of == gfid.0,
+            Item::Name { .. } => false,
+        };
+        self.txs.values().any(|holding| holding.is_finished && holding.items.iter().any(took_it))
+    }
+
     /// Whether something that waits to be undone would have to wait for a transaction with these items too.
     pub fn would_delay_undoing(&self, items: &[Item]) -> bool {
         self.items_off().any(|off| items.iter().any(|item| key(item) == key(off)))

@@ -51,27 +51,29 @@ impl<S: BrickStore> Volume<S> {
         if parent == Gfid::ROOT && name.is_reserved_in_root() {
             return Ok(Seen::Absent(None));
         }
-        let mut last = None;
+        let (mut last, mut denied) = (None, Err(Errno::EHOSTDOWN));
         for _ in 0..ATTEMPTS_MAX {
             let set = self.lock().dentry_set(&parent, name);
             let (old, name_changes) = match self.is_here(set) {
                 true => self.see_here(set, parent, name, waits).await?,
                 false => self.see_elsewhere(set, parent, name).await?,
             };
-            let seen = match old {
+            let claim = match old {
                 Old::Native(gfid, kind) => return Ok(native(Gfid(gfid), set, kind)),
                 Old::Absent => return Ok(Seen::Absent(None)),
-                Old::Claim(claim) if last == Some((claim, name_changes)) => return Ok(Seen::Absent(last)),
-                Old::Claim(claim) => self.confirm(parent, name, claim, name_changes).await?,
+                Old::Claim(claim) => claim,
             };
-            match seen {
-                Seen::Found(found) => return Ok(Seen::Found(found)),
-                // So it is if the name is still the same afterwards.
-                Seen::Absent(denied) => last = denied,
+            if last.replace((claim, name_changes)) == Some((claim, name_changes)) {
+                break;
             }
+            // So it is if the name is still the same afterwards.
+            denied = match self.ask_home(parent, name, claim, name_changes).await? {
+                Some(Seen::Found(found)) => return Ok(Seen::Found(found)),
+                absent => absent.ok_or(Errno::EHOSTDOWN),
+            };
         }
-        // Names change here all the time, and this one does not: nobody would notice that it is removed.
-        Ok(Seen::Absent(last))
+        // Also where names change here all the time, and this one does not: nobody would notice that it is removed.
+        denied
     }
 
     /// What a dentry set of this node has under a name, with `SetEngine::name_changes`.
@@ -107,7 +109,7 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
-    /// Asks a claim's home whether its object bears the name.
+    /// Asks a claim's home whether its object bears the name; EHOSTDOWN while that is not certain.
     pub(super) async fn confirm(
         &self,
         parent: Gfid,
@@ -115,18 +117,27 @@ impl<S: BrickStore> Volume<S> {
         claim: Claim,
         name_changes: u64,
     ) -> Result<Seen, Errno> {
-        let place = Place::new(parent, name);
-        let gfid = Gfid(claim.gfid);
-        match self.peer(claim.home, PeerCall::Confirm { gfid, place }).await? {
-            PeerReply::Attr(Some(attr)) => Ok(Seen::Found(Found {
-                object: ObjectRef { gfid, home: claim.home },
-                kind: attr.kind,
-                claim: Some(claim),
-                name_changes,
-                attr: Some(*attr),
-            })),
-            _ => Ok(Seen::Absent(Some((claim, name_changes)))),
-        }
+        self.ask_home(parent, name, claim, name_changes).await?.ok_or(Errno::EHOSTDOWN)
+    }
+
+    /// `None`: a transaction has taken the name from the object and may be undone. If the dentry set has this claim all the
+    /// same, it is undone there already, and the name is about to come back (N2).
+    async fn ask_home(
+        &self,
+        parent: Gfid,
+        name: &Name,
+        claim: Claim,
+        name_changes: u64,
+    ) -> Result<Option<Seen>, Errno> {
+        let (gfid, place) = (Gfid(claim.gfid), Place::new(parent, name));
+        Ok(match self.peer(claim.home, PeerCall::Confirm { gfid, place }).await? {
+            PeerReply::Attr(Some(attr)) => {
+                let (object, kind) = (ObjectRef { gfid, home: claim.home }, attr.kind);
+                Some(Seen::Found(Found { object, kind, claim: Some(claim), name_changes, attr: Some(*attr) }))
+            }
+            PeerReply::Busy => None,
+            _ => Some(Seen::Absent(Some((claim, name_changes)))),
+        })
     }
 
     /// What a name that a transaction holds is now: true, what it was before; false, look again.

@@ -386,7 +386,7 @@ fn make_copies<S: BrickStore>(
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
 fn confirm<S: BrickStore>(set: &mut SetEngine<S>, gfid: &Gfid, place: &Place) -> Result<PeerReply, Errno> {
     if !set.store.bears(gfid, &place.parent(), &place.name)? {
-        return Ok(PeerReply::Attr(None));
+        return Ok(if set.held.may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
     match set.store.attr(gfid) {
         // The object is named and its home has lost it: damage, which is not the same as absence.

@@ -20,7 +20,7 @@ pub enum PeerCall {
     HasDir { dir: Gfid },
     /// Makes copies of directories, the outermost first, unless a directory was closed since `closings`.
     MakeCopies { closings: u64, copies: Vec<(Place, CopyOf)> },
-    /// Whether an object bears a name; of its home.
+    /// Whether an object bears a name; of its home. `Busy`: not now, but what took the name may still be undone.
     Confirm { gfid: Gfid, place: Place },
     /// Attributes of an object; of its home.
     GetAttr { gfid: Gfid },

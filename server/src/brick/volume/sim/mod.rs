@@ -331,3 +331,8 @@ fn seeds_with_losses_of_power_end() {
 fn a_move_onto_what_a_loss_of_power_brought_back_is_no_damage() {
     assert_eq!(run_seed(169_608, true), Ok(()));
 }
+
+#[test] // N2; PROTOCOL 8: a replacement is undone at the dentry set before it is at the home of what was replaced
+fn a_name_whose_claim_is_back_before_its_file_is_no_absence() {
+    assert_eq!(run_seed(311_538, true), Ok(()));
+}
