@@ -354,7 +354,8 @@ fn nodes_at_rest_take_little_and_tell_prometheus() {
     /// Of one CPU.
     const SHARE_MAX: f64 = 0.02;
     const KIB_MAX: u64 = 60 << 10;
-    const RESTS_FOR: Duration = Duration::from_secs(4);
+    /// CPU time is told in two figures of whole 10 ms, and a virtual CPU that its host stops is billed for some of them.
+    const RESTS_FOR: Duration = Duration::from_secs(15);
     case(NODES, |case| {
         let mut nodes = Nodes::none(&case.in_memory()?)?;
         let mut told = Vec::new();
@@ -364,6 +365,12 @@ fn nodes_at_rest_take_little_and_tell_prometheus() {
             told.push(address);
         }
         nodes.join_all()?;
+        // A cluster is healthy before its leader has handed out the key and the votes.
+        eventually_ok("all vote", HEALTHY_TIMEOUT, || {
+            ensure!(nodes.voters(1)?.len() == 3);
+            Ok(())
+        })?;
+        nodes.wait_equal()?;
         let pids: anyhow::Result<Vec<u32>> = nodes.numbers().map(|n| Ok(nodes.process(n)?.pid())).collect();
         let pids = pids?;
         let taken = || pids.iter().map(|pid| cpu_time(*pid)).collect::<anyhow::Result<Vec<Duration>>>();

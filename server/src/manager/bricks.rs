@@ -7,6 +7,7 @@ use crate::brick::volume::compare::{Answer, Question};
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;
 use crate::manager::raft::Published;
+use crate::manager::ticks::every;
 use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
@@ -88,8 +89,7 @@ impl Bricks {
 
     /// Tells the host whether the other one of two nodes has the only vote and is lost, until it is dropped.
     pub async fn mind_voter(self: Arc<Self>, node: Arc<Node>) {
-        let mut ticks = tokio::time::interval(VOTER_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = every(VOTER_INTERVAL);
         loop {
             ticks.tick().await;
             let is_lost = match node.peers.others()[..] {

@@ -6,6 +6,7 @@
 use crate::manager::node::{CommandError, Node};
 use crate::manager::peers::describe;
 use crate::manager::raft::{ChangeError, ProposeError, RaftStatus};
+use crate::manager::ticks::every;
 use crate::security::authority::Authority;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
@@ -91,7 +92,7 @@ fn plan_raise(state: &ClusterState) -> Option<Step> {
 impl Node {
     /// Cares for the members while this node leads, until it is dropped.
     pub async fn care(self: Arc<Self>) {
-        let mut keyless_since = None;
+        let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
         loop {
             let status = self.member.status().await;
             self.drop_key_without_vote(&status, &mut keyless_since);
@@ -109,7 +110,7 @@ impl Node {
                 _ => None,
             };
             match step {
-                None => sleep(INTERVAL).await,
+                None => _ = ticks.tick().await,
                 Some(step) => {
                     if let Err(error) = self.take_step(&step).await {
                         tracing::info!(?step, error, "a change of the members has to wait");

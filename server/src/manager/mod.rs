@@ -40,6 +40,7 @@ mod set_asks;
 mod set_care;
 mod standstill;
 pub mod startup;
+mod ticks;
 
 pub use brick_orders::BrickOrder;
 pub use certificates::CERTIFICATE_LIFE_S;

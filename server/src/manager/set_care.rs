@@ -14,6 +14,7 @@
 
 use crate::manager::node::{Node, now_ms};
 use crate::manager::raft::Outcome;
+use crate::manager::ticks::every;
 use brickfs_common::cluster::command::{ChangeSet, Command};
 use brickfs_common::cluster::leads::Leads;
 use brickfs_common::cluster::set_care::{plan_own_loss, plan_set_care, refuse_ask};
@@ -25,7 +26,6 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{MissedTickBehavior, interval};
 
 /// Between two looks.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -63,8 +63,7 @@ impl Returns {
 impl Node {
     /// Cares for the sets while this node leads, until it is dropped.
     pub async fn care_for_sets(self: Arc<Self>) {
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = every(INTERVAL);
         let (mut returns, mut leads) = (Returns::default(), Leads::default());
         loop {
             ticks.tick().await;

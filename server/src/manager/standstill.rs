@@ -9,10 +9,10 @@
 
 use crate::manager::node::Node;
 use crate::manager::peers::reach::{DEAF_AFTER, STILL_AFTER};
+use crate::manager::ticks::every;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{MissedTickBehavior, interval};
 
 /// Between two looks. openraft asks for votes 0.8 s after the last message that could be heard, at the earliest.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -38,8 +38,7 @@ impl Deafness {
 impl Node {
     /// Restrains the Raft member while nothing is served here, until it is dropped.
     pub async fn mind_standstill(self: Arc<Self>) {
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = every(INTERVAL);
         let (mut deafness, mut was_still) = (Deafness::default(), false);
         loop {
             ticks.tick().await;

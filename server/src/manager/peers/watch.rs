@@ -3,13 +3,14 @@
 
 use crate::manager::peers::look::Look;
 use crate::manager::peers::{PeerClient, Peers, describe, lock};
+use crate::manager::ticks::every;
 use brickfs_common::ids::NodeId;
 use brickfs_proto::v1::LookRequest;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::timeout;
 
 /// How often. With the timeout a silent node is known within 1.5 s, a closed port within 0.5 s.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -21,8 +22,7 @@ const BEAT: Duration = Duration::from_millis(100);
 impl Peers {
     /// Watches the others until it is dropped.
     pub async fn watch(self: Arc<Self>) {
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = every(INTERVAL);
         let mut asked = JoinSet::new();
         let mut waiting: HashMap<NodeId, AbortHandle> = HashMap::new();
         loop {
@@ -44,8 +44,7 @@ impl Peers {
 
     /// Says that the thread on which this runs lives, until it is dropped.
     pub async fn beat(self: Arc<Self>) {
-        let mut ticks = interval(BEAT);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = every(BEAT);
         loop {
             ticks.tick().await;
             lock(&self.reach).note_beat(Instant::now());
