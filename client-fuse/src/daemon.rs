@@ -12,10 +12,9 @@ use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
 use rustix::fs::{AtFlags, StatxFlags};
-use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -93,7 +92,7 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
 }
 
 #[allow(unsafe_code)]
-fn status_pipe(fd: i32) -> std::fs::File {
+fn status_pipe(fd: i32) -> File {
     // SAFETY: the number was handed over by `run_background`, which opened the pipe for this process
     // alone; nothing else here owns it.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -156,21 +155,22 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let session = start_session(Mount { fs: fs.clone(), shifts: shifts.clone() }, &plan.mountpoint, &options)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);
     raise_readahead(&resolved);
     let session = session.spawn().context("cannot start the FUSE session")?;
-    invalidate_as_asked(fs.clone(), session.notifier())?;
+    invalidate_as_asked(fs.clone(), session.notifier(), device)?;
     drop_passed_pages(fs.clone(), session.notifier())?;
     Ok((session, volume, fs))
 }
 
 /// Tells the kernel to drop the pages of inodes whose writes failed or that are locked. This may wait for a page that is
 /// being read through this mount, hence a thread of its own.
-fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
+fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier, device: File) -> anyhow::Result<()> {
     let run = move || {
         while let Some((ino, then)) = fs.invalidations.next() {
             for (parent, name) in fs.invalidations.names_of(ino) {
                 // An error says that it has forgotten the name by itself.
-                let _ = notifier.inval_entry(fuser::INodeNo(parent), OsStr::from_bytes(&name));
+                let _ = (&device).write(&expiry_of(parent, &name));
             }
             drop_pages(&notifier, ino, (0, 0));
             then.into_iter().for_each(|then| then());
@@ -180,7 +180,21 @@ fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result
     Ok(())
 }
 
-/// The same for the pages that writes pass (`fs::pages`). The thread ends with the process.
+/// The message that has the kernel look a name up again (linux/fuse.h). fuser's lacks the flag, without which the name is thrown
+/// away, and with it what is mounted on it; Linux knows it from 6.2 on.
+fn expiry_of(parent: u64, name: &[u8]) -> Vec<u8> {
+    const FUSE_NOTIFY_INVAL_ENTRY: i32 = 3;
+    const FUSE_EXPIRE_ONLY: u32 = 1;
+    /// `fuse_out_header`: length, code and 0 for no request.
+    const HEADER_BYTES: usize = 16;
+    let name_length = name.len() as u32;
+    let body =
+        [&parent.to_ne_bytes()[..], &name_length.to_ne_bytes(), &FUSE_EXPIRE_ONLY.to_ne_bytes(), name, &[0]].concat();
+    let length = (HEADER_BYTES + body.len()) as u32;
+    [&length.to_ne_bytes()[..], &FUSE_NOTIFY_INVAL_ENTRY.to_ne_bytes(), &0u64.to_ne_bytes(), &body].concat()
+}
+
+/// Drops the pages that writes pass (`fs::pages`), on a thread of its own too. The thread ends with the process.
 fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
     let droppings = fs.pages.connect();
     let run = move || {

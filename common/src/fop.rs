@@ -405,6 +405,9 @@ pub struct FopReply {
     /// Which loss of power the state of the set comes from; 0: none. Another number than with an earlier reply of this set:
     /// what was changed before and not flushed may be gone.
     pub loss: u64,
+    /// Of a file that was made, opened, locked or asked about; 0: nothing is said. The same number as with an earlier reply:
+    /// nobody but this client has changed the file since.
+    pub others: u64,
 }
 
 /// An open file that is passed beside a reply.
@@ -445,6 +448,7 @@ impl FopReply {
             opened: false,
             go_to: None,
             loss: 0,
+            others: 0,
         }
     }
 

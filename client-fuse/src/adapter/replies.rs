@@ -120,11 +120,13 @@ pub fn created(reply: ReplyCreate) -> Reply<(Told, Opened)> {
 /// Appends are written through, and what the kernel caches at its own idea of the end would be wrong
 /// (PROTOCOL 31); O_DIRECT writes go side by side (7 times as many at depth 16).
 fn open_flags(opened: &Opened) -> FopenFlags {
-    match opened.file {
-        file if file.append => FopenFlags::FOPEN_DIRECT_IO,
-        file if file.direct => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES,
-        _ => FopenFlags::empty(),
-    }
+    let keeps = if opened.keeps_pages { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
+    keeps
+        | match opened.file {
+            file if file.append => FopenFlags::FOPEN_DIRECT_IO,
+            file if file.direct => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES,
+            _ => FopenFlags::empty(),
+        }
 }
 
 /// A listing of names.

@@ -3,7 +3,7 @@
 use super::{Asked, Fs, Reply, Told, lock};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
-use brickfs_common::attr::{Kind, SetAttr, StatFs};
+use brickfs_common::attr::{SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use bytes::Bytes;
@@ -139,8 +139,13 @@ impl Fs {
         });
     }
 
-    /// The names of all extended attributes, each ended by a NUL.
+    /// The names of all extended attributes, each ended by a NUL. Those of `trusted` are for root alone, as on ext4.
     pub fn list_xattr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Bytes>) {
+        let shown = move |names: Bytes| {
+            let each = names.split_inclusive(|byte| *byte == 0);
+            each.filter(|name| caller.uid == 0 || !name.starts_with(b"trusted.")).flatten().copied().collect()
+        };
+        let done: Reply<Bytes> = Box::new(move |names| done(names.map(shown)));
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| match waited {
             Ok(()) => fs.about(caller, ino, |object| Fop::ListXattr { object }, done),
             Err(errno) => done(Err(errno)),
@@ -175,9 +180,7 @@ impl Fs {
     fn drop_foreign_setgid(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
         let fs = self.clone();
         let then = move |told: Result<Told, Errno>| match told {
-            Ok(Told { attr, .. })
-                if attr.kind == Kind::File && attr.perm & libc::S_ISGID != 0 && !is_of_group(caller, attr.gid) =>
-            {
+            Ok(Told { attr, .. }) if attr.perm & libc::S_ISGID != 0 && !is_of_group(caller, attr.gid) => {
                 let set = SetAttr { perm: Some(attr.perm & !libc::S_ISGID), ..SetAttr::default() };
                 fs.set_attr(caller, ino, set, done);
             }

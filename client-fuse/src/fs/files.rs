@@ -38,10 +38,12 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         let truncate = flags & libc::O_TRUNC != 0;
+        let done =
+            if !truncate && self.pages.is_written(object.gfid) { self.keeping_pages(caller, ino, done) } else { done };
         lock(&self.tables).opens(&object.gfid);
         lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
-            return done(Ok(self.opened(caller, object, flags)));
+            return done(Ok(self.opened(caller, object, flags, 0)));
         }
         if !self.has_room_to_open() {
             return done(Err(Errno::ENFILE));
@@ -77,7 +79,7 @@ impl Fs {
                 lock(&fs.holds).opened(object);
                 fs.keep_file(&object, &mut reply);
                 fs.keep_content(caller, &reply, asked);
-                done(Ok(fs.opened(caller, object, flags)));
+                done(Ok(fs.opened(caller, object, flags, reply.others)));
             }
             Err(errno) => {
                 if errno == Errno::ESTALE {
@@ -108,14 +110,14 @@ impl Fs {
         has_room
     }
 
-    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
+    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32, others: u64) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
         if file.is_cached() {
-            self.pages.opened(object.gfid);
+            self.pages.opened(object.gfid, others);
         }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
-        Opened { handle: lock(&self.files).open(file), file, is_read_only }
+        Opened { handle: lock(&self.files).open(file), file, is_read_only, keeps_pages: false }
     }
 
     /// Makes a file, or opens the one that is there, and opens it.
@@ -148,10 +150,10 @@ impl Fs {
         if let Some(object) = object {
             lock(&self.holds).opened(object);
         }
-        let (fs, at) = (self.clone(), asked.at);
+        let (fs, at, others) = (self.clone(), asked.at, reply.others);
         let with_handle = move |told: Result<Told, Errno>| match (told, object) {
             (Ok(told), Some(object)) => {
-                let opened = fs.opened(caller, object, flags);
+                let opened = fs.opened(caller, object, flags, others);
                 if opened.is_write_behind() {
                     let maker = (opened.handle, caller.pid);
                     lock(&fs.tables).made_file(told.ino, maker, told.attr.clone(), at);

@@ -166,7 +166,9 @@ impl Fs {
         let is_busy = entry.kind == Kind::File && (self.is_busy(ino) || self.pages.is_due(ino));
         let mut tables = lock(&self.tables);
         // Attributes that are old, or older than what the kernel knows, are left out: it asks when it needs them.
-        let is_told = |attr: &&Attr| !is_busy && tables.is_current(attr, listed.asked) && !is_past(listed.asked, now);
+        let is_told = |attr: &&Attr| {
+            !is_busy && tables.is_entry_current(parent, attr, listed.asked) && !is_past(listed.asked, now)
+        };
         let attr = entry.attr.as_ref().filter(is_told);
         let ino = match (filling.plus, attr) {
             (false, _) => ino,

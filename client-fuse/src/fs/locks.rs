@@ -3,7 +3,7 @@
 //!
 //! The kernel tells of the end of a process's locks with FLUSH, which carries the owner; what is left when the last
 //! descriptor of an open file is closed was that file's own. Who has got a lock sees all that was written before it was
-//! given back elsewhere: the kernel drops what it has of the file before it is told, and what was told of other files of
+//! given back elsewhere: the kernel drops what may be old of the file before it is told, and what was told of other files of
 //! the directory holds no longer from the first lock on (see `tables`).
 
 use super::{Fs, Reply, lock};
@@ -12,6 +12,7 @@ use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef};
+use brickfs_common::ids::Gfid;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,6 +37,9 @@ pub struct Locking {
     /// Until it is free.
     pub waits: bool,
 }
+
+/// An inode that has been locked, with its object and `FopReply::others` of that moment.
+type Locked = (u64, Option<(Gfid, u64)>);
 
 /// Who may have locks, by inode: owners with the open file that they used last.
 #[derive(Default)]
@@ -123,22 +127,36 @@ impl Fs {
                     let idle = lock(&fs.holds).take_idle();
                     fs.send_releases(idle);
                 }
-                fs.take_back(others, ino, done);
+                let stamp = reply.attr.map(|attr| (attr.gfid, reply.others));
+                fs.take_back(others, (ino, stamp), done);
             }
             Err(errno) => done(Err(errno)),
         });
     }
 
     /// Has the kernel drop what it knows of these files, then of the locked one, and tells who has got the lock.
-    fn take_back(self: &Arc<Self>, mut others: Vec<ToldFile>, locked: u64, done: Reply<()>) {
+    fn take_back(self: &Arc<Self>, mut others: Vec<ToldFile>, locked: Locked, done: Reply<()>) {
         let Some(other) = others.pop() else {
-            return self.invalidations.ask_and(locked, Box::new(move || done(Ok(()))));
+            return self.take_back_locked(locked, done);
         };
         if let Some(name) = other.name {
             self.invalidations.ask_name(other.ino, (other.parent, name));
         }
         let fs = self.clone();
         self.invalidations.ask_and(other.ino, Box::new(move || fs.take_back(others, locked, done)));
+    }
+
+    /// Pages that lack nothing stay: they may be being written (see `pages`).
+    fn take_back_locked(self: &Arc<Self>, (ino, stamp): Locked, done: Reply<()>) {
+        if stamp.is_some_and(|(gfid, others)| self.pages.are_current(gfid, others)) {
+            return self.pages.drop_attributes(ino, move || done(Ok(())));
+        }
+        let fs = self.clone();
+        let then = move || {
+            stamp.into_iter().for_each(|(gfid, others)| fs.pages.dropped_after(gfid, others));
+            done(Ok(()));
+        };
+        self.invalidations.ask_and(ino, Box::new(then));
     }
 
     /// The first lock that is in the way of one.

@@ -79,6 +79,8 @@ pub struct Opened {
     pub file: OpenFile,
     /// Nothing can be written through it.
     pub is_read_only: bool,
+    /// What the kernel has of the file's pages is right, and is not to be dropped.
+    pub keeps_pages: bool,
 }
 
 impl Opened {

@@ -5,19 +5,35 @@
 //! So the pages of such a write are dropped before it is answered, and attributes that may tell of it wait for that. Not those
 //! that answer a truncation: until then the kernel writes no page back, which a drop may wait for.
 //!
-//! It has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
+//! The kernel drops a file's pages at each open, and is told to at each lock, for other mounts may have written it. That must not
+//! happen beside a write through those pages: the kernel lets go of a page before it sends what was written to it, so a read may
+//! overtake the write and bring the old page back, to be read again, and written back if it is mapped. So the pages of a file that
+//! is written here are kept for as long as its home says that nobody else has changed it (`FopReply::others`).
+//!
+//! Dropping has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
 //! it waits for the lock of a file, which a write holds until it is answered.
 
-use super::{Fs, Reply, Told, Writing, lock};
-use brickfs_common::fop::ObjectRef;
+use super::{Fs, Opened, Reply, Told, Writing, lock};
+use brickfs_client::volume::Caller;
+use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::hash::Hash;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 /// Bytes of an inode whose pages are dropped: from where, and how many; 0 for all up to its end.
 pub type Span = (u64, u64);
+/// No page: the kernel takes a negative offset for that, and drops the attributes alone.
+const NO_PAGES: Span = (u64::MAX, 0);
+
+/// A file with descriptors that go through the kernel's pages.
+struct Cached {
+    opens: u32,
+    /// Through one of them, since the first was opened.
+    is_written: bool,
+    /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
+    others: u64,
+}
 
 /// What waits for the thread. Each is the answer to a request that the kernel waits for, which bounds them.
 pub struct Dropping {
@@ -29,36 +45,57 @@ pub struct Dropping {
 /// See the file's head.
 #[derive(Default)]
 pub struct Pages {
-    /// Descriptors that go through the kernel's pages, by file.
-    cached_opens: Mutex<HashMap<Gfid, u32>>,
+    cached: Mutex<HashMap<Gfid, Cached>>,
     /// Drops that are asked for and not done, by inode.
     due: Mutex<HashMap<u64, u32>>,
     thread: OnceLock<mpsc::Sender<Dropping>>,
 }
 
-fn count_down<K: Eq + Hash>(counts: &mut HashMap<K, u32>, key: K) {
-    if let Entry::Occupied(mut count) = counts.entry(key) {
-        *count.get_mut() -= 1;
-        if *count.get() == 0 {
-            count.remove();
-        }
-    }
-}
-
 impl Pages {
-    /// A descriptor that goes through the kernel's pages was opened.
-    pub(super) fn opened(&self, gfid: Gfid) {
-        *lock(&self.cached_opens).entry(gfid).or_default() += 1;
+    /// A descriptor that goes through the kernel's pages was opened, with a reply that said this of others.
+    pub(super) fn opened(&self, gfid: Gfid, others: u64) {
+        lock(&self.cached).entry(gfid).or_insert(Cached { opens: 0, is_written: false, others }).opens += 1;
     }
 
     /// It was closed.
     pub(super) fn closed(&self, gfid: Gfid) {
-        count_down(&mut lock(&self.cached_opens), gfid);
+        if let Entry::Occupied(mut file) = lock(&self.cached).entry(gfid) {
+            file.get_mut().opens -= 1;
+            if file.get().opens == 0 {
+                file.remove();
+            }
+        }
+    }
+
+    /// It is written through.
+    pub(super) fn wrote(&self, gfid: Gfid) {
+        lock(&self.cached).entry(gfid).and_modify(|file| file.is_written = true);
+    }
+
+    /// Whether a write through the pages of a file may be on its way here.
+    pub(super) fn is_written(&self, gfid: Gfid) -> bool {
+        lock(&self.cached).get(&gfid).is_some_and(|file| file.is_written)
+    }
+
+    /// Whether a reply that says this of others says that the pages of a file lack nothing.
+    pub(super) fn are_current(&self, gfid: Gfid, others: u64) -> bool {
+        others != 0 && lock(&self.cached).get(&gfid).is_some_and(|file| file.others == others)
+    }
+
+    /// All pages of a file were dropped after a reply that said this of others.
+    pub(super) fn dropped_after(&self, gfid: Gfid, others: u64) {
+        lock(&self.cached).entry(gfid).and_modify(|file| file.others = others);
+    }
+
+    /// Runs `then` when the kernel has dropped the attributes of an inode.
+    pub(super) fn drop_attributes(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
+        *lock(&self.due).entry(ino).or_default() += 1;
+        self.send(Dropping { ino, span: Some(NO_PAGES), then: Box::new(then) });
     }
 
     /// Runs `then` when the kernel shows no page of these bytes that is from before now.
     fn drop_then(&self, (ino, gfid): (u64, Gfid), span: Span, then: impl FnOnce() + Send + 'static) {
-        if !lock(&self.cached_opens).contains_key(&gfid) {
+        if !lock(&self.cached).contains_key(&gfid) {
             return then();
         }
         *lock(&self.due).entry(ino).or_default() += 1;
@@ -95,7 +132,12 @@ impl Pages {
     pub fn perform(&self, Dropping { ino, span, then }: Dropping, drop_pages: impl FnOnce(u64, Span)) {
         if let Some(span) = span {
             drop_pages(ino, span);
-            count_down(&mut lock(&self.due), ino);
+            if let Entry::Occupied(mut due) = lock(&self.due).entry(ino) {
+                *due.get_mut() -= 1;
+                if *due.get() == 0 {
+                    due.remove();
+                }
+            }
         }
         then();
     }
@@ -115,6 +157,30 @@ impl Fs {
         Box::new(move |written| match written {
             Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
             Err(_) => done(written),
+        })
+    }
+
+    /// Answers the open of a file that is written here: its pages go only if others have changed it.
+    pub(super) fn keeping_pages(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Opened>) -> Reply<Opened> {
+        let fs = self.clone();
+        Box::new(move |opened| {
+            let Ok(opened) = opened else { return done(opened) };
+            let object = opened.file.object;
+            fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
+                let kept = Opened { keeps_pages: true, ..opened };
+                if fs.pages.are_current(object.gfid, reply.others) {
+                    return done(Ok(kept));
+                }
+                if reply.others == 0 || !fs.pages.is_written(object.gfid) {
+                    return done(Ok(opened));
+                }
+                // Not by the kernel, which does not say when it is done: the next open may rely on it.
+                let theirs = fs.clone();
+                fs.pages.drop_then((ino, object.gfid), (0, 0), move || {
+                    theirs.pages.dropped_after(object.gfid, reply.others);
+                    done(Ok(kept));
+                });
+            });
         })
     }
 
@@ -142,7 +208,7 @@ mod tests {
             let sender = sender.clone();
             move || sender.send(event).unwrap()
         };
-        pages.opened(FILE.1);
+        pages.opened(FILE.1, 0);
         pages.drop_then(FILE, (100, 0), note("written"));
         pages.after_drops(FILE.0, note("attributes"));
         pages.after_drops(8, note("of another file"));

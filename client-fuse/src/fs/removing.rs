@@ -46,6 +46,7 @@ impl Fs {
             if let Some(ino) = target {
                 tables.changed(ino);
             }
+            tables.takes_name(parent);
             tables.begin_change(parent, None);
             (key, target, target.and_then(|ino| tables.object(ino)))
         };
@@ -63,6 +64,7 @@ impl Fs {
             tables.end_change(key.parent, outcome, None, Some(key));
             if reply.result.is_ok() {
                 tables.unname(key);
+                reply.attr.iter().for_each(|attr| tables.unlinked(attr));
             }
             if let Some(attr) = &reply.parent {
                 tables.learn(attr, asked);
@@ -155,6 +157,8 @@ impl Fs {
             for ino in [source, target].into_iter().flatten() {
                 tables.changed(ino);
             }
+            tables.takes_name(old_key.parent);
+            tables.takes_name(new_key.parent);
             tables.begin_change(new_key.parent, (!flags.exchange).then_some(new_key));
             if old_key.parent != new_key.parent {
                 tables.begin_change(old_key.parent, None);

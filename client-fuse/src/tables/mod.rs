@@ -32,6 +32,7 @@ pub use known_dirs::Outcome;
 use made::MadeFiles;
 use names::Dentries;
 pub use names::DentryKey;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 pub use told::ToldFile;
 use told::ToldFiles;
@@ -55,6 +56,11 @@ pub struct Tables {
     made: MadeFiles,
     /// Counts own changes of objects.
     clock: u64,
+    /// That count at the last change of any object that the kernel has forgotten since.
+    forgotten_at: u64,
+    /// FIFOs, devices and sockets whose last name this mount has removed, until the kernel forgets them. It opens these without a
+    /// word, so no brick has kept them.
+    nameless: HashMap<u64, Attr>,
     ttl: Duration,
 }
 
@@ -76,6 +82,8 @@ impl Tables {
             told: ToldFiles::default(),
             made: MadeFiles::default(),
             clock: 0,
+            forgotten_at: 0,
+            nameless: HashMap::new(),
             ttl,
         }
     }
@@ -110,6 +118,9 @@ impl Tables {
 
     /// Attributes that still hold, to tell the kernel, and for how long.
     pub fn tell_known(&mut self, ino: u64, now: Instant) -> Option<(Attr, Duration)> {
+        if let Some(last) = self.nameless.get(&ino) {
+            return Some((last.clone(), self.ttl));
+        }
         let (attr, left) = self.fresh_attr(ino, now).map(|(attr, left)| (attr.clone(), left))?;
         if let Some(parent) = self.parent(ino).filter(|_| attr.kind != Kind::Directory) {
             self.told.note(ToldFile { parent, ino, name: None }, now, self.ttl);
@@ -182,6 +193,29 @@ impl Tables {
     pub fn is_current(&self, attr: &Attr, asked: Asked) -> bool {
         let inode = self.inodes.get(self.ino(&attr.gfid));
         inode.is_none_or(|inode| inode.changed_at <= asked.clock && inode.is_newest(attr.ctime))
+    }
+
+    /// Whether an entry of a directory that was read ahead may be told with its attributes, which makes the kernel believe in
+    /// the name. Not if this mount has taken a name from the directory since, or may have changed the object.
+    pub fn is_entry_current(&self, parent: u64, attr: &Attr, asked: Asked) -> bool {
+        let changed_at = |ino| self.inodes.get(ino).map_or(self.forgotten_at, |inode| inode.changed_at);
+        changed_at(parent).max(changed_at(self.ino(&attr.gfid))) <= asked.clock && self.is_current(attr, asked)
+    }
+
+    /// A name of a directory is about to be removed, moved or replaced. The kernel lets nobody list it until that is answered.
+    pub fn takes_name(&mut self, parent: u64) {
+        self.clock += 1;
+        if let Some(directory) = self.inodes.get_mut(parent) {
+            directory.changed_at = self.clock;
+        }
+    }
+
+    /// An object has lost a name, and is this now.
+    pub fn unlinked(&mut self, attr: &Attr) {
+        let (ino, is_special) = (self.ino(&attr.gfid), !matches!(attr.kind, Kind::File | Kind::Directory));
+        if is_special && attr.nlink == 0 && self.inodes.get(ino).is_some() {
+            self.nameless.insert(ino, attr.clone());
+        }
     }
 
     /// The kernel is told that a name leads to an object: counts its lookup. Answers the number.
@@ -380,6 +414,8 @@ impl Tables {
     /// The kernel forgets `count` lookups of an object.
     pub fn forget(&mut self, ino: u64, count: u64) {
         let Some(inode) = self.inodes.forget(ino, count) else { return };
+        self.forgotten_at = self.forgotten_at.max(inode.changed_at);
+        self.nameless.remove(&ino);
         self.attrs.remove(ino);
         self.made.forget(ino);
         self.known.forget(ino);

@@ -72,6 +72,7 @@ impl From<FopReply> for v1::Reply {
             opened: r.opened,
             go_to: r.go_to.map_or(0, |set| u32::from(set.0) + 1),
             loss: r.loss,
+            others: r.others,
             lent_length: 0,
             welcome: None,
             refused: String::new(),
@@ -193,5 +194,6 @@ fn read_reply(r: v1::Reply) -> Result<FopReply, Errno> {
         opened: r.opened,
         go_to: r.go_to.checked_sub(1).and_then(|set| u16::try_from(set).ok()).map(SetId),
         loss: r.loss,
+        others: r.others,
     })
 }

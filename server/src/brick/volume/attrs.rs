@@ -1,6 +1,7 @@
 //! Attributes, extended attributes and the volume's space. What children of a directory inherit is passed on to its
 //! copies before a change of it is acknowledged, see `heirs`.
 
+use super::data::FILE_SIZE_MAX;
 use super::heirs::DEFAULT_ACL;
 use super::{Ask, Ran, State, Volume, done, known};
 use crate::brick::effect::{Outcome, Step};
@@ -95,6 +96,9 @@ impl<S: BrickStore> State<S> {
                 Kind::File => {}
                 Kind::Directory => return Err(Errno::EISDIR),
                 _ => return Err(Errno::EINVAL),
+            }
+            if size > FILE_SIZE_MAX {
+                return Err(Errno::EFBIG);
             }
             if size > before.size {
                 self.check_space(object.home, 0)?;

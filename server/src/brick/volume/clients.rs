@@ -1,6 +1,7 @@
 //! The clients of a volume on this node: sessions, leases, what they have open, and results of requests
 //! that they have not acknowledged (R6; PROTOCOL 13, 16).
 
+use super::changers::Changers;
 use crate::brick::effect::{Effect, Outcome};
 use crate::brick::meta::Position;
 use crate::brick::visitors::{self, MOUNTS_MAX};
@@ -69,6 +70,8 @@ pub struct Clients {
     pub by_id: HashMap<ClientId, Client>,
     /// Clients whose lease has ended since somebody looked: their records on the bricks go.
     pub ended: Vec<ClientId>,
+    /// Who has changed files last.
+    pub(super) changers: Changers,
     open_counts: Arc<HashMap<Gfid, u32>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
     compared: HashSet<Gfid>,
@@ -98,6 +101,7 @@ impl Clients {
     /// No clients.
     pub fn new() -> Clients {
         Clients {
+            changers: Changers::default(),
             by_id: HashMap::new(),
             ended: Vec::new(),
             expected: HashSet::new(),
@@ -314,6 +318,7 @@ impl Clients {
     /// Keeps the result of an effect for retries of its request.
     pub fn remember(&mut self, set: SetId, effect: &Effect) {
         let Some(id) = effect.client() else { return };
+        effect.outcome.object.iter().for_each(|(gfid, _)| self.changers.note(id, &Gfid(*gfid)));
         let client = self.by_id.entry(id).or_default();
         client.is_hearsay = effect.steps.is_empty() && (client.is_hearsay || client.is_silent(Instant::now()));
         if client.session == 0 || client.last_seen.is_none() {

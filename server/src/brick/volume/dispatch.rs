@@ -166,10 +166,13 @@ impl Volume<PosixStore> {
         }
         let mut state = self.lock();
         let result = match fop {
-            Fop::GetAttr { object } => state.get_attr(request, *object),
+            Fop::GetAttr { object } => {
+                state.get_attr(request, *object).map(|reply| state.with_others(asker.client, reply))
+            }
             Fop::ReadLink { object } => state.read_link(request, *object),
             Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
                 let opened = state.open_file(ask, *object, *truncate, *wants_descriptor);
+                let opened = opened.map(|reply| state.with_others(asker.client, reply));
                 opened.map(|reply| if *wants_content { state.with_content(ask, reply) } else { reply })
             }
             Fop::Release { object } => Ok(state.release(asker, *object)),
@@ -207,6 +210,12 @@ impl Volume<PosixStore> {
             Fop::RemoveXattr { object, name } => self.change_xattr(ask, object, &name, None, 0).await,
             Fop::ReadDir { directory, after, limit, plus } => {
                 Ok(self.read_dir(ask.asker.request, ask.set, directory, after, (limit, plus)).await?)
+            }
+            make @ Fop::Make { making: Making::File { open: true, .. }, .. } => {
+                let made = self.run_names(ask, make).await?;
+                let state = self.lock();
+                let is_here = made.attr.as_ref().is_some_and(|attr| state.is_here(attr.home));
+                Ok(if is_here { state.with_others(ask.asker.client, made) } else { made })
             }
             other => self.run_names(ask, other).await,
         }

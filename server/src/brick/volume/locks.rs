@@ -6,6 +6,7 @@ use super::{Ask, State, Volume, done};
 use crate::brick::store::BrickStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::ids::ClientId;
 use brickfs_common::locks::{LockKind, LockRange};
 use std::sync::Arc;
 
@@ -51,16 +52,16 @@ impl<S: BrickStore + Send + 'static> Volume<S> {
     }
 
     fn lock_file(self: &Arc<Self>, request: u64, asking: Asking) -> Outcome {
-        let object = asking.object;
+        let (object, client) = (asking.object, asking.owner.client);
         let asked = self.lock().ask_for_lock(request, asking);
         match asked {
-            Asked::Now(result) => Outcome::Reply(self.lock().locked(request, object, result)),
+            Asked::Now(result) => Outcome::Reply(self.lock().locked(client, request, object, result)),
             Asked::Later(answer) => {
                 let me = self.clone();
                 Outcome::Waiting(Box::pin(async move {
                     // Without an answer the volume is stopped.
                     let result = answer.await.unwrap_or(Err(Errno::EIO));
-                    me.lock().locked(request, object, result)
+                    me.lock().locked(client, request, object, result)
                 }))
             }
         }
@@ -77,9 +78,12 @@ impl<S: BrickStore> State<S> {
     }
 
     /// The reply, with the file as it is now: who has got a lock sees all that was written before.
-    fn locked(&mut self, request: u64, object: ObjectRef, result: Result<(), Errno>) -> FopReply {
+    fn locked(&mut self, client: ClientId, request: u64, object: ObjectRef, result: Result<(), Errno>) -> FopReply {
         match result {
-            Ok(()) => FopReply { attr: self.attr_at_home(object).ok(), ..done(request) },
+            Ok(()) => {
+                let attr = self.attr_at_home(object).ok();
+                self.with_others(client, FopReply { attr, ..done(request) })
+            }
             Err(errno) => FopReply::failed(request, errno),
         }
     }

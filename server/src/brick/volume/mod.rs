@@ -11,6 +11,7 @@
 
 mod actions;
 mod attrs;
+mod changers;
 pub mod clients;
 pub mod compare;
 mod data;

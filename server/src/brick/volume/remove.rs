@@ -19,13 +19,17 @@ impl<S: BrickStore> Volume<S> {
             if found.kind == Kind::Directory {
                 return Err(Errno::EISDIR.into());
             }
+            // Who has a FIFO or a device open has not told the brick, and goes on seeing it.
+            let is_special = !matches!(found.kind, Kind::File | Kind::Symlink);
+            let last = if is_special { self.attr_of(found.object).await } else { None };
             let Some(effect) = self.try_unlink(&ask, parent, name, &found)? else { continue };
             let home = found.object.home;
             let ((), fresh) = join(self.drop_claim_of(&found, parent, name), self.send_touches(home, &effect)).await;
             let is_gone = matches!(effect.steps.first(), Some(Step::Unlink { rest: Rest::Gone, .. }));
-            let has_names = if is_gone { None } else { self.attr_of(found.object).await };
+            let attr =
+                if is_gone { last.map(|attr| Attr { nlink: 0, ..attr }) } else { self.attr_of(found.object).await };
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
-            return Ok(FopReply { attr: has_names, ..reply });
+            return Ok(FopReply { attr, ..reply });
         }
         Err(Errno::EHOSTDOWN.into())
     }

@@ -1,0 +1,132 @@
+//! What the kernel keeps of a mount, and what it is told to drop: no name that is gone comes back, no page from before a write,
+//! and nothing goes that is still needed.
+
+use anyhow::{anyhow, ensure};
+use brickfs_tests::at::At as _;
+use brickfs_tests::case::case;
+use brickfs_tests::cluster::Cluster;
+use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::run::shell;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+fn open(path: &Path) -> anyhow::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(false).open(path).at(path)
+}
+
+fn number_at(file: &File, offset: u64) -> anyhow::Result<u64> {
+    let mut bytes = [0; 8];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+#[test]
+fn a_listing_that_was_read_ahead_brings_no_name_back() {
+    const FILES: usize = 600;
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let (listed, fresh) = (cluster.mount().join("listed"), cluster.mount().join("fresh"));
+        fs::create_dir(&listed)?;
+        (0..FILES).try_for_each(|number| fs::write(listed.join(number.to_string()), "old"))?;
+        let paths: Vec<_> = fs::read_dir(&listed)?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<_>>()?;
+        let (removed, replaced) = (&paths[FILES - 20..FILES - 10], &paths[FILES - 10..]);
+        let mut listing = fs::read_dir(&listed)?;
+        listing.next().transpose()?;
+        removed.iter().try_for_each(fs::remove_file)?;
+        replaced.iter().try_for_each(|path| fs::write(&fresh, "newer").and_then(|()| fs::rename(&fresh, path)))?;
+        // Who looks at each entry is given attributes with the next ones, as `ls -l` is.
+        for entry in listing {
+            let path = entry?.path();
+            let size = fs::symlink_metadata(&path).map(|meta| meta.len()).ok();
+            let expected = (!removed.contains(&path)).then(|| if replaced.contains(&path) { 5 } else { 3 });
+            ensure!(size == expected, "{}: {size:?} bytes, not {expected:?}", path.display());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_writer_reads_what_it_wrote_while_others_open_and_lock_the_file() {
+    const WRITES: u64 = 100_000;
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let path = cluster.mount().join("file");
+        let (file, is_over) = (open(&path)?, AtomicBool::new(false));
+        file.write_all_at(&[0; 8192], 0)?;
+        let disturb = |locks: bool| -> anyhow::Result<()> {
+            while !is_over.load(Ordering::Relaxed) {
+                let other = File::open(&path)?;
+                if locks {
+                    other.lock_shared()?;
+                }
+                number_at(&other, 0)?;
+            }
+            Ok(())
+        };
+        let write = |number: u64| {
+            file.write_all_at(&number.to_le_bytes(), 512)?;
+            let read = number_at(&file, 512)?;
+            ensure!(read == number, "{number} was written, and {read} is read");
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let others = [false, true].map(|locks| scope.spawn(move || disturb(locks)));
+            let written = (1..=WRITES).try_for_each(write);
+            is_over.store(true, Ordering::Relaxed);
+            others.into_iter().try_for_each(|other| other.join().map_err(|_| anyhow!("a thread panicked"))?)?;
+            written
+        })
+    });
+}
+
+#[test]
+fn an_open_and_a_lock_beside_a_writer_see_what_another_mount_wrote() {
+    case(MOUNT, |case| {
+        let mut cluster = Cluster::in_memory(case)?;
+        let second = cluster.second_mount("second", &[])?;
+        let (here, there) = (cluster.mount().join("file"), second.path().join("file"));
+        let writer = open(&here)?;
+        writer.write_all_at(&[0; 8192], 0)?;
+        writer.sync_all()?;
+        for round in 1..=40u64 {
+            ensure!(number_at(&writer, 0)? == round - 1);
+            open(&there)?.write_all_at(&round.to_le_bytes(), 0)?;
+            // The last change is this mount's own, and the size stays.
+            writer.write_all_at(&round.to_le_bytes(), 4096)?;
+            writer.sync_all()?;
+            match round % 2 {
+                0 => drop(File::open(&here)?),
+                _ => locks::wait(&writer, Lock::Exclusive, (0, 1))?,
+            }
+            ensure!(number_at(&writer, 0)? == round, "round {round}: the old page is read");
+        }
+        drop(writer);
+        second.unmount()
+    });
+}
+
+#[test]
+fn a_lock_takes_nothing_away_that_is_mounted_beside_its_file() {
+    case(&[Need::Root, Need::Fuse, Need::Program("flock")], |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let line = r#"cd "$1" && echo hidden > covered && : > locked && mount --bind /dev/null covered || exit 1
+            flock -s locked true; cat covered; umount covered"#;
+        let seen = shell(line, &[&cluster.mount()])?.ok()?;
+        ensure!(seen.is_empty(), "{seen}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_fifo_that_is_open_outlives_its_name() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let line = r#"cd "$1" && mkfifo fifo && exec 3<> fifo && rm fifo && stat -L -c '%F %h' /proc/self/fd/3"#;
+        let seen = shell(line, &[&cluster.mount()])?.ok()?;
+        ensure!(seen.trim() == "fifo 0", "{seen}");
+        Ok(())
+    });
+}
