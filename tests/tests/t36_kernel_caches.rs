@@ -85,7 +85,7 @@ fn a_writer_reads_what_it_wrote_while_others_open_and_lock_the_file() {
 #[test]
 fn an_open_and_a_lock_beside_a_writer_see_what_another_mount_wrote() {
     case(MOUNT, |case| {
-        let mut cluster = Cluster::in_memory(case)?;
+        let cluster = Cluster::in_memory(case)?;
         let second = cluster.second_mount("second", &[])?;
         let (here, there) = (cluster.mount().join("file"), second.path().join("file"));
         let writer = open(&here)?;
@@ -124,7 +124,7 @@ fn a_lock_takes_nothing_away_that_is_mounted_beside_its_file() {
 fn a_fifo_that_is_open_outlives_its_name() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
-        let line = r#"cd "$1" && mkfifo fifo && exec 3<> fifo && rm fifo && stat -L -c '%F %h' /proc/self/fd/3"#;
+        let line = r#"cd "$1" && mkfifo fifo && exec 3<> fifo && rm fifo && stat -L --cached=never -c '%F %h' /proc/self/fd/3"#;
         let seen = shell(line, &[&cluster.mount()])?.ok()?;
         ensure!(seen.trim() == "fifo 0", "{seen}");
         Ok(())

@@ -314,6 +314,8 @@ fn a_set_whose_last_member_is_lost_waits_and_an_operator_gives_it_up() {
             ensure!(report["held"].as_array().map(Vec::len) == Some(1), "{report}");
             Ok(())
         })?;
+        let refused = reset(&sets, &["--accept-loss"])?.refused(1)?;
+        ensure!(refused.contains("does not answer"), "{refused}");
         sets.nodes.start(on[1])?;
         stays(|| {
             let set = sets.sets(leader)?.remove(0);

@@ -8,7 +8,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, brick_on, name_of};
-use brickfs_tests::run::run;
+use brickfs_tests::run::{run, shell};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use rand::Rng as _;
@@ -281,6 +281,57 @@ fn an_older_copy_of_a_brick_is_nobodys_source() {
         ensure!(site.nodes.log(1).contains("this is an older copy of the brick"), "it was not noticed");
         site.are_equal(1, 2)?;
         ensure!(!site.brick(1).join(".brickfs/older").exists(), "it counts as an older copy still");
+        mount.unmount()
+    });
+}
+
+#[test] // R7
+fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
+    case(NEEDS, |case| {
+        let site = Site::start(case)?;
+        let mount = site.mount(3, "m")?;
+        make_tree(mount.path())?;
+        let expected = Tree::of(mount.path(), Detail::Contents)?;
+        let full = || site.nodes.brickctl(3, &["volume", "heal", VOLUME, "full"]);
+        // Its names first, as `rm -rf *` does.
+        shell(r#"rm -rf "$1"/*"#, &[&site.brick(1)])?.ok()?;
+        let told = full()?;
+        ensure!(
+            told.code != Some(0) && told.stdout.contains("is the one that is wrong"),
+            "{}{}",
+            told.stdout,
+            told.stderr
+        );
+        // It is written to meanwhile, so a directory may not be empty when its turn comes.
+        eventually_ok("it is wiped", SEEN_WITHIN, || shell(r#"rm -rf "$1/.brickfs""#, &[&site.brick(1)])?.ok())?;
+        full()?;
+        eventually_ok("the other brick leads alone", SEEN_WITHIN, || {
+            let set = site.status(3)?["sets"][0].take();
+            ensure!(set["in_sync"] == serde_json::json!([site.named(2, 2)]), "{set:#}");
+            Ok(())
+        })?;
+        expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?)?;
+        site.nodes.brickctl(3, &["volume", "reset-brick", VOLUME, &site.named(2, 2), "--force"])?.refused(1)?;
+        site.nodes.brickctl(3, &["volume", "reset-brick", VOLUME, &site.named(1, 1), "--force"])?.ok()?;
+        site.wait_whole(3)?;
+        site.are_equal(1, 2)?;
+        mount.unmount()
+    });
+}
+
+#[test] // PROTOCOL 16
+fn a_brick_that_takes_a_place_knows_the_clients_that_have_greeted_its_node_before() {
+    case(NEEDS, |case| {
+        let site = Site::start(case)?;
+        let mount = site.mount(3, "m")?;
+        let file = File::create(mount.path().join("locked"))?;
+        file.lock()?;
+        let replace = ["volume", "replace-brick", VOLUME, &site.named(1, 1), &site.named(3, 3), "--force"];
+        site.nodes.brickctl(2, &replace)?.ok()?;
+        file.write_all_at(b"under the lock", 0).and_then(|()| file.sync_all())?;
+        let noted = fs::read_dir(site.brick(3).join(".brickfs/clients"))?.count();
+        ensure!(noted == 1, "a restart would wait for {noted} clients");
+        drop(file);
         mount.unmount()
     });
 }

@@ -79,7 +79,7 @@ fn progress_of(status: &VolumeStatus, brick: &str) -> Progress {
 
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
     // As the cluster writes it.
-    let brick = brick.trim_end_matches('/');
+    let brick = &brick.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/");
     let (mut said, mut said_at, mut heard_at) = (None, Instant::now(), Instant::now());
     loop {
         let status = match call(door, &AdminCall::VolumeStatus { name: name.to_owned() }) {

@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 
 /// What stands for an aspect that a member does not have.
 pub const NONE: &str = "none";
+/// The value of the first aspect where a member has no such name or object.
+pub const NOTHING: &str = "nothing";
 
 /// What a member has of a key: aspects such as `mode` with their values, for people. The first one says whether there is
 /// anything, and what.
@@ -53,17 +55,20 @@ pub fn find_differences(states: &[(BrickId, KeyState)]) -> Vec<Aspect> {
 pub enum Mend {
     /// These, from the primary.
     These(Vec<BrickId>),
-    /// Nobody: something has happened to the primary's brick. What it has cannot be read, or more members agree on
-    /// something else.
+    /// Nobody: something has happened to the primary's brick. What it has cannot be read, more members agree on
+    /// something else, or it lacks what as many have.
     PrimaryIsWrong,
 }
 
 /// Chooses who is healed. The primary counts, unless others outvote it: copying over them would spread the damage.
+/// To take away what others have it needs more votes than they: theirs may be the last copy.
 pub fn choose_to_mend(primary: BrickId, states: &[(BrickId, KeyState)]) -> Mend {
     let own = states.iter().find(|(brick, _)| *brick == primary).map(|(_, state)| state);
     let count = |of: Option<&KeyState>| states.iter().filter(|(_, state)| Some(state) == of).count();
     let other = states.iter().filter(|(_, state)| Some(state) != own);
-    let is_outvoted = other.clone().any(|(_, state)| !state.is_damaged && count(Some(state)) > count(own));
+    let is_nothing = |state: &KeyState| state.aspects.first().is_some_and(|(_, value)| value == NOTHING);
+    let votes = |state: &KeyState| count(Some(state)) + usize::from(own.is_some_and(is_nothing) && !is_nothing(state));
+    let is_outvoted = other.clone().any(|(_, state)| !state.is_damaged && votes(state) > count(own));
     if is_outvoted || own.is_none_or(|own| own.is_damaged) {
         return Mend::PrimaryIsWrong;
     }
@@ -94,6 +99,16 @@ mod tests {
         let gone = find_differences(&[(P, file("0644", "user.a")), (A, state(&[("object", "nothing")]))]);
         assert_eq!((gone.len(), gone[0].what.as_str()), (1, "object"));
         assert!(find_differences(&[(P, file("0644", "a")), (A, file("0644", "a"))]).is_empty());
+    }
+
+    #[test]
+    fn the_last_copy_is_not_taken_away() {
+        let (there, gone) = (state(&[("name", "file")]), state(&[("name", NOTHING)]));
+        let foreign = KeyState { is_damaged: true, ..there.clone() };
+        assert_eq!(choose_to_mend(P, &[(P, gone.clone()), (A, there.clone())]), Mend::PrimaryIsWrong);
+        assert_eq!(choose_to_mend(P, &[(P, there.clone()), (A, gone.clone())]), Mend::These(vec![A]));
+        assert_eq!(choose_to_mend(P, &[(P, gone.clone()), (A, foreign)]), Mend::These(vec![A]));
+        assert_eq!(choose_to_mend(P, &[(P, gone.clone()), (A, gone), (B, there)]), Mend::These(vec![B]));
     }
 
     #[test]

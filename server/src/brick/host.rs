@@ -167,6 +167,7 @@ impl Host {
         start_ticking("brick-settle", &host, (settle_ticks, TICK), settle);
         let this = Arc::downgrade(&host);
         let members = move |volume: &Arc<Volume<PosixStore>>| {
+            volume.close_wiped();
             volume.tick_members();
             this.upgrade().into_iter().for_each(|host| host.look_at_stand_in(volume));
         };
@@ -390,6 +391,11 @@ impl Host {
             root: None,
         };
         if !is_known && !hello.locks.is_empty() {
+            let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
+            let mut homes = hello.open_objects.iter().map(|(object, _)| object.home);
+            if homes.any(|set| state.is_about_to_lead(self.node, set, epoch_of(set))) {
+                return Err("this node is about to lead a set of which the client may have locks".to_owned());
+            }
             // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
             welcome.locks_lost = true;
             drop(state);

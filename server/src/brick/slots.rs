@@ -12,8 +12,9 @@
 
 use crate::brick::open::{Ways, open_set};
 use crate::brick::replica::SetAsk;
+use crate::brick::set::SetEngine;
 use crate::brick::store::posix::PosixStore;
-use crate::brick::volume::{Slot, Volume};
+use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::membership::set::{LeaveReason, Standing};
@@ -22,6 +23,9 @@ use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
 const TO_OPEN: &str = "it is about to be opened";
+
+/// Of a slot whose brick was open.
+const WIPED: &str = "its directory was emptied while it was served";
 
 /// The brick that a map names on a node, and which of its disks.
 fn named(set: &SetMap, node: NodeId) -> Option<(BrickId, u64)> {
@@ -66,6 +70,21 @@ impl Volume<PosixStore> {
         drop(closed);
     }
 
+    /// Closes bricks of sets with several members that somebody has wiped: they are missing, as they would be at a start (R7).
+    pub fn close_wiped(&self) {
+        let mut state = self.lock();
+        let is_wiped = |engine: &&mut SetEngine<PosixStore>| engine.replica.is_some() && engine.store.is_wiped();
+        let wiped: Vec<SetId> = state.bricks().filter(is_wiped).map(|engine| engine.id).collect();
+        let mut closed = Vec::new();
+        for set in wiped {
+            tracing::error!(volume = %state.map.name, %set, "brick is not served: {WIPED}");
+            state.clients.forget_results(set, None);
+            closed.push(std::mem::replace(&mut state.sets[usize::from(set.0)], Slot::Failed(WIPED.to_owned())));
+        }
+        drop(state);
+        drop(closed);
+    }
+
     /// Opens bricks of sets with several members that the map names here and that are not open; `is_late`: also those that
     /// could not be opened before. Answers whether any is open now: it has to hear of the newest map.
     pub fn open_missing(&self, node: NodeId, ways: &Ways, is_late: bool) -> bool {
@@ -94,9 +113,14 @@ impl Volume<PosixStore> {
             // Something else is wanted meanwhile.
             return false;
         }
+        let leased = state.clients.with_lease();
         let Some(slot) = state.sets.get_mut(usize::from(set.id.0)) else { return false };
         match result {
             Ok((engine, effects)) => {
+                // They were noted on the bricks that were open when they greeted (PROTOCOL 16).
+                if let Err(error) = leased.iter().try_for_each(|client| engine.store.note_client(client)) {
+                    tracing::warn!(set = %set.id, "a restart may not wait for the clients of this brick: {error}");
+                }
                 *slot = Slot::Open(Box::new(engine));
                 effects.iter().for_each(|effect| state.clients.remember(set.id, effect));
                 tracing::info!(volume = %map.name, set = %set.id, "the brick is served");
@@ -133,6 +157,16 @@ impl Volume<PosixStore> {
             let change = SetChange::RemoveMember { brick, reason: LeaveReason::Lost, successor };
             (ways.manager)(SetAsk { volume: state.map.id, set: set.id, epoch: set.epoch, change });
         }
+    }
+}
+
+impl State<PosixStore> {
+    /// Whether a set that is led here by a client's epoch of it, or by the map, is not led yet. Until then it is not known
+    /// which clients are expected (PROTOCOL 16).
+    pub fn is_about_to_lead(&self, node: NodeId, set: SetId, epoch: u64) -> bool {
+        let Some((map, slot)) = self.map.sets.iter().zip(&self.sets).nth(usize::from(set.0)) else { return false };
+        let is_primary = named(map, node).is_some_and(|(brick, _)| brick == map.primary);
+        epoch > map.epoch || is_primary && matches!(slot, Slot::Open(engine) if !engine.leads())
     }
 }
 

@@ -28,6 +28,12 @@ impl Manager {
     pub(super) fn reset_set(&self, id: CommandId, order: &ResetOrder<'_>) -> anyhow::Result<()> {
         let state = self.state()?;
         let command = plan_reset(&state, order)?;
+        let from = parse_brick(order.from)?;
+        if state.node_by_name(&from.node).is_some_and(|node| self.node.peers.is_known_away(node)) {
+            bail!(
+                "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose one of them"
+            );
+        }
         self.command(id, command).map_err(|error| {
             let line = format!("{error:#}");
             anyhow!(with_names(&state, line))

@@ -185,7 +185,8 @@ impl State<PosixStore> {
                 }
             }
             Action::Heal { to, stream, position, key } => {
-                let (key, content) = match engine.store.read_key(&key, HEAL_BYTES_MAX) {
+                let read = engine.store.read_key(&key, HEAL_BYTES_MAX);
+                let (key, content) = match if engine.store.is_wiped() { Err(Errno::EIO) } else { read } {
                     Ok(read) => read,
                     // Another member may have it; alone, this one tries again later, and the other is not whole until then.
                     Err(error) => {

@@ -136,6 +136,11 @@ impl Clients {
         self.expected.contains(id) || self.by_id.get(id).is_some_and(|client| client.session > 0)
     }
 
+    /// All of whom that is so.
+    pub fn with_lease(&self) -> Vec<ClientId> {
+        self.by_id.keys().chain(&self.expected).copied().filter(|id| self.has_lease(id)).collect()
+    }
+
     /// How many have greeted.
     pub fn sessions_count(&self) -> usize {
         self.by_id.values().filter(|client| client.session > 0).count()

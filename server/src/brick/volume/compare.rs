@@ -129,7 +129,7 @@ impl Volume<PosixStore> {
     fn with_brick<R>(&self, set: SetId, brick: BrickId, look: impl FnOnce(&mut PosixStore) -> R) -> Result<R, Errno> {
         let mut state = self.lock();
         let is_meant = |engine: &&mut crate::brick::set::SetEngine<PosixStore>| {
-            engine.replica.as_ref().is_some_and(|replica| replica.me == brick)
+            engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.store.is_wiped()
         };
         let engine = state.replicated(set).filter(is_meant).ok_or(Errno::EHOSTDOWN)?;
         Ok(look(&mut engine.store))

@@ -35,8 +35,14 @@ impl<S: BrickStore> Volume<S> {
             Fop::ReadDir { directory, .. } => may(&self.attr_to_check(*directory).await?, who, READ),
             Fop::Make { parent, name, making, perm, .. } => self.check_make(who, *parent, name, (making, *perm)).await,
             Fop::Unlink { parent, name } | Fop::Rmdir { parent, name } => self.check_removal(who, *parent, name).await,
-            Fop::Rename { parent, name, new_parent, new_name, .. } => {
+            Fop::Rename { parent, name, new_parent, new_name, flags } => {
                 self.check_removal(who, *parent, name).await?;
+                if parent.gfid != new_parent.gfid {
+                    self.check_move(who, *parent, name).await?;
+                    if flags.exchange {
+                        self.check_move(who, *new_parent, new_name).await?;
+                    }
+                }
                 self.check_removal(who, *new_parent, new_name).await
             }
             Fop::Link { object, new_parent, .. } => {
@@ -106,10 +112,19 @@ impl<S: BrickStore> Volume<S> {
             may(&directory, who, EXECUTE)?;
             return check_open(&there, who, *truncate);
         }
-        if perm & directory.perm & SETGID != 0 && directory.gid == 0 && !matches!(making, Making::Directory) {
-            return Err(Errno::EPERM); // a program of root's group
+        if perm & directory.perm & SETGID != 0
+            && is_foreign_group(who, directory.gid)
+            && !matches!(making, Making::Directory)
+        {
+            return Err(Errno::EPERM); // a program of that group
         }
         may(&directory, who, WRITE | EXECUTE)
+    }
+
+    /// For what gets another parent: of a directory `..` changes.
+    async fn check_move(&self, who: u32, parent: ObjectRef, name: &Name) -> Checked {
+        let moved = self.named(parent, name).await?.filter(|moved| moved.kind == Kind::Directory);
+        moved.map_or(Ok(()), |moved| may(&moved, who, WRITE))
     }
 
     /// For a name that goes, or is replaced.
@@ -126,12 +141,18 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
+/// Whether a user is surely not of a group.
+fn is_foreign_group(who: u32, gid: u32) -> bool {
+    gid == 0 || who == NOBODY && gid != NOBODY
+}
+
 /// Whether a user has all these rights to an object; one whose groups are not known, whether it may have.
 fn may(attr: &Attr, who: u32, wanted: u32) -> Checked {
     let has = |shift: u32| attr.perm >> shift & wanted == wanted;
     let is_allowed = match (attr.uid == who, who == NOBODY) {
         (true, _) => has(6),
-        (false, true) if attr.gid == NOBODY => has(3),
+        // With an ACL these bits are its mask, which may be wider than the group's entry.
+        (false, true) if attr.gid == NOBODY => has(3) && (has(0) || !attr.has_acl),
         (false, true) => has(0),
         // Nobody is of root's group.
         (false, false) => has(0) || attr.gid != 0 && has(3),
@@ -153,8 +174,10 @@ fn check_open(attr: &Attr, who: u32, writes: bool) -> Checked {
 fn check_change(attr: &Attr, who: u32, set: &SetAttr) -> Checked {
     let is_owner = attr.uid == who;
     let gives_away = set.uid.is_some_and(|to| to != who)
-        || set.gid.is_some_and(|to| to == 0 || who == NOBODY && to != NOBODY)
-        || attr.gid == 0 && attr.kind != Kind::Directory && set.perm.is_some_and(|perm| perm & SETGID != 0);
+        || set.gid.is_some_and(|to| is_foreign_group(who, to))
+        || is_foreign_group(who, attr.gid)
+            && attr.kind != Kind::Directory
+            && set.perm.is_some_and(|perm| perm & SETGID != 0);
     let is_owners = set.perm.is_some() || set.uid.is_some() || set.gid.is_some();
     if gives_away || is_owners && !is_owner {
         return Err(Errno::EPERM);
@@ -205,6 +228,8 @@ mod tests {
         assert_eq!(may(&attr(NOBODY, 0, 0o077), NOBODY, READ), Err(Errno::EACCES), "the owner's class counts");
         assert_eq!(may(&attr(0, NOBODY, 0o640), NOBODY, READ), Ok(()));
         assert_eq!(may(&attr(0, NOBODY, 0o604), NOBODY, READ), Err(Errno::EACCES), "the group's class counts");
+        let with_acl = Attr { has_acl: true, ..attr(0, NOBODY, 0o660) };
+        assert_eq!(may(&with_acl, NOBODY, READ), Err(Errno::EACCES), "a mask grants nothing");
     }
 
     #[test]
@@ -225,6 +250,8 @@ mod tests {
         assert_eq!(change(&own, SetAttr { uid: Some(0), ..none }), Err(Errno::EPERM), "given away");
         assert_eq!(change(&own, SetAttr { gid: Some(0), ..none }), Err(Errno::EPERM));
         assert_eq!(change(&own, SetAttr { perm: Some(0o777), ..none }), Ok(()));
+        let (setgid, inherited) = (SetAttr { perm: Some(0o2755), ..none }, attr(NOBODY, 42, 0o755));
+        assert_eq!((change(&own, setgid), change(&inherited, setgid)), (Ok(()), Err(Errno::EPERM)));
         assert_eq!(change(&others, SetAttr { size: Some(0), ..none }), Ok(()));
         assert_eq!(change(&attr(0, 0, 0o644), SetAttr { size: Some(0), ..none }), Err(Errno::EACCES));
         assert_eq!(change(&others, SetAttr { mtime: Some(SetTime::Now), ..none }), Ok(()));

@@ -90,7 +90,7 @@ impl Comparing {
         if std::mem::take(&mut self.mends.is_primary_wrong) {
             let primary = self.now()?;
             self.report.notes.push(format!(
-                "{} leads the set and is the one that is wrong: what only it has was not copied to the others. Restart its \
+                "{} leads the set and is the one that is wrong: what only it has, or lacks, was not copied to the others. Restart its \
                  brickd, so that another brick leads, and run this again",
                 primary.name(primary.set.primary)
             ));

@@ -268,6 +268,11 @@ impl PosixStore {
         apply::unless(rustix::fs::symlinkat(b"1".as_slice(), &self.clients, id.hex()), rustix::io::Errno::EXIST)
     }
 
+    /// Whether the brick's own directories were removed while it is open: what it lacks says nothing then. Asks no disk.
+    pub fn is_wiped(&self) -> bool {
+        [&self.tmp, &self.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
+    }
+
     /// The client's lease has ended.
     pub fn forget_client(&self, id: &ClientId) -> Result<(), Errno> {
         apply::unless(rustix::fs::unlinkat(&self.clients, id.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)

@@ -14,7 +14,7 @@ use crate::brick::store::posix::ranges::Disk;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::read_check::FileSeen;
-use brickfs_common::heal::verdict::KeyState;
+use brickfs_common::heal::verdict::{KeyState, NOTHING};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use rustix::fs::AtFlags;
@@ -230,7 +230,7 @@ fn describe_alike(Alike { content, is_apart }: &Alike) -> Vec<(String, String)> 
     match content {
         Content::Entry(EntryState { object, claim, .. }) => {
             let name = match object {
-                None => "nothing".to_owned(),
+                None => NOTHING.to_owned(),
                 Some((gfid, kind)) if *is_apart => format!("a copy of {} {}", kind_word(*kind), Gfid(*gfid)),
                 Some((gfid, kind)) => format!("{} {}", kind_word(*kind), Gfid(*gfid)),
             };
@@ -242,7 +242,7 @@ fn describe_alike(Alike { content, is_apart }: &Alike) -> Vec<(String, String)> 
             (None, Some(tx)) if *tx != TxState::default() => {
                 vec![aspect("object", "transaction".to_owned()), aspect("parts", format!("{tx:?}"))]
             }
-            (None, _) => vec![aspect("object", "nothing".to_owned())],
+            (None, _) => vec![aspect("object", NOTHING.to_owned())],
         },
         Content::Data(_) => Vec::new(),
     }
