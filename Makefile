@@ -29,7 +29,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help deps tools fuzz-tools root build try test verify fix bench sim fuzz soak install uninstall clean
+.PHONY: help deps tools fuzz-tools root build try test-programs test verify fix bench sim fuzz soak install uninstall clean
 
 help:
 	@echo "make deps      install what is missing (apt-get, as root)"
@@ -107,6 +107,9 @@ build:
 try: root deps build
 	target/release/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
+
+test-programs:
+	$(CARGO) test --workspace $(NOT_TESTED) --no-run
 
 test: root deps tools build
 	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1

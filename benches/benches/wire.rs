@@ -46,6 +46,7 @@ fn reply(answer: Answer) -> FopReply {
         opened: false,
         go_to: None,
         loss: 0,
+        others: 0,
     }
 }
 

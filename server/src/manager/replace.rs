@@ -133,6 +133,7 @@ impl Manager {
                 "volume '{name}' is stopped, so nobody knows whether its other copies are still good: start it first"
             );
         }
+        self.asker().check_source(at.volume, found.set.id, at.brick)?;
         self.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;
         self.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
     }

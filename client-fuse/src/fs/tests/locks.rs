@@ -128,7 +128,8 @@ fn a_descriptor_whose_locks_were_lost_is_of_no_use_any_more() {
     assert_eq!(rig.ask(|fs, a| fs.flush(ME, ino, (handle, OWNER), a)).take(), Err(Errno::EIO));
     // Others go on, and so does the file when it is opened anew.
     rig.write(other_ino, other, 0, b"x").take().unwrap();
-    let anew = rig.open(ino, libc::O_RDWR).take().unwrap().handle;
+    rig.answer(FopReply { result: Ok(Answer::Written { count: 1, offset: 0 }), ..done() });
+    let anew = rig.open_by_brick(ino, libc::O_RDWR);
     rig.write(ino, anew, 0, b"x").take().unwrap();
 }
 

@@ -142,7 +142,7 @@ fn an_error_waits_for_the_next_write_fsync_or_close_whatever_else_is_asked() {
     rig.answer(FopReply { result: Ok(Answer::Data(Default::default())), ..done() });
     assert!(read.take().is_ok());
     // Another descriptor, opened since, has nothing to report.
-    let later = rig.open(ino, libc::O_RDWR).take().unwrap().handle;
+    let later = rig.open_by_brick(ino, libc::O_RDWR);
     assert_eq!(rig.ask(|fs, a| fs.flush(ME, ino, (later, OWNER), a)).take(), Ok(()));
     assert_eq!(rig.ask(|fs, a| fs.flush(ME, ino, (handle, OWNER), a)).take(), Err(Errno::ENOSPC));
 }

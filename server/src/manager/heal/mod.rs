@@ -98,6 +98,15 @@ impl Asker {
         Ok(SetNow { volume, set: set.clone() })
     }
 
+    /// Before a brick is emptied: an error unless another one in sync is served now. The map may not know yet that it is not.
+    pub(super) fn check_source(&self, volume: VolumeId, set: SetId, emptied: BrickId) -> anyhow::Result<()> {
+        let now = self.set_now(volume, set)?;
+        let sources: Vec<BrickId> = now.set.successors(emptied).map(|member| member.brick).collect();
+        let answers = self.ask_all(&now, &sources, &Question::Health);
+        let best = answers.into_iter().reduce(Result::or).context("no other brick is in sync")?;
+        best.map(drop).with_context(|| format!("{} may be the last good copy: no other one answers", now.name(emptied)))
+    }
+
     /// Asks one brick, and waits: on a thread that may block.
     fn ask(&self, of: &SetNow, brick: BrickId, question: Question) -> anyhow::Result<Answer> {
         let node = self.node.upgrade().context("brickd is stopping")?;
