@@ -7,11 +7,15 @@ use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::needs::{MOUNT, Need};
-use brickfs_tests::run::shell;
+use brickfs_tests::run::{run, shell};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, chown};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+const USER: u32 = 1_000;
 
 fn open(path: &Path) -> anyhow::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path).at(path)
@@ -128,5 +132,53 @@ fn a_fifo_that_is_open_outlives_its_name() {
         let seen = shell(line, &[&cluster.mount()])?.ok()?;
         ensure!(seen.trim() == "fifo 0", "{seen}");
         Ok(())
+    });
+}
+
+#[test]
+fn who_has_a_lock_finds_the_end_of_the_file_while_a_bystander_locks_another_byte() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let second = cluster.second_mount("second", &[])?;
+        let (here, is_over) = (cluster.mount().join("file"), AtomicBool::new(false));
+        let (reader, writer) = (open(&here)?, open(&second.path().join("file"))?);
+        let stand_by = || -> anyhow::Result<()> {
+            while !is_over.load(Ordering::Relaxed) {
+                locks::wait(&reader, Lock::Shared, (9, 1))?;
+            }
+            Ok(())
+        };
+        let round = |number: u64| {
+            locks::wait(&writer, Lock::Exclusive, (0, 1))?;
+            writer.write_all_at(&number.to_le_bytes(), number * 8)?;
+            locks::set(&writer, Lock::None, (0, 1))?;
+            locks::wait(&reader, Lock::Shared, (0, 1))?;
+            let read = number_at(&reader, number * 8).map_err(|error| anyhow!("record {number}: {error}"))?;
+            ensure!(read == number, "record {number} is {read}");
+            Ok(locks::set(&reader, Lock::None, (0, 1))?)
+        };
+        std::thread::scope(|scope| {
+            let bystander = scope.spawn(stand_by);
+            let read = (0..1_000).try_for_each(round);
+            is_over.store(true, Ordering::Relaxed);
+            bystander.join().map_err(|_| anyhow!("a thread panicked"))?.and(read)
+        })?;
+        drop(writer);
+        second.unmount()
+    });
+}
+
+#[test]
+fn a_former_owner_makes_no_program_of_root_s() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let second = cluster.second_mount("second", &[])?;
+        let here = cluster.mount().join("file");
+        fs::write(&here, "")?;
+        chown(&here, Some(USER), Some(USER))?;
+        chown(second.path().join("file"), Some(0), Some(0))?;
+        let ran = run(Command::new("chmod").arg("4777").arg(&here).uid(USER).gid(USER))?;
+        ensure!(ran.code == Some(1) && ran.stderr.contains("not permitted"), "{:?}: {}", ran.code, ran.stderr);
+        second.unmount()
     });
 }

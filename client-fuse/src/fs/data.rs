@@ -128,9 +128,7 @@ impl Fs {
             return done(Err(Errno::EROFS));
         }
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
-        if file.is_cached() {
-            self.pages.wrote(file.object.gfid);
-        }
+        self.pages.change(file.object.gfid, file.is_cached());
         let done = match file.is_cached() {
             true if write.is_append => self.dropping_pages(write.ino, done),
             false if !write.is_writeback => self.passing_pages(&write, file.object, done),

@@ -1,5 +1,6 @@
 //! Opening, closing and flushing files.
 
+use super::cached::Heard;
 use super::{Fs, Opened, Reply, Told, lock};
 use crate::tables::Asked;
 use crate::tables::handles::OpenFile;
@@ -43,7 +44,7 @@ impl Fs {
         lock(&self.tables).opens(&object.gfid);
         lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
-            return done(Ok(self.opened(caller, object, flags, 0)));
+            return done(Ok(self.opened(caller, object, flags, Heard::default())));
         }
         if !self.has_room_to_open() {
             return done(Err(Errno::ENFILE));
@@ -79,7 +80,7 @@ impl Fs {
                 lock(&fs.holds).opened(object);
                 fs.keep_file(&object, &mut reply);
                 fs.keep_content(caller, &reply, asked);
-                done(Ok(fs.opened(caller, object, flags, reply.others)));
+                done(Ok(fs.opened(caller, object, flags, fs.heard(&reply))));
             }
             Err(errno) => {
                 if errno == Errno::ESTALE {
@@ -110,11 +111,11 @@ impl Fs {
         has_room
     }
 
-    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32, others: u64) -> Opened {
+    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32, heard: Heard) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
         if file.is_cached() {
-            self.pages.opened(object.gfid, others);
+            self.pages.opened(object.gfid, heard);
         }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
         Opened { handle: lock(&self.files).open(file), file, is_read_only, keeps_pages: false }
@@ -153,7 +154,7 @@ impl Fs {
         let (fs, at, others) = (self.clone(), asked.at, reply.others);
         let with_handle = move |told: Result<Told, Errno>| match (told, object) {
             (Ok(told), Some(object)) => {
-                let opened = fs.opened(caller, object, flags, others);
+                let opened = fs.opened(caller, object, flags, Heard { others, is_size_told: true });
                 if opened.is_write_behind() {
                     let maker = (opened.handle, caller.pid);
                     lock(&fs.tables).made_file(told.ino, maker, told.attr.clone(), at);

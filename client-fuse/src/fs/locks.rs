@@ -6,6 +6,7 @@
 //! given back elsewhere: the kernel drops what may be old of the file before it is told, and what was told of other files of
 //! the directory holds no longer from the first lock on (see `tables`).
 
+use super::cached::Heard;
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;
 use brickfs_client::volume::Caller;
@@ -38,8 +39,8 @@ pub struct Locking {
     pub waits: bool,
 }
 
-/// An inode that has been locked, with its object and `FopReply::others` of that moment.
-type Locked = (u64, Option<(Gfid, u64)>);
+/// An inode that has been locked, with its object and what its home said of it then.
+type Locked = (u64, Option<(Gfid, Heard)>);
 
 /// Who may have locks, by inode: owners with the open file that they used last.
 #[derive(Default)]
@@ -127,8 +128,8 @@ impl Fs {
                     let idle = lock(&fs.holds).take_idle();
                     fs.send_releases(idle);
                 }
-                let stamp = reply.attr.map(|attr| (attr.gfid, reply.others));
-                fs.take_back(others, (ino, stamp), done);
+                let heard = reply.attr.as_ref().filter(|_| reply.others != 0).map(|attr| (attr.gfid, fs.heard(&reply)));
+                fs.take_back(others, (ino, heard), done);
             }
             Err(errno) => done(Err(errno)),
         });
@@ -137,26 +138,16 @@ impl Fs {
     /// Has the kernel drop what it knows of these files, then of the locked one, and tells who has got the lock.
     fn take_back(self: &Arc<Self>, mut others: Vec<ToldFile>, locked: Locked, done: Reply<()>) {
         let Some(other) = others.pop() else {
-            return self.take_back_locked(locked, done);
+            return match locked {
+                (ino, Some((gfid, heard))) => self.pages.refresh((ino, gfid), heard, move || done(Ok(()))),
+                (ino, None) => self.invalidations.ask_and(ino, Box::new(move || done(Ok(())))),
+            };
         };
         if let Some(name) = other.name {
             self.invalidations.ask_name(other.ino, (other.parent, name));
         }
         let fs = self.clone();
         self.invalidations.ask_and(other.ino, Box::new(move || fs.take_back(others, locked, done)));
-    }
-
-    /// Pages that lack nothing stay: they may be being written (see `pages`).
-    fn take_back_locked(self: &Arc<Self>, (ino, stamp): Locked, done: Reply<()>) {
-        if stamp.is_some_and(|(gfid, others)| self.pages.are_current(gfid, others)) {
-            return self.pages.drop_attributes(ino, move || done(Ok(())));
-        }
-        let fs = self.clone();
-        let then = move || {
-            stamp.into_iter().for_each(|(gfid, others)| fs.pages.dropped_after(gfid, others));
-            done(Ok(()));
-        };
-        self.invalidations.ask_and(ino, Box::new(then));
     }
 
     /// The first lock that is in the way of one.

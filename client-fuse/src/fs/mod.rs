@@ -8,6 +8,7 @@
 
 mod attrs;
 mod backend;
+mod cached;
 mod contents;
 mod data;
 mod dir_stream;
@@ -189,6 +190,9 @@ impl Fs {
             self.send_deferred();
         }
         self.note_changed_names(&fop);
+        if let Fop::Fallocate { object, .. } | Fop::CopyRange { object, .. } = &fop {
+            self.pages.change(object.gfid, false);
+        }
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
         let done = Box::new(move |reply| {
             if outdates {

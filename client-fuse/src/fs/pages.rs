@@ -5,17 +5,15 @@
 //! So the pages of such a write are dropped before it is answered, and attributes that may tell of it wait for that. Not those
 //! that answer a truncation: until then the kernel writes no page back, which a drop may wait for.
 //!
-//! The kernel drops a file's pages at each open, and is told to at each lock, for other mounts may have written it. That must not
-//! happen beside a write through those pages: the kernel lets go of a page before it sends what was written to it, so a read may
-//! overtake the write and bring the old page back, to be read again, and written back if it is mapped. So the pages of a file that
-//! is written here are kept for as long as its home says that nobody else has changed it (`FopReply::others`).
+//! What other mounts may have changed is dropped here, too, at a lock and at an open beside a writer (see `cached`).
 //!
 //! Dropping has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
 //! it waits for the lock of a file, which a write holds until it is answered.
 
+use super::cached::{Cached, Heard, Stale};
 use super::{Fs, Opened, Reply, Told, Writing, lock};
 use brickfs_client::volume::Caller;
-use brickfs_common::fop::{Fop, ObjectRef};
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::Gfid;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -26,19 +24,18 @@ pub type Span = (u64, u64);
 /// No page: the kernel takes a negative offset for that, and drops the attributes alone.
 const NO_PAGES: Span = (u64::MAX, 0);
 
-/// A file with descriptors that go through the kernel's pages.
-struct Cached {
-    opens: u32,
-    /// Through one of them, since the first was opened.
-    is_written: bool,
-    /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
-    others: u64,
+/// What a turn of the thread drops.
+enum Wanted {
+    Nothing,
+    Span(Span),
+    /// What is stale when its turn comes: one before it may have done it.
+    Stale(Gfid, Heard),
 }
 
 /// What waits for the thread. Each is the answer to a request that the kernel waits for, which bounds them.
 pub struct Dropping {
     ino: u64,
-    span: Option<Span>,
+    wanted: Wanted,
     then: Box<dyn FnOnce() + Send>,
 }
 
@@ -52,9 +49,9 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// A descriptor that goes through the kernel's pages was opened, with a reply that said this of others.
-    pub(super) fn opened(&self, gfid: Gfid, others: u64) {
-        lock(&self.cached).entry(gfid).or_insert(Cached { opens: 0, is_written: false, others }).opens += 1;
+    /// A descriptor that goes through the kernel's pages was opened.
+    pub(super) fn opened(&self, gfid: Gfid, heard: Heard) {
+        lock(&self.cached).entry(gfid).or_insert_with(|| Cached::new(heard)).opens += 1;
     }
 
     /// It was closed.
@@ -67,9 +64,9 @@ impl Pages {
         }
     }
 
-    /// It is written through.
-    pub(super) fn wrote(&self, gfid: Gfid) {
-        lock(&self.cached).entry(gfid).and_modify(|file| file.is_written = true);
+    /// This mount changes the contents of a file.
+    pub(super) fn change(&self, gfid: Gfid, is_through_pages: bool) {
+        lock(&self.cached).entry(gfid).and_modify(|file| file.change(is_through_pages));
     }
 
     /// Whether a write through the pages of a file may be on its way here.
@@ -77,20 +74,18 @@ impl Pages {
         lock(&self.cached).get(&gfid).is_some_and(|file| file.is_written)
     }
 
-    /// Whether a reply that says this of others says that the pages of a file lack nothing.
-    pub(super) fn are_current(&self, gfid: Gfid, others: u64) -> bool {
-        others != 0 && lock(&self.cached).get(&gfid).is_some_and(|file| file.others == others)
+    /// What the kernel may have wrong of a file.
+    fn stale(&self, gfid: Gfid, heard: Heard) -> Stale {
+        lock(&self.cached).get(&gfid).map_or(Stale::All, |file| file.stale(heard))
     }
 
-    /// All pages of a file were dropped after a reply that said this of others.
-    pub(super) fn dropped_after(&self, gfid: Gfid, others: u64) {
-        lock(&self.cached).entry(gfid).and_modify(|file| file.others = others);
-    }
-
-    /// Runs `then` when the kernel has dropped the attributes of an inode.
-    pub(super) fn drop_attributes(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
+    /// Runs `then` when the kernel has nothing of a file that is older than what was heard.
+    pub(super) fn refresh(&self, (ino, gfid): (u64, Gfid), heard: Heard, then: impl FnOnce() + Send + 'static) {
+        if self.stale(gfid, heard) == Stale::Nothing {
+            return then();
+        }
         *lock(&self.due).entry(ino).or_default() += 1;
-        self.send(Dropping { ino, span: Some(NO_PAGES), then: Box::new(then) });
+        self.send(Dropping { ino, wanted: Wanted::Stale(gfid, heard), then: Box::new(then) });
     }
 
     /// Runs `then` when the kernel shows no page of these bytes that is from before now.
@@ -99,7 +94,7 @@ impl Pages {
             return then();
         }
         *lock(&self.due).entry(ino).or_default() += 1;
-        self.send(Dropping { ino, span: Some(span), then: Box::new(then) });
+        self.send(Dropping { ino, wanted: Wanted::Span(span), then: Box::new(then) });
     }
 
     /// Whether pages of an inode are about to be dropped.
@@ -109,7 +104,11 @@ impl Pages {
 
     /// Runs `then` when the drops of an inode are done that were asked for until now.
     fn after_drops(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
-        if self.is_due(ino) { self.send(Dropping { ino, span: None, then: Box::new(then) }) } else { then() }
+        if self.is_due(ino) {
+            self.send(Dropping { ino, wanted: Wanted::Nothing, then: Box::new(then) })
+        } else {
+            then()
+        }
     }
 
     fn send(&self, dropping: Dropping) {
@@ -129,14 +128,24 @@ impl Pages {
     }
 
     /// Drops pages by `drop_pages`, which may sleep, and goes on with who waited for it.
-    pub fn perform(&self, Dropping { ino, span, then }: Dropping, drop_pages: impl FnOnce(u64, Span)) {
-        if let Some(span) = span {
-            drop_pages(ino, span);
-            if let Entry::Occupied(mut due) = lock(&self.due).entry(ino) {
-                *due.get_mut() -= 1;
-                if *due.get() == 0 {
-                    due.remove();
+    pub fn perform(&self, Dropping { ino, wanted, then }: Dropping, drop_pages: impl FnOnce(u64, Span)) {
+        match wanted {
+            Wanted::Nothing => return then(),
+            Wanted::Span(span) => drop_pages(ino, span),
+            Wanted::Stale(gfid, heard) => {
+                let stale = lock(&self.cached).get_mut(&gfid).map_or(Stale::All, |file| file.begin_drop(heard));
+                match stale {
+                    Stale::Nothing => {}
+                    Stale::Attributes => drop_pages(ino, NO_PAGES),
+                    Stale::All => drop_pages(ino, (0, 0)),
                 }
+                lock(&self.cached).entry(gfid).and_modify(|file| file.end_drop(heard, stale));
+            }
+        }
+        if let Entry::Occupied(mut due) = lock(&self.due).entry(ino) {
+            *due.get_mut() -= 1;
+            if *due.get() == 0 {
+                due.remove();
             }
         }
         then();
@@ -167,21 +176,25 @@ impl Fs {
             let Ok(opened) = opened else { return done(opened) };
             let object = opened.file.object;
             fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
-                let kept = Opened { keeps_pages: true, ..opened };
-                if fs.pages.are_current(object.gfid, reply.others) {
-                    return done(Ok(kept));
-                }
-                if reply.others == 0 || !fs.pages.is_written(object.gfid) {
+                let heard = fs.heard(&reply);
+                if heard.others == 0 || !fs.pages.is_written(object.gfid) {
                     return done(Ok(opened));
                 }
+                if fs.pages.stale(object.gfid, heard) != Stale::Nothing {
+                    // What the kernel asks for next must not be answered with what is older.
+                    lock(&fs.contents).forget(&object.gfid);
+                    lock(&fs.tables).changed(ino);
+                }
                 // Not by the kernel, which does not say when it is done: the next open may rely on it.
-                let theirs = fs.clone();
-                fs.pages.drop_then((ino, object.gfid), (0, 0), move || {
-                    theirs.pages.dropped_after(object.gfid, reply.others);
-                    done(Ok(kept));
-                });
+                fs.pages.refresh((ino, object.gfid), heard, move || done(Ok(Opened { keeps_pages: true, ..opened })));
             });
         })
+    }
+
+    /// What a reply says of its file.
+    pub(super) fn heard(&self, reply: &FopReply) -> Heard {
+        let is_size_told = reply.attr.as_ref().is_some_and(|attr| lock(&self.tables).is_size_told(attr));
+        Heard { others: reply.others, is_size_told }
     }
 
     /// Tells the kernel attributes once it has no page that they would make wrong.
@@ -208,7 +221,7 @@ mod tests {
             let sender = sender.clone();
             move || sender.send(event).unwrap()
         };
-        pages.opened(FILE.1, 0);
+        pages.opened(FILE.1, Heard::default());
         pages.drop_then(FILE, (100, 0), note("written"));
         pages.after_drops(FILE.0, note("attributes"));
         pages.after_drops(8, note("of another file"));

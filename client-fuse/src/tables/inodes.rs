@@ -14,7 +14,7 @@ pub const ROOT_INO: u64 = 1;
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// One object that the kernel knows. There may be millions: 72 bytes.
+/// One object that the kernel knows. There may be millions: 80 bytes.
 pub struct Inode {
     /// The object and its home.
     pub object: ObjectRef,
@@ -25,10 +25,14 @@ pub struct Inode {
     pub changed_at: u64,
     /// The newest ctime that the kernel was told, in nanoseconds.
     told_ctime_ns: i64,
+    /// The size that it was told last.
+    pub told_size: u64,
     /// When the facts below were asked for: milliseconds of the table's life, from 1; 0 if they do not hold.
     facts_ms: u32,
     has_capability: bool,
     has_acl: bool,
+    /// The kernel may have an access list of it that the name by which it is found now does not make it ask for again.
+    pub has_old_acl: bool,
     /// A file with several names.
     pub is_linked: bool,
     /// A file that was locked, or a directory with one.
@@ -48,7 +52,9 @@ impl Inode {
             name: DentryKey { parent: NO_DIRECTORY, hash: 0 },
             changed_at: 0,
             told_ctime_ns: i64::MIN,
+            told_size: 0,
             facts_ms: 0,
+            has_old_acl: false,
             has_capability: true,
             has_acl: true,
             is_linked: true,
@@ -72,6 +78,12 @@ impl Inode {
     /// Whether attributes with this ctime are no older than what the kernel was told.
     pub fn is_newest(&self, ctime: Timestamp) -> bool {
         nanoseconds(ctime) >= self.told_ctime_ns
+    }
+
+    /// It is found under a name, and has an access list now or not.
+    pub fn found_as(&mut self, name: DentryKey, has_acl: bool) {
+        let was_told = self.told_ctime_ns != i64::MIN;
+        self.has_old_acl = was_told && self.name != name && (self.has_acl || has_acl);
     }
 
     /// This mount changes it.

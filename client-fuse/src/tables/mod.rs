@@ -101,7 +101,11 @@ impl Tables {
     /// The kernel is about to be told of an object: for how long what was answered to a question holds. `name` led to it,
     /// if one did.
     pub fn tell(&mut self, ino: u64, attr: &Attr, name: Option<(u64, &[u8])>, asked: Asked, now: Instant) -> Duration {
-        let ttl = if gives_rights(attr) { Duration::ZERO } else { self.remaining(asked, now) };
+        let has_old_acl = self.inodes.get_mut(ino).is_some_and(|inode| {
+            inode.told_size = attr.size;
+            std::mem::take(&mut inode.has_old_acl)
+        });
+        let ttl = if gives_rights(attr) || has_old_acl { Duration::ZERO } else { self.remaining(asked, now) };
         let parent = name.map(|(parent, _)| parent).or_else(|| self.parent(ino));
         let Some(parent) = parent.filter(|_| attr.kind != Kind::Directory && !ttl.is_zero()) else { return ttl };
         if self.is_beside_locks(ino, parent) {
@@ -122,6 +126,7 @@ impl Tables {
             return Some((last.clone(), self.ttl));
         }
         let (attr, left) = self.fresh_attr(ino, now).map(|(attr, left)| (attr.clone(), left))?;
+        self.inodes.get_mut(ino)?.told_size = attr.size;
         if let Some(parent) = self.parent(ino).filter(|_| attr.kind != Kind::Directory) {
             self.told.note(ToldFile { parent, ino, name: None }, now, self.ttl);
         }
@@ -189,6 +194,11 @@ impl Tables {
         self.inodes.get(ino).is_none_or(|inode| inode.is_linked)
     }
 
+    /// Whether a file has the size that the kernel was told last.
+    pub fn is_size_told(&self, attr: &Attr) -> bool {
+        self.inodes.get(self.ino(&attr.gfid)).is_some_and(|inode| inode.told_size == attr.size)
+    }
+
     /// Whether attributes may be told to the kernel.
     pub fn is_current(&self, attr: &Attr, asked: Asked) -> bool {
         let inode = self.inodes.get(self.ino(&attr.gfid));
@@ -221,6 +231,7 @@ impl Tables {
     /// The kernel is told that a name leads to an object: counts its lookup. Answers the number.
     pub fn enter(&mut self, key: DentryKey, attr: &Attr, asked: Asked) -> u64 {
         let ino = self.inodes.count_lookup(ObjectRef { gfid: attr.gfid, home: attr.home });
+        self.inodes.get_mut(ino).into_iter().for_each(|inode| inode.found_as(key, attr.has_acl));
         self.inodes.learn(ino, attr, asked);
         self.made.tell(ino, attr);
         self.put_name(key, ino);

@@ -392,9 +392,10 @@ impl Host {
         };
         if !is_known && !hello.locks.is_empty() {
             let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
-            let mut homes = hello.open_objects.iter().map(|(object, _)| object.home);
-            if homes.any(|set| state.is_about_to_lead(self.node, set, epoch_of(set))) {
-                return Err("this node is about to lead a set of which the client may have locks".to_owned());
+            let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
+            let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
+            if locked.map(|(object, _)| object.home).any(|set| state.is_about_to_lead(self.node, set, epoch_of(set))) {
+                return Err("this node is about to lead a set of which the client has locks".to_owned());
             }
             // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
             welcome.locks_lost = true;

@@ -103,7 +103,7 @@ fn a_reply_names_the_loss_of_power_that_its_set_stands_on() {
     assert_eq!(hex(&none.encode_to_vec()), "");
     let reply = ServerMessage::Reply(FopReply { loss: u64::MAX - 1, others: u64::MAX - 2, ..FopReply::done(0) });
     let bytes = v1::Reply::from(reply.clone()).encode_to_vec();
-    assert_eq!(hex(&bytes), "8101feffffffffffffff");
+    assert_eq!(hex(&bytes), "8101feffffffffffffff9101fdffffffffffffff");
     assert_eq!(ServerMessage::try_from(v1::Reply::decode(&bytes[..]).unwrap()), Ok(reply));
 }
 

@@ -27,6 +27,9 @@ impl<S: BrickStore> Volume<S> {
         let (reply, inherits) = {
             let mut state = self.lock();
             let before = state.attr_at_home(object)?;
+            if set.perm.is_some() || set.uid.is_some() || set.gid.is_some() {
+                check_owner(&ask, &before)?;
+            }
             if before.kind == Kind::Directory && (set.perm.is_some() || set.gid.is_some()) {
                 state.check_untold(object)?;
             }
@@ -57,6 +60,9 @@ impl Volume<PosixStore> {
         let inherits = &name[..] == DEFAULT_ACL;
         let reply = {
             let mut state = self.lock();
+            if name.starts_with(b"system.posix_acl_") {
+                check_owner(&ask, &state.attr_at_home(object)?)?;
+            }
             if inherits {
                 state.check_untold(object)?;
             }
@@ -71,6 +77,13 @@ impl Volume<PosixStore> {
         }
         Ok(reply)
     }
+}
+
+/// The rights to what root owns are changed by root alone, as on NFS. A client's kernel judges by the owner that it has heard of
+/// last, however long ago: a former owner could make a program of root's. Of other owners nothing can be said here, for the root of a
+/// container has any number.
+fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Errno> {
+    if attr.uid == 0 && ask.uid != 0 { Err(Errno::EPERM) } else { Ok(()) }
 }
 
 /// What of a directory's attributes its children get.

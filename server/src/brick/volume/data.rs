@@ -171,6 +171,8 @@ impl State<PosixStore> {
         if offset.saturating_add(data.len() as u64) > FILE_SIZE_MAX {
             return Err(Errno::EFBIG);
         }
+        // Also where it fails: a part may stay.
+        self.clients.changers.note(asker.client, &object.gfid);
         let length = data.len() as u32;
         let step = Step::Write { gfid: object.gfid.0, offset, length, append: flags.append };
         let outcome = Outcome { written: Some((length, offset)), ..of(object) };

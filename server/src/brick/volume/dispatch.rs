@@ -165,6 +165,10 @@ impl Volume<PosixStore> {
             _ => {}
         }
         let mut state = self.lock();
+        if let Fop::Fallocate { object, .. } | Fop::CopyRange { object, .. } = fop {
+            // Also where it fails: a part may stay.
+            state.clients.changers.note(asker.client, &object.gfid);
+        }
         let result = match fop {
             Fop::GetAttr { object } => {
                 state.get_attr(request, *object).map(|reply| state.with_others(asker.client, reply))

@@ -1,0 +1,129 @@
+//! Whether what the kernel has cached of an open file is to be dropped at an open or a lock. No I/O.
+//!
+//! It is if others may have changed the file, and no more often, for a drop does harm beside other programs:
+//!
+//! - The kernel lets go of a page before it sends what was written to it. A read may overtake the write and bring the old page
+//!   back, to be read again, and written back if it is mapped.
+//! - It throws away attributes that are on their way, and who has asked for them goes on with the old size.
+//!
+//! So a drop beside a writer may itself leave a wrong page. So may a write behind an end that the kernel believes in and that
+//! is not the file's any more: it fills the gap with zeros. From then on the file is in doubt, and is dropped after own writes, too.
+
+/// What the home of a file has said of it at an open or a lock.
+#[derive(Clone, Copy, Default)]
+pub struct Heard {
+    /// `FopReply::others`; 0 if it is not known.
+    pub others: u64,
+    /// Its size is the one that the kernel was told last.
+    pub is_size_told: bool,
+}
+
+/// What is to be dropped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stale {
+    Nothing,
+    Attributes,
+    All,
+}
+
+/// A file with descriptors that go through the kernel's pages.
+pub struct Cached {
+    /// How many.
+    pub opens: u32,
+    /// Through one of them, since the first was opened.
+    pub is_written: bool,
+    /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
+    others: u64,
+    /// An open drops the pages alone.
+    has_old_attributes: bool,
+    is_in_doubt: bool,
+    /// By this mount in any way, since the last drop began.
+    is_changed: bool,
+}
+
+impl Cached {
+    /// The kernel is about to drop its pages for the first open.
+    pub fn new(Heard { others, is_size_told }: Heard) -> Cached {
+        Cached {
+            opens: 0,
+            is_written: false,
+            others,
+            has_old_attributes: true,
+            is_in_doubt: !is_size_told,
+            is_changed: false,
+        }
+    }
+
+    /// This mount changes its contents.
+    pub fn change(&mut self, is_through_pages: bool) {
+        (self.is_changed, self.is_written) = (true, self.is_written || is_through_pages);
+    }
+
+    /// What may be wrong, by what was heard.
+    pub fn stale(&self, heard: Heard) -> Stale {
+        if heard.others == 0 || heard.others != self.others || self.is_in_doubt && self.is_changed {
+            return Stale::All;
+        }
+        if self.has_old_attributes { Stale::Attributes } else { Stale::Nothing }
+    }
+
+    /// The same, and it is dropped now; one drop at a time.
+    pub fn begin_drop(&mut self, heard: Heard) -> Stale {
+        let stale = self.stale(heard);
+        if stale == Stale::All {
+            (self.others, self.is_changed) = (0, false);
+        }
+        stale
+    }
+
+    /// That drop is done.
+    pub fn end_drop(&mut self, heard: Heard, dropped: Stale) {
+        self.has_old_attributes &= dropped == Stale::Nothing;
+        if dropped == Stale::All {
+            (self.others, self.is_in_doubt) = (heard.others, self.is_written || !heard.is_size_told);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn heard(others: u64) -> Heard {
+        Heard { others, is_size_told: true }
+    }
+
+    fn refresh(file: &mut Cached, heard: Heard) -> Stale {
+        let stale = file.begin_drop(heard);
+        assert_eq!(file.stale(heard), stale, "nobody goes on before it is done");
+        file.end_drop(heard, stale);
+        stale
+    }
+
+    #[test]
+    fn own_writes_drop_nothing_until_a_drop_has_run_beside_them() {
+        let mut file = Cached::new(heard(1));
+        file.change(true);
+        assert_eq!([1, 1].map(|others| refresh(&mut file, heard(others))), [Stale::Attributes, Stale::Nothing]);
+        file.change(true);
+        let stale = [1, 3, 3].map(|others| refresh(&mut file, heard(others)));
+        assert_eq!(stale, [Stale::Nothing, Stale::All, Stale::Nothing]);
+        file.change(true);
+        assert_eq!([3, 3].map(|others| refresh(&mut file, heard(others))), [Stale::All, Stale::Nothing]);
+    }
+
+    #[test]
+    fn a_change_beside_an_end_that_has_moved_is_not_kept() {
+        let mut file = Cached::new(heard(1));
+        let grown = Heard { others: 3, is_size_told: false };
+        assert_eq!(refresh(&mut file, grown), Stale::All);
+        file.change(false);
+        assert_eq!(refresh(&mut file, heard(3)), Stale::All);
+    }
+
+    #[test]
+    fn what_nobody_has_vouched_for_is_dropped() {
+        let mut file = Cached::new(Heard::default());
+        assert_eq!([0, 0].map(|others| refresh(&mut file, heard(others))), [Stale::All; 2]);
+    }
+}
