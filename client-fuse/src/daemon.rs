@@ -2,7 +2,7 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::fs::Fs;
+use crate::fs::{Fs, Order};
 use crate::kernel_mount::{KernelOptions, change_flags, start_session};
 use crate::reach;
 use crate::shifts::Shifts;
@@ -199,7 +199,14 @@ fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<(
     let droppings = fs.pages.connect();
     let run = move || {
         for dropping in droppings {
-            fs.pages.perform(dropping, |ino, span| drop_pages(&notifier, ino, span));
+            fs.pages.perform(dropping, |ino, order| match order {
+                Order::Drop(span) => drop_pages(&notifier, ino, span),
+                Order::Store(offset, byte) => {
+                    if let Err(error) = notifier.store(fuser::INodeNo(ino), offset, &[byte]) {
+                        tracing::warn!(ino, "the kernel does not know yet that a file has grown: {error}");
+                    }
+                }
+            });
         }
     };
     std::thread::Builder::new().name("brickfs-pages".into()).spawn(run).context("no thread for the kernel's cache")?;

@@ -6,6 +6,7 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::mapping::Mapping;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{run, shell};
 use std::fs::{self, File};
@@ -58,6 +59,8 @@ fn a_writer_reads_what_it_wrote_while_others_open_and_lock_the_file() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let path = cluster.mount().join("file");
+        // The second open does not ask the brick.
+        drop(open(&path)?);
         let (file, is_over) = (open(&path)?, AtomicBool::new(false));
         file.write_all_at(&[0; 8192], 0)?;
         let disturb = |locks: bool| -> anyhow::Result<()> {
@@ -179,6 +182,29 @@ fn a_former_owner_makes_no_program_of_root_s() {
         chown(second.path().join("file"), Some(0), Some(0))?;
         let ran = run(Command::new("chmod").arg("4777").arg(&here).uid(USER).gid(USER))?;
         ensure!(ran.code == Some(1) && ran.stderr.contains("not permitted"), "{:?}: {}", ran.code, ran.stderr);
+        second.unmount()
+    });
+}
+
+#[test]
+fn who_gets_a_lock_writes_into_what_the_file_has_grown_by_without_asking_for_its_size() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let second = cluster.second_mount("second", &[])?;
+        let there = second.path().join("file");
+        let here = open(&cluster.mount().join("file"))?;
+        here.write_all_at(b"aaaa", 0).and_then(|()| here.sync_all())?;
+        let mut mapping = Mapping::of(&here, 4096, true)?;
+        ensure!(mapping.get(0) == b'a');
+        open(&there)?.write_all_at(b"bbbb", 4)?;
+        locks::wait(&here, Lock::Exclusive, (0, 0))?;
+        mapping.set(5, b'X');
+        mapping.sync()?;
+        here.write_all_at(b"cccc", 8)?;
+        ensure!(number_at(&here, 4)?.to_le_bytes() == *b"bXbbcccc");
+        drop((mapping, here));
+        let found = fs::read_to_string(&there).at(&there)?;
+        ensure!(found.starts_with("aaaabXbb"), "{found:?}");
         second.unmount()
     });
 }

@@ -165,10 +165,10 @@ impl Fs {
         let (ino, end) = (write.ino, write.offset.saturating_add(write.data.len() as u64));
         let actions = writes.push(write, now);
         drop(writes);
-        if is_through {
-            lock(&self.tables).changed(ino)
-        } else {
-            lock(&self.tables).wrote(ino, end)
+        {
+            let mut tables = lock(&self.tables);
+            tables.reaches(ino, end);
+            if is_through { tables.changed(ino) } else { tables.wrote(ino, end) }
         }
         self.perform(actions);
     }

@@ -1,8 +1,8 @@
 //! Opening, closing and flushing files.
 
-use super::cached::Heard;
 use super::{Fs, Opened, Reply, Told, lock};
 use crate::tables::Asked;
+use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -44,7 +44,7 @@ impl Fs {
         lock(&self.tables).opens(&object.gfid);
         lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
-            return done(Ok(self.opened(caller, object, flags, Heard::default())));
+            return done(Ok(self.opened(caller, object, flags)));
         }
         if !self.has_room_to_open() {
             return done(Err(Errno::ENFILE));
@@ -78,9 +78,11 @@ impl Fs {
             Ok(_) => {
                 fs.learn(reply.attr.as_ref(), asked);
                 lock(&fs.holds).opened(object);
+                let heard = fs.heard(&reply);
+                lock(&fs.holds).hear(object.gfid, heard);
                 fs.keep_file(&object, &mut reply);
                 fs.keep_content(caller, &reply, asked);
-                done(Ok(fs.opened(caller, object, flags, fs.heard(&reply))));
+                done(Ok(fs.opened(caller, object, flags)));
             }
             Err(errno) => {
                 if errno == Errno::ESTALE {
@@ -96,8 +98,14 @@ impl Fs {
         let Some(attr) = reply.attr.as_ref().filter(|_| reply.opened) else { return };
         let object = ObjectRef { gfid: attr.gfid, home: attr.home };
         let due = lock(&self.holds).opened_ahead(object, Instant::now());
+        self.hear_with_entry(object, reply);
         self.keep_file(&object, reply);
         self.send_releases(due);
+    }
+
+    /// A reply has opened a file, and the kernel is about to be told its attributes.
+    fn hear_with_entry(&self, object: ObjectRef, reply: &FopReply) {
+        lock(&self.holds).hear(object.gfid, Heard { others: reply.others, is_size_told: true });
     }
 
     /// Whether another object may be open; ends the holds if not.
@@ -111,10 +119,11 @@ impl Fs {
         has_room
     }
 
-    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32, heard: Heard) -> Opened {
+    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
         if file.is_cached() {
+            let heard = lock(&self.holds).heard(&object.gfid);
             self.pages.opened(object.gfid, heard);
         }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
@@ -150,11 +159,12 @@ impl Fs {
         let object = object.filter(|_| reply.result.is_ok());
         if let Some(object) = object {
             lock(&self.holds).opened(object);
+            self.hear_with_entry(object, &reply);
         }
-        let (fs, at, others) = (self.clone(), asked.at, reply.others);
+        let (fs, at) = (self.clone(), asked.at);
         let with_handle = move |told: Result<Told, Errno>| match (told, object) {
             (Ok(told), Some(object)) => {
-                let opened = fs.opened(caller, object, flags, Heard { others, is_size_told: true });
+                let opened = fs.opened(caller, object, flags);
                 if opened.is_write_behind() {
                     let maker = (opened.handle, caller.pid);
                     lock(&fs.tables).made_file(told.ino, maker, told.attr.clone(), at);

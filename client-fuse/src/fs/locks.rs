@@ -6,9 +6,9 @@
 //! given back elsewhere: the kernel drops what may be old of the file before it is told, and what was told of other files of
 //! the directory holds no longer from the first lock on (see `tables`).
 
-use super::cached::Heard;
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;
+use crate::tables::cached::Heard;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::errno::Errno;
@@ -128,8 +128,11 @@ impl Fs {
                     let idle = lock(&fs.holds).take_idle();
                     fs.send_releases(idle);
                 }
-                let heard = reply.attr.as_ref().filter(|_| reply.others != 0).map(|attr| (attr.gfid, fs.heard(&reply)));
-                fs.take_back(others, (ino, heard), done);
+                let Some(attr) = reply.attr.as_ref().filter(|_| reply.others != 0) else {
+                    return fs.take_back(others, (ino, None), done);
+                };
+                let done = fs.telling_end(caller, (ino, handle), (attr.gfid, attr.size), done);
+                fs.take_back(others, (ino, Some((attr.gfid, fs.heard(&reply)))), done);
             }
             Err(errno) => done(Err(errno)),
         });

@@ -8,7 +8,6 @@
 
 mod attrs;
 mod backend;
-mod cached;
 mod contents;
 mod data;
 mod dir_stream;
@@ -47,6 +46,7 @@ use listing::OpenDir;
 pub use listing::{Item, Listing};
 use locks::LockOwners;
 pub use locks::Locking;
+pub use pages::Order;
 use pages::Pages;
 pub use ranges::End;
 use std::sync::atomic::AtomicBool;
@@ -190,8 +190,11 @@ impl Fs {
             self.send_deferred();
         }
         self.note_changed_names(&fop);
-        if let Fop::Fallocate { object, .. } | Fop::CopyRange { object, .. } = &fop {
+        if let Fop::Fallocate { object, offset, length, .. } | Fop::CopyRange { object, offset, length, .. } = &fop {
             self.pages.change(object.gfid, false);
+            let mut tables = lock(&self.tables);
+            let ino = tables.ino(&object.gfid);
+            tables.reaches(ino, offset.saturating_add(*length));
         }
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
         let done = Box::new(move |reply| {

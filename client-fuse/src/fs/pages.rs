@@ -5,16 +5,18 @@
 //! So the pages of such a write are dropped before it is answered, and attributes that may tell of it wait for that. Not those
 //! that answer a truncation: until then the kernel writes no page back, which a drop may wait for.
 //!
-//! What other mounts may have changed is dropped here, too, at a lock and at an open beside a writer (see `cached`).
+//! What other mounts may have changed is dropped here, too, at a lock and at an open beside a writer (see `tables::cached`).
 //!
 //! Dropping has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
 //! it waits for the lock of a file, which a write holds until it is answered.
 
-use super::cached::{Cached, Heard, Stale};
 use super::{Fs, Opened, Reply, Told, Writing, lock};
+use crate::tables::cached::{Cached, Heard, Stale};
 use brickfs_client::volume::Caller;
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::Gfid;
+use bytes::Bytes;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
@@ -24,12 +26,23 @@ pub type Span = (u64, u64);
 /// No page: the kernel takes a negative offset for that, and drops the attributes alone.
 const NO_PAGES: Span = (u64::MAX, 0);
 
-/// What a turn of the thread drops.
+/// What the kernel is told of an inode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// To drop these pages, and its attributes.
+    Drop(Span),
+    /// That it has this byte at this offset, and so reaches that far.
+    Store(u64, u8),
+}
+
+/// What a turn of the thread tells the kernel.
 enum Wanted {
     Nothing,
     Span(Span),
     /// What is stale when its turn comes: one before it may have done it.
     Stale(Gfid, Heard),
+    /// What this says when its turn comes.
+    Asked(Box<dyn FnOnce() -> Option<Order> + Send>),
 }
 
 /// What waits for the thread. Each is the answer to a request that the kernel waits for, which bounds them.
@@ -127,17 +140,23 @@ impl Pages {
         droppings
     }
 
-    /// Drops pages by `drop_pages`, which may sleep, and goes on with who waited for it.
-    pub fn perform(&self, Dropping { ino, wanted, then }: Dropping, drop_pages: impl FnOnce(u64, Span)) {
+    /// Tells the kernel by `tell`, which may sleep, and goes on with who waited for it.
+    pub fn perform(&self, Dropping { ino, wanted, then }: Dropping, tell: impl FnOnce(u64, Order)) {
         match wanted {
             Wanted::Nothing => return then(),
-            Wanted::Span(span) => drop_pages(ino, span),
+            Wanted::Span(span) => tell(ino, Order::Drop(span)),
+            Wanted::Asked(ask) => {
+                if let Some(order) = ask() {
+                    tell(ino, order);
+                }
+                return then();
+            }
             Wanted::Stale(gfid, heard) => {
                 let stale = lock(&self.cached).get_mut(&gfid).map_or(Stale::All, |file| file.begin_drop(heard));
                 match stale {
                     Stale::Nothing => {}
-                    Stale::Attributes => drop_pages(ino, NO_PAGES),
-                    Stale::All => drop_pages(ino, (0, 0)),
+                    Stale::Attributes => tell(ino, Order::Drop(NO_PAGES)),
+                    Stale::All => tell(ino, Order::Drop((0, 0))),
                 }
                 lock(&self.cached).entry(gfid).and_modify(|file| file.end_drop(heard, stale));
             }
@@ -191,9 +210,48 @@ impl Fs {
         })
     }
 
+    /// Answers a lock on a file of this size when the kernel knows that it has grown. It asks by itself before a read, but not
+    /// before a write, a sendfile(2) or the use of a mapping, and has zeros or SIGBUS for what is behind the end that it knows.
+    /// It can be told a size in one way alone: with the last byte.
+    pub(super) fn telling_end(
+        self: &Arc<Self>,
+        caller: Caller,
+        (ino, handle): (u64, u64),
+        (gfid, size): (Gfid, u64),
+        done: Reply<()>,
+    ) -> Reply<()> {
+        let fs = self.clone();
+        Box::new(move |locked| {
+            let told = lock(&fs.tables).told_size(&gfid);
+            // Where no other mount has had a hand in it the kernel knows better, and may have a newer byte.
+            let is_in_doubt = lock(&fs.pages.cached).get(&gfid).is_some_and(|file| file.is_in_doubt);
+            if !is_in_doubt || told.is_none_or(|told| told >= size) {
+                return done(locked);
+            }
+            let theirs = fs.clone();
+            let store = move |last: Result<Bytes, Errno>| {
+                let (fs, last) = (theirs.clone(), last.ok().and_then(|last| last.first().copied()));
+                let ask = move || {
+                    let mut tables = lock(&fs.tables);
+                    // Else it has asked meanwhile, or the file was changed here: the byte may be old.
+                    let byte = last.filter(|_| tables.told_size(&gfid) == told)?;
+                    tables.reaches(ino, size);
+                    Some(Order::Store(size - 1, byte))
+                };
+                theirs.pages.send(Dropping {
+                    ino,
+                    wanted: Wanted::Asked(Box::new(ask)),
+                    then: Box::new(move || done(locked)),
+                });
+            };
+            fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+        })
+    }
+
     /// What a reply says of its file.
     pub(super) fn heard(&self, reply: &FopReply) -> Heard {
-        let is_size_told = reply.attr.as_ref().is_some_and(|attr| lock(&self.tables).is_size_told(attr));
+        let is_size_told =
+            reply.attr.as_ref().is_some_and(|attr| lock(&self.tables).told_size(&attr.gfid) == Some(attr.size));
         Heard { others: reply.others, is_size_told }
     }
 
@@ -226,8 +284,8 @@ mod tests {
         pages.after_drops(FILE.0, note("attributes"));
         pages.after_drops(8, note("of another file"));
         for dropping in droppings.try_iter() {
-            pages.perform(dropping, |ino, span| {
-                assert_eq!((ino, span), (FILE.0, (100, 0)));
+            pages.perform(dropping, |ino, order| {
+                assert_eq!((ino, order), (FILE.0, Order::Drop((100, 0))));
                 note("dropped")();
             });
         }

@@ -4,6 +4,7 @@
 //!
 //! A hold ends before this mount removes or replaces the object's name, so that its space is free at once.
 
+use super::cached::Heard;
 use crate::local_file::LocalFile;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -24,6 +25,8 @@ struct Held {
     brick_opens: u32,
     /// The brick's file, where it is on this machine.
     local: Option<Arc<LocalFile>>,
+    /// What the brick said of it when it opened it last.
+    heard: Heard,
     /// Descriptors here.
     handles: u32,
     /// When the last descriptor was closed.
@@ -72,7 +75,8 @@ impl Holds {
 
     /// The brick has opened an object for a descriptor.
     pub fn opened(&mut self, object: ObjectRef) {
-        let new = Held { object, brick_opens: 0, local: None, handles: 0, idle_since: None, is_queued: false };
+        let heard = Heard::default();
+        let new = Held { object, heard, brick_opens: 0, local: None, handles: 0, idle_since: None, is_queued: false };
         let held = self.held.entry(object.gfid).or_insert(new);
         held.brick_opens += 1;
         held.handles += 1;
@@ -83,6 +87,16 @@ impl Holds {
     pub fn opened_ahead(&mut self, object: ObjectRef, now: Instant) -> Releases {
         self.opened(object);
         self.closed(&object.gfid, now)
+    }
+
+    /// The brick has said this of an object that it has opened.
+    pub fn hear(&mut self, gfid: Gfid, heard: Heard) {
+        self.held.entry(gfid).and_modify(|held| held.heard = heard);
+    }
+
+    /// What it said last. That may be old, and then looks like a change by others.
+    pub fn heard(&self, gfid: &Gfid) -> Heard {
+        self.held.get(gfid).map(|held| held.heard).unwrap_or_default()
     }
 
     /// The brick has passed the object's file. It is kept for as long as the object is.

@@ -25,7 +25,7 @@ pub struct Inode {
     pub changed_at: u64,
     /// The newest ctime that the kernel was told, in nanoseconds.
     told_ctime_ns: i64,
-    /// The size that it was told last.
+    /// The size that it was told last, or that own writes have made of it.
     pub told_size: u64,
     /// When the facts below were asked for: milliseconds of the table's life, from 1; 0 if they do not hold.
     facts_ms: u32,

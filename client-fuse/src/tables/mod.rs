@@ -11,6 +11,7 @@
 //! file nothing that is told of other files holds for any time.
 
 mod attrs;
+pub mod cached;
 mod habits;
 pub mod handles;
 pub mod holds;
@@ -194,9 +195,16 @@ impl Tables {
         self.inodes.get(ino).is_none_or(|inode| inode.is_linked)
     }
 
-    /// Whether a file has the size that the kernel was told last.
-    pub fn is_size_told(&self, attr: &Attr) -> bool {
-        self.inodes.get(self.ino(&attr.gfid)).is_some_and(|inode| inode.told_size == attr.size)
+    /// The size that the kernel has of a file, unless it has thrown away what it was told.
+    pub fn told_size(&self, gfid: &Gfid) -> Option<u64> {
+        self.inodes.get(self.ino(gfid)).map(|inode| inode.told_size)
+    }
+
+    /// The kernel takes a file to reach so far at least.
+    pub fn reaches(&mut self, ino: u64, end: u64) {
+        if let Some(inode) = self.inodes.get_mut(ino) {
+            inode.told_size = inode.told_size.max(end);
+        }
     }
 
     /// Whether attributes may be told to the kernel.

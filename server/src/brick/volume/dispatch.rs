@@ -206,6 +206,7 @@ impl Volume<PosixStore> {
                 let found = self.lookup(ask, parent, &name).await?;
                 let mut state = self.lock();
                 let reply = state.open_found(&ask, found);
+                let reply = if reply.opened { state.with_others(ask.asker.client, reply) } else { reply };
                 Ok(if wants_content && reply.opened { state.with_content(&ask, reply) } else { reply })
             }
             Fop::SetXattr { object, name, value, flags } => {

@@ -36,7 +36,8 @@ pub struct Cached {
     others: u64,
     /// An open drops the pages alone.
     has_old_attributes: bool,
-    is_in_doubt: bool,
+    /// See the file's head.
+    pub is_in_doubt: bool,
     /// By this mount in any way, since the last drop began.
     is_changed: bool,
 }
