@@ -2,7 +2,7 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::fs::{Fs, Order};
+use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order};
 use crate::kernel_mount::{KernelOptions, change_flags, start_session};
 use crate::reach;
 use crate::shifts::Shifts;
@@ -163,17 +163,19 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
     Ok((session, volume, fs))
 }
 
-/// Tells the kernel to drop the pages of inodes whose writes failed or that are locked. This may wait for a page that is
-/// being read through this mount, hence a thread of its own.
+/// Tells the kernel what `fs::invalidations` asks for, on a thread of its own.
 fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier, device: File) -> anyhow::Result<()> {
     let run = move || {
-        while let Some((ino, then)) = fs.invalidations.next() {
+        while let Some((ino, wanted)) = fs.invalidations.next() {
             for (parent, name) in fs.invalidations.names_of(ino) {
                 // An error says that it has forgotten the name by itself.
                 let _ = (&device).write(&expiry_of(parent, &name));
             }
-            drop_pages(&notifier, ino, (0, 0));
-            then.into_iter().for_each(|then| then());
+            drop_pages(&notifier, ino, if wanted.has_pages { ALL_PAGES } else { NO_PAGES });
+            if wanted.has_pages {
+                fs.note_dropped(ino);
+            }
+            wanted.then.into_iter().for_each(|then| then());
         }
     };
     std::thread::Builder::new().name("brickfs-inval".into()).spawn(run).context("no thread for the kernel's cache")?;
@@ -196,10 +198,10 @@ fn expiry_of(parent: u64, name: &[u8]) -> Vec<u8> {
 
 /// Drops the pages that writes pass (`fs::pages`), on a thread of its own too. The thread ends with the process.
 fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
-    let droppings = fs.pages.connect();
+    let turns = fs.pages.connect();
     let run = move || {
-        for dropping in droppings {
-            fs.pages.perform(dropping, |ino, order| match order {
+        for turn in turns {
+            turn(&fs.pages, &|ino, order| match order {
                 Order::Drop(span) => drop_pages(&notifier, ino, span),
                 Order::Store(offset, byte) => {
                     if let Err(error) = notifier.store(fuser::INodeNo(ino), offset, &[byte]) {

@@ -196,6 +196,8 @@ fn who_gets_a_lock_sees_all_that_was_written_under_it_before() {
         const TURNS: u64 = 400;
         let (_cluster, other, ours, theirs) = two_mounts(case)?;
         ours.write_all_at(&[0; 8192], 0)?;
+        // It is under no lock, and the other mount may be the first to get one.
+        ours.sync_all()?;
         let third = open(&other.path().join("file"))?;
         let count_up = |file: &File| -> anyhow::Result<()> {
             for turn in 0..TURNS {
@@ -213,7 +215,9 @@ fn who_gets_a_lock_sees_all_that_was_written_under_it_before() {
             Ok(())
         };
         let results = std::thread::scope(|scope| {
-            let threads = [&ours, &theirs, &third].map(|file| scope.spawn(|| count_up(file)));
+            // Who fails under the lock must not keep the others waiting.
+            let run = |file: &File| count_up(file).inspect_err(|_| drop(file.unlock()));
+            let threads = [&ours, &theirs, &third].map(|file| scope.spawn(move || run(file)));
             threads.map(|thread| thread.join())
         });
         for result in results {

@@ -116,6 +116,17 @@ fn an_open_and_a_lock_beside_a_writer_see_what_another_mount_wrote() {
 }
 
 #[test]
+fn more_direct_writes_than_the_kernel_sends_at_once_go_on_beside_a_reader() {
+    case(&[Need::Root, Need::Fuse, Need::Program("fio")], |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let line = r#"cd "$1" && head -c 8M /dev/zero > file && exec 3< file &&
+            timeout -s KILL 30 fio --filename=file --size=8M --runtime=3 --time_based --name=reader --rw=read --bs=128k \
+            --name=writer --rw=randwrite --bs=4k --ioengine=libaio --direct=1 --iodepth=512"#;
+        shell(line, &[&cluster.mount()])?.ok().map(drop)
+    });
+}
+
+#[test]
 fn a_lock_takes_nothing_away_that_is_mounted_beside_its_file() {
     case(&[Need::Root, Need::Fuse, Need::Program("flock")], |case| {
         let cluster = Cluster::in_memory(case)?;

@@ -3,7 +3,7 @@
 mod convert;
 mod replies;
 
-use crate::fs::{Creating, End, Fs, Locking, Writing};
+use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Locking, Writing};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
@@ -27,8 +27,6 @@ use std::time::{Duration, SystemTime};
 
 /// Readahead asked of the kernel in bytes.
 const READAHEAD_BYTES: u32 = 1 << 20;
-/// Requests that the kernel may have in the background.
-const BACKGROUND_MAX: u16 = 128;
 
 /// A mounted volume.
 pub struct Mount {

@@ -84,6 +84,9 @@ impl Fs {
                 if let Some(cut) = cut {
                     fs.note_unsynced(cut, &reply);
                 }
+                if let (Some(size), Ok(_)) = (set.size, &reply.result) {
+                    lock(&fs.tables).reaches(ino, size);
+                }
                 fs.tell_attr(ino, reply, asked, done);
             });
         };

@@ -128,10 +128,9 @@ impl Fs {
             return done(Err(Errno::EROFS));
         }
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
-        self.pages.change(file.object.gfid, file.is_cached());
         let done = match file.is_cached() {
             true if write.is_append => self.dropping_pages(write.ino, done),
-            false if !write.is_writeback => self.passing_pages(&write, file.object, done),
+            false if !write.is_writeback => self.passing_pages(&write, file, done),
             true | false => done,
         };
         let is_through = write.is_append || file.append || file.direct || file.sync || write.is_writeback;
@@ -165,6 +164,8 @@ impl Fs {
         let (ino, end) = (write.ino, write.offset.saturating_add(write.data.len() as u64));
         let actions = writes.push(write, now);
         drop(writes);
+        // Not before: reads wait for it from here on, and a drop until then may bring an old page back.
+        self.pages.change(file.object.gfid, file.is_cached());
         {
             let mut tables = lock(&self.tables);
             tables.reaches(ino, end);

@@ -124,7 +124,9 @@ impl Fs {
         let file = OpenFile::new(object, flags, caller.unattended());
         if file.is_cached() {
             let heard = lock(&self.holds).heard(&object.gfid);
-            self.pages.opened(object.gfid, heard);
+            if self.pages.opened(object.gfid, heard) {
+                lock(&self.tables).trust_size(&object.gfid);
+            }
         }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
         Opened { handle: lock(&self.files).open(file), file, is_read_only, keeps_pages: false }

@@ -1,11 +1,21 @@
-//! Inodes whose pages the kernel must drop: a write that it believes written has failed. Telling it may
-//! wait for a page that is being read through this very mount, so a thread that serves nothing does it.
+//! Inodes whose pages the kernel must drop, as when a write that it believes written has failed, and those beside a lock, whose
+//! names and attributes it must. Telling it may wait for a page or a directory that is being read through this very mount, so a thread
+//! that serves nothing does it.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// Runs once the pages are dropped.
+/// Runs once the kernel was told.
 pub type Dropped = Box<dyn FnOnce() + Send>;
+
+/// What is wanted of an inode, whose attributes go in any case.
+#[derive(Default)]
+pub struct Wanted {
+    /// Its pages go, too.
+    pub has_pages: bool,
+    /// Who waits for it.
+    pub then: Vec<Dropped>,
+}
 
 /// A directory and a name in it.
 pub type NameIn = (u64, Box<[u8]>);
@@ -14,7 +24,7 @@ pub type NameIn = (u64, Box<[u8]>);
 struct State {
     /// Names that lead to an inode and are to be looked up again.
     names: BTreeMap<u64, Vec<NameIn>>,
-    wanted: BTreeMap<u64, Vec<Dropped>>,
+    wanted: BTreeMap<u64, Wanted>,
     is_over: bool,
 }
 
@@ -27,20 +37,20 @@ pub struct Invalidations {
 }
 
 impl Invalidations {
-    /// Asks for an inode.
+    /// Asks for the pages of an inode.
     pub fn ask(&self, ino: u64) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).wanted.entry(ino).or_default();
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).wanted.entry(ino).or_default().has_pages = true;
         self.changed.notify_one();
     }
 
-    /// Asks for an inode, and for `then` to run after it. Without a kernel to tell it runs now.
-    pub fn ask_and(&self, ino: u64, then: Dropped) {
+    /// Asks for its attributes, and for `then` to run after it. Without a kernel to tell it runs now.
+    pub fn ask_attributes(&self, ino: u64, then: Dropped) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.is_over {
             drop(state);
             return then();
         }
-        state.wanted.entry(ino).or_default().push(then);
+        state.wanted.entry(ino).or_default().then.push(then);
         self.changed.notify_one();
     }
 
@@ -54,8 +64,8 @@ impl Invalidations {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).names.remove(&ino).unwrap_or_default()
     }
 
-    /// Waits for the next inode, with what is to be run after it; `None` when the mount is over.
-    pub fn next(&self) -> Option<(u64, Vec<Dropped>)> {
+    /// Waits for the next inode; `None` when the mount is over.
+    pub fn next(&self) -> Option<(u64, Wanted)> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if state.is_over {
@@ -77,7 +87,7 @@ impl Invalidations {
             std::mem::take(&mut state.wanted)
         };
         self.changed.notify_all();
-        left.into_values().flatten().for_each(|then| then());
+        left.into_values().flat_map(|wanted| wanted.then).for_each(|then| then());
     }
 }
 
@@ -98,17 +108,17 @@ mod tests {
             })
         };
         wanted.ask(7);
-        wanted.ask_and(7, run());
-        wanted.ask_and(7, run());
+        wanted.ask_attributes(7, run());
+        wanted.ask_attributes(7, run());
         wanted.ask(3);
-        let next = || wanted.next().map(|(ino, then)| (ino, then.into_iter().map(|then| then()).count()));
+        let next = || wanted.next().map(|(ino, due)| (ino, due.then.into_iter().map(|then| then()).count()));
         assert_eq!((next(), next()), (Some((3, 0)), Some((7, 2))));
         wanted.ask(7);
         assert_eq!(next(), Some((7, 0)));
-        wanted.ask_and(7, run());
+        wanted.ask_attributes(7, run());
         wanted.end();
         assert_eq!(next(), None);
-        wanted.ask_and(7, run());
+        wanted.ask_attributes(7, run());
         assert_eq!(runs.load(Ordering::Relaxed), 4, "what waits is let go at the end");
     }
 }

@@ -8,7 +8,6 @@
 
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;
-use crate::tables::cached::Heard;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::errno::Errno;
@@ -38,9 +37,6 @@ pub struct Locking {
     /// Until it is free.
     pub waits: bool,
 }
-
-/// An inode that has been locked, with its object and what its home said of it then.
-type Locked = (u64, Option<(Gfid, Heard)>);
 
 /// Who may have locks, by inode: owners with the open file that they used last.
 #[derive(Default)]
@@ -96,12 +92,12 @@ impl Fs {
             return done(Ok(()));
         }
         if kind == Some(LockKind::Exclusive) {
-            return self.ask_for_lock(caller, locking, fop, done);
+            return self.ask_for_lock(caller, (locking, object.gfid), fop, done);
         }
         // What was written under a lock is on the brick before others may see the file again.
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| match (waited, kind) {
             (Err(errno), _) => done(Err(errno)),
-            (Ok(()), Some(_)) => fs.ask_for_lock(caller, locking, fop, done),
+            (Ok(()), Some(_)) => fs.ask_for_lock(caller, (locking, object.gfid), fop, done),
             (Ok(()), None) => {
                 if range == LockRange::ALL {
                     lock(&fs.lock_owners).take(ino, |(known, _)| *known == owner);
@@ -111,7 +107,7 @@ impl Fs {
         });
     }
 
-    fn ask_for_lock(self: &Arc<Self>, caller: Caller, locking: Locking, fop: Fop, done: Reply<()>) {
+    fn ask_for_lock(self: &Arc<Self>, caller: Caller, (locking, gfid): (Locking, Gfid), fop: Fop, done: Reply<()>) {
         let Locking { ino, owner, handle, .. } = locking;
         self.submit(caller, fop, move |fs, reply, asked| match reply.result {
             Ok(_) => {
@@ -128,29 +124,22 @@ impl Fs {
                     let idle = lock(&fs.holds).take_idle();
                     fs.send_releases(idle);
                 }
-                let Some(attr) = reply.attr.as_ref().filter(|_| reply.others != 0) else {
-                    return fs.take_back(others, (ino, None), done);
-                };
-                let done = fs.telling_end(caller, (ino, handle), (attr.gfid, attr.size), done);
-                fs.take_back(others, (ino, Some((attr.gfid, fs.heard(&reply)))), done);
+                let (theirs, heard, size) = (fs.clone(), fs.heard(&reply), reply.attr.map_or(0, |attr| attr.size));
+                let grant = move || theirs.tell_end(caller, (ino, handle), (gfid, size), Box::new(|| done(Ok(()))));
+                fs.take_back(others, Box::new(move |fs| fs.pages.refresh((ino, gfid), heard, grant)));
             }
             Err(errno) => done(Err(errno)),
         });
     }
 
-    /// Has the kernel drop what it knows of these files, then of the locked one, and tells who has got the lock.
-    fn take_back(self: &Arc<Self>, mut others: Vec<ToldFile>, locked: Locked, done: Reply<()>) {
-        let Some(other) = others.pop() else {
-            return match locked {
-                (ino, Some((gfid, heard))) => self.pages.refresh((ino, gfid), heard, move || done(Ok(()))),
-                (ino, None) => self.invalidations.ask_and(ino, Box::new(move || done(Ok(())))),
-            };
-        };
+    /// Has the kernel drop names and attributes of these files.
+    fn take_back(self: &Arc<Self>, mut others: Vec<ToldFile>, then: Box<dyn FnOnce(&Fs) + Send>) {
+        let Some(other) = others.pop() else { return then(self) };
         if let Some(name) = other.name {
             self.invalidations.ask_name(other.ino, (other.parent, name));
         }
         let fs = self.clone();
-        self.invalidations.ask_and(other.ino, Box::new(move || fs.take_back(others, locked, done)));
+        self.invalidations.ask_attributes(other.ino, Box::new(move || fs.take_back(others, then)));
     }
 
     /// The first lock that is in the way of one.

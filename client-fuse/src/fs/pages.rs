@@ -12,9 +12,11 @@
 
 use super::{Fs, Opened, Reply, Told, Writing, lock};
 use crate::tables::cached::{Cached, Heard, Stale};
+use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
+use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply, ObjectRef};
+use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -24,7 +26,15 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 /// Bytes of an inode whose pages are dropped: from where, and how many; 0 for all up to its end.
 pub type Span = (u64, u64);
 /// No page: the kernel takes a negative offset for that, and drops the attributes alone.
-const NO_PAGES: Span = (u64::MAX, 0);
+pub const NO_PAGES: Span = (u64::MAX, 0);
+/// Every page.
+pub const ALL_PAGES: Span = (0, 0);
+
+/// Requests that the kernel may have in the background: readahead, writeback, asynchronous direct I/O.
+pub const BACKGROUND_MAX: u16 = 128;
+/// Beside so many drops a direct write is answered before its own. Readahead locks its pages before it waits for a place in the
+/// background: if writes that wait for a drop of these pages had all places, nothing would ever go on.
+const DROPS_MAX: u32 = BACKGROUND_MAX as u32 / 2;
 
 /// What the kernel is told of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,22 +45,11 @@ pub enum Order {
     Store(u64, u8),
 }
 
-/// What a turn of the thread tells the kernel.
-enum Wanted {
-    Nothing,
-    Span(Span),
-    /// What is stale when its turn comes: one before it may have done it.
-    Stale(Gfid, Heard),
-    /// What this says when its turn comes.
-    Asked(Box<dyn FnOnce() -> Option<Order> + Send>),
-}
+/// Tells the kernel of an inode; may sleep.
+type Tell<'a> = &'a dyn Fn(u64, Order);
 
-/// What waits for the thread. Each is the answer to a request that the kernel waits for, which bounds them.
-pub struct Dropping {
-    ino: u64,
-    wanted: Wanted,
-    then: Box<dyn FnOnce() + Send>,
-}
+/// A turn of the thread. Each ends with the answer to a request that the kernel waits for, which bounds them.
+pub type Turn = Box<dyn FnOnce(&Pages, Tell<'_>) + Send>;
 
 /// See the file's head.
 #[derive(Default)]
@@ -58,13 +57,16 @@ pub struct Pages {
     cached: Mutex<HashMap<Gfid, Cached>>,
     /// Drops that are asked for and not done, by inode.
     due: Mutex<HashMap<u64, u32>>,
-    thread: OnceLock<mpsc::Sender<Dropping>>,
+    thread: OnceLock<mpsc::Sender<Turn>>,
 }
 
 impl Pages {
-    /// A descriptor that goes through the kernel's pages was opened.
-    pub(super) fn opened(&self, gfid: Gfid, heard: Heard) {
-        lock(&self.cached).entry(gfid).or_insert_with(|| Cached::new(heard)).opens += 1;
+    /// A descriptor that goes through the kernel's pages was opened. Answers whether it is the only one.
+    pub(super) fn opened(&self, gfid: Gfid, heard: Heard) -> bool {
+        let mut cached = lock(&self.cached);
+        let file = cached.entry(gfid).or_insert_with(|| Cached::new(heard));
+        file.opens += 1;
+        file.opens == 1
     }
 
     /// It was closed.
@@ -97,8 +99,17 @@ impl Pages {
         if self.stale(gfid, heard) == Stale::Nothing {
             return then();
         }
-        *lock(&self.due).entry(ino).or_default() += 1;
-        self.send(Dropping { ino, wanted: Wanted::Stale(gfid, heard), then: Box::new(then) });
+        let drop_stale = move |pages: &Pages, tell: Tell<'_>| {
+            // A turn before this one may have done it.
+            let stale = lock(&pages.cached).get_mut(&gfid).map_or(Stale::All, |file| file.begin_drop(heard));
+            match stale {
+                Stale::Nothing => {}
+                Stale::Attributes => tell(ino, Order::Drop(NO_PAGES)),
+                Stale::All => tell(ino, Order::Drop(ALL_PAGES)),
+            }
+            lock(&pages.cached).entry(gfid).and_modify(|file| file.end_drop(heard, stale));
+        };
+        self.drop_in_turn(ino, drop_stale, then);
     }
 
     /// Runs `then` when the kernel shows no page of these bytes that is from before now.
@@ -106,8 +117,26 @@ impl Pages {
         if !lock(&self.cached).contains_key(&gfid) {
             return then();
         }
+        self.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(span)), then);
+    }
+
+    fn drop_in_turn(
+        &self,
+        ino: u64,
+        drop_pages: impl FnOnce(&Pages, Tell<'_>) + Send + 'static,
+        then: impl FnOnce() + Send + 'static,
+    ) {
         *lock(&self.due).entry(ino).or_default() += 1;
-        self.send(Dropping { ino, wanted: Wanted::Span(span), then: Box::new(then) });
+        self.in_turn(move |pages, tell| {
+            drop_pages(pages, tell);
+            if let Entry::Occupied(mut due) = lock(&pages.due).entry(ino) {
+                *due.get_mut() -= 1;
+                if *due.get() == 0 {
+                    due.remove();
+                }
+            }
+            then();
+        });
     }
 
     /// Whether pages of an inode are about to be dropped.
@@ -115,74 +144,44 @@ impl Pages {
         lock(&self.due).contains_key(&ino)
     }
 
+    fn is_crowded(&self) -> bool {
+        lock(&self.due).values().sum::<u32>() >= DROPS_MAX
+    }
+
     /// Runs `then` when the drops of an inode are done that were asked for until now.
     fn after_drops(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
-        if self.is_due(ino) {
-            self.send(Dropping { ino, wanted: Wanted::Nothing, then: Box::new(then) })
-        } else {
-            then()
-        }
+        if self.is_due(ino) { self.in_turn(|_, _| then()) } else { then() }
     }
 
-    fn send(&self, dropping: Dropping) {
+    fn in_turn(&self, turn: impl FnOnce(&Pages, Tell<'_>) + Send + 'static) {
+        let turn: Turn = Box::new(turn);
         let unsent = match self.thread.get() {
-            Some(thread) => thread.send(dropping).err().map(|unsent| unsent.0),
-            None => Some(dropping),
+            Some(thread) => thread.send(turn).err().map(|unsent| unsent.0),
+            None => Some(turn),
         };
         // There is no kernel to be told.
-        unsent.into_iter().for_each(|dropping| self.perform(dropping, |_, _| ()));
+        unsent.into_iter().for_each(|turn| turn(self, &|_, _| ()));
     }
 
-    /// From now on a thread takes what is to be dropped from here, and gives each to `perform`. For one call.
-    pub fn connect(&self) -> mpsc::Receiver<Dropping> {
-        let (sender, droppings) = mpsc::channel();
+    /// From now on a thread takes the turns from here and runs them. For one call.
+    pub fn connect(&self) -> mpsc::Receiver<Turn> {
+        let (sender, turns) = mpsc::channel();
         self.thread.get_or_init(|| sender);
-        droppings
-    }
-
-    /// Tells the kernel by `tell`, which may sleep, and goes on with who waited for it.
-    pub fn perform(&self, Dropping { ino, wanted, then }: Dropping, tell: impl FnOnce(u64, Order)) {
-        match wanted {
-            Wanted::Nothing => return then(),
-            Wanted::Span(span) => tell(ino, Order::Drop(span)),
-            Wanted::Asked(ask) => {
-                if let Some(order) = ask() {
-                    tell(ino, order);
-                }
-                return then();
-            }
-            Wanted::Stale(gfid, heard) => {
-                let stale = lock(&self.cached).get_mut(&gfid).map_or(Stale::All, |file| file.begin_drop(heard));
-                match stale {
-                    Stale::Nothing => {}
-                    Stale::Attributes => tell(ino, Order::Drop(NO_PAGES)),
-                    Stale::All => tell(ino, Order::Drop((0, 0))),
-                }
-                lock(&self.cached).entry(gfid).and_modify(|file| file.end_drop(heard, stale));
-            }
-        }
-        if let Entry::Occupied(mut due) = lock(&self.due).entry(ino) {
-            *due.get_mut() -= 1;
-            if *due.get() == 0 {
-                due.remove();
-            }
-        }
-        then();
+        turns
     }
 }
 
 impl Fs {
     /// Answers a write that did not come through the kernel's pages. One that has failed makes the file no larger for the kernel,
     /// and must not wait: a page is locked for as long as its read waits for a server that is away.
-    pub(super) fn passing_pages(
-        self: &Arc<Self>,
-        write: &Writing<'_>,
-        object: ObjectRef,
-        done: Reply<u32>,
-    ) -> Reply<u32> {
-        let (fs, file) = (self.clone(), (write.ino, object.gfid));
+    pub(super) fn passing_pages(self: &Arc<Self>, write: &Writing<'_>, open: OpenFile, done: Reply<u32>) -> Reply<u32> {
+        let (fs, file) = (self.clone(), (write.ino, open.object.gfid));
         let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
         Box::new(move |written| match written {
+            Ok(_) if open.direct && fs.pages.is_crowded() => {
+                fs.invalidations.ask(file.0);
+                done(written);
+            }
             Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
             Err(_) => done(written),
         })
@@ -210,49 +209,53 @@ impl Fs {
         })
     }
 
-    /// Answers a lock on a file of this size when the kernel knows that it has grown. It asks by itself before a read, but not
-    /// before a write, a sendfile(2) or the use of a mapping, and has zeros or SIGBUS for what is behind the end that it knows.
-    /// It can be told a size in one way alone: with the last byte.
-    pub(super) fn telling_end(
+    /// Runs `then` when the kernel knows that a file has grown to this size. It asks by itself before a read, but not before a
+    /// write, a sendfile(2) or the use of a mapping, and has zeros or SIGBUS for what is behind the end that it knows. It can be told
+    /// a size in one way alone: with the last byte.
+    pub(super) fn tell_end(
         self: &Arc<Self>,
         caller: Caller,
         (ino, handle): (u64, u64),
         (gfid, size): (Gfid, u64),
-        done: Reply<()>,
-    ) -> Reply<()> {
+        then: Box<dyn FnOnce() + Send>,
+    ) {
+        let before = lock(&self.tables).kernel_size(&gfid);
+        // Where no other mount has had a hand in it the kernel knows better, and may have a newer byte.
+        let is_in_doubt = lock(&self.pages.cached).get(&gfid).is_some_and(|file| file.is_in_doubt);
+        if !is_in_doubt || before.is_none_or(|known| known.least >= size) {
+            return then();
+        }
         let fs = self.clone();
-        Box::new(move |locked| {
-            let told = lock(&fs.tables).told_size(&gfid);
-            // Where no other mount has had a hand in it the kernel knows better, and may have a newer byte.
-            let is_in_doubt = lock(&fs.pages.cached).get(&gfid).is_some_and(|file| file.is_in_doubt);
-            if !is_in_doubt || told.is_none_or(|told| told >= size) {
-                return done(locked);
-            }
-            let theirs = fs.clone();
-            let store = move |last: Result<Bytes, Errno>| {
-                let (fs, last) = (theirs.clone(), last.ok().and_then(|last| last.first().copied()));
-                let ask = move || {
-                    let mut tables = lock(&fs.tables);
-                    // Else it has asked meanwhile, or the file was changed here: the byte may be old.
-                    let byte = last.filter(|_| tables.told_size(&gfid) == told)?;
-                    tables.reaches(ino, size);
-                    Some(Order::Store(size - 1, byte))
-                };
-                theirs.pages.send(Dropping {
-                    ino,
-                    wanted: Wanted::Asked(Box::new(ask)),
-                    then: Box::new(move || done(locked)),
-                });
-            };
-            fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
-        })
+        let store = move |last: Result<Bytes, Errno>| {
+            let Some(byte) = last.ok().and_then(|last| last.first().copied()) else { return then() };
+            fs.clone().pages.in_turn(move |_, tell| {
+                if lock(&fs.tables).kernel_size(&gfid) != before {
+                    // The file may have been changed here, and the byte be old.
+                    return fs.tell_end(caller, (ino, handle), (gfid, size), then);
+                }
+                tell(ino, Order::Store(size - 1, byte));
+                lock(&fs.tables).reaches(ino, size);
+                then();
+            });
+        };
+        self.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+    }
+
+    /// All pages of an inode were dropped in another way than here.
+    pub fn note_dropped(&self, ino: u64) {
+        if let Ok(object) = self.object(ino) {
+            lock(&self.pages.cached).entry(object.gfid).and_modify(Cached::dropped_unasked);
+        }
     }
 
     /// What a reply says of its file.
     pub(super) fn heard(&self, reply: &FopReply) -> Heard {
-        let is_size_told =
-            reply.attr.as_ref().is_some_and(|attr| lock(&self.tables).told_size(&attr.gfid) == Some(attr.size));
-        Heard { others: reply.others, is_size_told }
+        let is_known = |attr: &Attr| {
+            let is_open = lock(&self.pages.cached).contains_key(&attr.gfid);
+            let known = lock(&self.tables).kernel_size(&attr.gfid);
+            known.is_some_and(|known| if is_open { known.is(attr.size) } else { known.told == attr.size })
+        };
+        Heard { others: reply.others, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
     }
 
     /// Tells the kernel attributes once it has no page that they would make wrong.
@@ -274,7 +277,7 @@ mod tests {
     #[test]
     fn a_write_and_the_attributes_behind_it_wait_for_the_drop_only_beside_a_cached_descriptor() {
         let (pages, (sender, events)) = (Pages::default(), mpsc::channel());
-        let droppings = pages.connect();
+        let turns = pages.connect();
         let note = |event: &'static str| {
             let sender = sender.clone();
             move || sender.send(event).unwrap()
@@ -283,8 +286,8 @@ mod tests {
         pages.drop_then(FILE, (100, 0), note("written"));
         pages.after_drops(FILE.0, note("attributes"));
         pages.after_drops(8, note("of another file"));
-        for dropping in droppings.try_iter() {
-            pages.perform(dropping, |ino, order| {
+        for turn in turns.try_iter() {
+            turn(&pages, &|ino, order| {
                 assert_eq!((ino, order), (FILE.0, Order::Drop((100, 0))));
                 note("dropped")();
             });

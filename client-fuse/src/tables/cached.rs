@@ -14,8 +14,40 @@
 pub struct Heard {
     /// `FopReply::others`; 0 if it is not known.
     pub others: u64,
-    /// Its size is the one that the kernel was told last.
+    /// Its size is the one that the kernel has.
     pub is_size_told: bool,
+}
+
+/// The size that the kernel has of a file, in bytes. It throws attributes away that are on their way beside a drop or a write, and
+/// does not say so: that a file has grown it surely knows from writes and truncations alone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KernelSize {
+    /// What it was told last.
+    pub told: u64,
+    /// What it has at least.
+    pub least: u64,
+}
+
+impl KernelSize {
+    /// It is told attributes.
+    pub fn tell(&mut self, size: u64) {
+        (self.told, self.least) = (size, self.least.min(size));
+    }
+
+    /// It takes the file to reach so far at least.
+    pub fn reach(&mut self, end: u64) {
+        (self.told, self.least) = (self.told.max(end), self.least.max(end));
+    }
+
+    /// It has kept what it was told last.
+    pub fn trust(&mut self) {
+        self.least = self.told;
+    }
+
+    /// Whether it surely is this one.
+    pub fn is(self, size: u64) -> bool {
+        (self.told, self.least) == (size, size)
+    }
 }
 
 /// What is to be dropped.
@@ -58,6 +90,13 @@ impl Cached {
     /// This mount changes its contents.
     pub fn change(&mut self, is_through_pages: bool) {
         (self.is_changed, self.is_written) = (true, self.is_written || is_through_pages);
+    }
+
+    /// Its pages were dropped for another reason, as after a write that has failed.
+    pub fn dropped_unasked(&mut self) {
+        if self.is_written {
+            (self.is_in_doubt, self.is_changed) = (true, true);
+        }
     }
 
     /// What may be wrong, by what was heard.
@@ -120,6 +159,16 @@ mod tests {
         assert_eq!(refresh(&mut file, grown), Stale::All);
         file.change(false);
         assert_eq!(refresh(&mut file, heard(3)), Stale::All);
+    }
+
+    #[test]
+    fn attributes_may_have_made_a_file_shorter_and_are_not_relied_on_to_make_it_longer() {
+        let mut size = KernelSize::default();
+        size.reach(100);
+        size.tell(200);
+        assert!(size.least == 100 && !size.is(100) && !size.is(200));
+        size.tell(50);
+        assert!(size.is(50));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! exactly the objects that the kernel has not forgotten.
 
 use super::Asked;
+use super::cached::KernelSize;
 use super::names::DentryKey;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
@@ -14,7 +15,7 @@ pub const ROOT_INO: u64 = 1;
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// One object that the kernel knows. There may be millions: 80 bytes.
+/// One object that the kernel knows. There may be millions: 88 bytes.
 pub struct Inode {
     /// The object and its home.
     pub object: ObjectRef,
@@ -25,8 +26,8 @@ pub struct Inode {
     pub changed_at: u64,
     /// The newest ctime that the kernel was told, in nanoseconds.
     told_ctime_ns: i64,
-    /// The size that it was told last, or that own writes have made of it.
-    pub told_size: u64,
+    /// The size that it has.
+    pub size: KernelSize,
     /// When the facts below were asked for: milliseconds of the table's life, from 1; 0 if they do not hold.
     facts_ms: u32,
     has_capability: bool,
@@ -52,7 +53,7 @@ impl Inode {
             name: DentryKey { parent: NO_DIRECTORY, hash: 0 },
             changed_at: 0,
             told_ctime_ns: i64::MIN,
-            told_size: 0,
+            size: KernelSize::default(),
             facts_ms: 0,
             has_old_acl: false,
             has_capability: true,

@@ -26,6 +26,7 @@ use attrs::AttrCache;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
+use cached::KernelSize;
 use habits::Habits;
 use inodes::InodeTable;
 use known_dirs::KnownDirs;
@@ -103,7 +104,7 @@ impl Tables {
     /// if one did.
     pub fn tell(&mut self, ino: u64, attr: &Attr, name: Option<(u64, &[u8])>, asked: Asked, now: Instant) -> Duration {
         let has_old_acl = self.inodes.get_mut(ino).is_some_and(|inode| {
-            inode.told_size = attr.size;
+            inode.size.tell(attr.size);
             std::mem::take(&mut inode.has_old_acl)
         });
         let ttl = if gives_rights(attr) || has_old_acl { Duration::ZERO } else { self.remaining(asked, now) };
@@ -127,7 +128,7 @@ impl Tables {
             return Some((last.clone(), self.ttl));
         }
         let (attr, left) = self.fresh_attr(ino, now).map(|(attr, left)| (attr.clone(), left))?;
-        self.inodes.get_mut(ino)?.told_size = attr.size;
+        self.inodes.get_mut(ino)?.size.tell(attr.size);
         if let Some(parent) = self.parent(ino).filter(|_| attr.kind != Kind::Directory) {
             self.told.note(ToldFile { parent, ino, name: None }, now, self.ttl);
         }
@@ -195,15 +196,21 @@ impl Tables {
         self.inodes.get(ino).is_none_or(|inode| inode.is_linked)
     }
 
-    /// The size that the kernel has of a file, unless it has thrown away what it was told.
-    pub fn told_size(&self, gfid: &Gfid) -> Option<u64> {
-        self.inodes.get(self.ino(gfid)).map(|inode| inode.told_size)
+    /// The size that the kernel has of a file.
+    pub fn kernel_size(&self, gfid: &Gfid) -> Option<KernelSize> {
+        self.inodes.get(self.ino(gfid)).map(|inode| inode.size)
+    }
+
+    /// A file gets its first descriptor that goes through pages: no drop has run beside what the kernel was told last.
+    pub fn trust_size(&mut self, gfid: &Gfid) {
+        let ino = self.ino(gfid);
+        self.inodes.get_mut(ino).into_iter().for_each(|inode| inode.size.trust());
     }
 
     /// The kernel takes a file to reach so far at least.
     pub fn reaches(&mut self, ino: u64, end: u64) {
         if let Some(inode) = self.inodes.get_mut(ino) {
-            inode.told_size = inode.told_size.max(end);
+            inode.size.reach(end);
         }
     }
 

@@ -1,8 +1,9 @@
 //! Locks: what is asked of the brick and when, and when the kernel is told.
 
 use super::*;
-use crate::fs::Locking;
+use crate::fs::{ALL_PAGES, Locking, Order};
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
+use bytes::Bytes;
 
 fn locking(ino: u64, handle: u64, owner: u64, kind: Option<LockKind>) -> Locking {
     Locking { ino, handle, owner, range: LockRange::ALL, kind, pid: 9, waits: true }
@@ -16,15 +17,14 @@ impl Rig {
     fn locked(&self, ino: u64, handle: u64, owner: u64) {
         let answered = self.lock(ino, handle, owner, Some(LockKind::Exclusive));
         self.answer(done());
-        self.drop_pages(ino);
         answered.take().unwrap();
     }
 
-    /// The kernel drops the pages that it was asked to.
-    fn drop_pages(&self, ino: u64) {
-        let (asked, then) = self.fs.invalidations.next().unwrap();
-        assert_eq!(asked, ino);
-        then.into_iter().for_each(|then| then());
+    /// The kernel drops the attributes that it was asked to.
+    fn drop_attributes(&self, ino: u64) {
+        let (asked, wanted) = self.fs.invalidations.next().unwrap();
+        assert_eq!((asked, wanted.has_pages), (ino, false));
+        wanted.then.into_iter().for_each(|then| then());
     }
 
     /// Owner and range of the locks that are given back, in order; all that waits is answered.
@@ -45,14 +45,40 @@ impl Rig {
 fn who_gets_a_lock_is_told_when_the_kernel_has_dropped_what_it_had() {
     let rig = Rig::new();
     let (ino, handle) = rig.open_file(7);
+    let turns = rig.fs.pages.connect();
     let answered = rig.lock(ino, handle, OWNER, Some(LockKind::Shared));
     rig.answer(done());
     assert!(!answered.is_there());
-    rig.drop_pages(ino);
+    turns.try_recv().unwrap()(&rig.fs.pages, &|of, order| assert_eq!((of, order), (ino, Order::Drop(ALL_PAGES))));
     assert_eq!(answered.take(), Ok(()));
     let answered = rig.lock(ino, handle, OWNER, Some(LockKind::Exclusive));
     rig.answer(refused(Errno::EDEADLK));
     assert_eq!(answered.take(), Err(Errno::EDEADLK));
+}
+
+#[test]
+fn each_who_gets_a_lock_is_told_when_the_kernel_knows_how_far_the_file_has_grown() {
+    let rig = Rig::new();
+    let (ino, handle) = rig.open_file(7);
+    let (turns, stored) = (rig.fs.pages.connect(), std::cell::RefCell::new(Vec::new()));
+    let take_turns = || {
+        let note = |_, order| stored.borrow_mut().extend(Some(order).filter(|order| matches!(order, Order::Store(..))));
+        turns.try_iter().for_each(|turn| turn(&rig.fs.pages, &note));
+    };
+    // The kernel throws this away, for a drop comes before it has taken it.
+    let asked = rig.fs.asked();
+    lock(&rig.fs.tables).tell(ino, &attr(7, Kind::File, 300), None, asked, asked.at);
+    let lockers = [1, 2].map(|owner| rig.lock(ino, handle, owner, Some(LockKind::Exclusive)));
+    for (others, size) in [(1, 200), (3, 300)] {
+        rig.answer(FopReply { others, ..with(attr(7, Kind::File, size)) });
+    }
+    take_turns();
+    while !rig.waiting().is_empty() {
+        rig.answer(FopReply { result: Ok(Answer::Data(Bytes::from_static(b"x"))), ..done() });
+        take_turns();
+    }
+    assert_eq!(stored.take(), [Order::Store(199, b'x'), Order::Store(299, b'x')]);
+    assert_eq!(lockers.map(|locker| locker.take()), [Ok(()), Ok(())]);
 }
 
 #[test] // PROTOCOL 16, 32
@@ -140,10 +166,9 @@ fn beside_a_locked_file_nothing_that_is_told_holds() {
     let journal = rig.file(8);
     let answered = rig.lock(ino, handle, OWNER, Some(LockKind::Shared));
     rig.answer(done());
-    rig.drop_pages(journal);
     assert_eq!(rig.fs.invalidations.names_of(journal), [(ROOT, (*b"file8").into())]);
     assert!(!answered.is_there(), "what was told of the journal before might be used");
-    rig.drop_pages(ino);
+    rig.drop_attributes(journal);
     assert_eq!(answered.take(), Ok(()));
     let told = |n: u8| {
         let found = rig.look_up(ROOT, &format!("file{n}"));
@@ -173,7 +198,6 @@ fn a_lock_for_reading_in_place_of_one_for_writing_waits_for_what_was_written() {
     assert_eq!(rig.waiting(), ["Write"]);
     rig.answer(FopReply { result: Ok(Answer::Written { count: 14, offset: 0 }), ..done() });
     rig.answer(done());
-    rig.drop_pages(ino);
     assert_eq!(weaker.take(), Ok(()));
 }
 
@@ -186,7 +210,6 @@ fn a_lock_that_a_thread_gets_after_another_has_given_all_back_is_given_back_too(
     assert_eq!(rig.waiting(), ["Lock", "Lock"]);
     rig.answer(done());
     rig.answer(done());
-    rig.drop_pages(ino);
     assert_eq!((waiting.take(), unlock.take()), (Ok(()), Ok(())));
     let close = rig.ask(|fs, a| fs.flush(ME, ino, (handle, OWNER), a));
     assert_eq!(rig.given_back(), [OWNER]);
