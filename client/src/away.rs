@@ -9,6 +9,7 @@ use crate::security::connect::{connect_to_any, describe};
 use crate::security::identity::{Identity, NewKey};
 use crate::security::revocation::Revocations;
 use crate::security::tls::{ClientTls, Credentials};
+use crate::volume::ConnectError;
 use anyhow::{Context as _, bail};
 use brickfs_proto::v1::RenewRequest;
 use brickfs_proto::v1::cluster_client::ClusterClient;
@@ -186,11 +187,16 @@ fn identity_of(bundle: &Bundle) -> anyhow::Result<Identity> {
     })
 }
 
+/// Whether a connection failed because the certificate was revoked: no other try will do better.
+pub(crate) fn is_revoked(reason: &str) -> bool {
+    reason.contains("CertificateRevoked")
+}
+
 /// What TLS says of a refusal, for a person.
 pub fn explain(reason: &str) -> String {
     let is = |alert: &str| reason.contains(alert);
-    if is("CertificateRevoked") {
-        return "this client was removed from the cluster".to_owned();
+    if is_revoked(reason) {
+        return ConnectError::Removed.to_string();
     }
     if is("CertificateExpired") {
         return "the node says that this client's certificate has expired: compare the clocks".to_owned();

@@ -165,6 +165,11 @@ impl PendingTable {
         self.take_where(|pending| pending.deadline.is_some_and(|deadline| deadline <= now))
     }
 
+    /// Takes the calls that somebody waits for; a release is owed for as long as it takes.
+    pub fn take_all_but_releases(&mut self) -> Vec<PendingCall> {
+        self.take_where(|pending| pending.call.op() != Op::Release)
+    }
+
     /// Takes the calls that wait for locks.
     pub fn take_waiting_for_locks(&mut self) -> Vec<PendingCall> {
         self.take_where(|pending| pending.lock.as_ref().is_some_and(|call| call.waits))

@@ -2,7 +2,7 @@
 //! itself. A lost session is replaced, what waits is sent again under its old numbers. Beside it a tick
 //! looks after calls that wait for long, whatever the connection does.
 
-use crate::away::{Away, explain};
+use crate::away::{Away, explain, is_revoked};
 use crate::descriptors::Inbox;
 use crate::driving;
 use crate::lent::Borrowed;
@@ -145,7 +145,7 @@ async fn reconnect(shared: &Arc<Shared>) -> Session {
                 tracing::info!("connected again");
                 return session;
             }
-            Err(error) => shared.lost_session(error.to_string()),
+            Err(error) => shared.failed_to_greet(&error),
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(BACKOFF_MAX);
@@ -196,7 +196,10 @@ async fn greet_away(shared: &Arc<Shared>, away: &Away) -> Result<Session, Connec
     let addresses = addresses_of(away.addresses(), shared.node(), shared.told.nodes());
     let (mut reasons, mut refusal) = (Vec::new(), None);
     for address in addresses {
-        let no_node = |reason: String| ConnectError::NoAddress(format!("{address}: {}", explain(&reason)));
+        let no_node = |reason: String| match is_revoked(&reason) {
+            true => ConnectError::Removed,
+            false => ConnectError::NoAddress(format!("{address}: {}", explain(&reason))),
+        };
         let tls = ClientTls::member(away.credentials(), shared.node()).map_err(|error| no_node(error.to_string()))?;
         match greet_over_tls(shared, vec![address.clone()], tls, &no_node).await {
             Ok(session) => return Ok(session),
@@ -213,7 +216,12 @@ async fn greet_away(shared: &Arc<Shared>, away: &Away) -> Result<Session, Connec
 /// say it is. A node's certificate is read each time, for it is renewed now and then.
 async fn greet_beside(shared: &Arc<Shared>) -> Result<Session, ConnectError> {
     let node = shared.node().unwrap_or_default();
-    let no_node = |reason: String| ConnectError::NoNode { node, reason };
+    // A node's own certificate is not a client's.
+    let is_client = shared.told.credentials().is_some();
+    let no_node = |reason: String| match is_client && is_revoked(&reason) {
+        true => ConnectError::Removed,
+        false => ConnectError::NoNode { node, reason },
+    };
     let addresses = shared.told.addresses(node);
     let credentials = match shared.told.credentials() {
         Some(credentials) => credentials,

@@ -63,6 +63,8 @@ struct State {
     trouble: String,
     /// Since when.
     lost_since: Option<Instant>,
+    /// Since then the node has said that this client was removed: no call waits for a session.
+    is_removed: bool,
     last_sent: Option<Instant>,
     /// When the last greeting was sent.
     greeted: Option<Instant>,

@@ -96,6 +96,9 @@ pub enum ConnectError {
     /// The node refused.
     #[error("{0}")]
     Refused(String),
+    /// The certificate of this client was revoked.
+    #[error("this client was removed from the cluster")]
+    Removed,
     /// The node sent a map that is not understood.
     #[error("the volume map is not understood: {0}")]
     BadMap(#[from] serde_json::Error),

@@ -11,7 +11,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT as NEEDS, is_soak};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::{program, run};
-use brickfs_tests::site::{Machine, Site, VOLUME, WITHIN, greet};
+use brickfs_tests::site::{Machine, Site, VOLUME, WITHIN, errno, greet};
 use brickfs_tests::wire::block_on;
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -76,7 +76,7 @@ fn a_removed_client_is_out_at_once_with_what_it_has_open() {
     case(NEEDS, |case| {
         let site = Site::start(case, 2, 2)?;
         let (goes, stays) = (site.add(1, "goes", &[])?, site.add(2, "stays", &[])?);
-        let theirs = site.mount_with(&goes, Some(&site.source(&[2, 1], VOLUME)), "goes", "strict,timeout=2")?;
+        let theirs = site.mount_with(&goes, Some(&site.source(&[2, 1], VOLUME)), "goes", "strict,timeout=60")?;
         let ours = site.mount(&stays, Some(&site.source(&[1], VOLUME)), "stays")?;
         let paths: Vec<PathBuf> = (0..8).map(|n| theirs.path().join(format!("file-{n}"))).collect();
         let mut open = Vec::new();
@@ -98,6 +98,8 @@ fn a_removed_client_is_out_at_once_with_what_it_has_open() {
             file.write_all(b"more").ok();
         }
         drop(open);
+        ensure!(errno(fs::metadata(&paths[0])) == Some(libc::EIO), "it is answered");
+        ensure!(removed.elapsed() < LEASE, "its calls have waited for {:?}", removed.elapsed());
         ensure!(theirs.log().contains("was removed") || theirs.log().contains("lost"), "{}", theirs.log());
         for n in 0..8 {
             let path = ours.path().join(format!("file-{n}"));

@@ -38,13 +38,15 @@ impl Shared {
         }
     }
 
-    /// Fails the calls that have waited too long.
+    /// Fails the calls that have waited too long, or in vain.
     fn expire(&self, now: Instant) {
         let (expired, trouble) = {
             let mut state = self.lock();
             let mut expired = state.pending.take_expired(now);
             let is_long_lost = |since: &Instant| self.options.timeout.is_some_and(|t| *since + t <= now);
-            if state.lost_since.as_ref().is_some_and(is_long_lost) {
+            if state.is_removed {
+                expired.extend(state.pending.take_all_but_releases());
+            } else if state.lost_since.as_ref().is_some_and(is_long_lost) {
                 expired.extend(state.pending.take_waiting_for_locks());
             }
             let trouble = state.trouble.clone();

@@ -132,11 +132,17 @@ impl Shared {
             outgoing.open(pending.resend(epoch_of).cloned());
             trouble.clear();
             later.clear();
-            state.lost_since = None;
+            (state.lost_since, state.is_removed) = (None, false);
         }
         self.look_at_stand_in(Instant::now());
         self.wake_stream();
         true
+    }
+
+    /// There is still no session.
+    pub(crate) fn failed_to_greet(&self, error: &ConnectError) {
+        self.lock().is_removed |= matches!(error, ConnectError::Removed);
+        self.lost_session(error.to_string());
     }
 
     /// There is no session, and why.
