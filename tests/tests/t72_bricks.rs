@@ -94,6 +94,7 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
         // Refused with one line, and nothing is made.
         for (args, why) in [
             ([site.named(1, 9), new.clone()], "is none of volume"),
+            ([site.named(1, 9), site.named(2, 2)], "is none of volume"),
             ([old.clone(), site.named(2, 3)], "be lost with it"),
             ([old.clone(), site.named(1, 3)], "a node serves one brick"),
             ([old.clone(), old.clone()], "reset-brick"),
@@ -118,9 +119,10 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
             site.nodes.kill(3)?;
             workers.go_on(20)?;
             site.nodes.start(3)?;
-            // The same order again waits until it is done.
-            let said = replace(&site.nodes, &[&old, &new, "--force"])?.ok()?;
-            ensure!(said.contains("has taken the place"), "{said}");
+            // The same order again waits until it is done, unless it is done already.
+            let again = replace(&site.nodes, &[&old, &new, "--force"])?;
+            let is_waited_for = again.code == Some(0) && again.stdout.contains("has taken the place");
+            ensure!(is_waited_for || again.refused(1)?.contains("is a brick of the volume already"));
             workers.go_on(20)
         })();
         let counts = workers.end(done)?;
@@ -293,8 +295,8 @@ fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
         make_tree(mount.path())?;
         let expected = Tree::of(mount.path(), Detail::Contents)?;
         let full = || site.nodes.brickctl(3, &["volume", "heal", VOLUME, "full"]);
-        // Its names first, as `rm -rf *` does.
-        shell(r#"rm -rf "$1"/*"#, &[&site.brick(1)])?.ok()?;
+        // Nearly all its names first.
+        shell(r#"cd "$1" && ls | tail -n +2 | xargs rm -rf"#, &[&site.brick(1)])?.ok()?;
         let told = full()?;
         ensure!(
             told.code != Some(0) && told.stdout.contains("is the one that is wrong"),
@@ -303,7 +305,7 @@ fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
             told.stderr
         );
         // It is written to meanwhile, so a directory may not be empty when its turn comes.
-        eventually_ok("it is wiped", SEEN_WITHIN, || shell(r#"rm -rf "$1/.brickfs""#, &[&site.brick(1)])?.ok())?;
+        eventually_ok("it is wiped", SEEN_WITHIN, || shell(r#"rm -rf "$1/.brickfs" "$1"/*"#, &[&site.brick(1)])?.ok())?;
         full()?;
         eventually_ok("the other brick leads alone", SEEN_WITHIN, || {
             let set = site.status(3)?["sets"][0].take();
@@ -315,6 +317,40 @@ fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
         site.nodes.brickctl(3, &["volume", "reset-brick", VOLUME, &site.named(1, 1), "--force"])?.ok()?;
         site.wait_whole(3)?;
         site.are_equal(1, 2)?;
+        mount.unmount()
+    });
+}
+
+#[test] // R7
+fn a_brick_that_has_lost_all_its_names_gets_them_back_by_itself() {
+    case(NEEDS, |case| {
+        let mut site = Site::start(case)?;
+        let mount = site.mount(3, "m")?;
+        make_tree(mount.path())?;
+        let expected = Tree::of(mount.path(), Detail::Contents)?;
+        let empty = |site: &Site, number| shell(r#"rm -rf "$1"/*"#, &[&site.brick(number)])?.ok();
+        let is_filled = |site: &Site| {
+            eventually_ok("it is filled", SEEN_WITHIN, || site.are_equal(1, 2))?;
+            site.wait_whole(3)?;
+            site.nodes.brickctl(3, &["volume", "heal", VOLUME, "check"])?.ok()?;
+            expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?)
+        };
+        empty(&site, 1)?;
+        is_filled(&site).context("while it leads")?;
+        site.nodes.kill(2)?;
+        empty(&site, 2)?;
+        site.nodes.start(2)?;
+        is_filled(&site).context("while its node is away")?;
+
+        // Nobody has the names: the set waits for an operator, and goes on empty.
+        site.nodes.brickctl(3, &["volume", "stop", VOLUME])?.ok()?;
+        [1, 2].into_iter().try_for_each(|number| empty(&site, number).map(drop))?;
+        site.nodes.brickctl(3, &["volume", "start", VOLUME])?.ok()?;
+        let reset = ["volume", "reset-set", VOLUME, "0", "--from", &site.named(1, 1), "--accept-loss"];
+        eventually_ok("the set is reset", SEEN_WITHIN, || site.nodes.brickctl(3, &reset)?.ok())?;
+        site.wait_whole(3)?;
+        ensure!(fs::read_dir(mount.path())?.next().is_none(), "something is left");
+        fs::write(mount.path().join("goes-on"), "yes").at(mount.path())?;
         mount.unmount()
     });
 }

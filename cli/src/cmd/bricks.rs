@@ -52,6 +52,8 @@ enum Progress {
     InSync,
     /// In words, and how much is left to copy.
     OnItsWay(String, Option<u64>),
+    /// It is served, and nothing is copied to it now.
+    Idle,
     /// It is none of the volume's.
     Gone,
 }
@@ -72,9 +74,22 @@ fn progress_of(status: &VolumeStatus, brick: &str) -> Progress {
     let what = match (&report.error, is_copied) {
         (Some(error), _) => format!("waits: {error}"),
         (None, true) => "is catching up".to_owned(),
-        (None, false) => "waits for the brick that leads its set".to_owned(),
+        (None, false) => return Progress::Idle,
     };
     Progress::OnItsWay(what, report.left)
+}
+
+/// A brick on which a heal has failed, as for lack of room, is tried again after a pause.
+fn why_idle(door: &Door, name: &str, brick: &str) -> String {
+    let sets = match call(door, &AdminCall::VolumeHeal { name: name.to_owned() }) {
+        Ok(AdminResult::Heal(info)) => info.sets,
+        Ok(_) | Err(_) => Vec::new(),
+    };
+    let member = sets.into_iter().flat_map(|set| set.members).find(|member| member.brick == brick);
+    match member.and_then(|member| member.last_failure) {
+        Some(failure) => format!("waits for another try: {}", failure.what),
+        None => "waits for the brick that leads its set".to_owned(),
+    }
 }
 
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
@@ -94,16 +109,16 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
             }
         };
         heard_at = Instant::now();
-        match progress_of(&status, brick) {
+        let (what, left) = match progress_of(&status, brick) {
             Progress::InSync => return Ok(()),
             Progress::Gone => bail!("{brick} is none of volume '{name}' any more: somebody has stopped it"),
-            Progress::OnItsWay(what, left) => {
-                if global.output == Format::Text && (said.as_ref() != Some(&what) || said_at.elapsed() > SAY_EVERY) {
-                    let left = left.map_or_else(String::new, |left| format!(", {left} left to copy"));
-                    eprintln!("brickctl: {brick} {what}{left}");
-                    (said, said_at) = (Some(what), Instant::now());
-                }
-            }
+            Progress::OnItsWay(what, left) => (what, left),
+            Progress::Idle => (why_idle(door, name, brick), None),
+        };
+        if global.output == Format::Text && (said.as_ref() != Some(&what) || said_at.elapsed() > SAY_EVERY) {
+            let left = left.map_or_else(String::new, |left| format!(", {left} left to copy"));
+            eprintln!("brickctl: {brick} {what}{left}");
+            (said, said_at) = (Some(what), Instant::now());
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -267,6 +267,36 @@ fn write_of(effect: &Effect) -> Option<(Gfid, u64, u32)> {
     })
 }
 
+/// How the last process of a member has ended.
+struct Ending {
+    /// What the log is to say of it.
+    notes: Vec<(Timestamp, Position, Note)>,
+    /// A write that it may have left half done.
+    cut_write: Option<(Gfid, u64, u32)>,
+}
+
+/// Finds that out, and finishes the last effect where that can be done.
+fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> Ending {
+    let (mut notes, mut cut_write) = (Vec::new(), None);
+    if store.lost_power() {
+        // Each time: what was written over is in doubt anew.
+        let (flushed, time) = reading.note_loss(|effect| store.outlived(effect));
+        notes.push((time, reading.last(), Note::LostPower(flushed)));
+    } else if let Some(last) = reading.last_applied().cloned() {
+        // The process may have died while it was applied.
+        let stands = store.redo(&last).unwrap_or_else(|error| {
+            tracing::warn!(set = %store.set, "the last effect before the restart is to be healed: {error}");
+            false
+        });
+        if !stands {
+            cut_write = write_of(&last);
+            reading.void(last.position);
+            notes.push((Timestamp::default(), last.position, Note::Void(Some(vec![last.position]))));
+        }
+    }
+    Ending { notes, cut_write }
+}
+
 /// Opens the brick of a set of several members.
 fn open_member(
     applied: u64,
@@ -279,31 +309,21 @@ fn open_member(
 ) -> anyhow::Result<(SetEngine<PosixStore>, Vec<Effect>)> {
     let path = Path::new(&member.path);
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
-    let lost_power = store.lost_power();
     let mut reading = LogReading::of(log);
     let dot_dir = path.join(DOT_DIR);
     let mut note = BrickNote::open(&ways.notes, member.brick, member.incarnation)
         .with_context(|| format!("cannot open the note of a brick in {}", ways.notes.display()))?;
     let is_older = note.noted().tells_older(last_run(&dot_dir)?, reading.flushed());
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
-    let older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
+    let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
-    let (mut notes, mut cut_write) = (Vec::new(), None);
-    if lost_power {
-        // Each time: what was written over is in doubt anew.
-        let (flushed, time) = reading.note_loss(|effect| store.outlived(effect));
-        notes.push((time, reading.last(), Note::LostPower(flushed)));
-    } else if let Some(last) = reading.last_applied().cloned() {
-        // The process may have died while it was applied.
-        let stands = store.redo(&last).unwrap_or_else(|error| {
-            tracing::warn!(set = %set.id, "the last effect before the restart is to be healed: {error}");
-            false
-        });
-        if !stands {
-            cut_write = write_of(&last);
-            reading.void(last.position);
-            notes.push((Timestamp::default(), last.position, Note::Void(Some(vec![last.position]))));
-        }
+    let has_no_name = store.has_names() == Ok(false);
+    let Ending { notes, cut_write } = find_ending(&mut store, &mut reading);
+    let torn = Torn::open(&dot_dir).with_context(|| format!("cannot look into {}", dot_dir.display()))?;
+    // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
+    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn();
+    if is_whole && has_no_name && store.has_nameless_file() == Ok(true) {
+        older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }
     let now = now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
@@ -322,7 +342,6 @@ fn open_member(
     let stored = StoredIndex::open(&dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
     let mut journal = reading.journal(stored.load(reading.turned), scanned, older_since);
-    let torn = Torn::open(&dot_dir).with_context(|| format!("cannot look into {}", dot_dir.display()))?;
     if torn.is_torn() {
         journal.begin_mending();
     }

@@ -40,6 +40,13 @@ fn opened(slot: &Slot<PosixStore>) -> Option<(BrickId, u64)> {
     }
 }
 
+fn is_wiped(engine: &mut SetEngine<PosixStore>) -> bool {
+    let Some(replica) = &engine.replica else { return false };
+    let is_in_sync = replica.member.map().standing(replica.me) == Some(Standing::InSync);
+    let is_whole = is_in_sync && !replica.is_to_be_made_good() && !engine.is_unseen();
+    engine.store.is_wiped() || is_whole && engine.store.was_emptied()
+}
+
 impl Volume<PosixStore> {
     /// Closes bricks of sets with several members that this map does not name here. Before the map is taken over.
     pub fn close_former(&self, map: &VolumeMap, node: NodeId) {
@@ -70,11 +77,11 @@ impl Volume<PosixStore> {
         drop(closed);
     }
 
-    /// Closes bricks of sets with several members that somebody has wiped: they are missing, as they would be at a start (R7).
+    /// Closes bricks of sets with several members that somebody has wiped: they are what they would be at a start, missing
+    /// or an older copy (R7).
     pub fn close_wiped(&self) {
         let mut state = self.lock();
-        let is_wiped = |engine: &&mut SetEngine<PosixStore>| engine.replica.is_some() && engine.store.is_wiped();
-        let wiped: Vec<SetId> = state.bricks().filter(is_wiped).map(|engine| engine.id).collect();
+        let wiped: Vec<SetId> = state.bricks().filter_map(|engine| is_wiped(engine).then_some(engine.id)).collect();
         let mut closed = Vec::new();
         for set in wiped {
             tracing::error!(volume = %state.map.name, %set, "brick is not served: {WIPED}");

@@ -62,7 +62,7 @@ fn try_out(state: &ClusterState, command: &Command) -> anyhow::Result<ClusterSta
 }
 
 impl Manager {
-    /// Lets a brick take the place of another one. Asked again while it does, or after it has, it changes nothing.
+    /// Lets a brick take the place of another one. Asked again while it does, or under the same id, it changes nothing.
     pub(super) fn replace_brick(
         &self,
         id: CommandId,
@@ -74,10 +74,15 @@ impl Manager {
         let state = self.state()?;
         let (volume, new) = (find_volume(&state, name)?, parse_brick(new)?);
         let known = find(volume, &new);
-        let Some(found) = find(volume, &parse_brick(old)?) else {
-            // It may have been done already.
-            return known.map_or_else(|| find_brick(&state, name, old).map(drop), |_| Ok(()));
-        };
+        // As a volume, a brick has the id of the command that made it.
+        let brick = BrickId(id);
+        if known.as_ref().is_some_and(|known| known.member.brick == brick) {
+            return Ok(());
+        }
+        let found = find_brick(&state, name, old).map_err(|error| match known {
+            Some(_) => anyhow!("{new} is a brick of the volume already, and {error}"),
+            None => error,
+        })?;
         let takes_place = |brick: &Found<'_>| {
             let incoming = found.set.incoming.as_ref();
             incoming.is_some_and(|it| it.member.brick == brick.member.brick && it.replaces == found.member.brick)
@@ -92,7 +97,7 @@ impl Manager {
         let Some(node) = state.node_by_name(&new.node) else {
             bail!("brick {new}: there is no node '{}'; there is {}", new.node, node_names(&state));
         };
-        let new = NewBrick { brick: BrickId(rand::random()), node, path: new.path, weight: 1 };
+        let new = NewBrick { brick, node, path: new.path, weight: 1 };
         let replace = ReplaceBrick { old: found.at(), new };
         let command = Command::ReplaceBrick(replace.clone());
         try_out(&state, &command)?;

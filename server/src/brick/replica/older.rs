@@ -1,4 +1,4 @@
-//! That a brick is an older copy, until the set has made it equal or an operator has chosen it (R7): `.brickfs/older`, the
+//! That a brick is an older copy, or has lost all its names to a hand, until the set has made it equal or an operator has chosen it (R7): `.brickfs/older`, the
 //! epoch in which it was noticed. Kept on the brick itself, since its next process cannot notice it any more.
 
 use anyhow::{Context as _, ensure};
@@ -43,7 +43,7 @@ impl OlderCopy {
             write().with_context(|| format!("cannot write {}", path.display()))?;
             tracing::error!(
                 brick = %dot_dir.display(),
-                "this is an older copy of the brick: it does not count as in sync until it is made equal to the others"
+                "this is an older copy of the brick, or it was emptied: it does not count as in sync until it is made equal to the others"
             );
         }
         Ok(Some(OlderCopy { since_epoch, path }))

@@ -37,7 +37,7 @@ impl Manager {
 
 impl Asker {
     fn healths(&self, of: &SetNow) -> Healths {
-        let bricks: Vec<BrickId> = of.set.members.iter().map(|member| member.brick).collect();
+        let bricks: Vec<BrickId> = of.set.bricks().map(|member| member.brick).collect();
         let answers = self.ask_all(of, &bricks, &Question::Health).into_iter().map(|answer| match answer {
             Ok(Answer::Health(health)) => Ok(health),
             Ok(_) => Err("its answer does not fit".to_owned()),
@@ -79,7 +79,7 @@ fn describe_set(set: &SetMap, healths: &Healths) -> SetHeal {
     SetHeal {
         set: set.id,
         state: SetReport::from(set).state,
-        members: set.members.iter().map(member).collect(),
+        members: set.bricks().map(member).collect(),
         note: set.describe_recall().or(primary.err()),
         undecided: Vec::new(),
     }

@@ -13,7 +13,7 @@
 //!
 //! This file opens the brick, `answers` says what is on it; `dirs` finds directories by their gfids, `objects` opens and
 //! reads other objects, `ranges` allocates and copies in them; `apply` changes objects and names, `moves` moves them, `transactions` changes what lies
-//! between sets; `redo` finishes what a crash cut.
+//! between sets; `redo` finishes what a crash cut; `wiped` notices a hand that has emptied it.
 
 mod answers;
 mod apply;
@@ -31,6 +31,7 @@ mod records;
 mod redo;
 mod seen;
 mod transactions;
+mod wiped;
 mod xattr_at;
 
 use super::BrickStore;
@@ -119,6 +120,8 @@ pub struct PosixStore {
     orphaned: HashSet<Gfid>,
     made_buckets: HashSet<[u8; 2]>,
     bucket: ([u8; 2], u32),
+    /// The ctime that the root directory had when `was_emptied` found it empty last.
+    empty_at: (i64, u64),
 }
 
 /// Relative path of an object's handle below `handles`.
@@ -210,6 +213,7 @@ impl PosixStore {
             orphaned: HashSet::new(),
             made_buckets: HashSet::new(),
             bucket: (rand::random(), 0),
+            empty_at: Default::default(),
         };
         store.lost_power = store.look_at_mount()?;
         for name in missing {
@@ -266,11 +270,6 @@ impl PosixStore {
     /// Remembers that a client may have something open here, for whoever serves this brick next.
     pub fn note_client(&self, id: &ClientId) -> Result<(), Errno> {
         apply::unless(rustix::fs::symlinkat(b"1".as_slice(), &self.clients, id.hex()), rustix::io::Errno::EXIST)
-    }
-
-    /// Whether the brick's own directories were removed while it is open: what it lacks says nothing then. Asks no disk.
-    pub fn is_wiped(&self) -> bool {
-        [&self.tmp, &self.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
     }
 
     /// The client's lease has ended.

@@ -1,0 +1,54 @@
+//! Whether a hand has emptied the brick (R7): with `.brickfs`, or without it, as `rm -rf brick/*` does. What such a brick lacks
+//! says nothing. Single names that are removed show only in a compare.
+//!
+//! A brick was emptied if it has no name, and a file that only its handle keeps. No effect leaves that once it is done; a loss of
+//! power may, and so does a heal until its end.
+
+use super::{PosixStore, errno, handle_path, open_dir};
+use crate::brick::store::BrickStore as _;
+use brickfs_common::errno::Errno;
+use brickfs_common::name::RESERVED_ROOT_NAME;
+use rustix::fs::{AtFlags, Dir};
+use std::os::fd::AsFd as _;
+
+impl PosixStore {
+    /// Whether the brick's own directories were removed while it is open. Asks no disk.
+    pub fn is_wiped(&self) -> bool {
+        [&self.tmp, &self.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
+    }
+
+    /// Whether it was emptied a moment ago, at the price of one fstat(2) where it was not. An effect sets the mtime of the root
+    /// directory itself; who leaves that to the kernel, which makes it the ctime, is a hand.
+    pub fn was_emptied(&mut self) -> bool {
+        let Ok(root) = rustix::fs::fstat(&*self.root) else { return false };
+        let ctime = (root.st_ctime, root.st_ctime_nsec);
+        if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == self.empty_at || self.has_names() != Ok(false) {
+            return false;
+        }
+        self.empty_at = ctime;
+        self.has_nameless_file() == Ok(true)
+    }
+
+    /// Whether anything is there beside `.brickfs`.
+    pub fn has_names(&self) -> Result<bool, Errno> {
+        for entry in Dir::new(open_dir(self.root.as_fd(), b".")?).map_err(errno)? {
+            if !matches!(entry.map_err(errno)?.file_name().to_bytes(), b"." | b".." | RESERVED_ROOT_NAME) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether there is a file that only its handle keeps. May read all handles.
+    pub fn has_nameless_file(&self) -> Result<bool, Errno> {
+        for first in 0..=u8::MAX {
+            for (gfid, _) in self.handles(first)?.into_iter().filter(|(_, is_dir)| !is_dir) {
+                let stat = rustix::fs::statat(&self.handles, handle_path(&gfid), AtFlags::SYMLINK_NOFOLLOW);
+                if stat.map_err(errno)?.st_nlink == 1 {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
