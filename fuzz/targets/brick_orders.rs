@@ -1,4 +1,4 @@
-//! What a node is asked to do with its bricks by another one.
+//! What the manager of a node gets from others: orders about its bricks, messages of Raft, a backup.
 #![no_main]
 
 use brickfs_fuzz::put_seeds;

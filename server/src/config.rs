@@ -64,7 +64,8 @@ struct Args {
     #[arg(long, value_name = "SECONDS")]
     certificate_life_s: Option<u64>,
     /// Where programs read metrics, GET /metrics: ADDRESS:PORT, or none. On an address of this machine alone, such as
-    /// 127.0.0.1, in plain HTTP; elsewhere over TLS with the certificate of a node or an administrator [default: none]
+    /// 127.0.0.1, in plain HTTP; elsewhere over TLS with the certificate of a node or an administrator [default:
+    /// 127.0.0.1:24181 for a node that listens on port 24180, else none]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
     metrics: Option<String>,
     /// Settings file with the keys state, socket, node_name, log, poll, nice, listen, advertise, connect_from, witness,
@@ -153,7 +154,7 @@ fn merge(args: Args, file: File) -> anyhow::Result<Config> {
         connect_from: args.connect_from.or(file.connect_from),
         role: if args.witness || file.witness { NodeRole::Witness } else { NodeRole::Server },
         certificate_life: Duration::from_secs(life_s),
-        metrics: parse_setting(args.metrics.or(file.metrics).as_deref())?,
+        metrics: parse_setting(args.metrics.or(file.metrics).as_deref(), listen)?,
         state: args.state.or(file.state).unwrap_or_else(|| DEFAULT_STATE.into()),
         socket: args.socket.or(file.socket).unwrap_or_else(|| DEFAULT_SOCKET.into()),
         node_name: args.node_name.or(file.node_name),

@@ -5,11 +5,16 @@ use crate::brick::effect::{Claim, Commitment, CopyOf, Effect, Item, NewObject, O
 use crate::brick::format::{BrickIdentity, parse_identity};
 use crate::brick::log::{HEADER_BYTES, parse_records};
 use crate::brick::meta::{Meta, Position};
+use crate::brick::replica::payload::{decode_message, decode_payload, encode_message, without_data};
+use crate::brick::volume::compare::{Answer, Question};
 use crate::brick::volume::{PeerCall, PeerReply};
-use crate::manager::BrickOrder;
+use crate::manager::backup::{Backup, with_checksum, write_backup};
+use crate::manager::{BrickOrder, decode_raft_message, raft_messages};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::command::{CreateVolume, NewBrick};
-use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, TxId, VolumeId};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, TxId, VolumeId};
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -23,10 +28,21 @@ fn read_back<T: DeserializeOwned + Serialize>(data: &[u8]) -> Option<T> {
     Some(value)
 }
 
-/// A question from a set of another node, and the answer to one.
+/// A question from a set, a member or a healer of another node, and the answer to one.
 pub fn set_question(data: &[u8]) {
     read_back::<PeerCall>(data);
     read_back::<Result<PeerReply, i32>>(data);
+    read_back::<Question>(data);
+    read_back::<Answer>(data);
+    let bytes = Bytes::copy_from_slice(data);
+    if let Ok((payload, _)) = decode_payload(&bytes) {
+        let head = without_data(&bytes).expect("what was decoded has a head");
+        assert_eq!(decode_payload(&head), Ok((payload, Bytes::new())));
+    }
+    if let Ok(message) = decode_message(data, bytes) {
+        let (head, beside) = encode_message(&message).expect("what was decoded can be encoded");
+        assert_eq!(decode_message(&head, beside), Ok(message));
+    }
 }
 
 /// A record of the effect log, and a whole segment.
@@ -53,8 +69,12 @@ pub fn brick_format(data: &[u8]) {
     }
 }
 
-/// Orders about bricks from other nodes.
+/// What managers get: orders about bricks, messages of Raft, a backup.
 pub fn brick_orders(data: &[u8]) {
+    decode_raft_message(data);
+    if let Ok(body) = str::from_utf8(data) {
+        drop((Backup::read(body), Backup::read(&with_checksum(body))));
+    }
     if let Ok(order) = serde_json::from_slice::<BrickOrder>(data) {
         let text = serde_json::to_vec(&order).expect("what was decoded can be encoded");
         assert_eq!(serde_json::from_slice::<BrickOrder>(&text).expect("what was encoded can be decoded"), order);
@@ -188,7 +208,9 @@ pub fn brick_orders_seeds() -> Vec<Vec<u8>> {
         BrickOrder::Status { volume: VolumeId([4; 16]), applied: 7 },
         BrickOrder::Check { volume: "demo".to_owned(), force: false, bricks: Vec::new(), applied: 7 },
     ];
-    orders.iter().filter_map(|order| serde_json::to_vec(order).ok()).collect()
+    let backup = write_backup(&ClusterState::of_one_node(ClusterId([1; 16]), NodeId([2; 16]), "node-1"), None, 5);
+    let body = backup.ok().and_then(|text| Some(text.lines().nth(1)?.into()));
+    orders.iter().filter_map(|order| serde_json::to_vec(order).ok()).chain(raft_messages()).chain(body).collect()
 }
 
 #[cfg(test)]

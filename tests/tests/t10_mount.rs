@@ -11,6 +11,7 @@ use brickfs_tests::kernel_mounts;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::process::find_processes;
 use brickfs_tests::run::{Ran, program, run, shell};
+use brickfs_tests::site::{self, Site};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::collections::HashSet;
@@ -51,6 +52,23 @@ fn make_point(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let point = dir.join(name);
     fs::create_dir_all(&point).at(&point)?;
     Ok(point)
+}
+
+#[test]
+fn the_forms_of_mount_work_on_a_machine_that_has_a_bundle_and_no_node() {
+    case(MOUNT, |case| {
+        let (_installed, site) = (Installed::new()?, Site::start(case, 2, 2)?);
+        let (machine, point) = (site.add(1, "laptop", &["--volume", site::VOLUME])?, make_point(&site.dir, "point")?);
+        let source = site.source(&[2, 1], site::VOLUME);
+        for form in ["fuse brickfs", "fuse 'brickfs#SOURCE'", "fuse.brickfs SOURCE", "brickfs SOURCE"] {
+            let line = format!("mount -t {} \"$1\" -o _netdev,config=\"$2\"", form.replace("SOURCE", &source));
+            shell(&line, &[&point, &machine.config])?.ok()?;
+            let shown = kernel_mounts::find(&point).context("it is not mounted")?.source;
+            ensure!(shown == source || !form.contains("SOURCE"), "{line}: {shown}");
+            works_and_goes(&point, &shown).with_context(|| line.clone())?;
+        }
+        Ok(())
+    });
 }
 
 #[test]

@@ -141,6 +141,8 @@ fn a_node_with_bricks_stays_and_a_removed_one_is_a_stranger() {
         ensure!(line.contains("/dev/shm/"), "the brick is not named: {line}");
         let line = nodes.brickctl(1, &["peer", "remove", "node-9"])?.refused(FAILED)?;
         ensure!(line.contains("no node 'node-9'; there is node-1, node-2, node-3, node-4"), "{line}");
+        let line = nodes.brickctl(1, &["peer", "remove", "node-1"])?.refused(FAILED)?;
+        ensure!(line.contains("ask another one"), "{line}");
         nodes.brickctl(1, &["volume", "delete", VOLUME])?.ok()?;
         // A voter is removed: the fourth votes in its place.
         let voters = nodes.voters(1)?;
@@ -425,24 +427,48 @@ fn a_backup_of_a_thousand_volumes_is_restored_elsewhere_and_listed_within_a_seco
     const VOLUMES: usize = 1_000;
     case(NODES, |case| {
         let dir = case.in_memory()?;
-        let mut nodes = Nodes::apart(&dir, 2)?;
+        let mut nodes = Nodes::apart(&dir, 4)?;
         nodes.make_volume(1, VOLUME)?;
         nodes.brickctl(1, &["volume", "set", VOLUME, "comment", "kept"])?.ok()?;
         let path = dir.join("backup");
         let file = path.display().to_string();
-        nodes.brickctl(1, &["cluster", "backup", &file])?.ok()?;
+        let made = nodes.json(1, &["cluster", "backup", &file])?;
+        ensure!(made["volumes"] == 1 && made["has_key"] == false, "{made}");
         nodes.kill(1)?;
         add_volumes(&path, VOLUMES)?;
-        nodes.brickctl(2, &["cluster", "restore", &file])?.ok()?;
-        let asked = Instant::now();
-        let volumes = nodes.json(2, &["volume", "list"])?;
-        let took = asked.elapsed();
-        say(&format!("{}: listed within {} ms", case.name(), took.as_millis()));
-        ensure!(volumes.as_array().map(Vec::len) == Some(VOLUMES), "{volumes}");
-        ensure!(took < Duration::from_secs(1), "{took:?}");
+        let restored = nodes.json(2, &["cluster", "restore", &file])?;
+        ensure!(restored["cluster"] == made["cluster"] && restored["volumes_count"] == VOLUMES, "{restored}");
+        nodes.join(3, 2)?;
+        nodes.join(4, 2)?;
+        for number in [2, 3, 4] {
+            let asked = Instant::now();
+            let volumes = nodes.json(number, &["volume", "list"])?;
+            let took = asked.elapsed();
+            say(&format!("{}: listed by node-{number} within {} ms", case.name(), took.as_millis()));
+            ensure!(volumes.as_array().map(Vec::len) == Some(VOLUMES), "{volumes}");
+            ensure!(took < Duration::from_secs(1), "{took:?}");
+        }
         let kept = nodes.json(2, &["volume", "get", VOLUME, "comment"])?;
         ensure!(kept[0]["value"] == "kept", "{kept}");
         nodes.brickctl(2, &["volume", "set", VOLUME, "comment", "goes on"])?.ok().map(drop)
+    });
+}
+
+#[test]
+fn a_backup_has_the_key_of_the_authority_only_under_a_passphrase() {
+    case(NODES, |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::apart(&dir, 2)?;
+        let [file, right, wrong] = ["backup", "right", "wrong"].map(|name| dir.join(name).display().to_string());
+        fs::write(&right, "long enough to be taken")?;
+        fs::write(&wrong, "long enough, and another one")?;
+        let made = nodes.json(1, &["cluster", "backup", &file, "--passphrase-file", &right])?;
+        ensure!(made["has_key"] == true && !fs::read_to_string(&file)?.contains("PRIVATE KEY"), "{made}");
+        nodes.kill(1)?;
+        nodes.brickctl(2, &["cluster", "restore", &file, "--passphrase-file", &wrong])?.refused(FAILED)?;
+        let restored = nodes.json(2, &["cluster", "restore", &file, "--passphrase-file", &right])?;
+        ensure!(restored["keeps_authority"] == true && nodes.status(2)?["cluster"] == made["cluster"], "{restored}");
+        Ok(())
     });
 }
 

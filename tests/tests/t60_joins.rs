@@ -61,6 +61,27 @@ fn a_token_lets_one_node_in() {
 }
 
 #[test]
+fn a_used_token_gets_nobody_a_certificate_in_the_name_of_its_user_nor_an_entry_in_the_log() {
+    case(NODES, |case| {
+        let dir = case.in_memory()?;
+        let (nodes, strangers) = (Nodes::apart(&dir.join("own"), 2)?, Nodes::apart(&dir.join("other"), 2)?);
+        let token = nodes.token(1)?;
+        join(&nodes, 2, &token)?.ok()?;
+        nodes.wait_healthy()?;
+        nodes.wait_equal()?;
+        let before = nodes.raft(1)?["last_log"].take();
+        // The second one has the name of who has used it.
+        for number in strangers.numbers() {
+            let line = join(&strangers, number, &token)?.refused(FAILED)?;
+            ensure!(line.contains("used"), "{line}");
+        }
+        let after = nodes.raft(1)?["last_log"].take();
+        ensure!(before.is_u64() && before == after, "the log went from {before} to {after}");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_token_that_is_over_damaged_or_of_elsewhere_lets_nobody_in() {
     case(NODES, |case| {
         let nodes = Nodes::apart(&case.in_memory()?, 3)?;

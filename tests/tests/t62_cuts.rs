@@ -151,6 +151,7 @@ fn two_followers_that_do_not_see_each_other_are_shown_and_disturb_nobody() {
         let stream = CommandStream::start(nodes, 3, &[1, 2, 3])?;
         stream.wait_for_more(30)?;
         cut.net.lose(&[(a, b), (b, a)])?;
+        says_cut(nodes, leader, a, b)?;
         for number in nodes.numbers() {
             eventually_ok("the cut is shown as what it is", SEEN_WITHIN, || {
                 let status = nodes.status(number)?;
@@ -279,7 +280,7 @@ fn a_follower_that_was_cut_off_is_taken_back_in() {
         for one_way in [false, true] {
             let pairs = [(leader, follower), (third, follower), (follower, leader), (follower, third)];
             cut.net.lose(if one_way { &pairs[..2] } else { &pairs[..] })?;
-            eventually_ok("it is seen to be away", SEEN_WITHIN, || {
+            eventually_ok("it is seen to be away", CUT_SHOWN_WITHIN, || {
                 let status = nodes.status(leader)?;
                 ensure!(status["nodes"][follower - 1]["is_reachable"] == false, "{status:#}");
                 Ok(())

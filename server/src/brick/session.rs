@@ -237,7 +237,7 @@ impl Fops for FopsService {
 }
 
 impl FopsService {
-    /// Notes that a client from elsewhere was refused. It may come back as often as it likes.
+    /// Notes that a client was refused. It may come back as often as it likes.
     fn note_refusal(&self, who: Entry, volume: &str, reason: &str) {
         let what = format!("session with volume '{}'", volume.escape_debug());
         self.audit.record_stranger(Entry { what, result: format!("refused: {reason}"), ..who });
@@ -264,16 +264,19 @@ impl FopsService {
                 session
             }
             Err(reason) => {
-                match visitor {
-                    // It may come back as often as it likes: the audit log says it so many times.
-                    Some(_) => self.note_refusal(who, &hello.volume, &reason),
-                    None => tracing::info!(client = %hello.client, "a client was refused: {reason}"),
+                if visitor.is_none() {
+                    tracing::info!(client = %hello.client, "a client was refused: {reason}");
+                }
+                // Mounts of nodes greet twice a second for as long as their volume is stopped.
+                if visitor.is_some() || hello.session <= 1 {
+                    self.note_refusal(who, &hello.volume, &reason);
                 }
                 return replies.send(ServerMessage::Refused(reason), None).await;
             }
         };
         let replies = Replies { lender: lender.map(Arc::new), ..replies.clone() };
-        let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies).await;
+        let refused = || self.note_refusal(who.clone(), &hello.volume, "a change by a client that may only read");
+        let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies, refused).await;
         self.host.session_ended(session);
         ended
     }
@@ -319,13 +322,14 @@ impl FopsService {
         Ok(())
     }
 
-    /// Serves a session until its stream ends, or its client is not let in any more.
+    /// Serves a session until its stream ends, or its client is not let in any more. `refused` hears of calls beyond its grant.
     async fn serve(
         &self,
         session: &SessionHandle,
         visitor: Option<&Visitor>,
         calls: &mut Streaming<Call>,
         replies: &Replies,
+        refused: impl Fn(),
     ) -> Result<(), Status> {
         let mut changed = pin!(next_change(session.changes()));
         let mut is_served = true;
@@ -371,7 +375,7 @@ impl FopsService {
             };
             let bulk_bytes = call.data.len().max(if call.op() == Op::Read { call.length as usize } else { 0 });
             self.activity.message(bulk_bytes);
-            match run_call(&self.host, session, call, replies, room) {
+            match run_call(&self.host, session, call, replies, room, &refused) {
                 Ran::Reply(reply, room) => replies.send(ServerMessage::Reply(reply), room).await?,
                 Ran::Later => {}
                 Ran::Work(work) => self.pool.run_in_turn(visitor.map(Visitor::turns), work).await,
@@ -445,7 +449,14 @@ enum Ran {
     SessionOver,
 }
 
-fn run_call(host: &Arc<Host>, session: &SessionHandle, call: Call, replies: &Replies, room: Room) -> Ran {
+fn run_call(
+    host: &Arc<Host>,
+    session: &SessionHandle,
+    call: Call,
+    replies: &Replies,
+    room: Room,
+    refused: impl Fn(),
+) -> Ran {
     let (mut header, mut fop) = match ClientMessage::try_from(call) {
         Ok(ClientMessage::Call(header, fop)) => (header, fop),
         Ok(ClientMessage::Hello(_)) => return Ran::Reply(FopReply::failed(0, Errno::EPROTO), room),
@@ -453,7 +464,7 @@ fn run_call(host: &Arc<Host>, session: &SessionHandle, call: Call, replies: &Rep
     };
     if let Some(access) = &replies.access {
         let request = header.request;
-        let mut admitted = access.admit(&mut header, &mut fop);
+        let mut admitted = access.admit(&mut header, &mut fop).inspect_err(|_| refused());
         if admitted.is_ok() && fop.opens() && !host.has_room_to_open(session) {
             admitted = Err(Errno::ENFILE);
         }

@@ -83,9 +83,14 @@ pub fn write_backup(
     let bound = serde_json::to_vec(&state)?;
     let authority = authority.map(|(authority, passphrase)| seal(authority, passphrase, &bound)).transpose()?;
     let body = serde_json::to_string(&Body { made_ms, state, authority })?;
+    Ok(with_checksum(&body))
+}
+
+/// The line of JSON between the first and the last one of a backup.
+pub fn with_checksum(body: &str) -> String {
     let text = format!("{HEAD}\n{body}\n");
     let checksum = checksum_of(&text);
-    Ok(format!("{text}{CHECKSUM_WORD}{checksum}\n"))
+    format!("{text}{CHECKSUM_WORD}{checksum}\n")
 }
 
 impl Backup {

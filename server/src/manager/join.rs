@@ -14,9 +14,9 @@ use crate::security::token::{Secret, Token};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::TypedHost;
 use brickfs_common::cluster::admin::{JoinToken, Joined};
-use brickfs_common::cluster::command::{AddNode, AddToken, Command};
+use brickfs_common::cluster::command::{AddNode, AddToken, Command, Refusal, token};
 use brickfs_common::cluster::secret_text::SecretText;
-use brickfs_common::cluster::state::{CLUSTER_VERSION, NodeRole};
+use brickfs_common::cluster::state::{CLUSTER_VERSION, ClusterState, NodeRole};
 use brickfs_common::cluster::token::TokenHash;
 use brickfs_common::ids::NodeId;
 use brickfs_proto::v1::cluster_client::ClusterClient;
@@ -69,13 +69,22 @@ impl Node {
         let node = NodeId::from_slice(&request.node).context("the node has no id")?;
         let secret = Secret::from_slice(&request.secret).context("the token has no secret")?;
         let Some(authority) = self.authority() else { return self.pass_join_on(request).await };
-        let node = self.state()?.id_to_join(node, &request.name, &TokenHash(secret.hash()));
+        let token = TokenHash(secret.hash());
+        if !self.state()?.tokens.contains_key(&token) {
+            // Another node may have made it a moment ago.
+            self.read_index().await;
+        }
+        let state = self.state()?;
+        let node = state.id_to_join(node, &request.name, &token);
+        if let Err(refusal) = self.check_token(&state, &token, node) {
+            return Ok(JoinReply { refusal: refusal.to_string(), ..JoinReply::default() });
+        }
         let planned = self.plan_certificate(node);
         // Signed before it is written down: a request that cannot be signed changes nothing. Nobody gets to see the
         // certificate before its number is in the state.
         let certificate = authority.sign(&request.request, &planned.grant, SystemTime::now())?;
         let add = AddNode {
-            token: TokenHash(secret.hash()),
+            token,
             node,
             name: request.name.clone(),
             addresses: request.addresses.clone(),
@@ -92,6 +101,14 @@ impl Node {
             false => (String::new(), String::new()),
         };
         Ok(JoinReply { refusal, certificate, authority })
+    }
+
+    /// Anybody may ask to join: without a good token that costs no signature and no entry of the log. A join is repeated only
+    /// by a node that never got its certificate; ids are no secret, and who has a used token would get one in that node's name.
+    fn check_token(&self, state: &ClusterState, token: &TokenHash, node: NodeId) -> Result<(), Refusal> {
+        let is_repeated = token::check(state, token, node, now_ms())?;
+        let has_answered = self.peers.sights().iter().any(|sight| sight.node == node && sight.age_ms.is_some());
+        if is_repeated && has_answered { Err(Refusal::TokenUsed) } else { Ok(()) }
     }
 
     async fn pass_join_on(&self, request: &JoinRequest) -> anyhow::Result<JoinReply> {

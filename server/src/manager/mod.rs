@@ -11,7 +11,7 @@
 //! What waits for a disk or for other nodes runs on the manager thread; the calls of `brickctl` on threads of the
 //! blocking pool.
 
-mod backup;
+pub mod backup;
 mod brick_orders;
 mod brick_path;
 mod bricks;
@@ -44,6 +44,7 @@ mod ticks;
 
 pub use brick_orders::BrickOrder;
 pub use certificates::CERTIFICATE_LIFE_S;
+pub use raft::{decode_raft_message, raft_messages};
 
 use crate::brick::host::Host;
 use crate::manager::join::Wish;
@@ -195,6 +196,10 @@ impl Manager {
                 // A repetition finds no such node any more; its id says that it was done.
                 let removed = self.state()?.node_by_name(&node).or(node.parse().ok()).unwrap_or_default();
                 self.check_votes_without(removed, &node)?;
+                if removed == self.node.id && !self.node.is_alone() {
+                    // The others stop listening to it with the commit.
+                    bail!("'{node}' is the node that is asked, and would not hear what comes of it: ask another one");
+                }
                 Command::RemoveNode { node: removed, now_ms: now_ms() }
             }
             AdminCall::VolumeCreate { .. } => bail!("a create is more than a command"),

@@ -34,17 +34,16 @@ pub fn admin_service(manager: Arc<Manager>, audit: Arc<Audit>) -> AdminServer<Ad
 impl Admin for AdminService {
     async fn run(&self, request: Request<AdminRequest>) -> Result<Response<AdminReply>, Status> {
         let entry = entry_of(request.extensions());
-        let (id, call) = decode(request.into_inner())?;
-        let what = describe(&call);
-        let (manager, caller) = (self.manager.clone(), format!("{} {}", entry.role, entry.who));
+        let (id, call) = decode(request.into_inner()).inspect_err(|status| {
+            let (what, result) = ("admin call".to_owned(), format!("refused: {}", status.message()));
+            self.audit.record_stranger(Entry { what, result, ..entry.clone() });
+        })?;
+        let (manager, audit, caller) =
+            (self.manager.clone(), self.audit.clone(), format!("{} {}", entry.role, entry.who));
         let _turn = self.turns.acquire().await.map_err(|_| Status::unavailable("brickd is stopping"))?;
-        let run = move || manager.run(id, call, caller.trim());
+        let run = move || audit.record_change(entry, describe(&call), || manager.run(id, call, caller.trim()));
         let result = tokio::task::spawn_blocking(run).await;
         let result = result.map_err(|_| Status::internal("the call failed inside brickd; see its log"))?;
-        if let Some(what) = what {
-            let result = result.as_ref().map_or_else(|error| format!("{error:#}"), |_| "ok".to_owned());
-            self.audit.record(Entry { what, result, ..entry });
-        }
         Ok(Response::new(encode(result)?))
     }
 }

@@ -17,6 +17,7 @@ use crate::security::layer::{entry_of_remote, judge, note_refusal};
 use crate::security::rules::{METRICS, Refusal, Verdict};
 use crate::security::tls::{Credentials, ServerTls};
 use anyhow::{Context as _, bail};
+use brickfs_common::cluster::address::DEFAULT_PORT;
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
@@ -26,7 +27,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use text::{Figures, write_text};
@@ -48,10 +49,15 @@ const PROTOCOL: &[u8] = b"http/1.1";
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const TEXT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Reads the setting: `ADDRESS:PORT`, or `none`.
-pub fn parse_setting(text: Option<&str>) -> anyhow::Result<Option<SocketAddr>> {
+/// Where a node serves them that is told nothing else.
+const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT + 1);
+
+/// Reads the setting: `ADDRESS:PORT`, or `none`. Without one it depends on where the node listens: one on another port than the
+/// usual one is seldom the only one of its machine.
+pub fn parse_setting(text: Option<&str>, listen: Option<SocketAddr>) -> anyhow::Result<Option<SocketAddr>> {
     match text {
-        None | Some("none") => Ok(None),
+        None => Ok(listen.filter(|listen| listen.port() == DEFAULT_PORT).map(|_| DEFAULT_ADDRESS)),
+        Some("none") => Ok(None),
         Some(text) => match text.parse::<SocketAddr>() {
             Ok(address) if address.port() != 0 => Ok(Some(address)),
             _ => bail!("metrics must be ADDRESS:PORT with numbers, as in 127.0.0.1:24181, or none, not '{text}'"),
@@ -69,6 +75,11 @@ pub trait Source: Send + Sync + 'static {
 pub async fn start(setting: Option<SocketAddr>, manager: &Arc<Manager>) -> anyhow::Result<()> {
     let Some(address) = setting else { return Ok(()) };
     let listener = TcpListener::bind(address).await;
+    if let (Err(error), DEFAULT_ADDRESS) = (&listener, address) {
+        // Nobody may have asked for them: files are served all the same.
+        tracing::warn!(%address, %error, "metrics are not served: give another --metrics");
+        return Ok(());
+    }
     let listener =
         listener.with_context(|| format!("cannot listen on {address} for metrics: give another --metrics"))?;
     let (credentials, grants, audit) = manager.doors();

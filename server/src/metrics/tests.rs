@@ -89,11 +89,13 @@ fn credentials(authority: &Authority, role: Role, id: NodeId) -> Arc<Credentials
 
 #[test]
 fn the_setting_is_an_address_with_a_port() {
-    assert_eq!(parse_setting(None).unwrap(), None);
-    assert_eq!(parse_setting(Some("none")).unwrap(), None);
-    assert_eq!(parse_setting(Some("[::1]:9")).unwrap(), "[::1]:9".parse().ok());
+    let (usual, other) = ("0.0.0.0:24180".parse().ok(), "0.0.0.0:10000".parse().ok());
+    assert_eq!(parse_setting(None, usual).unwrap(), "127.0.0.1:24181".parse().ok());
+    assert_eq!(parse_setting(None, other).unwrap(), None);
+    assert_eq!(parse_setting(Some("none"), usual).unwrap(), None);
+    assert_eq!(parse_setting(Some("[::1]:9"), None).unwrap(), "[::1]:9".parse().ok());
     for bad in ["", "127.0.0.1", "127.0.0.1:0", "host:9", ":9", "9"] {
-        assert!(parse_setting(Some(bad)).is_err(), "{bad}");
+        assert!(parse_setting(Some(bad), usual).is_err(), "{bad}");
     }
 }
 

@@ -96,6 +96,22 @@ impl Audit {
         }
     }
 
+    /// Runs a change and notes what became of it; `what` is `None` for a call that changes nothing. In one go, so that no line is
+    /// missing because who asked has gone away meanwhile.
+    pub fn record_change<T>(
+        &self,
+        who: Entry,
+        what: Option<String>,
+        change: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let changed = change();
+        if let Some(what) = what {
+            let result = changed.as_ref().map_or_else(|error| format!("{error:#}"), |_| "ok".to_owned());
+            self.record(Entry { what, result, ..who });
+        }
+        changed
+    }
+
     /// Notes what one without a certificate that counts here has tried; beyond an allowance it is only counted, and
     /// the next line says how many there were.
     pub fn record_stranger(&self, entry: Entry) {

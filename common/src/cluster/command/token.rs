@@ -45,7 +45,7 @@ pub(super) fn add(state: &mut ClusterState, add: &AddToken) -> Result<(), Refusa
 }
 
 /// Whether this node has joined with this token before; a refusal where it may not join with it.
-pub(super) fn check(state: &ClusterState, hash: &TokenHash, node: NodeId, now_ms: u64) -> Result<bool, Refusal> {
+pub fn check(state: &ClusterState, hash: &TokenHash, node: NodeId, now_ms: u64) -> Result<bool, Refusal> {
     let token = state.tokens.get(hash).ok_or(Refusal::UnknownToken)?;
     match token.used_by {
         _ if token.ends_ms <= now_ms => Err(Refusal::TokenEnded),

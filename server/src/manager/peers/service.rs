@@ -51,10 +51,20 @@ pub fn cluster_service(
     service.max_decoding_message_size(WIRE_MAX_BYTES).max_encoding_message_size(WIRE_MAX_BYTES)
 }
 
-impl ClusterService {
-    fn note<T>(&self, request: &Request<T>, what: String, result: String) {
-        self.node.audit.record(Entry { what, result, ..entry_of(request.extensions()) });
+/// Lets a node in, and notes it. Strangers may be refused as often as they like.
+async fn admit(node: &Node, who: Entry, request: &JoinRequest) -> anyhow::Result<JoinReply> {
+    let admitted = node.admit(request).await;
+    let name = request.name.escape_debug().to_string();
+    let entry = |result: String| Entry { what: format!("join of node '{name}'"), result, ..who };
+    match &admitted {
+        Ok(reply) if reply.refusal.is_empty() => {
+            tracing::info!(node = name, "a node has joined");
+            node.audit.record(entry("ok".to_owned()));
+        }
+        Ok(reply) => node.audit.record_stranger(entry(reply.refusal.clone())),
+        Err(error) => node.audit.record_stranger(entry(format!("{error:#}"))),
     }
+    admitted
 }
 
 #[tonic::async_trait]
@@ -68,13 +78,10 @@ impl Cluster for ClusterService {
     async fn bricks(&self, request: Request<BricksRequest>) -> Result<Response<BricksReply>, Status> {
         let order: BrickOrder = serde_json::from_slice(&request.get_ref().json)
             .map_err(|error| Status::invalid_argument(format!("not an order: {error}")))?;
-        let (manager, what) = (self.manager.clone(), order.describe());
-        let result = tokio::task::spawn_blocking(move || manager.carry_out(order)).await;
+        let (manager, audit, who) = (self.manager.clone(), self.node.audit.clone(), entry_of(request.extensions()));
+        let carry_out = move || audit.record_change(who, order.describe(), || manager.carry_out(order));
+        let result = tokio::task::spawn_blocking(carry_out).await;
         let result = result.map_err(|_| Status::internal("the order failed inside brickd; see its log"))?;
-        if let Some(what) = what {
-            let result = result.as_ref().map_or_else(|error| format!("{error:#}"), |_| "ok".to_owned());
-            self.note(&request, what, result);
-        }
         Ok(Response::new(match result {
             Ok(json) => BricksReply { refusal: String::new(), json: json.into() },
             Err(error) => BricksReply { refusal: format!("{error:#}"), ..BricksReply::default() },
@@ -102,15 +109,10 @@ impl Cluster for ClusterService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let admitted = self.node.admit(request.get_ref()).await;
-        let result = match &admitted {
-            Ok(reply) if reply.refusal.is_empty() => "ok".to_owned(),
-            Ok(reply) => reply.refusal.clone(),
-            Err(error) => format!("{error:#}"),
-        };
-        let name = request.get_ref().name.escape_debug().to_string();
-        tracing::info!(node = name, result, "a node wants to join");
-        self.note(&request, format!("join of node '{name}'"), result);
+        let (node, who) = (self.node.clone(), entry_of(request.extensions()));
+        // A task of its own comes to its line also if who asks goes away.
+        let admitted = tokio::spawn(async move { admit(&node, who, request.get_ref()).await }).await;
+        let admitted = admitted.map_err(|_| Status::internal("the join failed inside brickd; see its log"))?;
         match admitted {
             Ok(reply) => Ok(Response::new(reply)),
             Err(error) => Err(Status::failed_precondition(format!("{error:#}"))),
@@ -205,7 +207,9 @@ impl Cluster for ClusterService {
         request: Request<TakeAuthorityKeyRequest>,
     ) -> Result<Response<TakeAuthorityKeyReply>, Status> {
         let given = request.get_ref();
-        let taken = Authority::from_pem(&given.certificate, &given.key).and_then(|authority| {
+        let (who, what) = (entry_of(request.extensions()), Some("the authority's key".to_owned()));
+        let taken = self.node.audit.record_change(who, what, || {
+            let authority = Authority::from_pem(&given.certificate, &given.key)?;
             if authority.certificate().hash() != self.node.credentials.identity().authority().hash() {
                 anyhow::bail!("this is the key of another authority than this node's");
             }
@@ -213,8 +217,6 @@ impl Cluster for ClusterService {
             self.node.set_authority(Some(authority));
             Ok(())
         });
-        let result = taken.as_ref().map_or_else(|error| format!("{error:#}"), |()| "ok".to_owned());
-        self.note(&request, "the authority's key".to_owned(), result);
         match taken {
             Ok(()) => Ok(Response::new(TakeAuthorityKeyReply {})),
             Err(error) => Err(Status::failed_precondition(format!("{error:#}"))),

@@ -33,7 +33,7 @@ pub use error::{ChangeError, ProposeError};
 pub use member::RaftMember;
 #[cfg(test)]
 pub use network::ReceiveError;
-pub use network::{LinkError, MESSAGE_MAX_BYTES, PeerLink, RaftCall};
+pub use network::{LinkError, MESSAGE_MAX_BYTES, PeerLink, RaftCall, decode_raft_message, raft_messages};
 pub use reset::forget_cluster;
 pub use state_machine::Published;
 #[cfg(test)]

@@ -15,7 +15,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
     VoteResponse,
 };
-use openraft::{EmptyNode, Raft};
+use openraft::{EmptyNode, Entry, Raft, SnapshotMeta, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -167,6 +167,21 @@ pub async fn receive(raft: &Raft<Types>, call: RaftCall, body: &[u8]) -> Result<
     }
 }
 
+/// Reads bytes as each kind of message, for a fuzzer.
+pub fn decode_raft_message(body: &[u8]) {
+    drop((decode::<AppendEntriesRequest<Types>>(body), decode::<VoteRequest<NodeId>>(body), decode_piece(body)));
+}
+
+/// One message of each kind, for it to begin with.
+pub fn raft_messages() -> Vec<Vec<u8>> {
+    let (vote, entries) = (Vote::new(3, NodeId::from(1)), vec![Entry::default()]);
+    let append = AppendEntriesRequest::<Types> { vote, prev_log_id: None, entries, leader_commit: None };
+    let piece = InstallSnapshotRequest { vote, meta: SnapshotMeta::default(), offset: 0, data: vec![1], done: true };
+    let messages =
+        [serde_json::to_vec(&append), serde_json::to_vec(&VoteRequest::new(vote, None)), encode_piece(piece)];
+    messages.into_iter().flatten().collect()
+}
+
 fn encode_piece(mut request: InstallSnapshotRequest<Types>) -> serde_json::Result<Vec<u8>> {
     // As JSON the piece would be four times as large.
     let piece = std::mem::take(&mut request.data);
@@ -198,7 +213,6 @@ fn network_error<E: std::error::Error>(error: serde_json::Error) -> CallError<E>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::{SnapshotMeta, Vote};
 
     #[test]
     fn a_piece_of_a_snapshot_reads_back_and_a_cut_one_is_refused() {
