@@ -38,10 +38,10 @@ impl Copies {
         Copies::start_on(nodes, dir, sets, replica)
     }
 
-    /// The same on two or three nodes that there are.
+    /// The same on nodes that there are: on three at most, unless there are more copies.
     pub fn start_on(nodes: Nodes, dir: PathBuf, sets: usize, replica: usize) -> anyhow::Result<Copies> {
         let member = |set, member| {
-            let node = (set + member) % nodes.count().min(NODES) + 1;
+            let node = (set + member) % nodes.count().min(NODES.max(replica)) + 1;
             let disk = Some(dir.join(format!("disk-{node}"))).filter(|disk| disk.exists());
             (node, disk.unwrap_or_else(|| dir.clone()).join(format!("brick-{set}-{member}")))
         };

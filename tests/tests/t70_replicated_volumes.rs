@@ -91,6 +91,37 @@ fn a_node_of_three_with_three_copies_dies_and_comes_back_under_load() {
 }
 
 #[test]
+fn four_copies_go_on_without_who_led_and_five_without_the_next_one_as_well() {
+    case(NEEDS, |case| {
+        for (replica, deaths) in [(4, 1), (5, 2)] {
+            let dir = case.in_memory()?.join(replica.to_string());
+            let mut safe = Copies::start_on(Nodes::cluster(&dir, replica)?, dir, 1, replica)?;
+            eventually_ok("the votes are handed out", SEEN_WITHIN, || {
+                ensure!(safe.nodes.voters(1)?.len() == 2 * deaths + 1);
+                Ok(())
+            })?;
+            let mount = safe.mount(replica, "m")?;
+            let (workers, mut dead) = (Workers::start(mount.path(), 2), Vec::new());
+            let run = (|| {
+                for _ in 0..deaths {
+                    workers.go_on(10)?;
+                    let node = safe.primary(0, safe.nodes.running()[0])?.0;
+                    safe.nodes.kill(node)?;
+                    dead.push(node);
+                }
+                workers.go_on(10)?;
+                dead.iter().try_for_each(|node| safe.nodes.start(*node))?;
+                safe.wait_whole(1)
+            })();
+            all_is_there(mount.path(), &workers.end(run)?)?;
+            mount.unmount()?;
+            safe.members_are_equal()?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_node_that_came_back_leads_again_and_programs_go_on_meanwhile() {
     case(NEEDS, |case| {
         let mut safe = Copies::start(case, 3, 2)?;
@@ -208,22 +239,49 @@ fn start_on_ext4(case: &Case) -> anyhow::Result<(Copies, [LoopFs; 2])> {
     Ok((Copies::start_in(dir, 1, 2)?, disks))
 }
 
+/// Something happens to the disk of who leads, under load.
+fn is_a_pause(case: &Case, fault: impl Fn(&LoopFs) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let (safe, disks) = start_on_ext4(case)?;
+    let mount = safe.mount(3, "m")?;
+    let workers = Workers::start(mount.path(), 3);
+    let run = workers.go_on(20).and_then(|()| {
+        let node = safe.primary(0, 3)?.0;
+        let failed = Instant::now();
+        fault(&disks[node - 1])?;
+        workers.go_on(20)?;
+        say(&format!("20 files after {:.1?}", failed.elapsed()));
+        wait_out(&safe, 3, node)
+    });
+    let counts = workers.end(run)?;
+    all_is_there(mount.path(), &counts)?;
+    mount.unmount()
+}
+
 #[test] // R8
 fn a_disk_that_turns_read_only_is_a_pause() {
+    case(LOOP_MOUNT, |case| is_a_pause(case, LoopFs::turn_read_only));
+}
+
+#[test] // R8
+fn a_device_that_takes_no_writes_any_more_is_a_pause() {
+    case(LOOP_MOUNT, |case| is_a_pause(case, |disk| disk.lose_end(1)));
+}
+
+#[test] // PROTOCOL 22
+fn members_that_fill_up_together_stay_in_sync() {
     case(LOOP_MOUNT, |case| {
-        let (safe, disks) = start_on_ext4(case)?;
+        let (safe, _disks) = start_on_ext4(case)?;
         let mount = safe.mount(3, "m")?;
-        let workers = Workers::start(mount.path(), 3);
-        let run = workers.go_on(20).and_then(|()| {
-            let node = safe.primary(0, 3)?.0;
-            let failed = Instant::now();
-            disks[node - 1].turn_read_only()?;
-            workers.go_on(20)?;
-            say(&format!("20 files after {:.1?}", failed.elapsed()));
-            wait_out(&safe, 3, node)
-        });
-        let counts = workers.end(run)?;
-        all_is_there(mount.path(), &counts)?;
+        let (path, epoch) = (mount.path().join("filler"), safe.status(3)?["sets"][0]["epoch"].take());
+        let mut file = File::create(&path).at(&path)?;
+        let written = (0..256).try_for_each(|_| file.write_all(&[1; 256 << 10]).and_then(|()| file.sync_data()));
+        ensure!(written.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::ENOSPC)), "{written:?}");
+        drop(file);
+        safe.heal(3, "check", 0)?;
+        fs::remove_file(&path).at(&path)?;
+        eventually_ok("there is room again", SEEN_WITHIN, || fs::write(&path, "fits").at(&path))?;
+        let status = safe.status(3)?;
+        ensure!(status["healthy"] == true && status["sets"][0]["epoch"] == epoch, "{status:#}");
         mount.unmount()
     });
 }

@@ -4,10 +4,11 @@
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
-use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
+use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use serde_json::Value;
@@ -148,6 +149,24 @@ fn what_a_hand_has_changed_in_a_brick_is_found_named_and_healed() {
 }
 
 #[test]
+fn names_that_a_hand_has_taken_out_of_a_link_group_or_put_into_it_are_found_and_healed() {
+    case(NEEDS, |case| {
+        let site = Site::start(case, 1, 2)?;
+        let mount = site.mount(1)?;
+        shell(r#"cd "$1" && echo text > one && ln one two && echo text > other"#, &[&mount.path()])?.ok()?;
+        let (primary, backup) = site.primary_and_backup(0)?;
+        // A copy has the same bytes, times and record.
+        shell(r#"cd "$1" && cp -a two new && mv new two && ln -f one other"#, &[&backup])?.ok()?;
+        let found = differences(&site.heal(3, "check", 3)?);
+        ensure!(["/two", "/other"].iter().all(|name| found.iter().any(|(path, _)| path == name)), "{found:?}");
+        site.heal(2, "full", 0)?;
+        Tree::of_brick(primary)?.must_equal(&Tree::of_brick(backup)?)?;
+        shell(r#"cd "$1" && test one -ef two && ! test one -ef other"#, &[&backup])?.ok()?;
+        mount.unmount()
+    });
+}
+
+#[test]
 fn nothing_that_is_in_flight_is_taken_for_a_difference() {
     case(NEEDS, |case| {
         let site = Site::start(case, 3, 2)?;
@@ -275,14 +294,19 @@ fn a_catch_up_moves_what_has_changed_and_little_more() {
 
         (0..files).try_for_each(|number| write(number, 1))?;
         let workers = Workers::start(mount.path(), 2);
-        let caught_up = site.catch_up(3, || (0..files).try_for_each(|number| write(number, 2)));
+        let caught_up = site.catch_up(3, || {
+            let (left, away) = (Instant::now(), Duration::from_secs(if is_soak() { 60 } else { 0 }));
+            (0..files).try_for_each(|number| write(number, 2))?;
+            eventually("it has been away", away + HEALED_WITHIN, || left.elapsed() >= away)
+        });
         let counts = workers.end(caught_up.as_ref().map(drop).map_err(|error| anyhow::anyhow!("{error:#}")))?;
         let (bytes, time) = caught_up?;
         let written: u64 = counts.iter().sum();
         say(&format!("{files} files of 16 KiB changed, and {written} written beside: {bytes} bytes in {time:.1?}"));
-        let changed = u64::from(files) * (16 << 10);
-        // Node 3 has copies of two sets of three; every file beside costs a name, an inode and its directory.
-        ensure!(bytes <= changed * 12 / 10 + written * 4096, "{bytes} bytes for {changed}");
+        let its_own = site.bricks.iter().filter(|(node, _)| *node == 3).map(|(_, brick)| brick.join("many"));
+        let changed = its_own.map(|dir| fs::read_dir(dir).map_or(0, Iterator::count) as u64).sum::<u64>() * (16 << 10);
+        // Every file beside costs a name, an inode and its directory.
+        ensure!(bytes <= changed * 12 / 10 + written * 1024, "{bytes} bytes for {changed}");
         all_is_there(mount.path(), &counts)?;
         drop(image);
         mount.unmount()

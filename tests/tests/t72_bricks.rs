@@ -249,6 +249,27 @@ fn a_disk_that_is_not_mounted_is_waited_for_and_a_new_one_is_filled_by_an_operat
 }
 
 #[test] // R7
+fn bricks_that_are_swapped_are_not_served_until_they_are_swapped_back() {
+    case(NEEDS, |case| {
+        let site = Site::start(case)?;
+        let mount = site.mount(3, "m")?;
+        make_tree(mount.path())?;
+        let expected = Tree::of(mount.path(), Detail::Contents)?;
+        let swap =
+            || shell(r#"mv "$1" "$1.x" && mv "$2" "$1" && mv "$1.x" "$2""#, &[&site.brick(1), &site.brick(2)])?.ok();
+        site.nodes.brickctl(3, &["volume", "stop", VOLUME])?.ok()?;
+        swap()?;
+        let started = site.nodes.brickctl(3, &["volume", "start", VOLUME])?;
+        ensure!(started.code == Some(1) && started.stderr.contains("none of its bricks is served"), "{started:?}");
+        swap()?;
+        site.wait_whole(3)?;
+        expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?)?;
+        site.are_equal(1, 2)?;
+        mount.unmount()
+    });
+}
+
+#[test] // R7
 fn an_older_copy_of_a_brick_is_nobodys_source() {
     case(NEEDS, |case| {
         let site = Site::start(case)?;
