@@ -116,6 +116,26 @@ fn an_open_and_a_lock_beside_a_writer_see_what_another_mount_wrote() {
 }
 
 #[test]
+fn a_lock_leaves_what_was_written_to_a_mapping_of_the_end_that_another_mount_has_made() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let second = cluster.second_mount("second", &[])?;
+        let (here, there) = (cluster.mount().join("file"), second.path().join("file"));
+        let file = open(&here)?;
+        file.write_all_at(&[1; 100], 0).and_then(|()| file.sync_all())?;
+        open(&there)?.write_all_at(&[2; 100], 100)?;
+        drop(File::open(&here)?);
+        ensure!(file.metadata()?.len() == 200);
+        let mut mapping = Mapping::of(&file, 200, true)?;
+        mapping.set(199, 3);
+        locks::wait(&file, Lock::Exclusive, (0, 1))?;
+        drop((mapping, file));
+        ensure!(fs::read(&there)?.last() == Some(&3), "the write is lost");
+        second.unmount()
+    });
+}
+
+#[test]
 fn more_direct_writes_than_the_kernel_sends_at_once_go_on_beside_a_reader() {
     case(&[Need::Root, Need::Fuse, Need::Program("fio")], |case| {
         let cluster = Cluster::in_memory(case)?;

@@ -19,8 +19,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 /// Bytes of an inode whose pages are dropped: from where, and how many; 0 for all up to its end.
@@ -48,7 +48,8 @@ pub enum Order {
 /// Tells the kernel of an inode; may sleep.
 type Tell<'a> = &'a dyn Fn(u64, Order);
 
-/// A turn of the thread. Each ends with the answer to a request that the kernel waits for, which bounds them.
+/// A turn of the thread. Each ends with the answer to a request that the kernel waits for, or is the only one of its inode, which
+/// bounds them.
 pub type Turn = Box<dyn FnOnce(&Pages, Tell<'_>) + Send>;
 
 /// See the file's head.
@@ -57,6 +58,8 @@ pub struct Pages {
     cached: Mutex<HashMap<Gfid, Cached>>,
     /// Drops that are asked for and not done, by inode.
     due: Mutex<HashMap<u64, u32>>,
+    /// Inodes of which `drop_all_soon` has a turn waiting.
+    soon: Mutex<HashSet<u64>>,
     thread: OnceLock<mpsc::Sender<Turn>>,
 }
 
@@ -97,7 +100,7 @@ impl Pages {
     /// Runs `then` when the kernel has nothing of a file that is older than what was heard.
     pub(super) fn refresh(&self, (ino, gfid): (u64, Gfid), heard: Heard, then: impl FnOnce() + Send + 'static) {
         if self.stale(gfid, heard) == Stale::Nothing {
-            return then();
+            return self.after_drops(ino, then);
         }
         let drop_stale = move |pages: &Pages, tell: Tell<'_>| {
             // A turn before this one may have done it.
@@ -118,6 +121,23 @@ impl Pages {
             return then();
         }
         self.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(span)), then);
+    }
+
+    /// Has all pages of a file dropped, with one turn for all who ask before it comes.
+    fn drop_all_soon(&self, (ino, gfid): (u64, Gfid)) {
+        if !lock(&self.cached).contains_key(&gfid) || !lock(&self.soon).insert(ino) {
+            return;
+        }
+        let drop_all = move |pages: &Pages, tell: Tell<'_>| {
+            lock(&pages.soon).remove(&ino);
+            tell(ino, Order::Drop(ALL_PAGES));
+            pages.note_dropped(gfid);
+        };
+        self.drop_in_turn(ino, drop_all, || ());
+    }
+
+    fn note_dropped(&self, gfid: Gfid) {
+        lock(&self.cached).entry(gfid).and_modify(Cached::dropped_unasked);
     }
 
     fn drop_in_turn(
@@ -179,7 +199,7 @@ impl Fs {
         let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
         Box::new(move |written| match written {
             Ok(_) if open.direct && fs.pages.is_crowded() => {
-                fs.invalidations.ask(file.0);
+                fs.pages.drop_all_soon(file);
                 done(written);
             }
             Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
@@ -238,13 +258,16 @@ impl Fs {
                 then();
             });
         };
-        self.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+        // If it does know the size, that byte may be newer in a mapping: a drop writes it back.
+        let fs = self.clone();
+        let read = move || fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+        self.pages.drop_then((ino, gfid), (size - 1, 1), read);
     }
 
     /// All pages of an inode were dropped in another way than here.
     pub fn note_dropped(&self, ino: u64) {
         if let Ok(object) = self.object(ino) {
-            lock(&self.pages.cached).entry(object.gfid).and_modify(Cached::dropped_unasked);
+            self.pages.note_dropped(object.gfid);
         }
     }
 
