@@ -204,7 +204,7 @@ async fn greet_away(shared: &Arc<Shared>, away: &Away) -> Result<Session, Connec
         match greet_over_tls(shared, vec![address.clone()], tls, &no_node).await {
             Ok(session) => return Ok(session),
             // Another node may know better: this one may not have heard of the client, or of the volume, yet.
-            Err(error @ ConnectError::Refused(_)) => refusal = Some(error),
+            Err(error @ (ConnectError::Refused(_) | ConnectError::Removed)) => refusal = Some(error),
             Err(ConnectError::NoAddress(reason)) => reasons.push(reason),
             Err(other) => return Err(other),
         }

@@ -64,19 +64,24 @@ fn a_token_lets_one_node_in() {
 fn a_used_token_gets_nobody_a_certificate_in_the_name_of_its_user_nor_an_entry_in_the_log() {
     case(NODES, |case| {
         let dir = case.in_memory()?;
-        let (nodes, strangers) = (Nodes::apart(&dir.join("own"), 2)?, Nodes::apart(&dir.join("other"), 2)?);
+        let (nodes, strangers) = (Nodes::apart(&dir.join("own"), 3)?, Nodes::apart(&dir.join("other"), 2)?);
         let token = nodes.token(1)?;
         join(&nodes, 2, &token)?.ok()?;
+        nodes.join(3, 1)?;
+        eventually_ok("all vote, and so all sign", HEALTHY_TIMEOUT, || {
+            ensure!(nodes.voters(1)?.len() == 3);
+            Ok(())
+        })?;
         nodes.wait_healthy()?;
-        nodes.wait_equal()?;
-        let before = nodes.raft(1)?["last_log"].take();
-        // The second one has the name of who has used it.
-        for number in strangers.numbers() {
-            let line = join(&strangers, number, &token)?.refused(FAILED)?;
+        let before = nodes.wait_equal()?;
+        let commands = nodes.commands(1)?;
+        // The second stranger has the name of who has used it.
+        for (stranger, asked) in [(1, 1), (2, 1), (2, 2), (2, 3)] {
+            let line = strangers.brickctl(stranger, &["peer", "join", nodes.address(asked), "--token", &token])?;
+            let line = line.refused(FAILED)?;
             ensure!(line.contains("used"), "{line}");
         }
-        let after = nodes.raft(1)?["last_log"].take();
-        ensure!(before.is_u64() && before == after, "the log went from {before} to {after}");
+        ensure!(nodes.commands(1)? == commands && nodes.wait_equal()? == before, "a command was proposed");
         Ok(())
     });
 }

@@ -9,6 +9,7 @@ use crate::security::places::{Place, Places};
 use crate::security::role::PeerIdentity;
 use crate::security::tls::{ClientTls, ServerTls, explain};
 use rustls::pki_types::ServerName;
+use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -40,7 +41,7 @@ pub type ToNode = Link<client::TlsStream<BufReader<TcpStream>>>;
 pub struct Limits {
     /// Time of a handshake.
     pub handshake_timeout: Duration,
-    /// Handshakes at once.
+    /// Handshakes at once; from one address half as many.
     pub handshakes_max: usize,
     /// Handshakes in a second: each costs a good part of a millisecond of the thread that serves.
     pub handshakes_per_s: u32,
@@ -118,13 +119,21 @@ pub fn incoming(
     let door = Arc::new(Door { tls, limits, places: Places::new(limits) });
     let on_refused = Arc::new(on_refused);
     let mut allowance = Allowance::new(limits.handshakes_per_s, limits.handshakes_per_s, Instant::now());
+    let mut sources = Sources { shares: HashMap::new(), share_max: limits.handshakes_max.div_ceil(2) };
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
-                accepted = accept_one(&listener, &handshakes, &mut allowance) => accepted,
+                accepted = accept_one(&listener, &handshakes) => accepted,
                 () = sender.closed() => return,
             };
             let Some((socket, address, permit)) = accepted else { continue };
+            let Some(share) = sources.take(address.ip()) else {
+                on_refused(address, "too many handshakes from this address are under way");
+                continue;
+            };
+            while let Err(wait) = allowance.take(Instant::now()) {
+                sleep(wait).await;
+            }
             let (door, sender, on_refused) = (door.clone(), sender.clone(), on_refused.clone());
             tokio::spawn(async move {
                 match handshake(&door, socket, address).await {
@@ -133,22 +142,32 @@ pub fn incoming(
                     Ok(connection) => drop(sender.send(Ok(connection)).await),
                     Err(reason) => on_refused(address, &reason),
                 }
-                drop(permit);
+                drop((permit, share));
             });
         }
     });
     ReceiverStream::new(receiver)
 }
 
+/// The handshakes under way by where they come from, so that one host that connects and is silent does not have all places.
+struct Sources {
+    shares: HashMap<IpAddr, Arc<Semaphore>>,
+    share_max: usize,
+}
+
+impl Sources {
+    fn take(&mut self, source: IpAddr) -> Option<OwnedSemaphorePermit> {
+        self.shares.retain(|_, share| share.available_permits() < self.share_max);
+        let share = self.shares.entry(source).or_insert_with(|| Arc::new(Semaphore::new(self.share_max)));
+        share.clone().try_acquire_owned().ok()
+    }
+}
+
 async fn accept_one(
     listener: &TcpListener,
     handshakes: &Arc<Semaphore>,
-    allowance: &mut Allowance,
 ) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
     let permit = handshakes.clone().acquire_owned().await.ok()?;
-    while let Err(wait) = allowance.take(Instant::now()) {
-        sleep(wait).await;
-    }
     match listener.accept().await {
         Ok((socket, address)) => Some((socket, address, permit)),
         Err(error) => {

@@ -105,13 +105,33 @@ async fn one_that_says_nothing_is_dropped_in_time() {
     assert_eq!(explain(&late), "no handshake within 50 ms");
 }
 
+/// Connects from the loopback address with this number, and says nothing.
+async fn be_silent(to: std::net::SocketAddr, from: u8) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, from], 0).into()).unwrap();
+    socket.connect(to).await.unwrap()
+}
+
+#[tokio::test]
+async fn one_silent_host_keeps_nobody_waiting() {
+    let authority = authority(1);
+    let mut listener = listen(&credentials(&authority, Role::Peer, 1)).await;
+    let mut silent = Vec::new();
+    for _ in 0..Limits::default().handshakes_max {
+        silent.push(be_silent(listener.address, 2).await);
+    }
+    let config = ClientTls::member(&credentials(&authority, Role::Peer, 2), None).unwrap();
+    talk(&listener, config).await.unwrap();
+    assert!(format!("{:?}", listener.refused.recv().await).contains("too many handshakes"));
+}
+
 #[tokio::test]
 async fn one_handshake_more_than_may_run_waits() {
     let authority = authority(1);
     let mut listener = listen(&credentials(&authority, Role::Peer, 1)).await;
     let mut silent = Vec::new();
-    for _ in 0..Limits::default().handshakes_max {
-        silent.push(TcpStream::connect(listener.address).await.unwrap());
+    for number in 0..Limits::default().handshakes_max {
+        silent.push(be_silent(listener.address, 2 + number as u8 % 2).await);
     }
     let config = ClientTls::member(&credentials(&authority, Role::Peer, 2), None).unwrap();
     let mut waiting = Box::pin(talk(&listener, config));

@@ -11,6 +11,7 @@ use brickfs_common::fop::{
 use brickfs_common::ids::{ClientId, ClusterId, Gfid, VolumeId};
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_common::name::{NAME_MAX, Name, TARGET_MAX};
+use brickfs_common::volume_spec::VOLUME_BRICKS_MAX;
 use bytes::Bytes;
 
 /// `flags` of OP_MAKE_FILE.
@@ -330,6 +331,9 @@ impl TryFrom<v1::Call> for ClientMessage {
 fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
     let is_too_much = h.open_objects.len() > OPEN_OBJECTS_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
     if h.volume.len() > VOLUME_NAME_MAX || is_too_much {
+        return Err(Errno::EINVAL);
+    }
+    if h.epochs.len() > VOLUME_BRICKS_MAX {
         return Err(Errno::EINVAL);
     }
     let cluster = match h.cluster.len() {

@@ -320,11 +320,6 @@ fn open_member(
     let has_no_name = store.has_names() == Ok(false);
     let Ending { notes, cut_write } = find_ending(&mut store, &mut reading);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot look into {}", dot_dir.display()))?;
-    // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
-    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn();
-    if is_whole && has_no_name && store.has_nameless_file() == Ok(true) {
-        older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
-    }
     let now = now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let now_us = u64::try_from(now_us).unwrap_or(0);
@@ -332,6 +327,11 @@ fn open_member(
     note.note_run(run).context("cannot write the note of a brick")?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
+    // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
+    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !engine.is_unseen();
+    if is_whole && has_no_name && engine.store.has_nameless_file() == Ok(true) {
+        older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
+    }
     engine.in_doubt = reading.lost_at.is_some() || older.is_some();
     engine.cut_write = cut_write;
     for (time, position, note) in notes {

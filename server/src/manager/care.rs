@@ -102,6 +102,7 @@ impl Node {
             }
             if matches!(self.state(), Err(CommandError::Removed)) {
                 tracing::error!("this node was removed from its cluster: its Raft member ends");
+                self.drop_key();
                 return self.member.stop().await;
             }
             let is_leading = status.leader == Some(self.id);
@@ -128,10 +129,14 @@ impl Node {
         if has_vote || status.leader.is_none() || self.authority().is_none() {
             *since = None;
         } else if since.get_or_insert_with(Instant::now).elapsed() > KEY_WITHOUT_VOTE {
-            match Authority::drop_key(&self.state_dir) {
-                Ok(()) => self.set_authority(None),
-                Err(error) => tracing::error!("the authority's key cannot be deleted: {error:#}"),
-            }
+            self.drop_key();
+        }
+    }
+
+    fn drop_key(&self) {
+        match Authority::drop_key(&self.state_dir) {
+            Ok(()) => self.set_authority(None),
+            Err(error) => tracing::error!("the authority's key cannot be deleted: {error:#}"),
         }
     }
 

@@ -30,6 +30,8 @@ use tonic::transport::Endpoint;
 pub const JOIN_VERSION: u32 = 1;
 /// How long a token lasts unless asked otherwise: an hour.
 const TOKEN_LIFE_S: u64 = 3_600;
+/// For so long after a join whose answer was lost it may be repeated with the same token.
+const REPEAT_WITHIN_MS: u64 = 300_000;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that has joined may take to get the cluster's state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,12 +105,13 @@ impl Node {
         Ok(JoinReply { refusal, certificate, authority })
     }
 
-    /// Anybody may ask to join: without a good token that costs no signature and no entry of the log. A join is repeated only
-    /// by a node that never got its certificate; ids are no secret, and who has a used token would get one in that node's name.
+    /// Anybody may ask to join: without a good token that costs no signature and no entry of the log. A join is repeated only by
+    /// a node that never got its certificate, and soon; names are no secret, and who has a used token would get one in that node's.
     fn check_token(&self, state: &ClusterState, token: &TokenHash, node: NodeId) -> Result<(), Refusal> {
         let is_repeated = token::check(state, token, node, now_ms())?;
         let has_answered = self.peers.sights().iter().any(|sight| sight.node == node && sight.age_ms.is_some());
-        if is_repeated && has_answered { Err(Refusal::TokenUsed) } else { Ok(()) }
+        let is_late = state.nodes.get(&node).is_some_and(|it| now_ms().saturating_sub(it.joined_ms) > REPEAT_WITHIN_MS);
+        if is_repeated && (has_answered || node == self.id || is_late) { Err(Refusal::TokenUsed) } else { Ok(()) }
     }
 
     async fn pass_join_on(&self, request: &JoinRequest) -> anyhow::Result<JoinReply> {

@@ -72,7 +72,7 @@ pub struct Clients {
     pub ended: Vec<ClientId>,
     /// Who has changed files last.
     pub(super) changers: Changers,
-    open_counts: Arc<HashMap<Gfid, u32>>,
+    open_counts: Arc<HashMap<Gfid, u64>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
     compared: HashSet<Gfid>,
     /// Clients of an earlier process that have not announced what they have open (PROTOCOL 16).
@@ -86,7 +86,7 @@ pub struct Clients {
 /// Which objects are open, as a set sees it that decides what becomes of a file without a name.
 #[derive(Clone)]
 pub struct OpenObjects {
-    counts: Arc<HashMap<Gfid, u32>>,
+    counts: Arc<HashMap<Gfid, u64>>,
     is_grace: bool,
 }
 
@@ -309,7 +309,7 @@ impl Clients {
         // Shared only while a set decides, so this is a plain change of the map.
         let counts = Arc::make_mut(&mut self.open_counts);
         let count = counts.entry(gfid).or_insert(0);
-        *count = u32::try_from(i64::from(*count) + delta).unwrap_or(0);
+        *count = count.saturating_add_signed(delta);
         if *count == 0 {
             counts.remove(&gfid);
             if !self.compared.is_empty() {
@@ -413,6 +413,15 @@ mod tests {
     const A: ClientId = ClientId([1; 16]);
     const B: ClientId = ClientId([2; 16]);
     const F: Gfid = Gfid([7; 16]);
+
+    #[test] // PROTOCOL 16
+    fn no_count_that_a_client_announces_closes_a_file_for_others() {
+        let mut clients = Clients::new();
+        clients.count_open(A, F, SetId(0), 1);
+        clients.announce(B, HashMap::from([(F, (SetId(0), u32::MAX))]));
+        assert!(!clients.count_open(B, F, SetId(0), -1));
+        assert!(clients.announce(B, HashMap::new()).is_empty() && clients.opens().is_open(&F));
+    }
 
     #[test] // PROTOCOL 16
     fn an_object_is_open_as_long_as_any_client_has_it_open() {
