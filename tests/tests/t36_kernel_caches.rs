@@ -5,8 +5,10 @@ use anyhow::{anyhow, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
+use brickfs_tests::copies::Copies;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{run, shell};
 use std::fs::{self, File};
@@ -15,6 +17,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 const USER: u32 = 1_000;
 
@@ -132,6 +135,32 @@ fn a_lock_leaves_what_was_written_to_a_mapping_of_the_end_that_another_mount_has
         drop((mapping, file));
         ensure!(fs::read(&there)?.last() == Some(&3), "the write is lost");
         second.unmount()
+    });
+}
+
+#[test]
+fn a_lock_on_a_file_that_has_grown_elsewhere_waits_for_no_tick() {
+    const TURNS: u64 = 40;
+    /// A fifth of the 250 ms after which a call is sent that nobody drives.
+    const MEDIAN_MAX: Duration = Duration::from_millis(50);
+    case(MOUNT, |case| {
+        // No file of a set with copies is passed: its last byte is asked for.
+        let safe = Copies::start(case, 1, 2)?;
+        let mounts =
+            [safe.mount_with(1, "one", &["-o", "poll=off"])?, safe.mount_with(1, "other", &["-o", "poll=off"])?];
+        let files = [open(&mounts[0].path().join("file"))?, open(&mounts[1].path().join("file"))?];
+        let mut times = Vec::new();
+        for (turn, file) in (0..TURNS).zip(files.iter().cycle()) {
+            let asked = Instant::now();
+            file.lock()?;
+            times.push(asked.elapsed());
+            file.write_all_at(&turn.to_le_bytes(), 8 * turn)?;
+            file.unlock()?;
+        }
+        times.sort_unstable();
+        ensure!(times[times.len() / 2] < MEDIAN_MAX, "{times:.1?}");
+        drop(files);
+        mounts.into_iter().try_for_each(Mount::unmount)
     });
 }
 

@@ -260,8 +260,12 @@ impl Fs {
         };
         // If it does know the size, that byte may be newer in a mapping: a drop writes it back.
         let fs = self.clone();
-        let read = move || fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
-        self.pages.drop_then((ino, gfid), (size - 1, 1), read);
+        let read = move || {
+            fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+            // On the thread of the drops, for which nobody else sends it before the next tick.
+            fs.backend.drive();
+        };
+        self.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop((size - 1, 1))), read);
     }
 
     /// All pages of an inode were dropped in another way than here.
