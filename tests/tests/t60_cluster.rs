@@ -188,7 +188,10 @@ fn a_removed_leader_gives_its_place_away() {
         let nodes = Nodes::cluster(&case.in_memory()?, 4)?;
         let leader = nodes.leader()?;
         let by = leader % 4 + 1;
+        let key = nodes.state_dir(leader).join("tls/ca.key");
+        ensure!(key.exists(), "who leads has no key");
         nodes.brickctl(by, &["peer", "remove", &name_of(leader)])?.ok()?;
+        eventually("it has deleted the authority's key", HEALTHY_TIMEOUT, || !key.exists())?;
         for number in nodes.numbers().filter(|number| *number != leader) {
             eventually_ok("the other three are a healthy cluster", HEALTHY_TIMEOUT, || {
                 let status = nodes.status(number)?;

@@ -330,10 +330,7 @@ impl TryFrom<v1::Call> for ClientMessage {
 
 fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
     let is_too_much = h.open_objects.len() > OPEN_OBJECTS_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
-    if h.volume.len() > VOLUME_NAME_MAX || is_too_much {
-        return Err(Errno::EINVAL);
-    }
-    if h.epochs.len() > VOLUME_BRICKS_MAX {
+    if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len() > VOLUME_BRICKS_MAX || is_too_much {
         return Err(Errno::EINVAL);
     }
     let cluster = match h.cluster.len() {

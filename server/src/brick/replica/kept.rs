@@ -114,8 +114,9 @@ impl Replica {
     /// Why what is on the brick is not the set's.
     pub fn describe_older(&self) -> Option<String> {
         self.older.as_ref().map(|_| {
-            "this is an older copy of the brick, which was put back, or it was emptied: it is made equal to the others, and never leads before \
-             that; if there is nothing newer, 'brickctl volume reset-set' goes on with it"
+            "this is an older copy of the brick, which was put back, or it was emptied: it is made equal to the \
+             others, and never leads before that; if there is nothing newer, 'brickctl volume reset-set' goes on \
+             with it"
                 .to_owned()
         })
     }

@@ -1,5 +1,6 @@
-//! That a brick is an older copy, or has lost all its names to a hand, until the set has made it equal or an operator has chosen it (R7): `.brickfs/older`, the
-//! epoch in which it was noticed. Kept on the brick itself, since its next process cannot notice it any more.
+//! That a brick is an older copy, or has lost all its names to a hand, until the set has made it equal or an operator has chosen it
+//! (R7): `.brickfs/older`, the epoch in which it was noticed. Kept on the brick itself, since its next process cannot notice it
+//! any more.
 
 use anyhow::{Context as _, ensure};
 use std::fs::{self, File};
