@@ -303,7 +303,15 @@ impl Fs {
 
     /// The kernel forgets `count` lookups of an inode.
     pub fn forget(&self, ino: u64, count: u64) {
-        lock(&self.tables).forget(ino, count);
+        let has_shrunk = {
+            let mut tables = lock(&self.tables);
+            let before = tables.capacity();
+            tables.forget(ino, count);
+            tables.capacity() < before * 3 / 4
+        };
+        if has_shrunk {
+            crate::heap::give_back();
+        }
     }
 
     fn send_releases(&self, releases: Releases) {

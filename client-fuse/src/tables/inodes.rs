@@ -140,7 +140,6 @@ impl InodeTable {
     }
 
     /// Objects that there is room for.
-    #[cfg(test)]
     pub fn capacity(&self) -> usize {
         self.inodes.capacity()
     }

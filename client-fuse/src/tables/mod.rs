@@ -450,6 +450,11 @@ impl Tables {
         }
     }
 
+    /// Objects that there is room for.
+    pub fn capacity(&self) -> usize {
+        self.inodes.capacity()
+    }
+
     /// Objects, names, kept attributes, names of known directories and files just made, for the log and tests.
     pub fn counts(&self) -> [usize; 5] {
         [self.inodes.len(), self.dentries.len(), self.attrs.len(), self.known.name_count(), self.made.len()]
