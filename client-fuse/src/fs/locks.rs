@@ -3,8 +3,8 @@
 //!
 //! The kernel tells of the end of a process's locks with FLUSH, which carries the owner; what is left when the last
 //! descriptor of an open file is closed was that file's own. Who has got a lock sees all that was written before it was
-//! given back elsewhere: the kernel drops what may be old of the file before it is told, and what was told of other files of
-//! the directory holds no longer from the first lock on (see `tables`).
+//! given back elsewhere: the kernel drops what may be old of the file before it is told, and names and attributes of other
+//! files of the directory hold no longer from the first lock on (see `tables`); their pages stay.
 
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;

@@ -307,6 +307,7 @@ impl Fs {
             let mut tables = lock(&self.tables);
             let before = tables.capacity();
             tables.forget(ino, count);
+            // A removal alone may take one from it; a table that shrinks has half of its room at most.
             tables.capacity() < before * 3 / 4
         };
         if has_shrunk {

@@ -105,8 +105,9 @@ impl Node {
         Ok(JoinReply { refusal, certificate, authority })
     }
 
-    /// Anybody may ask to join: without a good token that costs no signature and no entry of the log. A join is repeated only by
-    /// a node that never got its certificate, and soon; names are no secret, and who has a used token would get one in that node's.
+    /// Anybody may ask to join: without a good token that costs no signature and no entry of the log. A used token is taken again
+    /// only from a node whose answer was lost: soon after, and not once that node has been heard. Else anybody with the token
+    /// and the node's name would get a certificate for it.
     fn check_token(&self, state: &ClusterState, token: &TokenHash, node: NodeId) -> Result<(), Refusal> {
         let is_repeated = token::check(state, token, node, now_ms())?;
         let has_answered = self.peers.sights().iter().any(|sight| sight.node == node && sight.age_ms.is_some());

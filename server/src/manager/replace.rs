@@ -74,7 +74,7 @@ impl Manager {
         let state = self.state()?;
         let (volume, new) = (find_volume(&state, name)?, parse_brick(new)?);
         let known = find(volume, &new);
-        // As a volume, a brick has the id of the command that made it.
+        // The new brick gets the command's id, as a new volume does: by that a retry of this very command is known.
         let brick = BrickId(id);
         if known.as_ref().is_some_and(|known| known.member.brick == brick) {
             return Ok(());

@@ -110,7 +110,7 @@ impl Cluster for ClusterService {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let (node, who) = (self.node.clone(), entry_of(request.extensions()));
-        // A task of its own comes to its line also if who asks goes away.
+        // In a task of its own, so that the join is audited also if the caller goes away meanwhile.
         let admitted = tokio::spawn(async move { admit(&node, who, request.get_ref()).await }).await;
         let admitted = admitted.map_err(|_| Status::internal("the join failed inside brickd; see its log"))?;
         match admitted {
