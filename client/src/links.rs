@@ -234,6 +234,11 @@ impl Links {
         self.client.told.leads().iter().all(|lead| self.at(lead.place).shared.is_open())
     }
 
+    /// See `Volume::is_crowded`. Other sessions say nothing: only bulk makes one forget its last small call.
+    pub fn is_crowded(&self, set: SetId) -> bool {
+        self.at(self.client.told.lead(set).place).shared.is_crowded()
+    }
+
     /// The root for this client.
     pub fn root(&self) -> ObjectRef {
         let own = ObjectRef { gfid: Gfid::ROOT, home: self.map().root_home };

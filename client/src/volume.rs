@@ -174,10 +174,10 @@ impl Volume {
         self.links.submit_to(set, caller, fop, done);
     }
 
-    /// Whether small operations share the session with bulk, so that writes should be sent in pieces of
+    /// Whether small operations share a set's session with bulk, so that writes to it should be sent in pieces of
     /// `write_behind::CROWDED_PIECE_BYTES`.
-    pub fn is_crowded(&self) -> bool {
-        self.links.all().any(|link| link.shared.is_crowded())
+    pub fn is_crowded(&self, set: SetId) -> bool {
+        self.links.is_crowded(set)
     }
 
     /// How often calls went out a second time: while it stays the same, calls of a set run in the order in which they were

@@ -13,8 +13,8 @@ pub trait Backend: Send + Sync {
     /// Does on this thread what other threads would have to be woken for: sends what was submitted, hands
     /// out answers.
     fn drive(&self);
-    /// Whether small operations share the session with bulk: large writes are sent in smaller pieces then.
-    fn is_crowded(&self) -> bool;
+    /// Whether small operations share a set's session with bulk: large writes are sent in smaller pieces then.
+    fn is_crowded(&self, set: SetId) -> bool;
     /// How often calls went out a second time (`Volume::asked_again`).
     fn asked_again(&self) -> u64;
     /// See `Volume::is_read_without_lease`.
@@ -44,8 +44,8 @@ impl Backend for Volume {
         Volume::drive(self);
     }
 
-    fn is_crowded(&self) -> bool {
-        Volume::is_crowded(self)
+    fn is_crowded(&self, set: SetId) -> bool {
+        Volume::is_crowded(self, set)
     }
 
     fn asked_again(&self) -> u64 {

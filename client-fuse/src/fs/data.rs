@@ -137,7 +137,7 @@ impl Fs {
         let sync = file.sync || write.is_sync && (file.append || file.direct);
         let data = Bytes::copy_from_slice(write.data);
         let is_large = data.len() > CROWDED_PIECE_BYTES;
-        let is_split = is_large && self.backend.is_crowded();
+        let is_split = is_large && self.backend.is_crowded(file.object.home);
         let now = Instant::now();
         let answered = match is_through {
             true => Answered::Done,

@@ -38,7 +38,7 @@ struct Link(Arc<Brick>);
 impl Backend for Link {
     fn drive(&self) {}
 
-    fn is_crowded(&self) -> bool {
+    fn is_crowded(&self, _set: SetId) -> bool {
         false
     }
 
