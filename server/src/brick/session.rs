@@ -24,7 +24,7 @@ use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
 use bytes::Bytes;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError, mpsc as std_mpsc};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -128,21 +128,17 @@ impl Replies {
 /// Threads for file calls that may sleep.
 #[derive(Clone)]
 struct Pool {
-    queue: std_mpsc::Sender<Work>,
+    queue: crossbeam_channel::Sender<Work>,
     room: Arc<Semaphore>,
 }
 
 impl Pool {
     fn start() -> Pool {
-        let (sender, receiver) = std_mpsc::channel::<Work>();
-        let receiver = Arc::new(Mutex::new(receiver));
+        // Bounded by `room`. One receiver behind a lock would wake two threads for each work: who takes it, and who gets the lock.
+        let (sender, receiver) = crossbeam_channel::unbounded::<Work>();
         for index in 0..POOL_THREADS {
             let receiver = receiver.clone();
-            let run = move || loop {
-                let next = receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();
-                let Ok(work) = next else { return };
-                work();
-            };
+            let run = move || receiver.into_iter().for_each(|work| work());
             if let Err(error) = std::thread::Builder::new().name(format!("brick-io-{index}")).spawn(run) {
                 tracing::error!("no thread for file calls: {error}");
             }
