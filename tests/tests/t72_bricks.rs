@@ -348,6 +348,7 @@ fn a_brick_that_has_lost_all_its_names_gets_them_back_by_itself() {
         let mut site = Site::start(case)?;
         let mount = site.mount(3, "m")?;
         make_tree(mount.path())?;
+        fs::write(mount.path().join(".stays"), "no star matches it").at(mount.path())?;
         let expected = Tree::of(mount.path(), Detail::Contents)?;
         let empty = |site: &Site, number| shell(r#"rm -rf "$1"/*"#, &[&site.brick(number)])?.ok();
         let is_filled = |site: &Site| {
@@ -363,14 +364,20 @@ fn a_brick_that_has_lost_all_its_names_gets_them_back_by_itself() {
         site.nodes.start(2)?;
         is_filled(&site).context("while its node is away")?;
 
-        // Nobody has the names: the set waits for an operator, and goes on empty.
+        // Nobody has the names: the set waits for an operator, and goes on with what is left.
         site.nodes.brickctl(3, &["volume", "stop", VOLUME])?.ok()?;
         [1, 2].into_iter().try_for_each(|number| empty(&site, number).map(drop))?;
         site.nodes.brickctl(3, &["volume", "start", VOLUME])?.ok()?;
         let reset = ["volume", "reset-set", VOLUME, "0", "--from", &site.named(1, 1), "--accept-loss"];
         eventually_ok("the set is reset", SEEN_WITHIN, || site.nodes.brickctl(3, &reset)?.ok())?;
         site.wait_whole(3)?;
-        ensure!(fs::read_dir(mount.path())?.next().is_none(), "something is left");
+        let left: Vec<_> =
+            fs::read_dir(mount.path())?.map(|entry| Ok(entry?.file_name())).collect::<anyhow::Result<_>>()?;
+        ensure!(left == [".stays"], "{left:?}");
+        for order in ["stop", "start"] {
+            site.nodes.brickctl(3, &["volume", order, VOLUME])?.ok()?;
+        }
+        site.wait_whole(3).context("it is not taken for emptied again")?;
         fs::write(mount.path().join("goes-on"), "yes").at(mount.path())?;
         mount.unmount()
     });

@@ -317,7 +317,7 @@ fn open_member(
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
-    let has_no_name = store.has_names() == Ok(false);
+    let has_no_name = store.has_shown_names() == Ok(false);
     let Ending { notes, cut_write } = find_ending(&mut store, &mut reading);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot look into {}", dot_dir.display()))?;
     let now = now();

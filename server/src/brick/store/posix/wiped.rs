@@ -1,15 +1,18 @@
 //! Whether a hand has emptied the brick (R7): with `.brickfs`, or without it, as `rm -rf brick/*` does. What such a brick lacks
 //! says nothing. Single names that are removed show only in a compare.
 //!
-//! A brick was emptied if it has no name, and a file that only its handle keeps. No effect leaves that once it is done; a loss of
-//! power may, and so does a heal until its end.
+//! A brick was emptied if it has no name that `*` matches, and a file that only its handle keeps. No effect leaves that once it is
+//! done; a loss of power may, and so does a heal until its end.
 
 use super::{PosixStore, errno, handle_path, open_dir};
 use crate::brick::store::BrickStore as _;
 use brickfs_common::errno::Errno;
-use brickfs_common::name::RESERVED_ROOT_NAME;
 use rustix::fs::{AtFlags, Dir};
 use std::os::fd::AsFd as _;
+
+/// Files that are looked at of those whose handles begin with one byte, evenly spread: a brick that is whole may have millions
+/// below names with a dot.
+const LOOKED_AT_MAX: usize = 64;
 
 impl PosixStore {
     /// Whether the brick's own directories were removed while it is open. Asks no disk.
@@ -22,28 +25,31 @@ impl PosixStore {
     pub fn was_emptied(&mut self) -> bool {
         let Ok(root) = rustix::fs::fstat(&*self.root) else { return false };
         let ctime = (root.st_ctime, root.st_ctime_nsec);
-        if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == self.empty_at || self.has_names() != Ok(false) {
+        if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == self.empty_at || self.has_shown_names() != Ok(false)
+        {
             return false;
         }
         self.empty_at = ctime;
         self.has_nameless_file() == Ok(true)
     }
 
-    /// Whether anything is there beside `.brickfs`.
-    pub fn has_names(&self) -> Result<bool, Errno> {
+    /// Whether its root has a name that does not begin with a dot.
+    pub fn has_shown_names(&self) -> Result<bool, Errno> {
         for entry in Dir::new(open_dir(self.root.as_fd(), b".")?).map_err(errno)? {
-            if !matches!(entry.map_err(errno)?.file_name().to_bytes(), b"." | b".." | RESERVED_ROOT_NAME) {
+            if !entry.map_err(errno)?.file_name().to_bytes().starts_with(b".") {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Whether there is a file that only its handle keeps. May read all handles.
+    /// Whether there is a file that only its handle keeps; of many files, one of a sample. May list all handles.
     pub fn has_nameless_file(&self) -> Result<bool, Errno> {
         for first in 0..=u8::MAX {
-            for (gfid, _) in self.handles(first)?.into_iter().filter(|(_, is_dir)| !is_dir) {
-                let stat = rustix::fs::statat(&self.handles, handle_path(&gfid), AtFlags::SYMLINK_NOFOLLOW);
+            let mut files = self.handles(first)?;
+            files.retain(|(_, is_dir)| !is_dir);
+            for (gfid, _) in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
+                let stat = rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
                 if stat.map_err(errno)?.st_nlink == 1 {
                     return Ok(true);
                 }
