@@ -28,8 +28,8 @@ struct Arguments {
     )]
     #[arg(required = true, num_args = 1..=2, value_name = "SOURCE] [MOUNTPOINT")]
     names: Vec<String>,
-    /// Mount options, comma-separated: ro, strict, timeout=SECONDS, poll=on|off, socket=PATH, bundle=PATH, config=PATH
-    /// and those of mount(8)
+    /// Mount options, comma-separated: ro, strict, timeout=SECONDS, poll=on|off, socket=PATH, bundle=PATH, config=PATH,
+    /// async_dio (libaio's requests go side by side; only where all users are trusted) and those of mount(8)
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Stay in the foreground
@@ -118,6 +118,8 @@ pub struct MountPlan {
     pub strict: bool,
     /// Look for the next message for a moment before sleeping.
     pub poll: bool,
+    /// See `Mount::async_dio`.
+    pub async_dio: bool,
     /// Read-only.
     pub read_only: bool,
     /// Change the flags of the mount that is there.
@@ -231,6 +233,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         timeout: Some(Duration::from_secs(30)),
         strict: false,
         poll: POLL_DEFAULT,
+        async_dio: false,
         read_only: false,
         remount: false,
         flags: Vec::new(),
@@ -249,6 +252,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
             "rw" => plan.read_only = false,
             "remount" => plan.remount = true,
             "strict" => plan.strict = true,
+            "async_dio" => plan.async_dio = true,
             "poll=on" => plan.poll = true,
             "poll=off" => plan.poll = false,
             "suid" | "nosuid" | "dev" | "nodev" | "exec" | "noexec" | "atime" | "noatime" | "nodiratime" | "sync" => {
@@ -314,6 +318,7 @@ mod tests {
         assert!(plan(&["/mnt"]).unwrap().hosts.is_empty());
         let p = plan(&["h:/v", "/mnt", "-o", "ro,strict,timeout=0"]).unwrap();
         assert!(p.read_only && p.strict && p.timeout.is_none());
+        assert!(!p.async_dio && plan(&["h:/v", "/mnt", "-o", "async_dio"]).unwrap().async_dio);
         assert!(p.poll && !plan(&["h:/v", "/mnt", "-o", "poll=off"]).unwrap().poll);
         assert!(plan(&["h:/v", "/mnt", "-o", "poll=on"]).unwrap().poll);
         assert!(!plan(&["h:/v", "/mnt", "-o", "poll=on", "--poll", "off"]).unwrap().poll);

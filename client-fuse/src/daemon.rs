@@ -153,7 +153,8 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
         }
     });
     let shifts = Arc::new(Shifts::new(volume.clone()));
-    let session = start_session(Mount { fs: fs.clone(), shifts: shifts.clone() }, &plan.mountpoint, &options)?;
+    let filesystem = Mount { fs: fs.clone(), shifts: shifts.clone(), async_dio: plan.async_dio };
+    let session = start_session(filesystem, &plan.mountpoint, &options)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
     let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);
     raise_readahead(&resolved);

@@ -259,25 +259,25 @@ fn fio_reads_what_it_wrote() {
         let jobs = case.in_memory()?.join("jobs.fio");
         let size = if is_soak() { "512m" } else { "24m" };
         fs::write(&jobs, FIO_JOBS.replace("{size}", size)).at(&jobs)?;
-        let mount = cluster.mount().to_owned();
-        let fio = |mode: &str| -> anyhow::Result<()> {
+        let writer = cluster.second_mount("writer", &["-o", "async_dio"])?;
+        let fio = |mount: &Path, mode: &str| -> anyhow::Result<()> {
             let mut command = Command::new("fio");
             // Not below the mount: it leaves files where it works.
             command.current_dir(jobs.parent().unwrap_or(Path::new("/"))).args(["--output-format=terse", mode]);
             command.arg(format!("--directory={}", mount.display())).arg(&jobs);
             run(&mut command)?.ok().map(|_| ()).with_context(|| format!("fio {mode}"))
         };
-        let is_under_way = || fs::read_dir(&mount).is_ok_and(|files| files.count() > 2);
+        let is_under_way = || fs::read_dir(writer.path()).is_ok_and(|files| files.count() > 2);
         std::thread::scope(|scope| -> anyhow::Result<()> {
-            let writing = scope.spawn(|| fio("--do_verify=1"));
+            let writing = scope.spawn(|| fio(writer.path(), "--do_verify=1"));
             eventually("fio writes", PATIENCE, is_under_way)?;
             cluster.kill_brickd()?;
             cluster.start_brickd()?;
             writing.join().map_err(|_| anyhow::anyhow!("the thread of fio panicked"))?
         })?;
-        // Whatever was kept in memory is read from the bricks now.
-        cluster.remount()?;
-        fio("--verify_only")
+        writer.unmount()?;
+        // By a mount that has nothing of it in memory.
+        fio(cluster.mount(), "--verify_only")
     });
 }
 

@@ -168,9 +168,25 @@ fn a_lock_on_a_file_that_has_grown_elsewhere_waits_for_no_tick() {
 fn more_direct_writes_than_the_kernel_sends_at_once_go_on_beside_a_reader() {
     case(&[Need::Root, Need::Fuse, Need::Program("fio")], |case| {
         let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("deep", &["-o", "async_dio"])?;
         let line = r#"cd "$1" && head -c 8M /dev/zero > file && exec 3< file &&
             timeout -s KILL 30 fio --filename=file --size=8M --runtime=3 --time_based --name=reader --rw=read --bs=128k \
             --name=writer --rw=randwrite --bs=4k --ioengine=libaio --direct=1 --iodepth=512"#;
+        shell(line, &[&mount.path()])?.ok()?;
+        mount.unmount()
+    });
+}
+
+#[test]
+fn reads_of_libaio_go_into_a_mapping_of_the_same_mount_while_its_pages_are_dropped() {
+    case(&[Need::Root, Need::Fuse, Need::Program("fio")], |case| {
+        let cluster = Cluster::in_memory(case)?;
+        // Each open drops the pages, and writes back what was read into them.
+        let line = r#"cd "$1" && head -c 8M /dev/urandom > file && head -c 4M /dev/zero > buffers || exit 1
+            while [ ! -e done ]; do : < buffers; done &
+            timeout -s KILL 30 fio --name=reader --filename=file --size=8M --runtime=3 --time_based --rw=randread \
+                --bs=64k --ioengine=libaio --direct=1 --iodepth=32 --iomem=mmapshared:buffers
+            result=$?; : > done; wait; exit $result"#;
         shell(line, &[&cluster.mount()])?.ok().map(drop)
     });
 }

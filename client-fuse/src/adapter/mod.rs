@@ -34,6 +34,9 @@ pub struct Mount {
     pub fs: Arc<Fs>,
     /// What the threads do between two requests.
     pub shifts: Arc<Shifts>,
+    /// Direct reads and writes of libaio go side by side (FUSE_ASYNC_DIO). The kernel then locks the pages that were read into in
+    /// the thread that answers: where they are a mapping of this mount's, that thread may wait for itself, and no signal ends it.
+    pub async_dio: bool,
 }
 
 impl Mount {
@@ -89,7 +92,7 @@ impl Filesystem for Mount {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Not FUSE_ATOMIC_O_TRUNC: with it the kernel has a file truncated by open(O_RDONLY | O_TRUNC) before it finds
         // that the file is a program that runs, and refuses only then.
-        let wanted = InitFlags::FUSE_PARALLEL_DIROPS
+        let mut wanted = InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_DO_READDIRPLUS
             | InitFlags::FUSE_READDIRPLUS_AUTO
             | InitFlags::FUSE_POSIX_ACL
@@ -97,9 +100,9 @@ impl Filesystem for Mount {
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
-            | InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_POSIX_LOCKS
             | InitFlags::FUSE_FLOCK_LOCKS;
+        wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);
         for flag in wanted.iter() {
             if config.add_capabilities(flag).is_err() {
                 tracing::info!("the kernel lacks {flag:?}");
