@@ -272,3 +272,10 @@ fn a_set_moves_under_calls_and_each_is_answered_once_and_asked_under_one_number(
         assert!(old.asked(0).len() < 100, "it was asked no more");
     }
 }
+
+#[test]
+fn writes_are_cut_small_only_for_a_session_that_has_small_calls() {
+    let rig = Rig::new(&[&[1], &[2]]);
+    assert!(call(&rig.links, stat(0)).result.is_ok());
+    assert!(rig.links.is_crowded(SetId(0)) && !rig.links.is_crowded(SetId(1)));
+}

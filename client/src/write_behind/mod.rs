@@ -37,8 +37,9 @@ use queue::Queue;
 use std::collections::HashMap;
 use std::time::Instant;
 
-/// Bytes, and writes, of one inode that may be queued or in flight while further ones are answered at once.
-pub const WINDOW_BYTES: usize = 16 << 20;
+/// Bytes, and writes, of one inode that may be queued or in flight while further ones are answered at once. Twice what is
+/// on its way (`outgoing`): more only waits here, in memory that is cold by the time it is sent.
+pub const WINDOW_BYTES: usize = 4 << 20;
 /// See `WINDOW_BYTES`.
 pub const WINDOW_WRITES: usize = 1024;
 /// Bytes of all inodes together: beyond it no write is answered before there is room.

@@ -188,7 +188,8 @@ fn all_inodes_together_have_a_bound() {
     let mut queues = WriteQueues::default();
     let mut answered = 0;
     let mut pieces = Vec::new();
-    for ino in 0..20 {
+    let fitting = TOTAL_BYTES / (WINDOW_BYTES / 2);
+    for ino in 0..fitting as u64 + 4 {
         let big = Write { ino, ..write(1, 0, WINDOW_BYTES / 2, "w") };
         for action in queues.push(big, Instant::now()) {
             match action {
@@ -197,12 +198,12 @@ fn all_inodes_together_have_a_bound() {
             }
         }
     }
-    assert_eq!(answered, 16);
+    assert_eq!(answered, fitting);
     for piece in pieces {
         let actions = queues.answered(piece.ino, piece.id, Ok(0));
         answered += actions.len();
     }
-    assert_eq!((answered, queues.total_bytes, queues.queues.len()), (20, 0, 0));
+    assert_eq!((answered, queues.total_bytes, queues.queues.len()), (fitting + 4, 0, 0));
 }
 
 #[test]
