@@ -162,6 +162,11 @@ impl Volume {
         self.links.first().session_with_lease(Instant::now()).map(|_| self.session())
     }
 
+    /// For how long a set keeps the locks and open files of a client that it does not hear.
+    pub fn lease(&self) -> Duration {
+        self.links.first().lease()
+    }
+
     /// Sends an operation to the set that it belongs to; never blocks. `done` runs on the thread that
     /// drives the session, or here if the call fails at once, and must not block either. The operation
     /// goes out when somebody drives: who submits and is not called by the session calls `drive` after it.

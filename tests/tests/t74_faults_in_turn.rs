@@ -16,6 +16,9 @@ use brickfs_tests::recorders::Recorders;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use serde_json::Value;
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 const NEEDS: &[Need] = &[
@@ -176,4 +179,43 @@ fn play(case: &Case, replica: usize, rounds: usize) -> anyhow::Result<()> {
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens_to_one_node_of_three() {
     case(NEEDS, |case| play(case, 2, if is_soak() { 100 } else { 4 }));
+}
+
+#[test] // PROTOCOL 16
+fn a_mount_that_is_cut_off_with_its_primary_does_not_read_what_the_next_holder_of_its_lock_has_overwritten() {
+    /// A read from the kernel's pages takes microseconds.
+    const CACHED_WITHIN: Duration = Duration::from_secs(1);
+    case(NEEDS, |case| {
+        let dir = case.in_memory()?;
+        let net = Net::make(&dir, NODES)?;
+        let safe = Copies::start_on(Nodes::cluster_in(&dir, &net, NODES)?, dir, 1, 2)?;
+        let mount = |node: usize| {
+            let (source, point) = (format!("{}:/{VOLUME}", name_of(node)), safe.dir.join(format!("mount-{node}")));
+            Mount::start_at(&net.place(node), &safe.nodes.socket(node), &source, &point)
+        };
+        let primary = safe.primary(0, NODES)?.0;
+        let mounts = [mount(primary)?, mount(NODES)?];
+        let paths = mounts.each_ref().map(|mount| mount.path().join("file"));
+        fs::write(&paths[0], [b'o'; 8192]).at(&paths[0])?;
+        let (first, next) = (File::open(&paths[0])?, File::options().write(true).open(&paths[1])?);
+        first.lock()?;
+        let read = || {
+            let mut byte = [0];
+            first.read_exact_at(&mut byte, 0).map(|()| char::from(byte[0])).map_err(|error| error.raw_os_error())
+        };
+        ensure!(read() == Ok('o'));
+        net.cut_off(primary)?;
+        eventually_ok("the lock is given away", 2 * SEEN_WITHIN, || Ok(next.try_lock()?))?;
+        next.write_all_at(b"n", 0).and_then(|()| next.sync_all())?;
+        let (sender, reads) = mpsc::channel();
+        let seen = thread::scope(|scope| {
+            scope.spawn(|| sender.send(read()));
+            let at_once = reads.recv_timeout(CACHED_WITHIN);
+            net.take_back(primary)?;
+            anyhow::Ok(at_once.or_else(|_| reads.recv())?)
+        })?;
+        ensure!(seen == Err(Some(libc::EIO)), "{seen:?}");
+        drop((first, next));
+        mounts.into_iter().try_for_each(Mount::unmount)
+    });
 }

@@ -3,6 +3,7 @@
 use brickfs_client::volume::{Caller, Done, Volume};
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::SetId;
+use std::time::Duration;
 
 /// See the file's head.
 pub trait Backend: Send + Sync {
@@ -29,6 +30,8 @@ pub trait Backend: Send + Sync {
     fn session(&self) -> u64;
     /// The session, if there is one and the client's lease is good for a while yet.
     fn session_with_lease(&self) -> Option<u64>;
+    /// See `Volume::lease`.
+    fn lease(&self) -> Duration;
 }
 
 impl Backend for Volume {
@@ -74,5 +77,9 @@ impl Backend for Volume {
 
     fn session_with_lease(&self) -> Option<u64> {
         Volume::session_with_lease(self)
+    }
+
+    fn lease(&self) -> Duration {
+        Volume::lease(self)
     }
 }

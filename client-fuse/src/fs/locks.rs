@@ -8,11 +8,12 @@
 
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;
+use crate::tables::vouched::Due;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef};
-use brickfs_common::ids::Gfid;
+use brickfs_common::ids::SetId;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -92,12 +93,12 @@ impl Fs {
             return done(Ok(()));
         }
         if kind == Some(LockKind::Exclusive) {
-            return self.ask_for_lock(caller, (locking, object.gfid), fop, done);
+            return self.ask_for_lock(caller, (locking, object), fop, done);
         }
         // What was written under a lock is on the brick before others may see the file again.
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| match (waited, kind) {
             (Err(errno), _) => done(Err(errno)),
-            (Ok(()), Some(_)) => fs.ask_for_lock(caller, (locking, object.gfid), fop, done),
+            (Ok(()), Some(_)) => fs.ask_for_lock(caller, (locking, object), fop, done),
             (Ok(()), None) => {
                 if range == LockRange::ALL {
                     lock(&fs.lock_owners).take(ino, |(known, _)| *known == owner);
@@ -107,12 +108,19 @@ impl Fs {
         });
     }
 
-    fn ask_for_lock(self: &Arc<Self>, caller: Caller, (locking, gfid): (Locking, Gfid), fop: Fop, done: Reply<()>) {
-        let Locking { ino, owner, handle, .. } = locking;
+    fn ask_for_lock(
+        self: &Arc<Self>,
+        caller: Caller,
+        (locking, object): (Locking, ObjectRef),
+        fop: Fop,
+        done: Reply<()>,
+    ) {
+        let (Locking { ino, owner, handle, .. }, gfid) = (locking, object.gfid);
         self.submit(caller, fop, move |fs, reply, asked| match reply.result {
             Ok(_) => {
                 // Another thread of the process may have given all back meanwhile.
                 lock(&fs.lock_owners).note(ino, owner, handle);
+                lock(&fs.vouched).granted(object.home, Instant::now());
                 let others = {
                     let mut tables = lock(&fs.tables);
                     tables.changed(ino);
@@ -180,6 +188,36 @@ impl Fs {
         for owner in owners {
             self.submit(Caller::default(), all_of(object, owner), |_, _, _| ());
         }
+    }
+
+    /// Before the lease at a silent set ends, the pages of its locked files go: the kernel would else answer reads with what
+    /// the next holder has overwritten (PROTOCOL 16). Reads wait for the set then, which says whether the locks still hold.
+    pub(super) fn mind_lease(self: &Arc<Self>, now: Instant) {
+        let lease = self.backend.lease();
+        let due = lock(&self.vouched).take_due(now, lease);
+        for (set, due) in due {
+            match (due, &self.locked_in(set)[..]) {
+                (_, []) => lock(&self.vouched).forget(set, now),
+                (Due::Ask, [(_, object), ..]) => self.ask_to_vouch(*object),
+                (Due::Distrust, locked) => locked.iter().for_each(|(ino, _)| self.invalidations.ask(*ino)),
+            }
+        }
+    }
+
+    /// The files of a set that may be locked.
+    fn locked_in(&self, set: SetId) -> Vec<(u64, ObjectRef)> {
+        let locked: Vec<u64> = lock(&self.lock_owners).0.keys().copied().collect();
+        let tables = lock(&self.tables);
+        let objects = locked.into_iter().filter_map(|ino| Some((ino, tables.object(ino)?)));
+        objects.filter(|(_, object)| object.home == set).collect()
+    }
+
+    /// Any question will do that only a primary with its lease answers (R5).
+    fn ask_to_vouch(self: &Arc<Self>, object: ObjectRef) {
+        self.submit(Caller::default(), Fop::GetAttr { object }, move |fs, reply, asked| {
+            let is_vouched = reply.result.is_ok() && !fs.backend.is_read_without_lease();
+            lock(&fs.vouched).answered(object.home, is_vouched.then_some(asked.at));
+        });
     }
 
     /// The locks of these files are others' by now: no descriptor that is open on them is of use any more.

@@ -3,8 +3,8 @@
 //!
 //! No method but `end` blocks: an answer that is not known here goes out where the session is driven.
 //!
-//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs` and `lock_owners` are each
-//! held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
+//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners` and `vouched`
+//! are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
 
 mod attrs;
 mod backend;
@@ -27,6 +27,7 @@ mod tests;
 use crate::tables::handles::{Handles, OpenFile};
 use crate::tables::holds::{Holds, Releases};
 use crate::tables::unsynced::Unsynced;
+use crate::tables::vouched::Vouched;
 use crate::tables::{Asked, Tables};
 use backend::Backend;
 use brickfs_client::volume::{Caller, Done};
@@ -107,6 +108,7 @@ pub struct Fs {
     unsynced: Mutex<Unsynced>,
     unsynced_dirs: Mutex<UnsyncedDirs>,
     lock_owners: Mutex<LockOwners>,
+    vouched: Mutex<Vouched>,
     /// Some descriptors have lost the locks of their files.
     has_cut_off: AtomicBool,
     /// What the kernel has cached and is wrong.
@@ -140,6 +142,7 @@ impl Fs {
             unsynced: Mutex::default(),
             unsynced_dirs: Mutex::default(),
             lock_owners: Mutex::default(),
+            vouched: Mutex::default(),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
             pages: Pages::default(),
@@ -359,9 +362,11 @@ impl Fs {
         while answers.recv_timeout(timeout).is_ok() {}
     }
 
-    /// Called several times a second: sends what is deferred, ends holds and the waiting of threads that have a signal to act on.
+    /// Called several times a second: sends what is deferred, minds the lease, ends holds and the waiting of threads that have a
+    /// signal to act on.
     pub fn tick(self: &Arc<Self>, now: Instant) {
         self.send_deferred();
+        self.mind_lease(now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };

@@ -21,6 +21,7 @@ mod made;
 mod names;
 mod told;
 pub mod unsynced;
+pub mod vouched;
 
 use attrs::AttrCache;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};

@@ -24,6 +24,11 @@ impl Shared {
         may_read.then(|| self.session())
     }
 
+    /// See `Volume::lease`.
+    pub(crate) fn lease(&self) -> Duration {
+        self.lock().lease
+    }
+
     /// The node wants to be asked for all that is read over this session from now on.
     pub(crate) fn void_files(&self) {
         self.lock().are_files_void = true;

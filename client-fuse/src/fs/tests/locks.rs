@@ -229,3 +229,15 @@ fn what_is_queued_of_a_closed_descriptor_is_not_sent_once_its_locks_are_lost() {
     rig.answer(refused(Errno::EIO));
     assert!(!rig.waiting().contains(&"Write".to_owned()), "{:?}", rig.waiting());
 }
+
+#[test] // PROTOCOL 16
+fn the_pages_of_a_locked_file_go_when_its_set_does_not_answer() {
+    let rig = Rig::new();
+    let (ino, handle) = rig.open_file(7);
+    rig.locked(ino, handle, OWNER);
+    rig.fs.tick(std::time::Instant::now() + LEASE / 3);
+    assert_eq!(rig.waiting(), ["GetAttr"]);
+    rig.fs.tick(std::time::Instant::now() + LEASE * 2 / 3);
+    rig.fs.invalidations.ask(u64::MAX); // so that there is a next one
+    assert_eq!(rig.fs.invalidations.next().map(|(ino, wanted)| (ino, wanted.has_pages)), Some((ino, true)));
+}

@@ -21,6 +21,9 @@ use brickfs_common::ids::{Gfid, SetId};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+const LEASE: Duration = Duration::from_secs(15);
 
 /// Calls that the brick has not answered.
 #[derive(Default)]
@@ -76,6 +79,10 @@ impl Backend for Link {
 
     fn session_with_lease(&self) -> Option<u64> {
         self.0.has_lease.load(Ordering::Relaxed).then(|| self.session())
+    }
+
+    fn lease(&self) -> Duration {
+        LEASE
     }
 }
 
