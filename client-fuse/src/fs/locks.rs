@@ -120,7 +120,7 @@ impl Fs {
             Ok(_) => {
                 // Another thread of the process may have given all back meanwhile.
                 lock(&fs.lock_owners).note(ino, owner, handle);
-                lock(&fs.vouched).granted(object.home, Instant::now());
+                lock(&fs.vouched).granted(object.home, asked.at, Instant::now());
                 let others = {
                     let mut tables = lock(&fs.tables);
                     tables.changed(ino);
@@ -197,7 +197,7 @@ impl Fs {
         let due = lock(&self.vouched).take_due(now, lease);
         for (set, due) in due {
             match (due, &self.locked_in(set)[..]) {
-                (_, []) => lock(&self.vouched).forget(set, now),
+                (_, []) => lock(&self.vouched).forget(set),
                 (Due::Ask, [(_, object), ..]) => self.ask_to_vouch(*object),
                 (Due::Distrust, locked) => locked.iter().for_each(|(ino, _)| self.invalidations.ask(*ino)),
             }
@@ -212,10 +212,10 @@ impl Fs {
         objects.filter(|(_, object)| object.home == set).collect()
     }
 
-    /// Any question will do that only a primary with its lease answers (R5).
+    /// Any question will do that only a primary with its lease answers (R5), be it that the file is gone.
     fn ask_to_vouch(self: &Arc<Self>, object: ObjectRef) {
         self.submit(Caller::default(), Fop::GetAttr { object }, move |fs, reply, asked| {
-            let is_vouched = reply.result.is_ok() && !fs.backend.is_read_without_lease();
+            let is_vouched = matches!(reply.result, Ok(_) | Err(Errno::ESTALE)) && !fs.backend.is_read_without_lease();
             lock(&fs.vouched).answered(object.home, is_vouched.then_some(asked.at));
         });
     }
