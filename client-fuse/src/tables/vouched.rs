@@ -1,9 +1,9 @@
-//! When each set in which this mount has locks said last that it still serves it (PROTOCOL 16). A lease later the locks may be
-//! another mount's. That a node answers says nothing of it: it may be cut off with this mount, while another one leads. No I/O; the
-//! clock comes in.
+//! When each set in which this mount has locks last *vouched* for them: its primary answered a call, which renews the mount's
+//! lease there (PROTOCOL 16). A lease later the locks may be another mount's. That the node answers is not enough: it may be cut off
+//! together with this mount, while another one leads the set. No I/O; the clock comes in.
 //!
 //! ```text
-//!   lock granted, question answered ──▶ fresh ──a third of the lease──▶ asked ──another third──▶ silent
+//!   lock granted, question answered ──▶ fresh ──a third of the lease──▶ asked ──another third──▶ distrusted
 //! ```
 
 use brickfs_common::ids::SetId;
