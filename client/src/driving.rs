@@ -15,15 +15,17 @@
 //! the wheel from becoming free: threads that submit other calls drive as ever, and hear of a grant as well; when nobody
 //! has for 2 ms, the session's thread watches, until it has served another call.
 //!
-//! Who polls (`Links::poll`) has the wheel for one turn at a time, and leaves it free in between, though calls wait.
+//! Who polls (`Links::poll`) has the wheel for one turn at a time, and leaves it free in between, though calls wait. Only
+//! then may replies come by a ring (`ring`); who is going to sleep on the session says so first.
 //!
 //! The session's thread also looks after a free wheel a few times a second, for what comes by itself: the
 //! ticks, news, the end of a connection.
 
+use crate::session::finish_from_ring;
 use crate::shared::Shared;
 use std::cell::Cell;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// A thread that submitted calls drives for this long at most.
@@ -43,13 +45,13 @@ pub fn is_session_thread() -> bool {
 }
 
 /// Runs the session on this thread until no call waits, unless somebody does so already.
-pub fn drive(shared: &Shared, runtime: &Runtime) {
+pub fn drive(shared: &Arc<Shared>, runtime: &Runtime) {
     if !shared.take_wheel() {
         return;
     }
     let wheel = Wheel(shared);
     let quiet = async {
-        shared.wake_stream();
+        go_by_stream(shared);
         tokio::time::timeout(DRIVE_MAX, until_quiet(shared)).await
     };
     if runtime.block_on(quiet).is_ok() {
@@ -59,12 +61,15 @@ pub fn drive(shared: &Shared, runtime: &Runtime) {
 
 /// Sends what is due, hands out the answers that are there, and waits for nothing: the caller comes again while calls are due,
 /// unless somebody else drives by then.
-pub fn take_turn(shared: &Shared, runtime: &Runtime) {
+pub fn take_turn(shared: &Arc<Shared>, runtime: &Runtime) {
     if !shared.take_wheel() {
         return;
     }
     let wheel = Wheel(shared);
     runtime.block_on(async {
+        if go_by_rings(shared) {
+            return;
+        }
         shared.wake_stream();
         // The runtime runs what is ready and looks at its socket, then runs what that has woken.
         tokio::task::yield_now().await;
@@ -72,6 +77,24 @@ pub fn take_turn(shared: &Shared, runtime: &Runtime) {
     });
     std::mem::forget(wheel);
     shared.free_wheel();
+}
+
+/// Sends and hands out what the rings carry. True: nothing is left for the stream.
+fn go_by_rings(shared: &Arc<Shared>) -> bool {
+    let Some(rings) = shared.rings() else { return false };
+    rings.set_looking(true);
+    shared.send_by_ring(&rings);
+    finish_from_ring(shared, &rings);
+    !rings.are_tasks_due(Instant::now())
+}
+
+/// Replies are to wake this thread from now on.
+fn go_by_stream(shared: &Arc<Shared>) {
+    if let Some(rings) = shared.rings() {
+        rings.set_looking(false);
+        finish_from_ring(shared, &rings);
+    }
+    shared.wake_stream();
 }
 
 /// Left with calls waiting, also when what is called from the session panics.
@@ -89,7 +112,7 @@ pub fn look_after(shared: &Arc<Shared>, runtime: &Runtime) {
     let patience = || if shared.told.expects_news() { LOOK_AFTER_NEWS } else { LOOK_AFTER };
     while shared.wait_for_wheel(patience()) {
         runtime.block_on(async {
-            shared.wake_stream();
+            go_by_stream(shared);
             // Lets the runtime look at its sockets and timers and run what is ready; some of it, such as a
             // new connection, goes on in several turns.
             for _ in 0..4 {

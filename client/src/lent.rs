@@ -11,57 +11,41 @@
 //!
 //! A slot belongs to one call from before it is sent until its answer has come, also where nobody waits for that any
 //! more, and until nobody needs what was read into it. With the session ends the loan: what is sent again goes into the
-//! memory of the next one, for the bytes are kept until then. The seals keep the client from making the memory smaller
-//! under `brickd`, which would end that by a signal. What it may do is change bytes while they are written: they are its own.
+//! memory of the next one, for the bytes are kept until then. A client may change bytes while they are written: they are its own.
+//!
+//! Behind the slots lie a ring for calls and one for replies (`ring`), where both sides know of such.
 
 #![allow(unsafe_code)] // memory that is shared with another process
 
+use crate::mapping::Mapping;
+use crate::ring::{Inlet, Outlet, RING_BYTES, Ring};
 use brickfs_common::fop::PIECE_BYTES;
 use bytes::Bytes;
-use rustix::fs::{MemfdFlags, SealFlags};
-use rustix::mm::{MapFlags, ProtFlags};
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
-use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Pieces of which there is room at once. The kernel reads four ahead of each program, and what finds no room takes the
 /// socket. The slot that was used last is used next, so the others take no memory until they are needed.
 const SLOTS: u32 = 32;
-/// Bytes of the memory of a session.
+/// Bytes of the slots of a session.
 const LENT_BYTES: usize = PIECE_BYTES * SLOTS as usize;
+/// The same with the rings.
+const WITH_RINGS_BYTES: usize = LENT_BYTES + 2 * RING_BYTES;
 /// Less goes with the message: it costs more to look after than to copy.
 const LENT_MIN_BYTES: usize = 64 << 10;
-
-/// A mapping of the memory, gone with its last user.
-struct Mapping(NonNull<u8>);
-
-// SAFETY: it is memory of the process like any other; who reads and writes it when is said in the file's head.
-unsafe impl Send for Mapping {}
-// SAFETY: see above.
-unsafe impl Sync for Mapping {}
-
-impl Mapping {
-    fn new(memory: &OwnedFd, access: ProtFlags) -> io::Result<Mapping> {
-        // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
-        let start = unsafe { rustix::mm::mmap(std::ptr::null_mut(), LENT_BYTES, access, MapFlags::SHARED, memory, 0) }?;
-        NonNull::new(start.cast()).map(Mapping).ok_or_else(|| io::Error::other("mapped at address 0"))
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: the mapping is this one's own, of this size, and nobody refers to it any more.
-        unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), LENT_BYTES) }.ok(); // of a valid range it cannot fail
-    }
-}
 
 /// Whether a piece can be there.
 fn fits(offset: u32, length: u32) -> bool {
     let (start, length) = (offset as usize, length as usize);
     length <= PIECE_BYTES && start.checked_add(length).is_some_and(|end| end <= LENT_BYTES)
+}
+
+/// The ring of the calls and that of the replies, if the memory has them.
+fn rings_of(mapping: &Arc<Mapping>) -> Option<[Ring; 2]> {
+    let ring_at = |start| Ring::at(mapping.clone(), start);
+    (mapping.len() == WITH_RINGS_BYTES).then(|| [LENT_BYTES, LENT_BYTES + RING_BYTES].map(ring_at))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -78,13 +62,14 @@ pub struct Lender {
 
 impl Lender {
     /// Makes memory to lend, and what to pass to the client.
-    pub fn lend() -> io::Result<(Lender, OwnedFd)> {
-        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        let memory = rustix::fs::memfd_create("brickfs-lent", flags)?;
-        rustix::fs::ftruncate(&memory, LENT_BYTES as u64)?;
-        rustix::fs::fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-        let mapping = Arc::new(Mapping::new(&memory, ProtFlags::READ | ProtFlags::WRITE)?);
-        Ok((Lender { mapping, rooms: Mutex::default() }, memory))
+    pub fn lend(has_rings: bool) -> io::Result<(Lender, OwnedFd)> {
+        let (mapping, memory) = Mapping::make(if has_rings { WITH_RINGS_BYTES } else { LENT_BYTES })?;
+        Ok((Lender { mapping: Arc::new(mapping), rooms: Mutex::default() }, memory))
+    }
+
+    /// Where replies go and where calls come, if there are rings. To be asked for once.
+    pub fn ring_ends(&self) -> Option<(Outlet, Inlet)> {
+        rings_of(&self.mapping).map(|[calls, replies]| (Outlet::new(replies), Inlet::new(calls)))
     }
 
     /// The bytes that a call says are there; `None` if they cannot be.
@@ -114,7 +99,7 @@ impl Lender {
         // SAFETY: the range is within the mapping (`Lender::note_room`). The client reads the slot only once it has the answer,
         // and gives it to one call at a time; one that does otherwise spoils its own data, see `LentBytes`.
         unsafe {
-            let start = self.mapping.0.as_ptr().add(offset as usize);
+            let start = self.mapping.at(offset as usize);
             std::ptr::copy_nonoverlapping(data.as_ptr(), start, data.len());
         }
         data.len() as u32
@@ -132,7 +117,7 @@ impl AsRef<[u8]> for LentBytes {
         // SAFETY: the range is within the mapping (`Lender::bytes`), which lives as long as this and cannot shrink. The
         // client does not touch the slot before it has the answer; one that does so in spite of it changes what is
         // written for it, and nothing here decides by these bytes: they go to the disk as they are.
-        unsafe { std::slice::from_raw_parts(self.mapping.0.as_ptr().add(self.start), self.length) }
+        unsafe { std::slice::from_raw_parts(self.mapping.at(self.start), self.length) }
     }
 }
 
@@ -174,13 +159,16 @@ pub struct Slot {
 impl Borrowed {
     /// Maps what has come beside the greeting.
     pub fn map(memory: OwnedFd) -> io::Result<Borrowed> {
-        let seals = rustix::fs::fcntl_get_seals(&memory)?;
-        let memory = File::from(memory);
-        if memory.metadata()?.len() != LENT_BYTES as u64 || !seals.contains(SealFlags::SHRINK) {
+        let mapping = Arc::new(Mapping::of(&memory)?);
+        if ![LENT_BYTES, WITH_RINGS_BYTES].contains(&mapping.len()) {
             return Err(ErrorKind::InvalidData.into());
         }
-        let mapping = Arc::new(Mapping::new(&memory.into(), ProtFlags::READ | ProtFlags::WRITE)?);
         Ok(Borrowed { mapping, free: Arc::new(Mutex::new((0..SLOTS).collect())), used: HashMap::new() })
+    }
+
+    /// Where calls go and where replies come, if there are rings. To be asked for once.
+    pub fn ring_ends(&self) -> Option<(Outlet, Inlet)> {
+        rings_of(&self.mapping).map(|[calls, replies]| (Outlet::new(calls), Inlet::new(replies)))
     }
 
     /// A slot for the data of a call, written or to be read, if they are enough to be worth one and one is free.
@@ -215,7 +203,7 @@ impl Slot {
         assert!(data.len() <= PIECE_BYTES, "a slot has room for a piece");
         // SAFETY: the slot is within the mapping and belongs to one call; `brickd` reads it only once it has that call.
         unsafe {
-            let start = self.mapping.0.as_ptr().add(self.offset as usize);
+            let start = self.mapping.at(self.offset as usize);
             std::ptr::copy_nonoverlapping(data.as_ptr(), start, data.len());
         }
     }
@@ -224,9 +212,10 @@ impl Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::fs::{MemfdFlags, SealFlags};
 
     fn loan() -> (Lender, Borrowed) {
-        let (lender, memory) = Lender::lend().unwrap();
+        let (lender, memory) = Lender::lend(true).unwrap();
         (lender, Borrowed::map(memory).unwrap())
     }
 
@@ -265,6 +254,15 @@ mod tests {
     }
 
     #[test]
+    fn there_are_rings_on_both_sides_or_on_neither() {
+        for has_rings in [false, true] {
+            let (lender, memory) = Lender::lend(has_rings).unwrap();
+            assert_eq!(lender.ring_ends().is_some(), has_rings);
+            assert_eq!(Borrowed::map(memory).unwrap().ring_ends().is_some(), has_rings);
+        }
+    }
+
+    #[test]
     fn small_writes_and_calls_that_have_a_slot_get_none() {
         let (_lender, mut borrowed) = loan();
         assert!(borrowed.take_slot(1, LENT_MIN_BYTES - 1).is_none());
@@ -283,7 +281,7 @@ mod tests {
 
     #[test]
     fn memory_that_could_shrink_under_the_reader_is_not_taken() {
-        let (_lender, memory) = Lender::lend().unwrap();
+        let (_lender, memory) = Lender::lend(true).unwrap();
         assert!(rustix::fs::ftruncate(&memory, 0).is_err(), "sealed");
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let other = rustix::fs::memfd_create("test", flags).unwrap();

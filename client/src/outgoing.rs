@@ -197,14 +197,20 @@ impl Outgoing {
         if session != self.session {
             return Poll::Ready(None);
         }
-        if let Some(call) = self.take_next() {
-            self.bulk.sent(&call);
+        if let Some(call) = self.take(session) {
             return Poll::Ready(Some(call));
         }
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.waker = Some(cx.waker().clone());
         }
         Poll::Pending
+    }
+
+    /// The same if there is one, for who is not to be woken.
+    pub fn take(&mut self, session: u64) -> Option<Call> {
+        let call = if session == self.session { self.take_next()? } else { return None };
+        self.bulk.sent(&call);
+        Some(call)
     }
 
     fn take_next(&mut self) -> Option<Call> {

@@ -7,7 +7,7 @@
 //! The CPU is given away at every look. Where somebody else wants it a look takes long, and polling pauses: for longer each time
 //! that this happens before it has caught some messages. Beside bulk transfers there is nothing to gain.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -76,11 +76,19 @@ impl Patience {
     }
 }
 
+/// Where messages come that wake nobody: a poller looks there.
+pub trait Watched: Send + Sync {
+    /// Has what is there taken. `will_return`: the poller looks again before it sleeps.
+    fn look(&self, will_return: bool);
+}
+
 /// What a poller watches: the messages of a server, or of one session of a client.
 pub struct Activity {
     /// Guards itself alone.
     patience: Mutex<Patience>,
     wake: Notify,
+    /// Locked before anything of theirs.
+    watched: Mutex<Vec<Weak<dyn Watched>>>,
 }
 
 impl Default for Activity {
@@ -93,7 +101,8 @@ impl Default for Activity {
 impl Activity {
     /// Nothing has happened yet. Polling ends `quiet_max` after a message at the latest.
     pub fn new(quiet_max: Duration) -> Activity {
-        Activity { patience: Mutex::new(Patience::new(quiet_max, Instant::now())), wake: Notify::new() }
+        let patience = Mutex::new(Patience::new(quiet_max, Instant::now()));
+        Activity { patience, wake: Notify::new(), watched: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Patience> {
@@ -107,6 +116,18 @@ impl Activity {
         if patience.polls(now) && std::mem::take(&mut patience.is_asleep) {
             self.wake.notify_one();
         }
+    }
+
+    /// Has `poll` look there, for as long as it exists.
+    pub fn watch(&self, watched: Weak<dyn Watched>) {
+        let mut all = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(watched);
+    }
+
+    fn look(&self, will_return: bool) {
+        let all = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter_map(Weak::upgrade).for_each(|watched| watched.look(will_return));
     }
 
     /// Whether polling pauses, whatever comes.
@@ -136,12 +157,14 @@ pub async fn poll(activity: &Activity) {
         activity.lock().is_asleep = true;
         activity.wake.notified().await;
         loop {
+            activity.look(true);
             // Lets the runtime run what is ready, such as the sending of an answer, and look at its sockets.
             tokio::task::yield_now().await;
             if !activity.goes_on() {
                 break;
             }
         }
+        activity.look(false);
     }
 }
 

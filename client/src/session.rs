@@ -11,7 +11,7 @@ use crate::security::connect::{connect_to_any, describe};
 use crate::security::identity::Identity;
 use crate::security::revocation::Revocations;
 use crate::security::tls::{ClientTls, Credentials};
-use crate::shared::Shared;
+use crate::shared::{Rings, Shared};
 use crate::volume::{ConnectError, Target};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Descriptor, FopReply, GREETING_MAX_BYTES, MESSAGE_MAX_BYTES};
@@ -24,10 +24,10 @@ use brickfs_proto::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES};
 use futures::future::abortable;
 use hyper_util::rt::TokioIo;
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -312,27 +312,41 @@ async fn greet_over(
 
 /// The calls of a session as its stream takes them.
 fn outgoing(shared: Arc<Shared>, session: u64) -> impl Stream<Item = Call> {
-    futures::stream::poll_fn(move |cx| {
-        let polled = shared.poll_outgoing(session, cx);
-        if let Poll::Ready(Some(call)) = &polled {
-            shared.activity.message(call.data.len().max(call.lent_length as usize));
-        }
-        polled
-    })
+    futures::stream::poll_fn(move |cx| shared.poll_outgoing(session, cx))
 }
 
 /// Reads replies until the stream ends; answers why it did.
 async fn serve(shared: &Arc<Shared>, session: &mut Session) -> String {
+    let rings = shared.rings();
     loop {
-        match session.replies.message().await {
-            Ok(Some(reply)) => finish(shared, &session.inbox, reply),
+        let message = session.replies.message().await;
+        rings.iter().for_each(|rings| finish_from_ring(shared, rings));
+        let reply = match message {
+            Ok(Some(reply)) => reply,
             Ok(None) => return "the node closed the stream".into(),
             Err(status) => return status.message().to_owned(),
+        };
+        let file = if reply.descriptor == 0 { None } else { session.inbox.take(reply.descriptor) };
+        finish(shared, reply, file);
+        if let Some(rings) = &rings {
+            rings.note_streamed();
+            finish_from_ring(shared, rings);
         }
     }
 }
 
-fn finish(shared: &Arc<Shared>, inbox: &Inbox, mut reply: Reply) {
+/// Hands out the replies of a ring that are due. Called by who has the wheel.
+pub(crate) fn finish_from_ring(shared: &Arc<Shared>, rings: &Rings) {
+    loop {
+        match rings.take_reply() {
+            Ok(Some(reply)) => finish(shared, reply, None),
+            Ok(None) => return,
+            Err(spoiled) => return shared.give_up_session(&spoiled.to_string()),
+        }
+    }
+}
+
+fn finish(shared: &Arc<Shared>, mut reply: Reply, file: Option<OwnedFd>) {
     if reply.lent_length > 0 {
         reply.answer = shared.take_lent(reply.request, reply.lent_length).map(Answer::Data);
     }
@@ -341,7 +355,6 @@ fn finish(shared: &Arc<Shared>, inbox: &Inbox, mut reply: Reply) {
         _ => 0,
     };
     shared.activity.message(data_bytes);
-    let file = if reply.descriptor == 0 { None } else { inbox.take(reply.descriptor) };
     let descriptor = file.map(|file| Descriptor(Arc::new(file)));
     let reply = match ServerMessage::try_from(reply) {
         Ok(ServerMessage::Reply(reply)) => FopReply { descriptor, ..reply },

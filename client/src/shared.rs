@@ -8,6 +8,7 @@ mod care;
 mod elsewhere;
 mod greeting;
 mod moves;
+mod rings;
 #[cfg(test)]
 mod sim_tests;
 mod stand_in;
@@ -36,12 +37,13 @@ use futures::future::AbortHandle;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Poll, Waker, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use wheel::Wheel;
 
 pub(crate) use moves::Switch;
+pub(crate) use rings::Rings;
 pub(crate) use stand_in::choose_stand_in;
 
 /// Most calls that wait for answers, or to be sent; above it a call fails at once.
@@ -82,6 +84,7 @@ struct State {
     are_files_void: bool,
     /// Memory of the node for data on its way, in this session.
     borrowed: Option<Borrowed>,
+    rings: Option<Arc<Rings>>,
     wheel: Wheel,
     /// Calls that a set could not run because it could not ask another one: sent again at the next tick.
     later: BTreeSet<u64>,
@@ -205,11 +208,11 @@ impl Shared {
         self.lock().outgoing.is_crowded()
     }
 
-    /// The next call for the stream of a session. Its data may lie in memory that the node has lent, or are to come there.
-    pub(crate) fn poll_outgoing(&self, session: u64, cx: &mut Context<'_>) -> Poll<Option<v1::Call>> {
+    /// The call that `take` takes to be sent. Its data may lie in memory that the node has lent, or are to come there.
+    fn next_call(&self, take: impl FnOnce(&mut Outgoing) -> Poll<Option<v1::Call>>) -> Poll<Option<v1::Call>> {
         let (mut call, slot) = {
             let mut state = self.lock();
-            let Some(call) = ready!(state.outgoing.poll_next(session, cx)) else { return Poll::Ready(None) };
+            let Some(call) = ready!(take(&mut state.outgoing)) else { return Poll::Ready(None) };
             let length = match call.op() {
                 Op::Write => call.data.len(),
                 Op::Read => call.length as usize,
@@ -223,6 +226,7 @@ impl Shared {
             slot.fill(&std::mem::take(&mut call.data));
             (call.lent_offset, call.lent_length) = (slot.offset, length);
         }
+        self.activity.message(call.data.len().max(call.lent_length as usize));
         Poll::Ready(Some(call))
     }
 

@@ -541,6 +541,8 @@ pub const PROTOCOL_VERSION: u32 = 1;
 pub const FEATURE_LENT_DATA: u64 = 1;
 /// Feature of a session: its client reaches no other node, and takes what `VolumeNews::stands_in` offers.
 pub const FEATURE_STAND_IN: u64 = 2;
+/// Feature of a client: the memory that it is lent may have rings for calls and replies behind the data.
+pub const FEATURE_RINGS: u64 = 4;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Largest file that comes with the answer to its open, in bytes: sending so much in vain costs about one round trip.

@@ -1,16 +1,17 @@
 //! The beginning and the end of a session: what a greeting says, and what its answer changes.
 
-use super::{Shared, State, answer_all};
+use super::{Rings, Shared, State, answer_all};
 use crate::lent::Borrowed;
 use crate::volume::ConnectError;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    FEATURE_LENT_DATA, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
+    FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -46,7 +47,7 @@ impl Shared {
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_LENT_DATA | stand_in,
+            features: FEATURE_LENT_DATA | FEATURE_RINGS | stand_in,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),
@@ -77,6 +78,8 @@ impl Shared {
         }
         {
             let mut state = self.lock();
+            let ends = borrowed.as_ref().and_then(Borrowed::ring_ends);
+            state.rings = ends.map(|ends| Arc::new(Rings::new(self.session(), ends)));
             state.borrowed = borrowed;
             state.lease = Duration::from_millis(u64::from(welcome.lease_ms));
             state.confirmed = state.greeted;

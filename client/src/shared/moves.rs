@@ -156,7 +156,7 @@ impl State {
     /// There is no session, and why.
     pub(super) fn close(&mut self, trouble: String) {
         self.outgoing.close();
-        self.borrowed = None;
+        (self.borrowed, self.rings) = (None, None);
         self.trouble = trouble;
         self.lost_since.get_or_insert_with(Instant::now);
     }
@@ -169,6 +169,14 @@ impl Shared {
         let mut state = self.lock();
         state.serving = Some(serving);
         !state.is_to_greet
+    }
+
+    /// Ends a session that cannot be relied on; the node is greeted anew. Called by who has the wheel.
+    pub(crate) fn give_up_session(&self, why: &str) {
+        tracing::error!(volume = %self.options.volume, "the session is given up: {why}");
+        let serving = self.lock().end_to_greet();
+        serving.iter().for_each(AbortHandle::abort);
+        self.wake_stream();
     }
 
     /// Whether the session has ended because the node is to be greeted anew.

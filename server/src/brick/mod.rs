@@ -1,6 +1,7 @@
 //! The bricks of this node: format, store, effects, the engine of a volume, sessions with clients.
 
 pub mod access;
+mod calls;
 pub mod effect;
 pub mod format;
 pub mod held;

@@ -2,6 +2,7 @@
 //! on the disk goes to a small fixed pool of threads.
 
 use crate::brick::access::Access;
+use crate::brick::calls::Calls;
 use crate::brick::host::{Changes, Host, Judged, SessionHandle};
 use crate::brick::memory::{Shared, Taken};
 use crate::brick::visitors::{self, Visitor, Visitors};
@@ -16,15 +17,18 @@ use brickfs_client::descriptors::Outbox;
 use brickfs_client::lent::Lender;
 use brickfs_client::polling::Activity;
 use brickfs_client::quiet_socket::Peer;
+use brickfs_client::ring::Outlet;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{FEATURE_LENT_DATA, FopReply, GREETING_MAX_BYTES, Hello, MESSAGE_MAX_BYTES, Welcome};
+use brickfs_common::fop::{
+    FEATURE_LENT_DATA, FEATURE_RINGS, FopReply, GREETING_MAX_BYTES, Hello, MESSAGE_MAX_BYTES, Welcome,
+};
 use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
 use brickfs_proto::v1::fops_server::{Fops, FopsServer};
 use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
 use bytes::Bytes;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -69,6 +73,8 @@ struct Replies {
     access: Option<Arc<Access>>,
     /// Memory that the client was lent.
     lender: Option<Arc<Lender>>,
+    /// The ring in it. Held while a message is put there or into `sender`.
+    outlet: Option<Arc<Mutex<Outlet>>>,
 }
 
 impl Replies {
@@ -94,10 +100,10 @@ impl Replies {
     }
 
     /// Greets; a client of this machine that knows how to use it is lent memory for the data of its writes and reads.
-    async fn welcome(&self, welcome: Welcome, takes_memory: bool) -> Result<Option<Lender>, Status> {
+    async fn welcome(&self, welcome: Welcome, features: u64) -> Result<Option<Lender>, Status> {
         let mut wire = Reply::from(ServerMessage::Welcome(welcome));
-        let outbox = self.outbox.as_ref().filter(|_| takes_memory);
-        let lent = outbox.and_then(|outbox| match Lender::lend() {
+        let outbox = self.outbox.as_ref().filter(|_| features & FEATURE_LENT_DATA != 0);
+        let lent = outbox.and_then(|outbox| match Lender::lend(features & FEATURE_RINGS != 0) {
             Ok((lender, memory)) => {
                 wire.descriptor = outbox.pass(memory)?;
                 Some(lender)
@@ -120,8 +126,21 @@ impl Replies {
     }
 
     async fn put(&self, message: Result<Reply, Status>, room: Room) -> Result<(), Status> {
-        let sent = Sent { message, _room: room };
-        self.sender.send(sent).await.map_err(|_| Status::cancelled("the client is gone"))
+        let place = self.sender.reserve().await.map_err(|_| Status::cancelled("the client is gone"))?;
+        let mut outlet = self.outlet.as_ref().map(|outlet| outlet.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some(outlet) = &mut outlet {
+            match &message {
+                // A file goes with bytes of the socket.
+                Ok(reply) if reply.descriptor == 0 => {
+                    if outlet.offer(reply) {
+                        return Ok(());
+                    }
+                }
+                _ => outlet.pass_by(),
+            }
+        }
+        place.send(Sent { message, _room: room });
+        Ok(())
     }
 }
 
@@ -220,7 +239,7 @@ impl Fops for FopsService {
         };
         let access = visitor.as_ref().map(|visitor| visitor.access.clone());
         let (sender, receiver) = mpsc::channel(if access.is_some() { visitors::REPLIES_MAX } else { REPLIES_MAX });
-        let (service, replies) = (self.clone(), Replies { sender, outbox, access, lender: None });
+        let (service, replies) = (self.clone(), Replies { sender, outbox, access, lender: None, outlet: None });
         tokio::spawn(async move {
             if let Err(status) = service.run_session(who, visitor, request.into_inner(), &replies).await {
                 tracing::info!("a session ended: {}", status.message());
@@ -256,7 +275,7 @@ impl FopsService {
                 if replies.outbox.is_some() {
                     welcome.identity_path = self.host.identity_path().to_owned();
                 }
-                lender = replies.welcome(welcome, hello.features & FEATURE_LENT_DATA != 0).await?;
+                lender = replies.welcome(welcome, hello.features).await?;
                 session
             }
             Err(reason) => {
@@ -270,7 +289,10 @@ impl FopsService {
                 return replies.send(ServerMessage::Refused(reason), None).await;
             }
         };
-        let replies = Replies { lender: lender.map(Arc::new), ..replies.clone() };
+        let (outlet, inlet) = lender.as_ref().and_then(Lender::ring_ends).unzip();
+        let outlet = outlet.map(|outlet| Arc::new(Mutex::new(outlet)));
+        let replies = Replies { lender: lender.map(Arc::new), outlet, ..replies.clone() };
+        let mut calls = Calls::new(calls, inlet, &self.activity);
         let refused = || self.note_refusal(who.clone(), &hello.volume, "a change by a client that may only read");
         let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies, refused).await;
         self.host.session_ended(session);
@@ -323,7 +345,7 @@ impl FopsService {
         &self,
         session: &SessionHandle,
         visitor: Option<&Visitor>,
-        calls: &mut Streaming<Call>,
+        calls: &mut Calls<Streaming<Call>>,
         replies: &Replies,
         refused: impl Fn(),
     ) -> Result<(), Status> {
@@ -333,7 +355,7 @@ impl FopsService {
         loop {
             let message = tokio::select! {
                 biased;
-                message = calls.message() => message,
+                message = calls.next() => message,
                 (changes, is_stopped) = &mut changed, if is_served => {
                     if is_stopped {
                         // What it asks for from now on fails; what it has here already it would go on reading.
@@ -501,7 +523,7 @@ fn answer(outcome: Outcome, replies: &Replies, room: Room) -> Ran {
             Ran::Work(Box::new(move || {
                 let message = Ok(replies.to_wire(work()));
                 // Fails only when the client is gone.
-                replies.sender.blocking_send(Sent { message, _room: room }).ok();
+                futures::executor::block_on(replies.put(message, room)).ok();
             }))
         }
     }

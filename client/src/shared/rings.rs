@@ -1,0 +1,95 @@
+//! A client's ends of the rings beside its session (`ring`). Only who has the wheel uses them.
+
+use super::Shared;
+use crate::ring::{Inlet, Outlet, Spoiled};
+use brickfs_proto::v1::{Call, Reply};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+/// While the rings carry everything, the session's tasks are run so often: they have the ticks.
+const TASKS_EVERY: Duration = Duration::from_millis(10);
+
+/// The ends, of one session.
+pub(crate) struct Rings {
+    session: u64,
+    /// Guards itself alone, and is not held while a reply is handed out.
+    ends: Mutex<Ends>,
+}
+
+struct Ends {
+    calls: Outlet,
+    replies: Inlet,
+    /// The ring has not taken it: the stream's next call.
+    declined: Option<Call>,
+    tasks_run_at: Instant,
+}
+
+impl Rings {
+    pub(super) fn new(session: u64, (calls, replies): (Outlet, Inlet)) -> Rings {
+        Rings { session, ends: Mutex::new(Ends { calls, replies, declined: None, tasks_run_at: Instant::now() }) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Ends> {
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Says whether somebody will look for replies without being woken. Who stops takes those that are there.
+    pub fn set_looking(&self, is_looking: bool) {
+        self.lock().replies.set_looking(is_looking);
+    }
+
+    /// The next reply that is due.
+    pub fn take_reply(&self) -> Result<Option<Reply>, Spoiled> {
+        self.lock().replies.take()
+    }
+
+    /// See `Inlet::note_streamed`.
+    pub fn note_streamed(&self) {
+        self.lock().replies.note_streamed();
+    }
+
+    /// Whether the session's tasks have to be run now; the caller does.
+    pub fn are_tasks_due(&self, now: Instant) -> bool {
+        let mut ends = self.lock();
+        let is_due =
+            ends.declined.is_some() || ends.replies.expects_streamed() || now > ends.tasks_run_at + TASKS_EVERY;
+        if is_due {
+            ends.tasks_run_at = now;
+        }
+        is_due
+    }
+}
+
+impl Shared {
+    /// Those of the session, if it has any.
+    pub(crate) fn rings(&self) -> Option<Arc<Rings>> {
+        self.lock().rings.clone()
+    }
+
+    /// Sends calls by the ring, up to the first one that has to take the stream.
+    pub(crate) fn send_by_ring(&self, rings: &Rings) {
+        while rings.lock().declined.is_none()
+            && let Poll::Ready(Some(call)) = self.next_call(|outgoing| Poll::Ready(outgoing.take(rings.session)))
+        {
+            let mut ends = rings.lock();
+            if !ends.calls.offer(&call) {
+                ends.declined = Some(call);
+            }
+        }
+    }
+
+    /// The next call for the stream of a session; those before it have gone by the ring.
+    pub(crate) fn poll_outgoing(&self, session: u64, cx: &mut Context<'_>) -> Poll<Option<Call>> {
+        let rings = self.rings().filter(|rings| rings.session == session);
+        if let Some(call) = rings.as_ref().and_then(|rings| rings.lock().declined.take()) {
+            return Poll::Ready(Some(call));
+        }
+        while let Some(call) = ready!(self.next_call(|outgoing| outgoing.poll_next(session, cx))) {
+            if !rings.as_ref().is_some_and(|rings| rings.lock().calls.offer(&call)) {
+                return Poll::Ready(Some(call));
+            }
+        }
+        Poll::Ready(None)
+    }
+}
