@@ -85,7 +85,7 @@ fn go_by_rings(shared: &Arc<Shared>) -> bool {
     rings.set_looking(true);
     shared.send_by_ring(&rings);
     finish_from_ring(shared, &rings);
-    !rings.are_tasks_due(Instant::now())
+    !rings.are_tasks_due(Instant::now()) && !shared.is_to_greet()
 }
 
 /// Replies are to wake this thread from now on.

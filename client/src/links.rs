@@ -239,6 +239,12 @@ impl Links {
         self.at(self.client.told.lead(set).place).shared.is_crowded()
     }
 
+    /// See `Volume::is_near`.
+    pub fn is_near(&self, set: SetId) -> bool {
+        let lead = self.client.told.lead(set);
+        self.options.poll && lead.is_alone && self.at(lead.place).shared.rings().is_some()
+    }
+
     /// The root for this client.
     pub fn root(&self) -> ObjectRef {
         let own = ObjectRef { gfid: Gfid::ROOT, home: self.map().root_home };

@@ -45,6 +45,8 @@ enum Word {
     Streamed = 8,
     /// Bytes that were ever taken.
     Head = 128,
+    /// Messages that have come over the stream.
+    Arrived = 136,
 }
 
 /// The other side has written what is no record: the session has to end.
@@ -123,6 +125,11 @@ impl Outlet {
     pub fn pass_by(&mut self) {
         self.streamed_count = self.streamed_count.wrapping_add(1);
         self.ring.word(Word::Streamed).store(self.streamed_count.into(), Ordering::Release);
+    }
+
+    /// Whether messages are on their way over the stream.
+    pub fn is_streaming(&self) -> bool {
+        self.ring.word(Word::Arrived).load(Ordering::Acquire) != u64::from(self.streamed_count)
     }
 
     fn put(&mut self, message: &impl Message) -> bool {
@@ -214,6 +221,7 @@ impl Inlet {
     /// A message from the stream has its turn: `take` had none since it came.
     pub fn note_streamed(&mut self) {
         self.streamed_count = self.streamed_count.wrapping_add(1);
+        self.ring.word(Word::Arrived).store(self.streamed_count.into(), Ordering::Release);
     }
 
     /// Whether messages are on their way over the stream.

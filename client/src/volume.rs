@@ -185,6 +185,11 @@ impl Volume {
         self.links.is_crowded(set)
     }
 
+    /// Whether a set's calls go by a ring and no further: a message costs so little that nothing should wait to share one.
+    pub fn is_near(&self, set: SetId) -> bool {
+        self.links.is_near(set)
+    }
+
     /// How often calls went out a second time: while it stays the same, calls of a set run in the order in which they were
     /// submitted.
     pub fn asked_again(&self) -> u64 {

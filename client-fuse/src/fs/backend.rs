@@ -16,6 +16,8 @@ pub trait Backend: Send + Sync {
     fn drive(&self);
     /// Whether small operations share a set's session with bulk: large writes are sent in smaller pieces then.
     fn is_crowded(&self, set: SetId) -> bool;
+    /// See `Volume::is_near`.
+    fn is_near(&self, set: SetId) -> bool;
     /// How often calls went out a second time (`Volume::asked_again`).
     fn asked_again(&self) -> u64;
     /// See `Volume::is_read_without_lease`.
@@ -49,6 +51,10 @@ impl Backend for Volume {
 
     fn is_crowded(&self, set: SetId) -> bool {
         Volume::is_crowded(self, set)
+    }
+
+    fn is_near(&self, set: SetId) -> bool {
+        Volume::is_near(self, set)
     }
 
     fn asked_again(&self) -> u64 {

@@ -141,6 +141,8 @@ impl Fs {
         let now = Instant::now();
         let answered = match is_through {
             true => Answered::Done,
+            // The brick writes while the program sets owner, mode and times.
+            false if self.backend.is_near(file.object.home) => Answered::Queued,
             false if lock(&self.tables).may_plug(write.ino, write.handle, now) => Answered::Plugged,
             false => Answered::Queued,
         };

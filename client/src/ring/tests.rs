@@ -28,7 +28,9 @@ fn the_ring_is_for_small_messages_whose_receiver_looks_while_there_is_room() {
     }
     inlet.set_looking(false);
     (3..7).for_each(|request| assert_eq!(inlet.take(), Ok(Some(call(request, 60 << 10)))));
+    assert!(outlet.is_streaming());
     inlet.note_streamed();
+    assert!(!outlet.is_streaming());
     assert!(inlet.is_empty() && !inlet.expects_streamed() && !outlet.offer(&call(8, 0)));
 }
 

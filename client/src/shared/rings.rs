@@ -53,7 +53,7 @@ impl Rings {
     pub fn are_tasks_due(&self, now: Instant) -> bool {
         let mut ends = self.lock();
         let is_due =
-            ends.declined.is_some() || ends.replies.expects_streamed() || now > ends.tasks_run_at + TASKS_EVERY;
+            ends.calls.is_streaming() || ends.replies.expects_streamed() || now > ends.tasks_run_at + TASKS_EVERY;
         if is_due {
             ends.tasks_run_at = now;
         }

@@ -64,6 +64,8 @@ impl<S: Stream<Item = Result<Call, Status>> + Unpin> Calls<S> {
 
     /// The next one. Nothing is lost where it is not waited for to the end.
     pub async fn next(&mut self) -> Next {
+        // A client may fill its ring for ever, also while nobody looks.
+        tokio::task::coop::consume_budget().await;
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 

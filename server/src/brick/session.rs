@@ -28,7 +28,7 @@ use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
 use bytes::Bytes;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -125,18 +125,18 @@ impl Replies {
         self.put(Ok(message), room).await
     }
 
+    fn lock_outlet(&self) -> Option<MutexGuard<'_, Outlet>> {
+        self.outlet.as_ref().map(|outlet| outlet.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     async fn put(&self, message: Result<Reply, Status>, room: Room) -> Result<(), Status> {
         let place = self.sender.reserve().await.map_err(|_| Status::cancelled("the client is gone"))?;
-        let mut outlet = self.outlet.as_ref().map(|outlet| outlet.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some(outlet) = &mut outlet {
-            match &message {
-                // A file goes with bytes of the socket.
-                Ok(reply) if reply.descriptor == 0 => {
-                    if outlet.offer(reply) {
-                        return Ok(());
-                    }
-                }
-                _ => outlet.pass_by(),
+        let mut outlet = self.lock_outlet();
+        if let (Some(outlet), Ok(reply)) = (&mut outlet, &message) {
+            if reply.descriptor != 0 {
+                outlet.pass_by(); // its file goes with bytes of the socket
+            } else if outlet.offer(reply) {
+                return Ok(());
             }
         }
         place.send(Sent { message, _room: room });
@@ -295,6 +295,9 @@ impl FopsService {
         let mut calls = Calls::new(calls, inlet, &self.activity);
         let refused = || self.note_refusal(who.clone(), &hello.volume, "a change by a client that may only read");
         let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies, refused).await;
+        if let (Err(_), Some(mut outlet)) = (&ended, replies.lock_outlet()) {
+            outlet.pass_by(); // the error is the last message: what is put into the ring from now on is never due
+        }
         self.host.session_ended(session);
         ended
     }

@@ -41,6 +41,10 @@ struct Link(Arc<Brick>);
 impl Backend for Link {
     fn drive(&self) {}
 
+    fn is_near(&self, _set: SetId) -> bool {
+        false
+    }
+
     fn is_crowded(&self, _set: SetId) -> bool {
         false
     }
