@@ -8,17 +8,19 @@
 //! that this happens before it has caught some messages. Beside bulk transfers there is nothing to gain.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The longest moment of a server: between two calls a program and the kernel may ask a dozen things of their mount alone.
 const SERVER_QUIET_MAX: Duration = Duration::from_millis(2);
 /// The longest moment of a client: beside a longer wait for an answer a wake-up does not count.
-pub const CLIENT_QUIET_MAX: Duration = Duration::from_micros(500);
+pub const CLIENT_QUIET_MAX: Duration = Duration::from_millis(1);
 /// The shortest one: about what a wake-up costs both sides.
 const QUIET_MIN: Duration = Duration::from_micros(62);
-/// A look that took this long means that somebody else wants the CPU.
-const SLOW_LOOK: Duration = Duration::from_micros(300);
+/// A look that took this long means that somebody else wants the CPU for whole time slices. Who works on the message that is waited
+/// for, such as another member on this machine, gives it back sooner.
+const SLOW_LOOK: Duration = Duration::from_millis(1);
 /// For how long polling is off then, at first and at most.
 const PAUSE_BUSY_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_BUSY_MAX: Duration = Duration::from_millis(300);
@@ -130,6 +132,10 @@ impl Activity {
         all.iter().filter_map(Weak::upgrade).for_each(|watched| watched.look(will_return));
     }
 
+    fn last_message(&self) -> Instant {
+        self.lock().last_message
+    }
+
     /// Whether polling pauses, whatever comes.
     pub fn is_paused(&self) -> bool {
         Instant::now() < self.lock().off_until
@@ -151,16 +157,32 @@ impl Activity {
     }
 }
 
+/// Lets the tasks run that are ready now, without another look at the sockets.
+async fn go_last() {
+    let mut has_waited = false;
+    let wait_once = |cx: &mut Context<'_>| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    };
+    std::future::poll_fn(wait_once).await;
+}
+
 /// Keeps the runtime that it runs on polling whenever there is something to expect. Never ends.
 pub async fn poll(activity: &Activity) {
     loop {
         activity.lock().is_asleep = true;
         activity.wake.notified().await;
         loop {
+            let seen = activity.last_message();
             activity.look(true);
             // Lets the runtime run what is ready, such as the sending of an answer, and look at its sockets.
             tokio::task::yield_now().await;
-            if !activity.goes_on() {
+            // What a connection has read is with the task of its stream by then: the CPU is not given away with work in hand.
+            go_last().await;
+            if activity.last_message() == seen && !activity.goes_on() {
                 break;
             }
         }
