@@ -11,7 +11,8 @@ use aes::Aes128;
 use aes::cipher::{BlockDecrypt as _, BlockEncrypt as _, KeyInit as _};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
-use brickfs_common::ids::{Gfid, GrantKey};
+use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
+use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 
 /// Who root is for the volume where a client's root is nobody.
@@ -40,7 +41,7 @@ impl Access {
         self.cipher.is_some()
     }
 
-    /// What a greeting announces, as the bricks name it. A greeting is refused that asks for another volume.
+    /// A greeting's mount and what it announces, as the bricks name them. One is refused that asks for another volume.
     pub fn admit_hello(&self, hello: &mut Hello) -> Result<(), String> {
         let Grant { name, client } = &*self.grant;
         if client.is_admin {
@@ -51,6 +52,7 @@ impl Access {
         {
             return Err(format!("client '{name}' may not use this volume"));
         }
+        hello.client = compute_mount_id(client.id, hello.client);
         if let Some(cipher) = &self.cipher {
             for (object, _) in &mut hello.open_objects {
                 object.gfid = cipher.decipher(object.gfid);
@@ -102,6 +104,15 @@ impl Access {
         let gfid = self.cipher.as_ref().map_or(object.gfid, |cipher| cipher.encipher(object.gfid));
         ObjectRef { gfid, ..object }
     }
+}
+
+/// The id by which nodes know a client's mount: whatever the client says, it is that of nobody else's, also where a node
+/// has forgotten whose a mount is, or never knew. Bricks keep it, so it is a fixed format (`docs/design/formats.md`).
+fn compute_mount_id(client: NodeId, said: ClientId) -> ClientId {
+    let hash = Sha256::digest([&b"brickfs mount"[..], &client.0[..], &said.0[..]].concat());
+    let mut id = [0_u8; 16];
+    id.copy_from_slice(&hash[..16]);
+    ClientId(id)
 }
 
 /// A client's kernel leaves setuid and setgid where root writes; its root is none here.

@@ -10,6 +10,8 @@ use brickfs_common::name::Name;
 use bytes::Bytes;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
+/// Golden: what nodes know the mount of `hello` by, where it is that of `client`.
+const MOUNT: ClientId = ClientId(0x4d8f_d625_8b4f_d952_2aa7_3883_439d_85d8_u128.to_be_bytes());
 
 fn client() -> ClientState {
     ClientState {
@@ -209,13 +211,28 @@ fn hello(volume_id: Option<VolumeId>) -> Hello {
 fn a_greeting_is_for_the_volume_that_was_granted() {
     let mut named = hello(None);
     access(client()).admit_hello(&mut named).unwrap();
-    assert_eq!(named, hello(Some(VOLUME)), "whatever its name is");
+    assert_eq!(named, Hello { client: MOUNT, ..hello(Some(VOLUME)) }, "whatever its name is");
     let other = VolumeId([8; 16]);
     assert!(access(client()).admit_hello(&mut hello(Some(other))).unwrap_err().contains("'laptop' may not"));
     let mut any = hello(Some(other));
     access(ClientState { volume: None, ..client() }).admit_hello(&mut any).unwrap();
-    assert_eq!(any, hello(Some(other)));
+    assert_eq!(any, Hello { client: MOUNT, ..hello(Some(other)) });
     assert!(access(ClientState { is_admin: true, ..client() }).admit_hello(&mut hello(None)).is_err());
+}
+
+#[test] // PROTOCOL 16
+fn no_id_that_a_client_says_is_that_of_anothers_mount() {
+    let known_as = |id: NodeId, said: ClientId| {
+        let mut greeting = Hello { client: said, ..hello(None) };
+        access(ClientState { id, ..client() }).admit_hello(&mut greeting).unwrap();
+        greeting.client
+    };
+    let (own, other, said) = (client().id, NodeId([6; 16]), hello(None).client);
+    assert_eq!(known_as(own, said), MOUNT, "on each node, after each start, by each of its certificates");
+    assert_ne!(known_as(own, ClientId([2; 16])), MOUNT, "another mount of the same client");
+    assert_ne!(known_as(other, said), MOUNT, "by the id that the mount says");
+    assert_ne!(known_as(other, MOUNT), MOUNT, "by the id that bricks have of it");
+    assert_ne!(known_as(other, said), said, "a node's mount is known by the id that it says");
 }
 
 #[test]
