@@ -31,7 +31,8 @@ pub fn remount(plan: &MountPlan) -> anyhow::Result<()> {
     change_flags(&plan.mountpoint, &options)
 }
 
-/// Starts this program again in a session of its own and waits until it has mounted or failed.
+/// Starts this program again in a process group of its own, which no signal of the terminal reaches, and waits until it has mounted
+/// or failed. It stays in this session: with autogroups a thread that polls gives its CPU to those of its own session alone.
 pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
     check_mountpoint(&plan.mountpoint)?;
     let (reader, writer) = std::io::pipe().context("cannot make a pipe")?;
@@ -59,11 +60,8 @@ pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
 pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     let mut plan = plan.clone();
     let status = plan.status_fd.take().map(status_pipe);
-    if status.is_some() {
-        if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT") {
-            plan.mountpoint = path.into();
-        }
-        rustix::process::setsid().ok(); // fails only where it is one already
+    if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT").filter(|_| status.is_some()) {
+        plan.mountpoint = path.into();
     }
     start_log(&plan)?;
     open_files::prepare();

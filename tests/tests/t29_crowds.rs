@@ -33,7 +33,7 @@ fn sizes() -> (usize, usize) {
 
 /// How long a crowd is measured each time, and names for all of its rounds.
 fn crowd_sizes() -> (Duration, usize) {
-    if is_soak() { (Duration::from_secs(2), 40_000) } else { (Duration::from_secs(1), 20_000) }
+    if is_soak() { (Duration::from_secs(2), 60_000) } else { (Duration::from_secs(1), 30_000) }
 }
 
 fn show(what: &str, times: &Times, length: Duration) {
