@@ -23,7 +23,7 @@ const TREE_DIRECTORIES: usize = 20;
 const TREE_FILES: usize = 200;
 
 fn rounds() -> usize {
-    if is_soak() { 15 } else { 5 }
+    if is_soak() { 15 } else { 7 }
 }
 
 /// Bytes that the copy copies, and names that a round looks at: twice as many as it comes to, at least.
