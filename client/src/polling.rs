@@ -4,7 +4,7 @@
 //! The moment adapts as that of Linux's haltpoll governor does: it doubles when a message came that a longer one would have
 //! caught, and halves when none came in time. So little traffic, or a slow network, costs little CPU time.
 //!
-//! The CPU is given away at every look. Where somebody else wants it a look takes long, and polling pauses: for longer each time
+//! The CPU is given away between two looks. Where somebody else wants it a look takes long, and polling pauses: for longer each time
 //! that this happens before it has caught some messages. Beside bulk transfers there is nothing to gain.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};

@@ -15,6 +15,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const LOOKUPS: u64 = 200;
+/// A lookup's record has at least its header, a gfid and some numbers.
+const LOOKUP_BYTES: u64 = 40;
+/// Where a ring says how many bytes were taken from it.
+const HEAD_OFFSET: u64 = 128;
 /// Where the rings of calls and of replies begin in the lent memory (`docs/design/formats.md`).
 const RING_OFFSETS: [u64; 2] = [16 << 20, (16 << 20) + (260 << 10)];
 
@@ -37,8 +41,16 @@ fn writes_for_lookups(cluster: &Cluster, mount: &Mount) -> anyhow::Result<u64> {
 
 /// Waits for a moment in which nobody else wants the CPUs: polling pauses where somebody does.
 fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
-    eventually_ok("replies go by the ring", Duration::from_secs(60), || {
+    let memory = lent_memory(mount)?;
+    let taken_of_calls = || {
+        let mut word = [0; 8];
+        memory.read_exact_at(&mut word, RING_OFFSETS[0] + HEAD_OFFSET).map(|()| u64::from_ne_bytes(word))
+    };
+    eventually_ok("calls and replies go by the rings", Duration::from_secs(60), || {
+        let before = taken_of_calls()?;
         let writes = writes_for_lookups(cluster, mount)?;
+        let taken = taken_of_calls()? - before;
+        ensure!(taken > LOOKUPS / 2 * LOOKUP_BYTES, "{taken} bytes of {LOOKUPS} lookups went by the ring");
         ensure!(writes < LOOKUPS / 2, "{writes} writes for {LOOKUPS} lookups");
         Ok(())
     })
@@ -75,7 +87,7 @@ fn a_spoiled_ring_ends_its_session_and_each_append_runs_once() {
         let mut file = fs::OpenOptions::new().create_new(true).append(true).open(&path).at(&path)?;
         let mut expected = String::new();
         for ring in RING_OFFSETS {
-            let (memory, far_tail) = (lent_memory(&mount)?, (1_u64 << 40).to_le_bytes());
+            let (memory, far_tail) = (lent_memory(&mount)?, (1_u64 << 40).to_ne_bytes());
             for number in 0..100 {
                 if number == 50 {
                     memory.write_all_at(&far_tail, ring)?;
