@@ -59,10 +59,12 @@ impl State<PosixStore> {
     }
 
     /// Opens the file that was found: its client will probably ask for that next. One on this machine may get it along.
-    pub(super) fn open_found(&mut self, ask: &Ask, found: FopReply) -> FopReply {
+    pub(super) fn open_found(&mut self, ask: &Ask, found: FopReply, wants_content: bool) -> FopReply {
         let file = found.attr.as_ref().filter(|attr| attr.kind == Kind::File);
         let Some(object) = file.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }) else { return found };
-        let descriptor = self.descriptor(object);
+        // A small file's bytes may go by a ring, which a descriptor cannot.
+        let is_sent_whole = wants_content && file.is_some_and(|attr| self.may_send_whole(ask, attr));
+        let descriptor = if is_sent_whole { None } else { self.descriptor(object) };
         // Without it the client reads through this node, which keeps the file open for that.
         let can_open =
             descriptor.is_some() || self.set(object.home).is_ok_and(|engine| engine.store.file(&object.gfid).is_ok());
@@ -73,19 +75,23 @@ impl State<PosixStore> {
         FopReply { descriptor, opened: true, ..found }
     }
 
-    /// The reply to an open, with all of the file if that is small and in the page cache.
-    pub(super) fn with_content(&mut self, ask: &Ask, reply: FopReply) -> FopReply {
+    /// Whether all of a file may be the answer to its open.
+    fn may_send_whole(&self, ask: &Ask, attr: &Attr) -> bool {
         // Else each read is to be compared, or to be counted.
         let is_plain = self.read_check == ReadCheck::Off && self.atime != Atime::Strict;
         // The reply waits for the set that was asked, and for no other one (R5, R10).
-        let is_fit = |attr: &&Attr| attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size);
-        let content =
-            reply.attr.as_ref().filter(is_fit).filter(|_| is_plain && reply.descriptor.is_none()).and_then(|attr| {
-                let file = self.set(attr.home).ok()?.store.file(&attr.gfid).ok()?;
-                // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
-                let data = read_cached(&file, 0, attr.size as usize + 1).ok()??;
-                (data.len() as u64 == attr.size).then_some(data)
-            });
+        is_plain && attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size)
+    }
+
+    /// The reply to an open, with all of the file if that is small and in the page cache.
+    pub(super) fn with_content(&mut self, ask: &Ask, reply: FopReply) -> FopReply {
+        let is_fit = |attr: &&Attr| reply.descriptor.is_none() && self.may_send_whole(ask, attr);
+        let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
+            let file = self.set(attr.home).ok()?.store.file(&attr.gfid).ok()?;
+            // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
+            let data = read_cached(&file, 0, attr.size as usize + 1).ok()??;
+            (data.len() as u64 == attr.size).then_some(data)
+        });
         FopReply { result: Ok(content.map_or(Answer::Done, Answer::Data)), ..reply }
     }
 

@@ -205,7 +205,7 @@ impl Volume<PosixStore> {
             Fop::LookupOpen { parent, name, wants_content } => {
                 let found = self.lookup(ask, parent, &name).await?;
                 let mut state = self.lock();
-                let reply = state.open_found(&ask, found);
+                let reply = state.open_found(&ask, found, wants_content);
                 let reply = if reply.opened { state.with_others(ask.asker.client, reply) } else { reply };
                 Ok(if wants_content && reply.opened { state.with_content(&ask, reply) } else { reply })
             }
