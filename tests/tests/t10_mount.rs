@@ -271,6 +271,7 @@ fn a_background_mount_answers_when_the_command_returns_and_ends_with_its_umount(
         brickfs(&cluster, &["localhost:/vol"], &point)?.ok()?;
         brickfs(&cluster, &["localhost:/vol"], &point)?.ok()?;
         run(Command::new("umount").arg(&point))?.ok()?;
+        eventually("the upper mount's process ends", SOON, || find_processes("brickfs", &point).len() == 1)?;
         works_and_goes(&point, "localhost:/vol")
     });
 }
