@@ -20,12 +20,13 @@ use brickfs_client::polling::{self, Activity};
 use brickfs_client::quiet_socket::QuietSocket;
 use config::Config;
 use manager::Manager;
-use manager::peers::members::members_service;
+use manager::peers::door::without_lines;
 use manager::peers::service::cluster_service;
 use manager::startup::{self, Opened, Settings};
 use security::accept::{Limits, incoming};
 use security::audit::{Audit, Entry};
 use security::layer::RulesLayer;
+use security::rules::Line;
 use security::tls::ServerTls;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{ErrorKind, Write as _};
@@ -92,6 +93,7 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
     let activity = Arc::new(Activity::default());
     let ways = opened.ways(runtime.handle(), &activity);
     let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways);
+    opened.node.peers.deliver_to(&host);
     let manager = {
         let _inside = runtime.enter();
         Manager::start(&opened, host.clone(), config.role, config.addresses.clone())
@@ -218,16 +220,16 @@ async fn serve(
     let remote = match config.listen {
         None => None,
         Some(address) => {
-            let tls = ServerTls::new(&node.credentials)?;
+            let tls = ServerTls::new(&node.credentials)?.with_protocols(Line::ALL.map(|line| line.path().as_bytes()));
             let incoming = incoming(listen_tcp(address).await?, tls, Limits::default(), refused_by(&node.audit));
+            let incoming = without_lines(incoming, node.clone(), host.clone(), activity);
             let router = server()
                 .max_concurrent_streams(Some(STREAMS_MAX))
                 .http2_keepalive_interval(Some(KEEP_ALIVE))
                 .http2_keepalive_timeout(Some(KEEP_ALIVE))
                 .add_service(admin)
                 .add_service(fops)
-                .add_service(members_service(host.clone(), activity.clone()))
-                .add_service(cluster_service(node.clone(), host, manager.clone(), activity));
+                .add_service(cluster_service(node.clone(), host, manager.clone()));
             Some(router.serve_with_incoming(incoming))
         }
     };

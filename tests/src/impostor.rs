@@ -17,9 +17,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -116,6 +118,16 @@ fn pem_body(text: &str) -> anyhow::Result<CertificateDer<'static>> {
 
 /// Connects; `None` shows no certificate.
 pub async fn connect(address: &str, shown: Option<&Shown>) -> anyhow::Result<Connection> {
+    timeout(LIMIT, Connection::over(shake_hands(address, shown, "h2").await?)).await?
+}
+
+/// Whether a node takes a connection for this line, and sends a beat over it; else it ends it.
+pub async fn is_given_line(address: &str, shown: Option<&Shown>, line: &str) -> anyhow::Result<bool> {
+    let mut stream = shake_hands(address, shown, line).await?;
+    Ok(timeout(LIMIT, stream.read_u64()).await?.is_ok())
+}
+
+async fn shake_hands(address: &str, shown: Option<&Shown>, protocol: &str) -> anyhow::Result<TlsStream<TcpStream>> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
@@ -124,12 +136,11 @@ pub async fn connect(address: &str, shown: Option<&Shown>) -> anyhow::Result<Con
         None => builder.with_no_client_auth(),
         Some(shown) => builder.with_client_auth_cert(shown.certificates.clone(), shown.key.clone_key().into())?,
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![protocol.into()];
     config.enable_sni = false;
     let socket = timeout(LIMIT, TcpStream::connect(address)).await??;
     let name = ServerName::IpAddress(socket.peer_addr()?.ip().into());
-    let stream = timeout(LIMIT, TlsConnector::from(Arc::new(config)).connect(name, socket)).await??;
-    timeout(LIMIT, Connection::over(stream)).await?
+    Ok(timeout(LIMIT, TlsConnector::from(Arc::new(config)).connect(name, socket)).await??)
 }
 
 /// Connects and calls methods with an empty message; `None` shows no certificate. The error is that of the connection.

@@ -5,7 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::impostor::{Shown, Signer, call_all};
+use brickfs_tests::impostor::{Shown, Signer, call_all, is_given_line};
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::wire::Answer;
@@ -25,6 +25,7 @@ const JOIN: &str = "/brickfs.v1.Cluster/Join";
 const ADMIN: &str = "/brickfs.v1.Admin/Run";
 const RENEW: &str = "/brickfs.v1.Cluster/Renew";
 const SESSION: &str = "/brickfs.v1.Fops/Session";
+const LINES: [&str; 2] = ["/brickfs.v1.Line/Members", "/brickfs.v1.Line/Sets"];
 const PERMISSION_DENIED: i32 = 7;
 const DAY_S: i64 = 24 * 3_600;
 
@@ -176,6 +177,38 @@ fn each_role_makes_its_own_calls_alone() {
         let state = nodes.cluster_json(1)?;
         ensure!(state["volumes"].as_object().is_some_and(serde_json::Map::is_empty), "{state}");
         Ok(())
+    });
+}
+
+#[test]
+fn lines_are_for_nodes_alone() {
+    case(NEEDS, |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::cluster(&dir, 3)?;
+        let mut others = vec![("stranger", None)];
+        for (role, args) in [("client", &[][..]), ("admin", &["--admin"][..])] {
+            let bundle = dir.join(format!("{role}.bundle"));
+            nodes
+                .brickctl(1, &[&["client", "add", role, "--out", &bundle.display().to_string()], args].concat())?
+                .ok()?;
+            others.push((role, Some(Shown::of_bundle(&bundle)?)));
+        }
+        let node = Shown::of_node(nodes.state_dir(3))?;
+        for line in LINES {
+            ensure!(run(is_given_line(nodes.address(1), Some(&node), line))?, "a node: {line}");
+            for (role, shown) in &others {
+                ensure!(!run(is_given_line(nodes.address(1), shown.as_ref(), line))?, "{role}: {line}");
+                audited(&nodes, 1, |entry| entry["role"] == *role && entry["what"] == line, &format!("{role} {line}"))?;
+            }
+        }
+        nodes.kill(3)?;
+        nodes.brickctl(1, &["peer", "remove", "node-3"])?.ok()?;
+        eventually_ok("a removed node is refused", WRITTEN_WITHIN, || {
+            for line in LINES {
+                ensure!(!run(is_given_line(nodes.address(1), Some(&node), line))?, "{line}");
+            }
+            Ok(())
+        })
     });
 }
 

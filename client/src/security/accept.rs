@@ -90,6 +90,11 @@ impl Connection {
     pub fn remote(&self) -> &Remote {
         &self.remote
     }
+
+    /// What the handshake has agreed to speak (ALPN).
+    pub fn protocol(&self) -> Option<&[u8]> {
+        self.link.stream().get_ref().1.alpn_protocol()
+    }
 }
 
 impl Connected for Connection {

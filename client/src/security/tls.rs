@@ -12,7 +12,7 @@ use brickfs_common::ids::NodeId;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, ClientConfig, Error, ServerConfig, SignatureScheme, version};
+use rustls::{AlertDescription, CertificateError, ClientConfig, Error, ServerConfig, SignatureScheme, version};
 use std::fmt;
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -97,6 +97,13 @@ impl ServerTls {
     /// Those of a node.
     pub fn new(credentials: &Arc<Credentials>) -> Result<ServerTls, Error> {
         ServerTls::of_protocol(credentials, PROTOCOL)
+    }
+
+    /// The same, and the other end may choose one of these instead of gRPC.
+    pub fn with_protocols<'a>(self, protocols: impl IntoIterator<Item = &'a [u8]>) -> ServerTls {
+        let mut config = (*self.config).clone();
+        config.alpn_protocols.extend(protocols.into_iter().map(<[u8]>::to_vec));
+        ServerTls { config: Arc::new(config), ..self }
     }
 
     /// Those of a listener for something else than gRPC.
@@ -187,6 +194,9 @@ pub fn explain_tls(error: &Error) -> String {
             CertificateError::Other(other) => other.to_string(),
             other => other.to_string(),
         },
+        Error::NoApplicationProtocol | Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
+            "the two ends have no protocol in common: are the nodes of one release?".to_owned()
+        }
         Error::AlertReceived(alert) => format!("the other end refused: {alert:?}"),
         Error::InvalidMessage(_) => "the other end does not speak TLS".to_owned(),
         other => other.to_string(),

@@ -28,7 +28,6 @@ struct Rule {
 /// The table, sorted by path.
 const RULES: &[Rule] = &[
     Rule { path: "/brickfs.v1.Admin/Run", callers: &[Local, Admin] },
-    Rule { path: "/brickfs.v1.Cluster/AskSets", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/Bricks", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/Heal", callers: &[Peer] },
     // A joining node has a token and no certificate; a node that cannot sign passes the call on.
@@ -43,13 +42,41 @@ const RULES: &[Rule] = &[
     Rule { path: "/brickfs.v1.Cluster/TakeAuthorityKey", callers: &[Peer] },
     // A node mounts with its own certificate, a client by its grant.
     Rule { path: "/brickfs.v1.Fops/Session", callers: &[Local, Peer, Client] },
-    Rule { path: "/brickfs.v1.Members/Tell", callers: &[Peer] },
+    Rule { path: Line::Members.path(), callers: &[Peer] },
+    Rule { path: Line::Sets.path(), callers: &[Peer] },
     // No RPC, and on a port of its own: figures of all volumes, which are not for who may use a part of one.
     Rule { path: METRICS, callers: &[Peer, Admin] },
 ];
 
 /// Where metrics are read over TLS.
 pub const METRICS: &str = "/metrics";
+
+/// A connection that is one long call, without HTTP (`manager::peers::line`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Line {
+    /// Between the members of replica sets.
+    Members,
+    /// Of sets that ask other sets.
+    Sets,
+}
+
+impl Line {
+    /// All kinds.
+    pub const ALL: [Line; 2] = [Line::Members, Line::Sets];
+
+    /// Its name in the table, in the audit log, and in the handshake (ALPN).
+    pub const fn path(self) -> &'static str {
+        match self {
+            Line::Members => "/brickfs.v1.Line/Members",
+            Line::Sets => "/brickfs.v1.Line/Sets",
+        }
+    }
+
+    /// The one that a handshake has agreed on, if any.
+    pub fn of_protocol(protocol: &[u8]) -> Option<Line> {
+        Line::ALL.into_iter().find(|line| line.path().as_bytes() == protocol)
+    }
+}
 
 /// What the table says of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,7 +155,7 @@ mod tests {
         PeerIdentity { cluster, role, id, serial: Serial(1), not_after_s: 0 }
     }
 
-    /// The paths of all RPCs of the compiled services.
+    /// The paths of all RPCs of the compiled services, and of the lines.
     fn rpcs() -> BTreeSet<String> {
         let set = prost_types::FileDescriptorSet::decode(brickfs_proto::FILE_DESCRIPTOR_SET).unwrap();
         let mut paths = BTreeSet::new();
@@ -139,6 +166,7 @@ mod tests {
             }
         }
         assert!(!paths.is_empty());
+        paths.extend(Line::ALL.map(|line| line.path().to_owned()));
         paths
     }
 
@@ -176,7 +204,7 @@ mod tests {
         assert_eq!(verdict(admin, Role::Admin), Verdict::Allowed);
         assert_eq!(verdict(admin, Role::Client), Verdict::Refused(Refusal::Role(Role::Client)));
         assert_eq!(verdict(admin, Role::Peer), Verdict::Refused(Refusal::Role(Role::Peer)));
-        for rpc in rpcs().iter().filter(|rpc| rpc.starts_with("/brickfs.v1.Cluster/")) {
+        for rpc in rpcs().iter().filter(|rpc| rpc.contains(".Cluster/") || rpc.contains(".Line/")) {
             assert_eq!(verdict(rpc, Role::Peer), Verdict::Allowed, "{rpc}");
             for role in [Role::Client, Role::Admin] {
                 let is_own = rpc == "/brickfs.v1.Cluster/Renew";

@@ -1,138 +1,126 @@
-//! Messages between members of replica sets on different nodes: one stream from each node to each other one. A message
-//! is sent once and may be lost with its stream; the machines of the sets are made for that.
+//! Messages between members of replica sets on different nodes: one line from each node to each other one. A message
+//! is sent once and may be lost with its line; the machines of the sets are made for that.
+//!
+//! What a member answers its primary goes back on the line of the primary's node. So TCP's acknowledgements ride on the messages;
+//! each in a packet of its own they make a round trip half as long again.
 
-use super::{Asking, Peers, describe};
-use crate::brick::host::Host;
+use super::line::{self, Frame};
+use super::{Asking, Peers, lock};
 use crate::brick::open::TellMember;
 use crate::brick::replica::MemberMessage;
 use crate::brick::replica::payload::{decode_message, encode_message};
+use crate::security::accept::Connection;
+use crate::security::rules::Line;
 use brickfs_client::polling::Activity;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
-use brickfs_proto::v1::members_client::MembersClient;
-use brickfs_proto::v1::members_server::{Members, MembersServer};
-use brickfs_proto::v1::{MemberCall, MemberReply};
-use bytes::Bytes;
+use brickfs_common::replicate::message::Message;
+use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
 
 /// Version of the form of messages: they are postcard of the types themselves.
-const FORM_VERSION: u32 = 5;
-/// Messages that wait to be sent to one node; what is beyond is lost, and sent again by the machines.
+const FORM_VERSION: u32 = 6;
+/// Messages that wait to be sent on one line; what is beyond is lost, and sent again by the machines.
 const MESSAGES_MAX: usize = 4096;
-
 /// Largest message: every key of a brick with a million files fits. Only other nodes get to send one.
-pub const MESSAGE_MAX_BYTES: usize = 256 << 20;
+const MESSAGE_MAX_BYTES: usize = 256 << 20;
 
-/// A client of another node's service.
-pub type Client = MembersClient<Channel>;
-
-/// The service of this node.
-pub struct Service {
-    host: Arc<Host>,
-    activity: Arc<Activity>,
-}
-
-/// The service, ready for a server.
-pub fn members_service(host: Arc<Host>, activity: Arc<Activity>) -> MembersServer<Service> {
-    MembersServer::new(Service { host, activity }).max_decoding_message_size(MESSAGE_MAX_BYTES)
-}
-
-#[tonic::async_trait]
-impl Members for Service {
-    async fn tell(&self, request: Request<Streaming<MemberCall>>) -> Result<Response<MemberReply>, Status> {
-        take_all(&self.host, &self.activity, request.into_inner()).await
-    }
-}
-
-/// The stream to a node.
-#[derive(Clone)]
-pub struct Stream {
-    calls: mpsc::Sender<MemberCall>,
-}
-
-impl Stream {
-    /// A stream over a client's connection, which is made now.
-    pub fn start(node: NodeId, mut client: Client, asking: &Asking) -> Stream {
-        let (calls, queue) = mpsc::channel(MESSAGES_MAX);
-        asking.runtime.spawn(async move {
-            if let Err(status) = client.tell(ReceiverStream::new(queue)).await {
-                tracing::debug!(%node, reason = describe(&status), "the messages to members on another node ended");
-            }
-        });
-        Stream { calls }
-    }
-
-    /// Whether nothing can be sent any more.
-    pub fn is_over(&self) -> bool {
-        self.calls.is_closed()
-    }
-}
+/// What stands before a message: the version, the volume, the set, from which brick, to which.
+type Envelope = (u32, [u8; 16], SetId, [u8; 16], [u8; 16]);
 
 impl Peers {
-    /// The way to members on other nodes, over streams on this runtime.
+    /// The way to members on other nodes, over lines on this runtime.
     pub fn tell_members(self: &Arc<Self>, runtime: Handle, activity: Arc<Activity>) -> TellMember {
         let (peers, asking) = (self.clone(), Asking { runtime, activity });
         Arc::new(move |node, message| {
             tracing::trace!(%node, ?message, "tells a member");
-            let MemberMessage { volume, set, from, to, message } = message;
-            let (head, beside) = match encode_message(&message) {
-                Ok(encoded) => encoded,
+            let set = message.set;
+            let frame = match encode(&message) {
+                Ok(frame) => frame,
                 Err(error) => return tracing::error!(%set, "a message between members cannot be written: {error}"),
             };
-            if head.len() + beside.len() >= MESSAGE_MAX_BYTES {
-                // It would end the stream, and with it what others say.
-                return tracing::error!(%set, bytes = head.len(), "a message between members is too large");
+            if frame.size() > MESSAGE_MAX_BYTES {
+                // It would end the line, and with it what others say.
+                return tracing::error!(%set, bytes = frame.size(), "a message between members is too large");
             }
-            let Some(stream) = peers.stream_to_members(node, &asking) else { return };
-            asking.activity.message(head.len() + beside.len());
-            let id = |id: &[u8; 16]| Bytes::copy_from_slice(id);
-            let call = MemberCall {
-                version: FORM_VERSION,
-                volume: id(&volume.0),
-                set: u32::from(set.0),
-                from: id(&from.0),
-                to: id(&to.0),
-                head: head.into(),
-                beside,
-            };
+            let back = matches!(message.message, Message::ToPrimary(..)).then(|| peers.line_back(node)).flatten();
+            let Some(line) = back.or_else(|| peers.line_to_members(node, &asking)) else { return };
+            asking.activity.message(frame.size());
             // Lost where there is no room.
-            stream.calls.try_send(call).ok();
+            line.try_send(frame).ok();
         })
     }
-}
 
-/// Takes the messages of another node, until it ends the stream.
-async fn take_all(
-    host: &Arc<Host>,
-    activity: &Arc<Activity>,
-    mut calls: Streaming<MemberCall>,
-) -> Result<Response<MemberReply>, Status> {
-    let has_reported = AtomicBool::new(false);
-    while let Some(call) = calls.message().await? {
-        activity.message(call.head.len() + call.beside.len());
-        match decode(call) {
-            Some(message) => host.on_member_message(message),
-            None if has_reported.swap(true, Ordering::Relaxed) => {}
-            None => {
-                tracing::error!("another node sends members what is not understood here: are the nodes of one release?")
-            }
-        }
+    fn line_back(&self, node: NodeId) -> Option<mpsc::Sender<Frame>> {
+        lock(&self.from_members).get(&node).filter(|line| !line.is_closed()).cloned()
     }
-    Ok(Response::new(MemberReply {}))
+
+    /// The own line to a node; it is made now where there is none.
+    fn line_to_members(self: &Arc<Self>, node: NodeId, asking: &Asking) -> Option<mpsc::Sender<Frame>> {
+        let known = lock(&self.known);
+        let addresses = &known.get(&node)?.addresses;
+        let mut lines = lock(&self.to_members);
+        if let Some(line) = lines.get(&node).filter(|line| !line.is_closed()) {
+            return Some(line.clone());
+        }
+        let (line, queue) = line::queue(MESSAGES_MAX);
+        lines.insert(node, line.clone());
+        let (peers, activity, connecting) =
+            (self.clone(), asking.activity.clone(), self.connect(node, addresses, Line::Members));
+        asking.runtime.spawn(async move {
+            if let Some(connection) = line::made(node, connecting).await {
+                peers.carry_messages(node, connection, queue, &activity).await;
+            }
+        });
+        Some(line)
+    }
+
+    /// Serves the line that a node has made to the members here. The one that it had before ends.
+    pub(super) async fn serve_members(&self, node: NodeId, connection: Connection, activity: &Activity) {
+        let (line, queue) = line::queue(MESSAGES_MAX);
+        lock(&self.from_members).insert(node, line);
+        self.carry_messages(node, connection, queue, activity).await;
+    }
+
+    async fn carry_messages(
+        &self,
+        node: NodeId,
+        connection: impl AsyncRead + AsyncWrite,
+        queue: line::Queue,
+        activity: &Activity,
+    ) {
+        let Some(host) = self.host() else { return };
+        let mut has_reported = false;
+        let take = |frame: Frame| {
+            activity.message(frame.size());
+            match decode(frame) {
+                Some(message) => host.on_member_message(message),
+                None if std::mem::replace(&mut has_reported, true) => {}
+                None => {
+                    tracing::error!(%node, "another node tells members what is not understood here: are the nodes of one release?")
+                }
+            }
+            ready(())
+        };
+        let error = line::run(connection, queue, MESSAGE_MAX_BYTES, take).await;
+        tracing::debug!(%node, %error, "a line between members has ended");
+    }
 }
 
-fn decode(call: MemberCall) -> Option<MemberMessage> {
-    let is_known = call.version == FORM_VERSION;
-    Some(MemberMessage {
-        volume: VolumeId::from_slice(&call.volume).filter(|_| is_known)?,
-        set: SetId(u16::try_from(call.set).ok()?),
-        from: BrickId::from_slice(&call.from)?,
-        to: BrickId::from_slice(&call.to)?,
-        message: decode_message(&call.head, call.beside).ok()?,
-    })
+fn encode(message: &MemberMessage) -> Result<Frame, Errno> {
+    let envelope: Envelope = (FORM_VERSION, message.volume.0, message.set, message.from.0, message.to.0);
+    let (said, beside) = encode_message(&message.message)?;
+    let head = Vec::with_capacity(size_of::<Envelope>() + said.len());
+    let mut head = postcard::to_extend(&envelope, head).map_err(|_| Errno::EPROTO)?;
+    head.extend_from_slice(&said);
+    Ok(Frame { head: head.into(), beside })
+}
+
+fn decode(frame: Frame) -> Option<MemberMessage> {
+    let ((version, volume, set, from, to), said) = postcard::take_from_bytes::<Envelope>(&frame.head).ok()?;
+    let message = (version == FORM_VERSION).then(|| decode_message(said, frame.beside))?.ok()?;
+    Some(MemberMessage { volume: VolumeId(volume), set, from: BrickId(from), to: BrickId(to), message })
 }

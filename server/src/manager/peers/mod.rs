@@ -7,25 +7,32 @@
 //! look.rs     what nodes tell each other of themselves
 //! watch.rs    asks all others twice a second
 //! service.rs  the other side: what other nodes ask of this one
+//! line.rs     connections without HTTP, for what each change of a file waits for
+//! door.rs     takes those that other nodes make
 //! members.rs  what members of one replica set tell each other
 //! sets.rs     what sets of different nodes ask of each other
-//! questions.rs  the stream that they ask over
+//! questions.rs  the line that they ask over
 //! ```
 //!
 //! Addresses come from the cluster state, so a node whose addresses change is found as soon as the state says so.
 
 mod detour;
+pub mod door;
+pub mod line;
 pub mod look;
-pub mod members;
+mod members;
 mod questions;
 pub mod reach;
 pub mod service;
 pub mod sets;
 pub mod watch;
 
+use crate::brick::host::Host;
 use crate::manager::raft::{LinkError, MESSAGE_MAX_BYTES, PeerLink, RaftCall};
+use crate::security::accept::ToNode;
 use crate::security::connect::connect_to_any;
 pub use crate::security::connect::describe;
+use crate::security::rules::Line;
 use crate::security::tls::{ClientTls, Credentials};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
@@ -35,15 +42,16 @@ use brickfs_proto::v1::raft_request::Kind;
 use brickfs_proto::v1::{PassRaftRequest, RaftReply, RaftRequest};
 use bytes::Bytes;
 use detour::Detours;
+use line::Frame;
 use questions::{Asking, Questions};
 use reach::{Reach, Sight};
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout_at;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
@@ -66,10 +74,13 @@ pub struct Peers {
     runtime: Handle,
     /// Guards the table alone, never held over a call.
     known: Mutex<HashMap<NodeId, Known>>,
-    /// The streams that sets ask over; as `known`.
-    known_to_sets: Mutex<HashMap<NodeId, KnownToSets>>,
-    /// The streams to members of replica sets; as `known`.
-    known_to_members: Mutex<HashMap<NodeId, KnownToMembers>>,
+    /// The own lines to the sets of each node, and to its members. Locked after `known`, by whose addresses they were made.
+    to_sets: Mutex<HashMap<NodeId, KnownToSets>>,
+    to_members: Mutex<HashMap<NodeId, mpsc::Sender<Frame>>>,
+    /// The last line that each node has made to the members here; as `reach`.
+    from_members: Mutex<HashMap<NodeId, mpsc::Sender<Frame>>>,
+    /// Who gets what members are told.
+    host: OnceLock<Weak<Host>>,
     reach: Mutex<Reach>,
     /// As `reach`.
     detours: Mutex<Detours>,
@@ -79,20 +90,12 @@ pub struct Peers {
     silence: Notify,
 }
 
-struct KnownToSets {
-    addresses: Vec<String>,
-    stream: Arc<Questions>,
-}
+struct KnownToSets(Arc<Questions>);
 
 impl Drop for KnownToSets {
     fn drop(&mut self) {
-        self.stream.close();
+        self.0.close();
     }
-}
-
-struct KnownToMembers {
-    addresses: Vec<String>,
-    stream: members::Stream,
 }
 
 struct Known {
@@ -108,19 +111,19 @@ impl Peers {
         connect_from: Option<IpAddr>,
         runtime: Handle,
     ) -> Arc<Peers> {
-        let (known, known_to_sets, known_to_members) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (reach, detours, keyless) = (Mutex::default(), Mutex::default(), Mutex::default());
         Arc::new(Peers {
             own,
             credentials,
             connect_from,
             runtime,
-            known,
-            known_to_sets,
-            known_to_members,
-            reach,
-            detours,
-            keyless,
+            known: Mutex::default(),
+            to_sets: Mutex::default(),
+            to_members: Mutex::default(),
+            from_members: Mutex::default(),
+            host: OnceLock::new(),
+            reach: Mutex::default(),
+            detours: Mutex::default(),
+            keyless: Mutex::default(),
             silence: Notify::new(),
         })
     }
@@ -129,15 +132,16 @@ impl Peers {
     pub fn follow(&self, state: &ClusterState) {
         let mut known = lock(&self.known);
         known.retain(|id, known| state.nodes.get(id).is_some_and(|node| node.addresses == known.addresses));
+        lock(&self.to_sets).retain(|id, _| known.contains_key(id));
+        lock(&self.to_members).retain(|id, _| known.contains_key(id));
         for (id, node) in state.nodes.iter().filter(|(id, node)| **id != self.own && !node.addresses.is_empty()) {
             if !known.contains_key(id) {
-                let client = self.make_client(*id, &node.addresses, &self.runtime);
+                let client = self.make_client(*id, &node.addresses);
                 known.insert(*id, Known { addresses: node.addresses.clone(), client });
             }
         }
         drop(known);
-        lock(&self.known_to_sets).retain(|id, _| state.nodes.contains_key(id));
-        lock(&self.known_to_members).retain(|id, _| state.nodes.contains_key(id));
+        lock(&self.from_members).retain(|id, _| state.nodes.contains_key(id));
         lock(&self.reach).retain(|id| state.nodes.contains_key(&id));
         lock(&self.detours).retain(|id| state.nodes.get(&id).is_some_and(|node| !node.addresses.is_empty()));
     }
@@ -152,32 +156,40 @@ impl Peers {
         self.connect_from
     }
 
-    /// The stream to a node for what its sets are asked, which lives on this runtime: one thread does all of a question.
-    fn questions_to(&self, node: NodeId, asking: &Asking) -> Option<Arc<Questions>> {
-        let addresses = lock(&self.known).get(&node)?.addresses.clone();
-        let mut known = lock(&self.known_to_sets);
-        let is_good = |known: &&KnownToSets| known.addresses == addresses && !known.stream.is_over();
-        if let Some(known) = known.get(&node).filter(is_good) {
-            return Some(known.stream.clone());
-        }
-        let stream = Questions::start(node, self.make_client(node, &addresses, &asking.runtime), asking);
-        known.insert(node, KnownToSets { addresses, stream: stream.clone() });
-        Some(stream)
+    /// What members are told goes to this host. Before anything is served.
+    pub fn deliver_to(&self, host: &Arc<Host>) {
+        self.host.get_or_init(|| Arc::downgrade(host));
     }
 
-    /// The stream to members of replica sets on a node, as `questions_to`.
-    fn stream_to_members(&self, node: NodeId, asking: &Asking) -> Option<members::Stream> {
-        let addresses = lock(&self.known).get(&node)?.addresses.clone();
-        let mut known = lock(&self.known_to_members);
-        let is_good = |known: &&KnownToMembers| known.addresses == addresses && !known.stream.is_over();
-        if let Some(known) = known.get(&node).filter(is_good) {
-            return Some(known.stream.clone());
+    fn host(&self) -> Option<Arc<Host>> {
+        self.host.get()?.upgrade()
+    }
+
+    /// The line to a node for what its sets are asked, which lives on this runtime: one thread does all of a question.
+    fn questions_to(&self, node: NodeId, asking: &Asking) -> Option<Arc<Questions>> {
+        let known = lock(&self.known);
+        let addresses = &known.get(&node)?.addresses;
+        let mut lines = lock(&self.to_sets);
+        if let Some(line) = lines.get(&node).filter(|line| !line.0.is_over()) {
+            return Some(line.0.clone());
         }
-        let channel = self.make_channel(node, &addresses, &asking.runtime);
-        let client = members::Client::new(channel).max_encoding_message_size(members::MESSAGE_MAX_BYTES);
-        let stream = members::Stream::start(node, client, asking);
-        known.insert(node, KnownToMembers { addresses, stream: stream.clone() });
-        Some(stream)
+        let line = Questions::start(node, self.connect(node, addresses, Line::Sets), asking);
+        lines.insert(node, KnownToSets(line.clone()));
+        Some(line)
+    }
+
+    /// Makes the connection of a line, once this is awaited.
+    fn connect(
+        &self,
+        node: NodeId,
+        addresses: &[String],
+        line: Line,
+    ) -> impl Future<Output = io::Result<ToNode>> + use<> {
+        let (credentials, from, addresses) = (self.credentials.clone(), self.connect_from, addresses.to_vec());
+        async move {
+            let tls = ClientTls::member(&credentials, Some(node)).map_err(io::Error::other)?;
+            Ok(connect_to_any(&addresses, &tls.of_protocol(line.path().as_bytes()), from).await?.into_inner())
+        }
     }
 
     /// The other nodes that have an address.
@@ -230,13 +242,8 @@ impl Peers {
         &self.runtime
     }
 
-    fn make_client(&self, node: NodeId, addresses: &[String], runtime: &Handle) -> PeerClient {
-        let client = ClusterClient::new(self.make_channel(node, addresses, runtime));
-        client.max_decoding_message_size(WIRE_MAX_BYTES).max_encoding_message_size(WIRE_MAX_BYTES)
-    }
-
-    fn make_channel(&self, node: NodeId, addresses: &[String], runtime: &Handle) -> Channel {
-        let _inside = runtime.enter();
+    fn make_client(&self, node: NodeId, addresses: &[String]) -> PeerClient {
+        let _inside = self.runtime.enter();
         let (credentials, from, addresses) = (self.credentials.clone(), self.connect_from, addresses.to_vec());
         let connector = tower::service_fn(move |_| {
             let (credentials, addresses) = (credentials.clone(), addresses.clone());
@@ -250,7 +257,8 @@ impl Peers {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
-        endpoint.connect_with_connector_lazy(connector)
+        let client = ClusterClient::new(endpoint.connect_with_connector_lazy(connector));
+        client.max_decoding_message_size(WIRE_MAX_BYTES).max_encoding_message_size(WIRE_MAX_BYTES)
     }
 }
 

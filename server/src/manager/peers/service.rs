@@ -6,7 +6,7 @@ use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::heal;
 use crate::manager::node::{COMMAND_TIMEOUT, Node, write_reply};
-use crate::manager::peers::{WIRE_MAX_BYTES, describe, sets};
+use crate::manager::peers::{WIRE_MAX_BYTES, describe};
 use crate::manager::raft::RaftCall;
 use crate::manager::read_index::READ_TIMEOUT;
 use crate::security::accept::Remote;
@@ -14,7 +14,6 @@ use crate::security::audit::Entry;
 use crate::security::authority::Authority;
 use crate::security::layer::entry_of;
 use crate::security::role::Role;
-use brickfs_client::polling::Activity;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_proto::v1::cluster_server::{Cluster, ClusterServer};
@@ -22,12 +21,12 @@ use brickfs_proto::v1::raft_request::Kind;
 use brickfs_proto::v1::{
     BricksReply, BricksRequest, HealReply, HealRequest, JoinReply, JoinRequest, LookReply, LookRequest,
     PassRaftRequest, ProposeReply, ProposeRequest, RaftReply, RaftRequest, ReadIndexReply, ReadIndexRequest,
-    RenewReply, RenewRequest, SetCall, TakeAuthorityKeyReply, TakeAuthorityKeyRequest,
+    RenewReply, RenewRequest, TakeAuthorityKeyReply, TakeAuthorityKeyRequest,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 /// The longest that a message of Raft may take: the last piece of a snapshot, with its installation.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,17 +36,11 @@ pub struct ClusterService {
     node: Arc<Node>,
     host: Arc<Host>,
     manager: Arc<Manager>,
-    activity: Arc<Activity>,
 }
 
 /// The service, ready for a server.
-pub fn cluster_service(
-    node: Arc<Node>,
-    host: Arc<Host>,
-    manager: Arc<Manager>,
-    activity: Arc<Activity>,
-) -> ClusterServer<ClusterService> {
-    let service = ClusterServer::new(ClusterService { node, host, manager, activity });
+pub fn cluster_service(node: Arc<Node>, host: Arc<Host>, manager: Arc<Manager>) -> ClusterServer<ClusterService> {
+    let service = ClusterServer::new(ClusterService { node, host, manager });
     service.max_decoding_message_size(WIRE_MAX_BYTES).max_encoding_message_size(WIRE_MAX_BYTES)
 }
 
@@ -69,12 +62,6 @@ async fn admit(node: &Node, who: Entry, request: &JoinRequest) -> anyhow::Result
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    type AskSetsStream = sets::Answers;
-
-    async fn ask_sets(&self, request: Request<Streaming<SetCall>>) -> Result<Response<sets::Answers>, Status> {
-        Ok(Response::new(sets::answer_all(&self.host, &self.activity, request.into_inner())))
-    }
-
     async fn bricks(&self, request: Request<BricksRequest>) -> Result<Response<BricksReply>, Status> {
         let order: BrickOrder = serde_json::from_slice(&request.get_ref().json)
             .map_err(|error| Status::invalid_argument(format!("not an order: {error}")))?;

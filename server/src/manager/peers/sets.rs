@@ -6,12 +6,12 @@ use crate::brick::open::AskNode;
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
+use crate::manager::peers::line::{self, Frame};
 use crate::manager::peers::questions::{ANSWER_TIMEOUT, Asking};
+use crate::security::accept::Connection;
 use brickfs_client::polling::Activity;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, VolumeId};
-use brickfs_proto::v1::{SetCall, SetReply};
-use bytes::Bytes;
 use futures::executor::block_on;
 use std::future::ready;
 use std::pin::Pin;
@@ -21,42 +21,29 @@ use std::task::{Context, Poll, Waker};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
 /// Version of the form of questions and answers: they are postcard of the types themselves.
-const FORM_VERSION: u32 = 1;
+const FORM_VERSION: u32 = 2;
 /// The other node cannot be asked now. No program gets to see this: the client sends what failed so again.
 pub const AWAY: Errno = Errno::EHOSTDOWN;
 /// Answers that wait to be sent; beyond it no further question is read.
 const REPLIES_MAX: usize = 1024;
-/// Longest question: what a decoder takes, and room for what is around it. The copies of a path of 4,096 names fit.
-const CALL_MAX_BYTES: usize = WIRE_MAX_BYTES - 1024;
 /// Questions of a node that wait for a transaction to end, and as many others. One more is answered as by a node that is
-/// away: what ends the waiting comes over the same stream, and has places of its own.
+/// away: what ends the waiting comes over the same line, and has places of its own.
 const WAITING_MAX: usize = 4096;
 
-/// The answers to a node, as they come.
-pub type Answers = ReceiverStream<Result<SetReply, Status>>;
+/// What stands before a question: its number, which the answer bears too; the version; whom it is for.
+type Envelope = (u64, u32, [u8; 16], SetId);
 
 impl Peers {
-    /// The way to sets of other nodes, over streams on this runtime, which is that of most who ask.
+    /// The way to sets of other nodes, over lines on this runtime, which is that of most who ask.
     pub fn ask_sets(self: &Arc<Self>, runtime: Handle, activity: Arc<Activity>) -> AskNode {
         let (peers, asking) = (self.clone(), Asking { runtime, activity });
         Arc::new(move |node, volume, set, call| {
             // One that is known to be away is not waited for.
             let questions = peers.is_reachable(node).then(|| peers.questions_to(node, &asking)).flatten();
             tracing::trace!(%node, %set, ?call, "asks");
-            let encoded = postcard::to_allocvec(&call).map_err(|_| Errno::EPROTO);
-            let asked = encoded.and_then(|call| {
-                if call.len() > CALL_MAX_BYTES {
-                    return Err(Errno::EPROTO);
-                }
-                let (version, volume) = (FORM_VERSION, Bytes::copy_from_slice(&volume.0));
-                let call = SetCall { version, volume, set: u32::from(set.0), call: call.into(), number: 0 };
-                questions.ok_or(AWAY)?.ask(call)
-            });
-            match asked {
+            match questions.ok_or(AWAY).and_then(|questions| questions.ask(volume, set, &call)) {
                 Ok(answer) => Box::pin(async move { answer.await.unwrap_or(Err(AWAY)) }),
                 Err(errno) => Box::pin(ready(Err(errno))),
             }
@@ -64,40 +51,32 @@ impl Peers {
     }
 }
 
-/// Reads an answer.
-pub fn decode_reply(reply: &[u8]) -> Result<PeerReply, Errno> {
-    let reply: Result<PeerReply, i32> = postcard::from_bytes(reply).map_err(|_| Errno::EPROTO)?;
-    reply.map_err(Errno)
+/// Writes a question. EPROTO: it is longer than the other node takes; the copies of a path of 4,096 names fit.
+pub fn encode_question(number: u64, volume: VolumeId, set: SetId, call: &PeerCall) -> Result<Frame, Errno> {
+    let envelope: Envelope = (number, FORM_VERSION, volume.0, set);
+    frame_of(&(envelope, call)).ok_or(Errno::EPROTO)
 }
 
-/// Answers the sets of another node, until it ends the stream.
-pub fn answer_all(host: &Arc<Host>, activity: &Arc<Activity>, mut calls: Streaming<SetCall>) -> Answers {
-    let (sender, receiver) = mpsc::channel(REPLIES_MAX);
+/// Reads an answer, with the number of its question.
+pub fn decode_reply(head: &[u8]) -> Option<(u64, Result<PeerReply, Errno>)> {
+    let (number, reply) = postcard::take_from_bytes(head).ok()?;
+    let reply = postcard::from_bytes::<Result<PeerReply, i32>>(reply);
+    Some((number, reply.map_or(Err(Errno::EPROTO), |reply| reply.map_err(Errno))))
+}
+
+/// Answers the sets of another node, until the line ends.
+pub async fn answer_all(host: Arc<Host>, activity: Arc<Activity>, connection: Connection) {
+    let (sender, queue) = line::queue(REPLIES_MAX);
     let [waiting, deciding] = [(); 2].map(|()| Arc::new(Semaphore::new(WAITING_MAX)));
-    let (host, activity, has_reported) = (host.clone(), activity.clone(), AtomicBool::new(false));
-    let answering = Answering { host, activity, sender, waiting, deciding, has_reported };
-    tokio::spawn(async move {
-        loop {
-            let ended = match calls.message().await {
-                Ok(Some(call)) => answering.answer(call).await.err(),
-                Ok(None) => return,
-                Err(status) => Some(status),
-            };
-            if let Some(status) = ended {
-                tracing::info!("the questions of another node ended: {}", status.message());
-                // The node may be gone already.
-                answering.sender.send(Err(status)).await.ok();
-                return;
-            }
-        }
-    });
-    ReceiverStream::new(receiver)
+    let answering = Answering { host, activity, sender, waiting, deciding, has_reported: AtomicBool::new(false) };
+    let error = line::run(connection, queue, WIRE_MAX_BYTES, |frame| answering.answer(frame)).await;
+    tracing::info!("the questions of another node ended: {error}");
 }
 
 struct Answering {
     host: Arc<Host>,
     activity: Arc<Activity>,
-    sender: mpsc::Sender<Result<SetReply, Status>>,
+    sender: mpsc::Sender<Frame>,
     /// Places of questions that wait for a transaction.
     waiting: Arc<Semaphore>,
     /// Places of all others, among them what ends the waiting: they wait for a disk or for other members at most.
@@ -107,10 +86,10 @@ struct Answering {
 
 impl Answering {
     /// Answers a question, at once where nothing has to be waited for.
-    async fn answer(&self, call: SetCall) -> Result<(), Status> {
-        self.activity.message(call.call.len());
-        let number = call.number;
-        let Some((volume, set, call)) = decode(&call) else {
+    async fn answer(&self, frame: Frame) {
+        self.activity.message(frame.size());
+        let Ok((number, _)) = postcard::take_from_bytes(&frame.head) else { return };
+        let Some((volume, set, call)) = decode(&frame.head) else {
             if !self.has_reported.swap(true, Ordering::Relaxed) {
                 tracing::error!("another node asks what is not understood here: are the nodes of one release?");
             }
@@ -123,7 +102,7 @@ impl Answering {
                 let reply = block_on(host.serve_peer(volume, set, PeerCall::Barrier));
                 sender.blocking_send(encode(number, reply)).ok();
             });
-            return Ok(());
+            return;
         }
         let places = if call.may_wait() { &self.waiting } else { &self.deciding }.clone();
         let mut answer = Box::pin(async move { host.serve_peer(volume, set, call).await });
@@ -140,7 +119,7 @@ impl Answering {
                         sender.send(encode(number, reply)).await.ok();
                         drop(place);
                     });
-                    return Ok(());
+                    return;
                 }
                 Err(_) => Err(AWAY),
             },
@@ -148,19 +127,24 @@ impl Answering {
         self.send(encode(number, reply)).await
     }
 
-    async fn send(&self, reply: Result<SetReply, Status>) -> Result<(), Status> {
-        self.sender.send(reply).await.map_err(|_| Status::cancelled("the other node is gone"))
+    async fn send(&self, reply: Frame) {
+        // Fails only when the line has ended.
+        self.sender.send(reply).await.ok();
     }
 }
 
-fn decode(call: &SetCall) -> Option<(VolumeId, SetId, PeerCall)> {
-    let is_known = call.version == FORM_VERSION;
-    let set = u16::try_from(call.set).ok().filter(|_| is_known)?;
-    Some((VolumeId::from_slice(&call.volume)?, SetId(set), postcard::from_bytes(&call.call).ok()?))
+fn decode(head: &[u8]) -> Option<(VolumeId, SetId, PeerCall)> {
+    let ((_, version, volume, set), call) = postcard::take_from_bytes::<Envelope>(head).ok()?;
+    let call = (version == FORM_VERSION).then(|| postcard::from_bytes(call))?.ok()?;
+    Some((VolumeId(volume), set, call))
 }
 
-fn encode(number: u64, reply: Result<PeerReply, Errno>) -> Result<SetReply, Status> {
-    let reply = postcard::to_allocvec(&reply.map_err(|errno| errno.0));
-    let reply = reply.map_err(|error| Status::internal(error.to_string()))?;
-    Ok(SetReply { number, reply: reply.into() })
+/// An answer that the other node would not take is cut to its number, which it reads as EPROTO: the line goes on.
+fn encode(number: u64, reply: Result<PeerReply, Errno>) -> Frame {
+    frame_of(&(number, reply.map_err(|errno| errno.0))).or_else(|| frame_of(&number)).unwrap_or_default()
+}
+
+fn frame_of(said: &impl serde::Serialize) -> Option<Frame> {
+    let head = postcard::to_allocvec(said).ok().filter(|head| head.len() <= WIRE_MAX_BYTES)?;
+    Some(Frame { head: head.into(), ..Frame::default() })
 }

@@ -1,0 +1,38 @@
+//! Where connections that were accepted part: lines are served here, if the rules let their other end have one; all else is gRPC's.
+
+use crate::brick::host::Host;
+use crate::manager::node::Node;
+use crate::manager::peers::sets;
+use crate::security::accept::Connection;
+use crate::security::layer::{entry_of_remote, judge, note_refusal};
+use crate::security::rules::{Line, Verdict};
+use brickfs_client::polling::Activity;
+use std::io;
+use std::sync::Arc;
+use tokio_stream::{Stream, StreamExt as _};
+
+/// The connections that are no lines. The others are served by tasks of this runtime.
+pub fn without_lines(
+    incoming: impl Stream<Item = io::Result<Connection>>,
+    node: Arc<Node>,
+    host: Arc<Host>,
+    activity: Arc<Activity>,
+) -> impl Stream<Item = io::Result<Connection>> {
+    incoming.filter_map(move |accepted| {
+        let Ok(connection) = accepted else { return Some(accepted) };
+        let Some(line) = connection.protocol().and_then(Line::of_protocol) else { return Some(Ok(connection)) };
+        let remote = *connection.remote();
+        if let Verdict::Refused(refusal) = judge(&node.grants, line.path(), remote.identity.as_ref(), None) {
+            note_refusal(&node.audit, entry_of_remote(&remote), line.path(), refusal);
+            return None;
+        }
+        let (from, peers, host, activity) = (remote.identity?.id, node.peers.clone(), host.clone(), activity.clone());
+        tokio::spawn(async move {
+            match line {
+                Line::Members => peers.serve_members(from, connection, &activity).await,
+                Line::Sets => sets::answer_all(host, activity, connection).await,
+            }
+        });
+        None
+    })
+}
