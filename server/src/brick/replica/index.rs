@@ -21,8 +21,6 @@ const TREE: &str = "changes";
 const ABOUT: &[u8] = &[0];
 const VERSION: u8 = 1;
 const POSITION_LEN: usize = 12;
-/// Keys that are written at once.
-const BATCH_KEYS: usize = 4096;
 
 /// The change index of one brick on its disk.
 pub struct StoredIndex {
@@ -138,24 +136,17 @@ impl StoredIndex {
                 self.tree.remove(ABOUT)?;
                 self.tree.clear()?;
             }
-            let changed = part.keys.iter().filter_map(|(key, position)| Some((key, encode((*position)?))));
-            self.write(changed, |batch, (key, position)| batch.insert(key.as_slice(), &position))?;
+            // One by one: sled copies a leaf for each key, and of a batch it frees no copy before the end.
+            for (key, position) in part.keys.iter().filter_map(|(key, position)| Some((key, (*position)?))) {
+                self.tree.insert(key, &encode(position))?;
+            }
             self.tree.insert(ABOUT, About { floor: part.floor, fed_to: part.fed_to }.encode())?;
-            let gone = part.keys.iter().filter(|(_, position)| position.is_none() && !part.is_all);
-            self.write(gone, |batch, (key, _)| batch.remove(key.as_slice()))?;
+            for (key, _) in part.keys.iter().filter(|(_, position)| position.is_none() && !part.is_all) {
+                self.tree.remove(key)?;
+            }
             Ok(self.db.sync_blocking()?)
         };
         write().with_context(|| format!("the change index {} cannot be stored", self.path.display()))
-    }
-
-    fn write<T>(&self, items: impl Iterator<Item = T>, add: impl Fn(&mut sled::Batch, T)) -> Result<(), sled::Error> {
-        let mut items = items.peekable();
-        while items.peek().is_some() {
-            let mut batch = sled::Batch::default();
-            items.by_ref().take(BATCH_KEYS).for_each(|item| add(&mut batch, item));
-            self.tree.apply_batch(batch)?;
-        }
-        Ok(())
     }
 
     /// Notes that nothing before `floor` is known any more. On the disk when this returns.
