@@ -39,25 +39,23 @@ impl Primary {
         let holds_off = !self.wanted.is_empty() && self.admit(base, now_ms, &[], true) == Admission::Go;
         let wanted = std::mem::take(&mut self.wanted);
         let is_wanted = |key: &Key| holds_off && wanted.has(key);
-        let bricks: Vec<BrickId> = self.streams.keys().copied().collect();
-        for brick in bricks {
-            let Some(mut stream) = self.streams.remove(&brick) else { continue };
+        let mut streams = std::mem::take(&mut self.streams);
+        for (&brick, stream) in &mut streams {
             match stream.stage {
                 Stage::Asking | Stage::Forgetting | Stage::Listing => {
                     if !base.map.in_sync.contains(&brick) {
                         // It is sent nothing yet, so it owes nothing.
                         stream.begun_ms = now_ms;
                     }
-                    ask_again(base, brick, &mut stream, now_ms);
+                    ask_again(base, brick, stream, now_ms);
                 }
                 Stage::Healing | Stage::Copying | Stage::Equal => {
-                    self.stream(base, brick, &mut stream, is_wanted, now_ms);
-                    flush(base, brick, &mut stream, wanted_flush, now_ms);
+                    self.stream(base, brick, stream, is_wanted, now_ms);
+                    flush(base, brick, stream, wanted_flush, now_ms);
                 }
             }
-            self.streams.insert(brick, stream);
         }
-        self.wanted = wanted;
+        (self.streams, self.wanted) = (streams, wanted);
     }
 
     fn stream(
