@@ -4,7 +4,7 @@
 #![allow(unsafe_code)] // rustix's preadv2 takes initialised room only, and the zeros cost half as much as the read
 
 use rustix::io::{Errno, Result};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 
 /// Adds what the page cache has from `offset` on to `data`, as far as its spare room goes; answers how many bytes. AGAIN if it
 /// has nothing there, OPNOTSUPP if the file system cannot tell.
@@ -23,7 +23,7 @@ pub fn read(file: &OwnedFd, data: &mut Vec<u8>, offset: u64) -> Result<usize> {
 
 /// Starts the writing of a file's dirty pages; may sleep while the disk's queue is full. It makes nothing durable, and leaves
 /// errors to the next fsync, for it does not wait (sync_file_range(2), which rustix lacks).
-pub fn start_writeback(file: &OwnedFd) {
+pub fn start_writeback(file: &impl AsFd) {
     // SAFETY: the call takes numbers alone.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

@@ -1,7 +1,7 @@
 //! Replicated volumes: a node that dies is a pause for programs, nothing that was acknowledged is lost, and a node that
 //! comes back is made equal while the load goes on (R1 to R9; PROTOCOL 1-4, 15-18).
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
@@ -492,11 +492,20 @@ fn a_flush_that_another_node_asks_for_waits_for_no_tick() {
 #[test] // PROTOCOL 19
 fn a_primary_that_only_writes_passes_barriers_too() {
     case(NEEDS, |case| {
-        let (safe, _disks) = start_on_ext4(case)?;
+        let dir = case.in_memory()?;
+        let _disk = LoopFs::make(&dir, "disk-1", Kind::Ext4, 64)?;
+        // Node 1 leads the first set, and has nothing of the other.
+        let safe = Copies::start_in(dir, 2, 2)?;
         let mount = safe.mount(3, "m")?;
-        let (path, text) = (mount.path().join("file"), b"written, and synced by nobody");
-        File::create(&path).and_then(|mut file| file.sync_all().and_then(|()| file.write_all(text))).at(&path)?;
-        let image = safe.dir.join(format!("disk-{}.img", safe.primary(0, 3)?.0));
+        let names: Vec<String> = (0..24).map(|number| format!("file{number}")).collect();
+        names.iter().try_for_each(|name| fs::write(mount.path().join(name), ""))?;
+        let (node, brick) = safe.primary(0, 3)?;
+        let name = names.iter().find(|name| brick.join(name).exists()).context("the first set has no file")?;
+        // With several sets these flush all of them: no barrier is due behind the second one.
+        (0..2).try_for_each(|_| File::open(mount.path())?.sync_all()).at(mount.path())?;
+        let (path, text) = (mount.path().join(name), b"written, and synced by nobody");
+        File::options().write(true).open(&path).and_then(|mut file| file.write_all(text)).at(&path)?;
+        let image = safe.dir.join(format!("disk-{node}.img"));
         // The kernel by itself writes pages after 30 s.
         eventually_ok("it is on the disk", SEEN_WITHIN / 2, || {
             ensure!(fs::read(&image).at(&image)?.chunks(1024).any(|block| block.starts_with(text)));

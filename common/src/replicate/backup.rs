@@ -15,7 +15,7 @@ use super::message::{Acked, Action, Did, Flusher, MemberOutcome, Message, Ordere
 use super::position::Position;
 use super::space::FreeSpace;
 use crate::errno::Errno;
-use crate::ids::BrickId;
+use crate::ids::{BrickId, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -37,7 +37,37 @@ pub struct Backup {
     /// Given to the driver and not back yet.
     running: BTreeSet<Position>,
     /// The last question for a flush, as long as what it is to come behind is not here.
-    flush: Option<(Flusher, BTreeSet<Position>)>,
+    flush: Option<Question>,
+    /// The same for a sync.
+    sync: Option<Question>,
+}
+
+/// A question for a flush or a sync.
+#[derive(Debug)]
+struct Question {
+    asked: Flusher,
+    /// What it is to come behind.
+    behind: BTreeSet<Position>,
+    /// Of a sync.
+    objects: Vec<Gfid>,
+}
+
+impl Question {
+    /// The one that takes the place of `before`: one with a later number comes behind all that an earlier one does.
+    fn after(
+        before: Option<Question>,
+        base: &Base,
+        asked: Flusher,
+        behind: Vec<Position>,
+        objects: Vec<Gfid>,
+    ) -> Question {
+        let mut behind: BTreeSet<Position> = behind.into_iter().filter(|at| !base.journal.has(*at)).collect();
+        if let Some(before) = before.filter(|before| before.asked == asked) {
+            // Asked again: what was on its way only since then is none of its business.
+            behind.retain(|position| before.behind.contains(position));
+        }
+        Question { asked, behind, objects }
+    }
 }
 
 /// What a heal is answered with that was taken over before: the answer that was lost may have said that data are missing.
@@ -64,7 +94,6 @@ impl Backup {
         }
         let is_from_primary = stream.epoch == base.map.epoch && from == base.map.primary && from != base.me;
         let begins = message == ToMember::Begin;
-        let for_read = matches!(message, ToMember::See { .. });
         let is_over = stream.begun() < self.stream.begun();
         // An effect is the same whichever process tells it; nobody has gone on from a report yet.
         let only_asks = matches!(message, ToMember::Fetch { .. }) && stream == self.stream.begun();
@@ -76,6 +105,13 @@ impl Backup {
             let (position, outcome) = (base.journal.mark(), MemberOutcome::Refused(Errno::EIO));
             return answer(base, from, stream, ToPrimary::Answered { position, outcome, free: None });
         }
+        self.take_message(base, from, stream, message);
+    }
+
+    /// A message of the stream that it is in, or the beginning of a later one.
+    fn take_message(&mut self, base: &mut Base, from: BrickId, stream: Stream, message: ToMember) {
+        let for_read = matches!(message, ToMember::See { .. });
+        let asked = |number| Flusher::Primary(stream, from, number);
         match message {
             ToMember::Begin => {
                 if stream > self.stream.begun() {
@@ -114,7 +150,12 @@ impl Backup {
             ToMember::Mark(acked) => take_mark(base, acked),
             ToMember::Flush { number, behind, acked } => {
                 take_mark(base, acked);
-                self.take_flush(base, Flusher::Primary(stream, from, number), behind);
+                self.flush = Some(Question::after(self.flush.take(), base, asked(number), behind, Vec::new()));
+                self.begin_flushes(base);
+            }
+            ToMember::Sync { number, behind, objects } => {
+                self.sync = Some(Question::after(self.sync.take(), base, asked(number), behind, objects));
+                self.begin_flushes(base);
             }
             ToMember::List { position, from: first } => {
                 if !std::mem::replace(&mut self.has_listed, true) {
@@ -148,20 +189,12 @@ impl Backup {
         }
     }
 
-    fn take_flush(&mut self, base: &mut Base, asked: Flusher, behind: Vec<Position>) {
-        let mut behind: BTreeSet<Position> = behind.into_iter().filter(|at| !base.journal.has(*at)).collect();
-        if let Some((_, before)) = self.flush.take_if(|(before, _)| *before == asked) {
-            // Asked again: what was on its way only since then is none of its business.
-            behind.retain(|position| before.contains(position));
-        }
-        // One with a later number comes behind all that an earlier one does.
-        self.flush = Some((asked, behind));
-        self.begin_flush(base);
-    }
-
-    fn begin_flush(&mut self, base: &mut Base) {
-        if let Some((asked, _)) = self.flush.take_if(|(_, behind)| behind.is_empty()) {
+    fn begin_flushes(&mut self, base: &mut Base) {
+        if let Some(Question { asked, .. }) = self.flush.take_if(|question| question.behind.is_empty()) {
             base.out.push(Action::Flush { asked, mark: base.journal.mark() });
+        }
+        if let Some(Question { asked, objects, .. }) = self.sync.take_if(|question| question.behind.is_empty()) {
+            base.out.push(Action::Sync { asked, objects });
         }
     }
 
@@ -178,8 +211,8 @@ impl Backup {
         self.running.remove(&effect.position);
         if outcome == MemberOutcome::Done {
             base.journal.note(effect.position, &effect.keys, did);
-            if let Some((_, behind)) = &mut self.flush {
-                behind.remove(&effect.position);
+            for question in self.flush.iter_mut().chain(&mut self.sync) {
+                question.behind.remove(&effect.position);
             }
         }
         let free = Some(free);
@@ -195,7 +228,7 @@ impl Backup {
             self.running.insert(position);
             base.out.push(Action::Apply { stream, from, effect, is_dropped });
         }
-        self.begin_flush(base);
+        self.begin_flushes(base);
     }
 }
 

@@ -64,8 +64,8 @@ pub struct Base {
     /// The next number that a primary gives: above all that a former process of this brick gave. With the epoch, in which
     /// nobody else leads, it is nobody else's.
     pub next_seq: u64,
-    /// Flushes that this member has asked for as a primary. A number is never given twice, for a flush may end after another
-    /// member has led meanwhile.
+    /// Flushes and syncs that this member has asked for as a primary. A number is never given twice, for one may end after
+    /// another member has led meanwhile.
     pub flushes_asked: u64,
     /// As a primary: up to here every member that is needed has everything. The own mark stays behind it until a loss of power
     /// is made good here.

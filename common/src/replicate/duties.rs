@@ -15,7 +15,6 @@
 use super::base::{Admission, Base};
 use super::catch_up::HealStep;
 use super::key::Key;
-use super::late_flushes::LateFlushes;
 use super::message::{Action, Message, Ordered, ToMember};
 use super::position::Position;
 use super::primary::{Primary, may_have_joined, others};
@@ -52,6 +51,7 @@ impl Primary {
                 Stage::Healing | Stage::Copying | Stage::Equal => {
                     self.stream(base, brick, stream, is_wanted, now_ms);
                     flush(base, brick, stream, wanted_flush, now_ms);
+                    self.ask_sync(base, brick, stream, now_ms);
                 }
             }
         }
@@ -119,7 +119,7 @@ impl Primary {
         if now_ms.saturating_sub(self.ticked_ms) > STALL_MS.min(base.options.lost_ms * 2 / 3) {
             // This process stood still: what others said meanwhile may not have been read.
             self.streams.values_mut().for_each(|stream| (stream.heard_ms, stream.begun_ms) = (now_ms, now_ms));
-            self.late_flushes = LateFlushes::default();
+            (self.late_flushes, self.late_syncs) = Default::default();
         }
         self.ticked_ms = now_ms;
         self.wanted.forget_gone(now_ms);
@@ -159,22 +159,31 @@ impl Primary {
         counted.map(|member| of(member.brick)).min().unwrap_or_default()
     }
 
-    /// Looks who keeps a flush from ending. If that is this member, it leaves the set to one that has flushed.
+    /// Looks who keeps a flush or a sync from ending. If that is this member, it leaves the set to one that has flushed.
     fn mind_flushes(&mut self, base: &mut Base, now_ms: u64) {
         // Only who is equal is asked to flush.
-        let asked = self.streams.iter().filter(|(_, stream)| stream.stage == Stage::Equal);
-        let mut done: Vec<(BrickId, u64)> = asked.map(|(brick, stream)| (*brick, stream.flush_done)).collect();
-        done.push((base.me, self.own_flush));
-        self.late_flushes.look(&done, self.replies.wanted_flush(), now_ms);
-        let is_slow = self.late_flushes.late_ms(base.me, now_ms) > base.options.slow_ms;
+        let done = |own: u64, of: fn(&MemberStream) -> u64| -> Vec<(BrickId, u64)> {
+            let asked = self.streams.iter().filter(|(_, stream)| stream.stage == Stage::Equal);
+            asked.map(|(brick, stream)| (*brick, of(stream))).chain([(base.me, own)]).collect()
+        };
+        let (flushes, syncs) =
+            (done(self.own_flush, |stream| stream.flush_done), done(self.own_sync, |stream| stream.sync_done));
+        self.late_flushes.look(&flushes, self.replies.wanted_flush(), now_ms);
+        self.late_syncs.look(&syncs, self.replies.wanted_sync(), now_ms);
+        let is_slow = self.late_ms(base.me, now_ms) > base.options.slow_ms;
         if !is_slow || !self.is_whole(base) || base.map.in_sync.len() <= base.map.min_in_sync() {
             return;
         }
-        let has_flushed = |brick: &BrickId| !self.late_flushes.is_behind(*brick) && !self.differing.contains_key(brick);
+        let is_behind = |brick| self.late_flushes.is_behind(brick) || self.late_syncs.is_behind(brick);
+        let has_flushed = |brick: &BrickId| !is_behind(*brick) && !self.differing.contains_key(brick);
         let successor = base.map.successors(base.me).map(|member| member.brick).find(has_flushed);
         if successor.is_some() {
             base.ask(SetChange::RemoveMember { brick: base.me, reason: LeaveReason::Slow, successor });
         }
+    }
+
+    fn late_ms(&self, brick: BrickId, now_ms: u64) -> u64 {
+        self.late_flushes.late_ms(brick, now_ms).max(self.late_syncs.late_ms(brick, now_ms))
     }
 
     fn ask_removals(&mut self, base: &mut Base, now_ms: u64) {
@@ -187,7 +196,7 @@ impl Primary {
             let keeps = |at_ms: u64| now_ms.saturating_sub(at_ms.max(stream.begun_ms)) > base.options.slow_ms;
             let owes_old = |position: &Position| self.window.get(*position).is_some_and(|entry| keeps(entry.since_ms));
             let is_slow = stream.owed.keys().next().is_some_and(owes_old)
-                || self.late_flushes.late_ms(*brick, now_ms) > base.options.slow_ms
+                || self.late_ms(*brick, now_ms) > base.options.slow_ms
                 || (base.map.in_sync.contains(brick)
                     && self.window.unacked().any(|e| keeps(e.since_ms) && stream.is_dirty(&e.effect.keys)));
             let reason = if stream.has_failed {

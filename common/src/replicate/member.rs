@@ -24,7 +24,7 @@ use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
 use super::space::{FreeSpace, SpaceDecision, decide_space, leave_of};
 use crate::cluster::map::SetMap;
-use crate::ids::BrickId;
+use crate::ids::{BrickId, Gfid};
 use crate::membership::lease::Lease;
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
@@ -289,6 +289,25 @@ impl Member {
         }
     }
 
+    /// The same for one object (`syncs`).
+    pub fn sync(&mut self, now_ms: u64, object: Gfid, reply: ReplyId) {
+        match &mut self.primary {
+            Some(primary) => primary.sync(&mut self.base, now_ms, object, reply),
+            None => self.base.out.push(Action::DropReply(reply)),
+        }
+    }
+
+    /// A sync is done. An error instead: as of `flushed`.
+    pub fn synced(&mut self, now_ms: u64, asked: Flusher) {
+        match (asked, &mut self.primary) {
+            (Flusher::Own(number), Some(primary)) => primary.synced_here(&mut self.base, now_ms, number),
+            (Flusher::Primary(stream, from, number), _) => {
+                answer(&mut self.base, from, stream, ToPrimary::Synced { number })
+            }
+            (Flusher::Own(_) | Flusher::Clock, _) => (),
+        }
+    }
+
     /// Time for a barrier: at most 5 s or 256 MiB after the last one (PROTOCOL 19).
     pub fn barrier(&mut self) {
         self.base.out.push(Action::Flush { asked: Flusher::Clock, mark: self.base.journal.mark() });
@@ -308,6 +327,15 @@ impl Member {
             Flusher::Primary(stream, from, number) => {
                 answer(&mut self.base, from, stream, ToPrimary::Flushed { number, flushed: mark });
             }
+        }
+    }
+
+    /// A barrier has passed: the primary trims the change indexes by what all have flushed (PROTOCOL 19), and hears of it by
+    /// itself only when it asks for a flush.
+    pub fn tell_flushed(&mut self) {
+        let (stream, primary, flushed) = (self.stream(), self.base.map.primary, self.base.journal.flushed());
+        if primary != self.base.me {
+            answer(&mut self.base, primary, stream, ToPrimary::Flushed { number: 0, flushed });
         }
     }
 

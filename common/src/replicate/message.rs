@@ -199,8 +199,7 @@ pub enum ToMember {
         /// The keys.
         keys: Vec<Key>,
     },
-    /// The same for a read that waits: only what that depends on is told (`read-check`). The last one, so that the others
-    /// have the form of before.
+    /// The same for a read that waits: only what that depends on is told (`read-check`).
     See {
         /// Number of the question.
         number: u64,
@@ -210,6 +209,15 @@ pub enum ToMember {
         after: Vec<Position>,
         /// The file, and the part of its data.
         keys: Vec<Key>,
+    },
+    /// Put these objects on the disk, once these effects are here (`syncs`).
+    Sync {
+        /// Number of the question.
+        number: u64,
+        /// What is to be applied before.
+        behind: Vec<Position>,
+        /// Those of this question, and of earlier ones that are not answered.
+        objects: Vec<Gfid>,
     },
 }
 
@@ -245,7 +253,7 @@ pub enum ToPrimary {
     },
     /// Everything that was there at the question is on the disk.
     Flushed {
-        /// Number of the question.
+        /// Number of the question; 0: nobody has asked.
         number: u64,
         /// Up to this acked mark.
         flushed: Position,
@@ -271,6 +279,11 @@ pub enum ToPrimary {
         /// As its store tells it; `None`: it was not at that place any more, or not yet.
         content: Option<Bytes>,
     },
+    /// The objects of a `Sync` are on the disk.
+    Synced {
+        /// Number of the question.
+        number: u64,
+    },
 }
 
 /// A message between members.
@@ -291,7 +304,7 @@ pub enum Message {
 /// Names a reply that waits with who drives the machine.
 pub type ReplyId = u64;
 
-/// Who asked for a flush.
+/// Who asked for a flush, or for a sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flusher {
     /// The clock: a barrier.
@@ -397,6 +410,13 @@ pub enum Action {
         from: BrickId,
         /// The effects; `None`: every result.
         positions: Option<Vec<Position>>,
+    },
+    /// Put these objects on the disk with their names, and the log; then call `Member::synced`.
+    Sync {
+        /// Who asked. What does it for a later question of the same one does it for this one too.
+        asked: Flusher,
+        /// The objects.
+        objects: Vec<Gfid>,
     },
     /// Write into the log that these effects did not happen, and drop their results.
     ForgetOwn {

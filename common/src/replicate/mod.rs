@@ -31,6 +31,7 @@ pub mod replies;
 pub mod space;
 pub mod stream;
 mod stretches;
+mod syncs;
 pub mod takeover;
 mod wanted;
 pub mod window;

@@ -67,6 +67,9 @@ pub struct Primary {
     /// The last flush for replies that is done here.
     pub(super) own_flush: u64,
     pub(super) late_flushes: LateFlushes,
+    /// The same two for syncs.
+    pub(super) own_sync: u64,
+    pub(super) late_syncs: LateFlushes,
     /// The last tick.
     pub(super) ticked_ms: u64,
     /// When members that are out said last that they are there.
@@ -96,6 +99,8 @@ impl Primary {
             flushed: BTreeMap::new(),
             own_flush: 0,
             late_flushes: LateFlushes::default(),
+            own_sync: 0,
+            late_syncs: LateFlushes::default(),
             ticked_ms: now_ms,
             here: BTreeMap::new(),
             pauses: BTreeMap::new(),
@@ -300,6 +305,7 @@ impl Primary {
                 let known = self.flushed.entry(from).or_default();
                 *known = flushed.max(*known);
             }
+            ToPrimary::Synced { number } => stream.sync_done = stream.sync_done.max(number),
             ToPrimary::Compared { number, content } => base.out.push(Action::Compared { from, number, content }),
             // Its process is another one, or it does not know the epoch yet.
             ToPrimary::Stale { epoch } if epoch == base.map.epoch => self.begin_stream(base, from, now_ms),
@@ -377,9 +383,10 @@ impl Primary {
         }
         let needed: Vec<&MemberStream> = base.lease.needed().filter_map(|b| self.streams.get(&b)).collect();
         let flushed = needed.iter().map(|stream| stream.flush_done).fold(self.own_flush, u64::min);
+        let synced = needed.iter().map(|stream| stream.sync_done).fold(self.own_sync, u64::min);
         let is_clean = |keys: &[Key]| !needed.iter().any(|stream| stream.is_dirty(keys));
         let is_acked = |position| !self.window.is_in_doubt(position);
-        let ready = self.replies.take_ready(is_acked, is_clean, is_whole, flushed);
+        let ready = self.replies.take_ready(is_acked, is_clean, is_whole, (flushed, synced));
         base.out.extend(ready.into_iter().map(Action::Reply));
     }
 

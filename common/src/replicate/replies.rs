@@ -5,7 +5,8 @@
 use super::key::Key;
 use super::message::ReplyId;
 use super::position::Position;
-use std::collections::BTreeMap;
+use crate::ids::Gfid;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a reply waits for.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -20,6 +21,8 @@ pub struct Waits {
     pub until_equal: bool,
     /// The flush of this number is done by all members that are needed.
     pub flush: Option<u64>,
+    /// So is the sync of this number, of this object.
+    pub sync: Option<(u64, Gfid)>,
 }
 
 /// The replies that wait.
@@ -40,7 +43,7 @@ impl Replies {
         is_acked: impl Fn(Position) -> bool,
         is_clean: impl Fn(&[Key]) -> bool,
         is_equal: bool,
-        flushed: u64,
+        (flushed, synced): (u64, u64),
     ) -> Vec<ReplyId> {
         let mut ready = Vec::new();
         self.held.retain(|reply, waits| {
@@ -48,6 +51,7 @@ impl Replies {
             let is_ready = waits.on.is_empty()
                 && (is_equal || !waits.until_equal)
                 && waits.flush.is_none_or(|number| number <= flushed)
+                && waits.sync.is_none_or(|(number, _)| number <= synced)
                 && is_clean(&waits.looked_at);
             if is_ready {
                 ready.push(*reply);
@@ -60,6 +64,17 @@ impl Replies {
     /// The highest flush that a reply waits for.
     pub fn wanted_flush(&self) -> Option<u64> {
         self.held.values().filter_map(|waits| waits.flush).max()
+    }
+
+    /// The highest sync that a reply waits for.
+    pub fn wanted_sync(&self) -> Option<u64> {
+        self.held.values().filter_map(|waits| Some(waits.sync?.0)).max()
+    }
+
+    /// The objects of the syncs after this one that replies wait for, each once.
+    pub fn unsynced(&self, done: u64) -> Vec<Gfid> {
+        let waiting = self.held.values().filter_map(|waits| waits.sync).filter(|(number, _)| *number > done);
+        waiting.map(|(_, object)| object).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Whether none waits.
@@ -85,9 +100,9 @@ mod tests {
         replies.hold(2, Waits { until_equal: true, ..Waits::default() });
         replies.hold(3, Waits { flush: Some(7), ..Waits::default() });
         assert_eq!(replies.wanted_flush(), Some(7));
-        assert!(replies.take_ready(|position| position == at(2), |_| true, false, 6).is_empty());
-        assert!(replies.take_ready(|_| true, |_| false, true, 9).is_empty(), "something is to be healed");
-        assert_eq!(replies.take_ready(|position| position == at(1), |_| true, true, 6), [1, 2]);
+        assert!(replies.take_ready(|position| position == at(2), |_| true, false, (6, 0)).is_empty());
+        assert!(replies.take_ready(|_| true, |_| false, true, (9, 0)).is_empty(), "something is to be healed");
+        assert_eq!(replies.take_ready(|position| position == at(1), |_| true, true, (6, 0)), [1, 2]);
         assert_eq!((replies.take_all(), replies.is_empty()), (vec![3], true));
     }
 }

@@ -104,6 +104,10 @@ pub struct MemberStream {
     pub flush_asked: (u64, u64),
     /// The last such question that it answered.
     pub flush_done: u64,
+    /// The same two for syncs.
+    pub sync_asked: (u64, u64),
+    /// See `sync_asked`.
+    pub sync_done: u64,
     /// Of a joiner: the question whose answer says that all it was healed with is on its disk.
     pub join_flush: Option<u64>,
     /// Its space.
@@ -135,6 +139,8 @@ impl MemberStream {
             has_failed: false,
             flush_asked: (0, 0),
             flush_done: 0,
+            sync_asked: (0, 0),
+            sync_done: 0,
             join_flush: None,
             free: FreeSpace::UNKNOWN,
         }

@@ -14,6 +14,8 @@ const FILES: usize = 4;
 pub struct Client {
     pub id: u64,
     only_reads: bool,
+    /// It syncs files instead of flushing the set.
+    syncs: bool,
     number: u64,
     /// What it waits for, and since when.
     pub call: Option<(Call, u64)>,
@@ -26,8 +28,8 @@ fn place(rng: &mut Rng) -> Place {
 }
 
 impl Client {
-    pub fn new(id: u64, only_reads: bool) -> Client {
-        Client { id, only_reads, number: 0, call: None, node: 0 }
+    pub fn new(id: u64, only_reads: bool, syncs: bool) -> Client {
+        Client { id, only_reads, syncs, number: 0, call: None, node: 0 }
     }
 
     /// The next operation.
@@ -38,7 +40,10 @@ impl Client {
             false => {
                 let gfid = files[rng.below(files.len() as u64) as usize];
                 // One client only reads: what a primary still says that does not lead any more.
-                if self.only_reads { choose_read(gfid, rng) } else { choose(gfid, rng) }
+                match if self.only_reads { choose_read(gfid, rng) } else { choose(gfid, rng) } {
+                    Op::Flush | Op::Lookup(_) if self.syncs && !self.only_reads => Op::Sync(gfid),
+                    op => op,
+                }
             }
         };
         let call = Call { client: self.id, number: self.number, op };

@@ -17,6 +17,7 @@ pub enum Op {
     List(Gfid),
     Truncate { gfid: Gfid, blocks: u64 },
     Flush,
+    Sync(Gfid),
 }
 
 /// Something with one value at a time.
@@ -41,6 +42,8 @@ pub struct Answer {
     /// The file that was appended to.
     pub appended: Option<Gfid>,
     pub is_flush: bool,
+    /// The file that was synced.
+    pub synced: Option<Gfid>,
 }
 
 /// A decision: what was looked at, what is to be done, what is answered.
@@ -56,6 +59,7 @@ pub fn decide(state: &mut State, op: &Op, fresh: Gfid) -> Decision {
     let mut decided = Decision::default();
     match op {
         Op::Flush => decided.answer.is_flush = true,
+        Op::Sync(gfid) => decided.answer.synced = Some(*gfid),
         Op::Lookup(place) => decided.answer.gfid = decided.look(state, *place),
         Op::Create(place) => {
             if decided.look(state, *place).is_none() {

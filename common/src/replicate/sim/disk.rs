@@ -1,8 +1,9 @@
 //! What of a member outlives its process, and what of that outlives the power (PROTOCOL 1, 19).
 
 use super::decide::Answer;
-use super::store::{Fx, OpId, State};
+use super::store::{Fx, Object, OpId, State};
 use crate::cluster::map::SetMap;
+use crate::ids::Gfid;
 use crate::replicate::change_index::ChangeIndex;
 use crate::replicate::journal::Journal;
 use crate::replicate::key::{Key, TO_END};
@@ -41,6 +42,9 @@ pub struct Files {
     is_good: bool,
 }
 
+/// Objects as a sync has found them, each with how many flushes and syncs had begun then.
+pub type Synced = BTreeMap<Gfid, (u64, Object)>;
+
 /// A brick.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
@@ -49,6 +53,8 @@ pub struct Disk {
     /// As the last barrier left them, with its mark.
     flushed: Files,
     flushed_mark: Position,
+    /// On the disk beside that, where they are newer.
+    synced: Synced,
     /// Nobody has made good a loss of power.
     pub lost_power: bool,
     /// It is being made good, or was since the last flush.
@@ -102,6 +108,19 @@ impl Disk {
         self.files.clone()
     }
 
+    /// The same for a sync.
+    pub fn snapshot_of(&mut self, objects: &[Gfid]) -> Synced {
+        self.files.taken += 1;
+        let found = |gfid: &Gfid| Some((*gfid, (self.files.taken, self.files.state.objects.get(gfid)?.clone())));
+        objects.iter().filter_map(found).collect()
+    }
+
+    /// A sync is done; a later one may have ended first.
+    pub fn sync(&mut self, mut objects: Synced) {
+        objects.retain(|gfid, (taken, _)| self.synced.get(gfid).is_none_or(|(known, _)| known < taken));
+        self.synced.extend(objects);
+    }
+
     /// Effects of the log, whole.
     pub fn load(&self, positions: &[Position]) -> Vec<Ordered> {
         positions.iter().filter_map(|at| Some(Ordered::clone(self.files.effects.get(at)?))).collect()
@@ -123,8 +142,12 @@ impl Disk {
         if !self.lost_power {
             self.scanned.clear();
         }
-        for (gfid, object) in &newer.state.objects {
-            if files.state.objects.get(gfid) != Some(object) && rng.is_one_in(2) {
+        let synced = self.synced.iter().filter(|(_, (taken, _))| *taken > self.flushed.taken);
+        let surely = synced.map(|(gfid, (_, object))| (gfid, object, true));
+        for (gfid, object, is_sure) in
+            surely.chain(newer.state.objects.iter().map(|(gfid, object)| (gfid, object, false)))
+        {
+            if files.state.objects.get(gfid) != Some(object) && (is_sure || rng.is_one_in(2)) {
                 files.state.objects.insert(*gfid, object.clone());
                 let data = Key::Data { gfid: *gfid, start: 0, end: TO_END };
                 self.scanned.extend([Key::Object { gfid: *gfid }, data]);
@@ -141,7 +164,7 @@ impl Disk {
         let unseen = newer.log.into_iter().filter(|(at, _)| !files.log.contains_key(at)).take(more);
         // It is written off at the start: the brick may not have seen it.
         files.log.extend(unseen.map(|(at, (keys, _))| (at, (keys, Did::Void))).collect::<Vec<_>>());
-        self.files = files;
+        self.files = Files { taken: newer.taken, ..files };
         self.lost_power = true;
     }
 

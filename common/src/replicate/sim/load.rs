@@ -1,7 +1,7 @@
 //! What travels: a client's calls, what the bytes of messages stand for, and what leaves a node.
 
 use super::decide::{Answer, Op};
-use super::disk::{Files, Kept};
+use super::disk::{Files, Kept, Synced};
 use super::store::{Content, Fx, OpId};
 use crate::ids::{BrickId, ClientId};
 use crate::membership::transition::SetChange;
@@ -63,6 +63,11 @@ pub enum Out {
     },
     Client(Call, Answer),
     NotPrimary(Call, BrickId),
+    /// A sync will be done later.
+    Sync {
+        asked: Flusher,
+        objects: Synced,
+    },
     /// A flush will be done later.
     Flush {
         asked: Flusher,

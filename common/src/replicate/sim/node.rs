@@ -2,7 +2,7 @@
 
 use super::comparing::Comparing;
 use super::decide::{Answer, Op, decide};
-use super::disk::{Disk, Files, Kept};
+use super::disk::{Disk, Files, Kept, Synced};
 use super::load::{Call, Load, Loads, Out};
 use super::sabotage::Sabotage;
 use super::store::Fx;
@@ -177,6 +177,19 @@ impl Node {
         self.known.flushed = self.known.last_flushed;
         self.known.last_flushed = self.known.last_flushed.max(mark);
         member.flushed(now_ms, asked, mark);
+        if asked == Flusher::Clock && self.sabotage == Sabotage::None {
+            member.tell_flushed();
+        }
+        self.work(now_ms);
+    }
+
+    /// A sync is done.
+    pub fn synced(&mut self, now_ms: u64, asked: Flusher, objects: Synced) {
+        let Some(member) = &mut self.member else { return };
+        if self.sabotage != Sabotage::SyncsAlone || matches!(asked, Flusher::Own(_)) {
+            self.disk.sync(objects);
+        }
+        member.synced(now_ms, asked);
         self.work(now_ms);
     }
 
@@ -238,6 +251,9 @@ impl Node {
         } else if call.op == Op::Flush {
             self.replies.insert(reply, (call, decided.answer));
             member.flush(now_ms, reply);
+        } else if let Op::Sync(gfid) = call.op {
+            self.replies.insert(reply, (call, decided.answer));
+            member.sync(now_ms, gfid, reply);
         } else if let Some(fx) = decided.fx {
             self.change(now_ms, reply, call, fx, decided.answer, decided.looked_at);
         } else {
@@ -325,6 +341,9 @@ impl Node {
             Action::KeepFloor { floor } => self.disk.files.index.trim(floor),
             Action::Flush { asked, mark } => {
                 self.out.push(Out::Flush { asked, mark, files: Box::new(self.disk.snapshot()) });
+            }
+            Action::Sync { asked, objects } => {
+                self.out.push(Out::Sync { asked, objects: self.disk.snapshot_of(&objects) })
             }
             Action::Reply(reply) => self.reply(reply),
             Action::DropReply(reply) => drop(self.replies.remove(&reply)),

@@ -187,9 +187,11 @@ impl Oracle {
     /// What was acknowledged before a flush began is there in the end, and what was never lost is there once.
     fn judge_flushes(&self, last: &State) -> Result<(), String> {
         let last_loss = self.losses.last().map_or(0, |loss| loss + SLACK_MS);
-        let flushes: Vec<&Done> = self.done.iter().filter(|done| done.answer.is_flush).collect();
+        let flushes: Vec<&Done> =
+            self.done.iter().filter(|done| done.answer.is_flush || done.answer.synced.is_some()).collect();
         let is_flushed = |done: &Done| {
-            let mut flushes = flushes.iter().filter(|flush| flush.begun_ms > done.ended_ms);
+            let mut flushes =
+                flushes.iter().filter(|flush| flush.begun_ms > done.ended_ms && covers(&flush.answer, &done.answer));
             // One that ended before anything was lost; an answer may still have been on its way.
             flushes.any(|flush| !self.losses.iter().any(|at| (done.begun_ms..flush.ended_ms).contains(at)))
         };
@@ -230,6 +232,15 @@ impl Oracle {
         }
         Ok(())
     }
+}
+
+/// Whether a flush, or a sync, keeps what an operation before it did. The disks here keep no order, so a sync keeps data alone.
+fn covers(flush: &Answer, did: &Answer) -> bool {
+    let is_of = |file: Gfid| match did.appended {
+        Some(appended) => appended == file,
+        None => did.wrote.iter().all(|register| matches!(register, Register::Block(gfid, _) if *gfid == file)),
+    };
+    flush.is_flush || flush.synced.is_some_and(is_of)
 }
 
 fn judge_register(register: &Register, values: &BTreeMap<OpId, Stretch>) -> Result<(), String> {

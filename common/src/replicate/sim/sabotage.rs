@@ -52,10 +52,12 @@ pub enum Sabotage {
     GoesOnForTheFormer,
     /// R7: an older copy of a brick counts as what it says.
     BelievesOlderCopies,
+    /// PROTOCOL 35: only the primary syncs, the others say that they have.
+    SyncsAlone,
 }
 
 /// Each mistake, with a seed near which it is found: the search begins there.
-pub const ALL: [(Sabotage, u64); 19] = [
+pub const ALL: [(Sabotage, u64); 20] = [
     (Sabotage::AcksWhatItSends, 0),
     (Sabotage::TakesLowerEpochs, 30),
     (Sabotage::RemovesBeforeTheCommit, 0),
@@ -75,6 +77,7 @@ pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::AppliesAsTheyCome, 0),
     (Sabotage::GoesOnForTheFormer, 22_389),
     (Sabotage::BelievesOlderCopies, 0),
+    (Sabotage::SyncsAlone, 350),
 ];
 
 impl Sabotage {

@@ -2,7 +2,7 @@
 
 use super::client::{Client, remember};
 use super::decide::Answer;
-use super::disk::{Disk, Files};
+use super::disk::{Disk, Files, Synced};
 use super::load::{Call, Loads, Out};
 use super::node::Node;
 use super::oracle::Oracle;
@@ -37,6 +37,7 @@ pub(super) enum Event {
     Answer(Call, Answer),
     Redirect(Call, usize),
     Flushed { node: usize, run: u64, asked: Flusher, mark: Position, files: Box<Files> },
+    Synced { node: usize, run: u64, asked: Flusher, objects: Synced },
     Tick(usize),
     Barrier(usize),
     ManagerTick,
@@ -103,6 +104,8 @@ impl World {
         let has_power_losses = rng.is_one_in(2);
         let climate = Climate::of(seed, sabotage);
         let readers = if climate == Climate::Cuts { 3 } else { 1 };
+        // The seeds that find the other mistakes were chosen where clients flush.
+        let syncs = sabotage == Sabotage::SyncsAlone || (sabotage == Sabotage::None && !(seed / 16).is_multiple_of(2));
         let mut manager = Manager::new(Rc::new(set), sabotage == Sabotage::PromotesAnybody);
         nodes.iter().for_each(|node| manager.hear(0, node.id));
         let mut world = World {
@@ -118,7 +121,7 @@ impl World {
             has_power_losses,
             odds,
             suspects_one_in,
-            clients: (0..5).map(|id| Client::new(id, id < readers)).collect(),
+            clients: (0..5).map(|id| Client::new(id, id < readers, syncs)).collect(),
             climate,
             files: Vec::new(),
             oracle: Oracle::default(),
@@ -172,7 +175,7 @@ impl World {
     fn handle(&mut self, event: Event) {
         let node = match &event {
             Event::Peer { to, .. } | Event::Map { to, .. } | Event::Call { to, .. } => Some(*to),
-            Event::Flushed { node, .. } => Some(*node),
+            Event::Flushed { node, .. } | Event::Synced { node, .. } => Some(*node),
             _ => None,
         };
         if let Some(inbox) = node.and_then(|i| self.paused[i].as_mut()) {
@@ -206,6 +209,12 @@ impl World {
                     self.send_of(node);
                 }
             }
+            Event::Synced { node, run, asked, objects } if self.nodes[node].disk.runs == run => {
+                let now_ms = self.local_ms(node);
+                self.nodes[node].synced(now_ms, asked, objects);
+                self.send_of(node);
+            }
+            Event::Synced { .. } => (),
             Event::Ask { epoch, change } => self.asked(epoch, &change),
             Event::Ping(i) => {
                 if !self.manager.is_away {
@@ -365,6 +374,10 @@ impl World {
                     }
                 }
                 Out::NotPrimary(call, primary) => self.after(1, Event::Redirect(call, index_of(primary))),
+                Out::Sync { asked, objects } => {
+                    let (delay_ms, run) = (self.rng.between(1, 40), self.nodes[i].disk.runs);
+                    self.after(delay_ms, Event::Synced { node: i, run, asked, objects });
+                }
                 Out::Flush { asked, mark, files } => {
                     let (delay_ms, run) = (self.rng.between(2, 60), self.nodes[i].disk.runs);
                     self.after(delay_ms, Event::Flushed { node: i, run, asked, mark, files });

@@ -1,6 +1,7 @@
 //! Members with a driver that does everything at once, without a store: what they decide and say.
 
 mod set;
+mod syncs;
 
 use crate::ids::BrickId;
 use crate::membership::lease::LEASE_MS;

@@ -9,7 +9,7 @@ use crate::replicate::base::Options;
 use crate::replicate::journal::Journal;
 use crate::replicate::key::Key;
 use crate::replicate::member::{Member, Start};
-use crate::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
+use crate::replicate::message::{Action, Flusher, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use crate::replicate::position::Position;
 use crate::replicate::replies::Waits;
 use crate::replicate::space::FreeSpace;
@@ -52,6 +52,8 @@ pub struct Set {
     pub hangs: Option<BrickId>,
     pub hung: Vec<Action>,
     pub flushed: Vec<BrickId>,
+    /// Syncs that were asked for; the test ends them.
+    pub syncing: Vec<(BrickId, Flusher, Vec<Gfid>)>,
     pub replies: Vec<u64>,
     pub dropped: Vec<u64>,
     pub asked: Vec<SetChange>,
@@ -74,6 +76,7 @@ impl Set {
             hangs: None,
             hung: Vec::new(),
             flushed: Vec::new(),
+            syncing: Vec::new(),
             replies: Vec::new(),
             dropped: Vec::new(),
             asked: Vec::new(),
@@ -213,6 +216,7 @@ impl Set {
                 self.flushed.push(me);
                 self.member(me).flushed(now_ms, asked, mark);
             }
+            Action::Sync { asked, objects } => self.syncing.push((me, asked, objects)),
             Action::Reply(reply) => self.replies.push(reply),
             Action::DropReply(reply) => self.dropped.push(reply),
             _ => (),

@@ -97,6 +97,17 @@ impl Replica {
         self.noted_flushed.max(self.member.journal().flushed())
     }
 
+    /// Whether the log says of a barrier what is not on the disk for sure: only then is it known elsewhere (`notes`).
+    pub fn is_barrier_unsure(&self) -> bool {
+        self.noted_flushed > self.member.journal().flushed()
+    }
+
+    /// The acked mark, if it has risen since this was asked last.
+    pub fn take_unnoted_mark(&mut self) -> Option<Position> {
+        let mark = self.member.journal().mark();
+        (mark > std::mem::replace(&mut self.noted_mark, mark) && !self.is_to_be_made_good()).then_some(mark)
+    }
+
     /// Whether a loss of power took something that is not here again, or it is an older copy.
     pub fn is_to_be_made_good(&self) -> bool {
         self.lost_at.is_some() || self.older.is_some()

@@ -45,7 +45,7 @@ use brickfs_common::replicate::replies::Waits;
 use bytes::Bytes;
 use compare::Compares;
 use disk_check::DiskCheck;
-use flushes::Flushes;
+use flushes::{Flushes, Syncs};
 use granted::Granted;
 use index::StoredIndex;
 use older::OlderCopy;
@@ -118,6 +118,8 @@ pub struct Replica {
     turned_at: Position,
     /// Flushes of the brick.
     pub flushes: Flushes,
+    /// Syncs of objects on it.
+    pub syncs: Syncs,
     /// Since when the brick is being flushed.
     pub flushing_since_ms: Option<u64>,
     /// Since when the log is, for files that are to be written over, until the other members were asked to flush too.
@@ -128,6 +130,8 @@ pub struct Replica {
     flushed_at: Timestamp,
     /// Up to where the log says that everything is on the disk; that record is there itself with the next flush.
     noted_flushed: Position,
+    /// The last mark that a sync has put into the log.
+    noted_mark: Position,
     /// The barrier before power was lost, until what was lost is made good.
     lost_at: Option<(Position, Timestamp)>,
     /// Listings that are under way: by stream, compared member and first object.
@@ -243,11 +247,13 @@ impl Replica {
             replies_made: NO_REPLY,
             turned_at: found.last,
             flushes: Flushes::default(),
+            syncs: Syncs::default(),
             flushing_since_ms: None,
             naming_since_ms: None,
             flushed_everywhere: 0,
             flushed_at: found.flushed_at,
             noted_flushed: Position::default(),
+            noted_mark: Position::default(),
             lost_at: found.lost_at,
             listings: BTreeSet::new(),
             compares: Compares::default(),
@@ -477,6 +483,11 @@ impl Replica {
     /// Flushes the set; what to wait for.
     pub fn flush(&mut self) -> Option<oneshot::Receiver<bool>> {
         self.wait(Member::flush)
+    }
+
+    /// Syncs an object on all members; what to wait for.
+    pub fn sync(&mut self, object: Gfid) -> Option<oneshot::Receiver<bool>> {
+        self.wait(|member, now_ms, reply| member.sync(now_ms, object, reply))
     }
 
     fn wait(&mut self, begin: impl FnOnce(&mut Member, u64, ReplyId)) -> Option<oneshot::Receiver<bool>> {

@@ -99,7 +99,8 @@ impl State<PosixStore> {
             }
             // Done by the replica itself, or by the volume.
             Action::Send { .. } | Action::Ask { .. } | Action::LookForMap | Action::Unlocked => Ok(()),
-            Action::Reply(_) | Action::DropReply(_) | Action::Flush { .. } | Action::List { .. } => Ok(()),
+            Action::Reply(_) | Action::DropReply(_) | Action::List { .. } => Ok(()),
+            Action::Flush { .. } | Action::Sync { .. } => Ok(()),
         }
     }
 

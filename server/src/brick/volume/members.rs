@@ -14,51 +14,23 @@ use super::stand_in::is_without_lease;
 use super::sync::expect_unflushed;
 use super::turns::Called;
 use super::{BoxFuture, State, Volume};
-use crate::brick::effect::{Note, Step};
+use crate::brick::effect::Step;
 use crate::brick::format::DOT_DIR;
 use crate::brick::held::Held;
-use crate::brick::replica::{Replica, lock, past};
+use crate::brick::replica::{Replica, past};
 use crate::brick::set::{Asker, SetEngine};
 use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
-use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{BrickId, SetId};
-use brickfs_common::replicate::message::{Action, Flusher, Message};
-use brickfs_common::replicate::position::Position;
+use brickfs_common::replicate::message::{Action, Message};
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
-
-/// A flush of all members of a set.
-pub(super) struct FlushOfSet {
-    set: SetId,
-    /// Effects that it covers, as `SetEngine::applied` counts them.
-    applied: u64,
-    /// `None`: it is done.
-    done: Option<oneshot::Receiver<bool>>,
-}
-
-/// What a flush of a brick is done for.
-struct Flushing {
-    set: SetId,
-    /// See `Replica::process`.
-    process: (BrickId, u64, u64),
-    asked: Vec<Flusher>,
-    mark: Position,
-    /// Up to where the log says so itself when it is done.
-    sure: Position,
-    applied: u64,
-    /// The number of the barrier, if it is one (`replica::overwrites`).
-    barrier: Option<u64>,
-    /// What a loss of power took was here again when it began.
-    is_good: bool,
-    /// When it began.
-    at: Timestamp,
-}
 
 impl<S: BrickStore> Volume<S> {
     /// Lets a reply of a set wait until all that it may have looked at is on all members that are needed (R1, R10), and
@@ -209,7 +181,10 @@ impl Volume<PosixStore> {
             let Some(engine) = state.replicated(set) else { continue };
             // What a primary writes to files is not counted in `applied`, which says whether names have to be flushed.
             let has_changed = std::mem::take(&mut engine.has_written) || engine.applied != engine.flushed;
-            if has_changed && let Some(replica) = &mut engine.replica {
+            let is_well = engine.failed.is_none();
+            if let Some(replica) = &mut engine.replica
+                && (has_changed || is_well && replica.is_barrier_unsure())
+            {
                 replica.member.barrier();
             }
             self.drive(&mut state, set);
@@ -226,6 +201,11 @@ impl Volume<PosixStore> {
                     let replica = state.replica(set);
                     let asked = replica.and_then(|replica| replica.flushes.ask(asked));
                     self.begin_flush(state, set, asked);
+                    Ok(())
+                }
+                Action::Sync { asked, objects } => {
+                    let begun = state.replica(set).and_then(|replica| replica.syncs.ask(asked, objects));
+                    self.begin_sync(state, set, begun);
                     Ok(())
                 }
                 Action::List { stream, to, of, from } => {
@@ -317,91 +297,6 @@ impl Volume<PosixStore> {
         state.world.spawn(Box::pin(async move { me.recover(last).await }));
     }
 
-    /// Flushes a brick for those who asked, with nothing locked meanwhile. The mark is in the log before, and said to be on
-    /// the disk after.
-    fn begin_flush(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId, asked: Option<Vec<Flusher>>) {
-        let (at, Some(asked)) = (state.now(), asked) else { return };
-        let Some(engine) = state.replicated(set) else { return };
-        let (flusher, applied) = (engine.store.flusher(), engine.applied);
-        let Some(replica) = &mut engine.replica else { return };
-        let (process, mark, sure) = (replica.process(), replica.member.journal().mark(), replica.flushed_for_sure());
-        let barrier = asked.contains(&Flusher::Clock).then(|| replica.overwrites.begin_barrier());
-        replica.flushing_since_ms = Some(replica.now_ms());
-        let is_good = !replica.is_to_be_made_good();
-        let flushing = Flushing { set, process, asked, mark, sure, applied, barrier, is_good, at };
-        let me = self.clone();
-        state.world.run_blocking(Box::new(move || {
-            let flushed = flusher();
-            me.end_flush(flushing, flushed);
-        }));
-    }
-
-    fn end_flush(self: &Arc<Self>, flushing: Flushing, flushed: Result<(), Errno>) {
-        let Flushing { set, process, asked, mark, sure, applied, barrier, is_good, at } = flushing;
-        let mut state = self.lock();
-        let Some(engine) = state.replicated(set) else { return };
-        if engine.replica.as_ref().map(|replica| replica.process()) != Some(process) {
-            // Of a brick that was here before.
-            return;
-        }
-        // The kernel says it once: what a later flush says of the same pages is nothing (R8).
-        let flushed = if engine.failed.is_some() { Err(Errno::EIO) } else { flushed };
-        let overwritten = engine.replica.as_mut().and_then(|replica| replica.overwrites.end_flush(barrier));
-        let noted = flushed
-            .and_then(|()| overwritten.map_or(Ok(()), |written_over| engine.note(mark, written_over)))
-            .and_then(|()| engine.note_at(at, mark, Note::Flushed(mark)));
-        match noted {
-            Ok(()) => engine.flushed = engine.flushed.max(applied),
-            Err(error) => {
-                if engine.failed.is_none() {
-                    engine.note_lost_pages();
-                }
-                engine.fail("a flush", error);
-            }
-        }
-        let mut next = None;
-        if let Some(replica) = &mut engine.replica {
-            let now_ms = replica.now_ms();
-            replica.flushing_since_ms = None;
-            next = replica.flushes.end();
-            match noted {
-                Ok(()) => {
-                    replica.note_barrier(at, mark, sure);
-                    if is_good {
-                        replica.torn.end();
-                    }
-                    // The others trim by it what they know for this member (PROTOCOL 19).
-                    asked.iter().for_each(|asked| replica.member.flushed(now_ms, *asked, sure));
-                }
-                Err(_) => {
-                    replica.drop_replies();
-                    replica.member.fail();
-                }
-            }
-        }
-        self.begin_flush(&mut state, set, next);
-        self.drive(&mut state, set);
-        if noted.is_ok() && asked.contains(&Flusher::Clock) {
-            self.store_index(state, set);
-        }
-    }
-
-    /// Stores what is new of a change index, and lets others work meanwhile.
-    fn store_index(&self, mut state: MutexGuard<'_, State<PosixStore>>, set: SetId) {
-        let Some(replica) = state.replica(set) else { return };
-        let (index, part) = replica.index_to_store();
-        let mut index = lock(&index);
-        drop(state);
-        let stored = index.store(&part);
-        drop(index);
-        if let Err(error) = stored {
-            tracing::warn!("{error:#}");
-            if let Some(replica) = self.lock().replica(set) {
-                replica.member.store_all_again();
-            }
-        }
-    }
-
     /// A reply of a replicated set, once it may go: also where the effect is another set's, the home of what was renamed.
     pub(super) fn gate(self: &Arc<Self>, called: &Called, reply: FopReply) -> Result<FopReply, BoxFuture<FopReply>> {
         if is_without_lease() {
@@ -432,56 +327,6 @@ impl Volume<PosixStore> {
             true => Ok(reply),
             false => Err(Box::pin(let_go(waiting, reply))),
         }
-    }
-
-    /// A reply that goes when everything before it is on the disks, as `flush_sets` has asked for, and what the object needs
-    /// of sets that other nodes lead.
-    pub(super) async fn flushed(self: &Arc<Self>, own: SetId, flushing: Vec<FlushOfSet>, reply: FopReply) -> FopReply {
-        let is_directory = reply.attr.as_ref().is_some_and(|attr| attr.kind == Kind::Directory);
-        let here = async {
-            let mut is_flushed = true;
-            for FlushOfSet { set, applied, done } in flushing {
-                let is_done = match done {
-                    Some(done) => done.await.unwrap_or(false),
-                    None => true,
-                };
-                if is_done && let Some(replica) = self.lock().replica(set) {
-                    replica.flushed_everywhere = replica.flushed_everywhere.max(applied);
-                }
-                is_flushed &= is_done;
-            }
-            is_flushed
-        };
-        let (is_flushed, elsewhere) = futures::join!(here, self.flush_elsewhere(own, is_directory));
-        if let Err(error) = elsewhere {
-            return FopReply::failed(reply.request, error);
-        }
-        // A disk that failed a flush is asked no more: who leads next flushes what it has (R8).
-        let fault = match self.lock().replicated(own) {
-            Some(engine) if engine.failed.is_some() => engine.disk_failed("a flush", Errno::EIO),
-            Some(_) if is_flushed => return reply,
-            Some(_) | None => Errno::EHOSTDOWN,
-        };
-        FopReply::failed(reply.request, fault)
-    }
-
-    /// What a flush of an object of a replicated set waits for: of all sets that this node leads and that have changed,
-    /// for its names may be on any of them (PROTOCOL 35).
-    pub(super) fn flush_sets(self: &Arc<Self>, own: SetId) -> Vec<FlushOfSet> {
-        let mut state = self.lock();
-        let changed = |engine: &&mut SetEngine<PosixStore>| {
-            let replica = engine.replica.as_ref();
-            replica.is_some_and(|replica| engine.id == own || engine.applied != replica.flushed_everywhere)
-        };
-        let concerned: Vec<(SetId, u64)> =
-            state.open_sets().filter(changed).map(|engine| (engine.id, engine.applied)).collect();
-        let mut flushes = Vec::new();
-        for (set, applied) in concerned {
-            let replica = state.replica(set);
-            flushes.push(FlushOfSet { set, applied, done: replica.and_then(|replica| replica.flush()) });
-            self.drive(&mut state, set);
-        }
-        flushes
     }
 }
 

@@ -17,6 +17,7 @@ pub mod compare;
 mod data;
 mod directories;
 pub mod dispatch;
+mod flushing;
 mod heirs;
 mod link;
 mod list;

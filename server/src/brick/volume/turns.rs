@@ -249,7 +249,12 @@ impl Volume<PosixStore> {
     async fn let_reply_go(self: Arc<Self>, called: Called, flushes: bool, reply: FopReply) -> FopReply {
         let set = SetId(called.header.set);
         // Members flush behind what is on its way to them: one round trip for both.
-        let flushing = if flushes && reply.result.is_ok() { self.flush_sets(set) } else { Vec::new() };
+        let flushing = match &called.fop {
+            Fop::Fsync { object, .. } | Fop::Write { object, .. } if flushes && reply.result.is_ok() => {
+                self.flush_sets(set, object.gfid, &reply)
+            }
+            _ => Vec::new(),
+        };
         let reply = match self.gate(&called, reply) {
             Ok(reply) => reply,
             Err(waiting) => waiting.await,

@@ -236,7 +236,10 @@ mod tests {
         let ((ours, mut theirs), (sender, queue)) = (duplex(MAX), queue(4 * TURN_FRAMES as usize));
         let one = [1, 0, 0, 0, 0, 0, 0, 0, 7];
         theirs.write_all(&one.repeat(10_000)).await.unwrap();
-        let answer = |frame| ready(sender.try_send(frame).expect("answers have not piled up"));
+        let answer = |frame| {
+            sender.try_send(frame).expect("answers have piled up");
+            ready(())
+        };
         let mut answers = vec![0; 10_000 * one.len()];
         tokio::select! {
             error = run(ours, queue, MAX, answer) => panic!("{error}"),

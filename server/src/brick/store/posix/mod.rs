@@ -30,6 +30,7 @@ mod ranges;
 mod records;
 mod redo;
 mod seen;
+mod syncing;
 mod transactions;
 mod wiped;
 mod xattr_at;
@@ -96,6 +97,7 @@ pub struct PosixStore {
     is_redoing: bool,
     log: EffectLog,
     root: Arc<OwnedFd>,
+    syncing: syncing::Syncing,
     handles: OwnedFd,
     orphans: OwnedFd,
     claims: OwnedFd,
@@ -189,6 +191,7 @@ impl PosixStore {
             is_unseen: mounted::is_unseen(path),
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk: Disk::of(&root)?,
+            syncing: syncing::Syncing::of(&root, device)?,
             writes_out: false,
             damage: Vec::new(),
             is_redoing: false,
