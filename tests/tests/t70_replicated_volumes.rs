@@ -493,7 +493,9 @@ fn a_flush_that_another_node_asks_for_waits_for_no_tick() {
 fn a_primary_that_only_writes_passes_barriers_too() {
     case(NEEDS, |case| {
         let dir = case.in_memory()?;
-        let _disk = LoopFs::make(&dir, "disk-1", Kind::Ext4, 64)?;
+        // Of one size, or the larger set would get all files.
+        let disk = |node| LoopFs::make(&dir, &format!("disk-{node}"), Kind::Ext4, 64);
+        let _disks = [disk(1)?, disk(2)?, disk(3)?];
         // Node 1 leads the first set, and has nothing of the other.
         let safe = Copies::start_in(dir, 2, 2)?;
         let mount = safe.mount(3, "m")?;
