@@ -183,6 +183,16 @@ fn nothing_acknowledged_is_lost_whatever_happens_to_one_node_of_three() {
 
 #[test] // PROTOCOL 16
 fn a_mount_that_is_cut_off_with_its_primary_does_not_read_what_the_next_holder_of_its_lock_has_overwritten() {
+    lose_lock_behind_a_cut(false);
+}
+
+#[test] // PROTOCOL 16
+fn nor_does_it_where_it_reaches_the_next_primary_before_it_has_heard_of_it() {
+    lose_lock_behind_a_cut(true);
+}
+
+/// `stands_still`: the former primary does when the cut ends, and so tells its mount no news.
+fn lose_lock_behind_a_cut(stands_still: bool) {
     /// A read from the kernel's pages takes microseconds.
     const CACHED_WITHIN: Duration = Duration::from_secs(1);
     case(NEEDS, |case| {
@@ -211,9 +221,15 @@ fn a_mount_that_is_cut_off_with_its_primary_does_not_read_what_the_next_holder_o
         let seen = thread::scope(|scope| {
             scope.spawn(|| sender.send(read()));
             let at_once = reads.recv_timeout(CACHED_WITHIN);
+            if stands_still {
+                safe.nodes.pause(primary)?;
+            }
             net.take_back(primary)?;
             anyhow::Ok(at_once.or_else(|_| reads.recv())?)
         })?;
+        if stands_still {
+            safe.nodes.resume(primary)?;
+        }
         ensure!(seen == Err(Some(libc::EIO)), "{seen:?}");
         drop((first, next));
         mounts.into_iter().try_for_each(Mount::unmount)

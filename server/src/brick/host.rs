@@ -13,7 +13,7 @@ use crate::brick::volume::clients::CLIENT_LEASE;
 use crate::brick::volume::compare::{Answer, Question};
 use crate::brick::volume::dispatch::Outcome;
 use crate::brick::volume::stand_in::{call_in_scope, in_scope};
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume};
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
@@ -134,6 +134,16 @@ struct Nodes {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic in an operation has been reported; the log makes the state whole at the next start.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Notes a new client on the bricks.
+fn note_client(state: &mut State<PosixStore>, hello: &Hello) {
+    for engine in state.bricks() {
+        if let Err(error) = engine.store.note_client(&hello.client) {
+            let brick = engine.store.path.display();
+            tracing::warn!(client = %hello.client, %brick, "a restart will not wait for this client: {error}");
+        }
+    }
 }
 
 impl Host {
@@ -402,13 +412,14 @@ impl Host {
             drop(state);
             return Ok((welcome, SessionHandle::new(volume, hello, changes)));
         }
+        if !is_known && !hello.epochs.is_empty() && state.has_begun_to_lead_since(&hello.epochs) {
+            // What it has locked of that set it brings when it has heard the news, and may be another's by now: it is not known
+            // before that greeting either, which would else be believed (PROTOCOL 16).
+            drop(state);
+            return Ok((welcome, SessionHandle::new(volume, hello, changes)));
+        }
         if !is_known {
-            for engine in state.bricks() {
-                if let Err(error) = engine.store.note_client(&hello.client) {
-                    let brick = engine.store.path.display();
-                    tracing::warn!(client = %hello.client, %brick, "a restart will not wait for this client: {error}");
-                }
-            }
+            note_client(&mut state, hello);
         }
         // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
         let epochs = match hello.epochs.is_empty() {
