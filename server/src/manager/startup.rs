@@ -252,7 +252,7 @@ impl Opened {
         Ok(())
     }
 
-    /// The ways of this node's bricks to others, over streams on this runtime, which is that of who serves files.
+    /// The ways of this node's bricks to others, over lines on this runtime, which is that of who serves files.
     pub fn ways(&self, runtime: &Handle, activity: &Arc<Activity>) -> Ways {
         let peers = &self.node.peers;
         let ask = peers.ask_sets(runtime.clone(), activity.clone());

@@ -97,7 +97,7 @@ impl Replica {
         self.noted_flushed.max(self.member.journal().flushed())
     }
 
-    /// Whether the log says of a barrier what is not on the disk for sure: only then is it known elsewhere (`notes`).
+    /// Whether the record of the last barrier may not be on the disk yet. The node notes a barrier only when it is (`notes`).
     pub fn is_barrier_unsure(&self) -> bool {
         self.noted_flushed > self.member.journal().flushed()
     }
