@@ -29,12 +29,13 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help deps tools fuzz-tools root build try test-programs test verify fix bench sim fuzz soak install uninstall clean
+.PHONY: help deps tools fuzz-tools root build release try test-programs test verify fix bench sim fuzz soak install uninstall clean
 
 help:
 	@echo "make deps      install what is missing (apt-get, as root)"
 	@echo "make tools     build pjdfstest and fsx, which 'make test' runs, into $(TOOLS)"
-	@echo "make build     build the release binaries"
+	@echo "make build     build the programs for everyday use and tests, into target/debug"
+	@echo "make release   build the fully optimised programs, into target/release"
 	@echo "make try       a playground: three nodes, four bricks, two copies, mounted on /mnt/brickfs (as root)"
 	@echo "make test      every test (as root)"
 	@echo "make verify    formatting, lints, tests and docs; writes nothing"
@@ -102,10 +103,13 @@ fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
 
 build:
+	$(CARGO) build --workspace $(NOT_TESTED)
+
+release:
 	$(CARGO) build --release $(PROGRAMS)
 
 try: root deps build
-	target/release/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
+	target/debug/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
 
 test-programs:
@@ -117,7 +121,7 @@ test: root deps tools build
 verify: root deps tools
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(CARGO) build --release $(PROGRAMS)
+	$(MAKE) build
 	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
 
@@ -125,7 +129,7 @@ fix:
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
-bench: build
+bench: release
 	$(CARGO) bench -p brickfs-benches --benches
 
 sim:
@@ -149,7 +153,7 @@ soak: root deps tools fuzz-tools build
 	done
 	$(MAKE) fuzz
 
-install: build
+install: release
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	for binary in $(BINARIES); do install -m 0755 "target/release/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
 	sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
