@@ -18,7 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The test that `run` is called in when this program is meant.
-pub const PROGRAM: &str = "survivor_program";
+pub const PROGRAM: &str = "node_power_loss::survivor_program";
 /// Where the program works, and where it and its test leave signs for each other.
 const ROOT_VARIABLE: &str = "BRICKFS_TEST_SURVIVOR_ROOT";
 const SIGNS_VARIABLE: &str = "BRICKFS_TEST_SURVIVOR_SIGNS";

@@ -1,0 +1,10 @@
+//! The FUSE client and its session with a server: mounting, caches, concurrency, resource limits and bad input.
+
+mod bad_input;
+mod concurrency;
+mod consistency;
+mod kernel_caches;
+mod malformed_messages;
+mod mounting;
+mod resource_limits;
+mod rings;

@@ -1,0 +1,15 @@
+//! File system semantics as programs see them: conformance suites, data, attributes, locks and real workloads.
+
+mod attributes;
+mod big_directories;
+mod data_checker;
+mod deferred_attributes;
+mod files;
+mod fsx;
+mod locks;
+mod opens;
+mod pjdfstest;
+mod programs;
+mod ranges_and_times;
+mod space;
+mod workloads;

@@ -1,0 +1,3 @@
+//! Checks of the repository itself: crate dependencies, file style and the manual.
+
+mod style;

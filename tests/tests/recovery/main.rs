@@ -1,0 +1,9 @@
+//! Recovery of volumes without replicas from crashes, power loss and damaged bricks.
+
+mod crashes;
+mod damaged_bricks;
+mod node_power_loss;
+mod power_loss;
+mod renames;
+mod restarts;
+mod unsynced_renames;

@@ -1,0 +1,15 @@
+//! Replicated volumes: failover, catch-up, heal and brick replacement.
+
+mod brick_replacement;
+mod catch_up;
+mod conformance;
+mod failover;
+mod fault_sequences;
+mod hanging_disks;
+mod heal;
+mod read_check;
+mod replica_sets;
+mod restored_backups;
+mod small_files;
+mod syncs;
+mod two_nodes;
