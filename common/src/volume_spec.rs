@@ -19,6 +19,10 @@ pub const LEASE: &str = "lease";
 pub const READ_CHECK: &str = "read-check";
 /// The option for whether one of two nodes is read while the only voter is lost.
 pub const READ_WITHOUT_LEASE: &str = "read-without-lease";
+/// The option that says when a replica set is too full for new files.
+pub const MIN_FREE_DISK: &str = "min-free-disk";
+/// The option that says how much of its time a rebalance leaves to applications.
+pub const REBALANCE_THROTTLE: &str = "rebalance-throttle";
 /// The options that only volumes with replicas have.
 pub const SET_OPTIONS: [&str; 4] = [LEASE, MIN_IN_SYNC, READ_CHECK, READ_WITHOUT_LEASE];
 /// Lengths that a lease may have, in milliseconds. Below, a primary that asks for its grants each 0.5 s would lose them
@@ -80,6 +84,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         help: "how long a primary may count on a member that it does not hear; the set stands still as long when its node dies",
     },
     OptionSpec {
+        key: MIN_FREE_DISK,
+        kind: OptionKind::Percent(100),
+        default: "10%",
+        help: "a replica set with less free space takes no new files while another set has more",
+    },
+    OptionSpec {
         key: MIN_IN_SYNC,
         kind: OptionKind::CountOrAuto(REPLICA_MAX),
         default: "auto",
@@ -102,6 +112,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Switch,
         default: "on",
         help: "two nodes without a witness: while the voter is lost the other one answers reads, which may be old",
+    },
+    OptionSpec {
+        key: REBALANCE_THROTTLE,
+        kind: OptionKind::Choice(&["lazy", "normal", "aggressive"]),
+        default: "normal",
+        help: "how much of the time rebalance and remove-brick move files: a tenth, a third, or all of it",
     },
     OptionSpec {
         key: "reserve",
@@ -256,6 +272,20 @@ pub fn reads_without_lease(options: &BTreeMap<String, String>) -> bool {
 /// The share of a brick's file system, in percent, that new data must leave free.
 pub fn reserve_percent(options: &BTreeMap<String, String>) -> u8 {
     options.get("reserve").and_then(|value| parse_percent(value, RESERVE_MAX_PERCENT)).unwrap_or(1)
+}
+
+/// The share of free space, in percent, below which a replica set takes no new files.
+pub fn min_free_percent(options: &BTreeMap<String, String>) -> u8 {
+    options.get(MIN_FREE_DISK).and_then(|value| parse_percent(value, 100)).unwrap_or(10)
+}
+
+/// How many times as long as it has worked a rebalance rests.
+pub fn rebalance_rest_factor(options: &BTreeMap<String, String>) -> u32 {
+    match options.get(REBALANCE_THROTTLE).map(String::as_str) {
+        Some("lazy") => 9,
+        Some("aggressive") => 0,
+        _ => 2,
+    }
 }
 
 /// The least size of in_sync that a value of `min-in-sync` asks for; none for what is usual.

@@ -1,5 +1,6 @@
 //! The volume map: what a client needs of the cluster state to use one volume.
 
+use crate::cluster::elastic::Elastic;
 use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
 use crate::layout::generation::Layout;
 use crate::membership::left::Left;
@@ -24,6 +25,9 @@ pub struct VolumeMap {
     pub layout: Layout,
     /// Options that were set; an option that is missing has its default (`volume_spec`).
     pub options: BTreeMap<String, String>,
+    /// The state of add-brick, rebalance and remove-brick, once one of them has been used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub elastic: Option<Elastic>,
 }
 
 /// One replica set.

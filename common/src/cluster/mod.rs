@@ -4,6 +4,7 @@ pub mod address;
 pub mod admin;
 pub mod backup;
 pub mod command;
+pub mod elastic;
 pub mod heal_report;
 pub mod leads;
 pub mod map;

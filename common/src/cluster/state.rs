@@ -1,6 +1,7 @@
 //! The cluster state: nodes, join tokens, clients, revoked certificates and volumes. Only
 //! `cluster::command::apply` makes a new one from an old one.
 
+use crate::cluster::elastic::Progress;
 use crate::cluster::map::{MemberMap, VolumeMap};
 use crate::cluster::token::{TokenHash, TokenState};
 use crate::ids::{CertSerial, ClusterId, GrantKey, NodeId, VolumeId};
@@ -13,7 +14,7 @@ use std::sync::Arc;
 /// (`cluster::stored`); a higher one is refused.
 pub const STATE_VERSION: u32 = 3;
 /// The highest cluster version that this code supports: which commands a cluster may use.
-pub const CLUSTER_VERSION: u32 = 5;
+pub const CLUSTER_VERSION: u32 = 6;
 
 /// Most nodes of a cluster.
 pub const NODES_MAX: usize = 64;
@@ -138,6 +139,9 @@ pub struct VolumeState {
     pub started: bool,
     /// Whether it was created with `--force`.
     pub force: bool,
+    /// What the current or the last rebalance or remove-brick has done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
 }
 
 /// What a state says of a node that has a certificate of its cluster. One that has joined is told the cluster's past

@@ -133,6 +133,7 @@ mod tests {
             sets: vec![set],
             layout: Layout::first(&[1]),
             options: BTreeMap::new(),
+            elastic: None,
         }
     }
 

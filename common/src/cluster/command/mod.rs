@@ -5,6 +5,7 @@
 //! One file for each topic has the operands of its commands and what they do.
 
 pub mod client;
+pub mod elastic;
 pub mod node;
 pub mod path;
 pub mod refusal;
@@ -14,6 +15,7 @@ pub mod token;
 pub mod volume;
 
 pub use client::{AddClient, RenewClient};
+pub use elastic::{Resize, ResizeAction, ResizeRefusal};
 pub use node::{AddNode, RenewCertificate};
 pub use path::{PathRelation, check_apart, compare_paths, is_normal_path};
 pub use refusal::Refusal;
@@ -25,7 +27,7 @@ pub use volume::{CreateVolume, NewBrick, check_new_volume, check_nodes_of_sets};
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
-use crate::volume_spec::{READ_CHECK, READ_WITHOUT_LEASE, SET_OPTIONS};
+use crate::volume_spec::{MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS};
 use serde::{Deserialize, Serialize};
 
 /// A change of the cluster state.
@@ -137,6 +139,8 @@ pub enum Command {
         /// The time of the sender, in milliseconds since 1970.
         now_ms: u64,
     },
+    /// A step of add-brick, rebalance or remove-brick.
+    Resize(Resize),
 }
 
 impl Command {
@@ -144,6 +148,12 @@ impl Command {
     /// supports less would not know it.
     pub fn needs_version(&self) -> u32 {
         match self {
+            Command::Resize(_) => 6,
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if key == MIN_FREE_DISK || key == REBALANCE_THROTTLE =>
+            {
+                6
+            }
             Command::AddClient(_) | Command::RenewClient(_) | Command::RemoveClient { .. } => 2,
             // What lies on several bricks, and so all that is said of sets.
             Command::CreateVolume(create) if create.replica > 1 => 3,
@@ -195,6 +205,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::RenewBrick(at) => replace::renew(&mut next, at)?,
         Command::GiveUpCreate { .. } => return Err(Refusal::GivenUp),
         Command::DropEnded { now_ms } => drop_ended(&mut next, *now_ms),
+        Command::Resize(resize) => elastic::apply(&mut next, resize)?,
     }
     next.applied += 1;
     Ok(next)

@@ -1,6 +1,7 @@
 //! Why a command is refused: one line for people, with what is wrong and what to do.
 
 use crate::cluster::address::BadAddress;
+use crate::cluster::command::elastic::ResizeRefusal;
 use crate::cluster::command::set::SETS_PER_COMMAND_MAX;
 use crate::cluster::state::{
     ADDRESSES_MAX, CLIENT_CERTIFICATES_MAX, CLIENTS_MAX, NODES_MAX, REVOKED_MAX, TOKENS_MAX, VOLUMES_MAX,
@@ -15,6 +16,9 @@ pub enum Refusal {
     /// A create that was interrupted and given up.
     #[error("the create was interrupted and given up: nothing of it is left, give it again")]
     GivenUp,
+    /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
+    #[error(transparent)]
+    Resize(#[from] ResizeRefusal),
     /// The name cannot be a volume's.
     #[error("'{0}' cannot name a volume: give 1 to 64 letters, digits, '_' or '-', not starting with '-'")]
     BadVolumeName(String),

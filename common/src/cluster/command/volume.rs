@@ -149,9 +149,9 @@ fn check_lease_is_free(volume: &VolumeState, key: &str) -> Result<(), Refusal> {
 }
 
 /// What options say of the sets themselves.
-fn follow_options(volume: &mut VolumeState) {
+pub(super) fn follow_options(volume: &mut VolumeState) {
     let least = volume.map.options.get(MIN_IN_SYNC).and_then(|value| volume_spec::parse_min_in_sync(value));
-    for set in volume.map.sets.iter_mut().filter(|set| set.least != least) {
+    for set in volume.map.sets.iter_mut().filter(|set| set.least != least && !set.is_retired()) {
         let mut next = apply_least(set, least);
         // Who leaves was held before, and so noted: the time is known.
         note_left(set, &mut next, None, 0);
@@ -192,6 +192,31 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume) -> Result<
         return Err(Refusal::IdUsed(create.id.to_string()));
     }
     check_bricks(state, create)?;
+    let (sets, weights) = new_sets(state, create, 0);
+    let map = VolumeMap {
+        cluster: state.cluster,
+        id: create.id,
+        name: create.name.clone(),
+        root_home: SetId(0),
+        sets,
+        layout: Layout::first(&weights),
+        options: BTreeMap::new(),
+        elastic: None,
+    };
+    let volume = VolumeState {
+        map,
+        replica: create.replica,
+        stripe: create.stripe,
+        started: false,
+        force: create.force,
+        progress: None,
+    };
+    state.volumes.insert(create.name.clone(), Arc::new(volume));
+    Ok(())
+}
+
+/// The replica sets that new bricks form, numbered from `first`, with their weights.
+pub(super) fn new_sets(state: &ClusterState, create: &CreateVolume, first: usize) -> (Vec<SetMap>, Vec<u64>) {
     let members: Vec<MemberMap> = create
         .bricks
         .iter()
@@ -208,23 +233,11 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume) -> Result<
         members.chunks(replica).map(|set| set.iter().map(|member| member.node).collect()).collect();
     let leaders = choose_primaries(&nodes);
     let sets = members.chunks(replica).zip(leaders).enumerate();
-    let sets = sets.map(|(i, (members, leader))| SetMap::led_by(SetId(i as u16), members.to_vec(), leader));
+    let sets = sets.map(|(i, (members, leader))| SetMap::led_by(SetId((first + i) as u16), members.to_vec(), leader));
     // A set holds what its smallest brick holds.
     let weights: Vec<u64> =
         create.bricks.chunks(replica).map(|set| set.iter().map(|brick| brick.weight).min().unwrap_or(1)).collect();
-    let map = VolumeMap {
-        cluster: state.cluster,
-        id: create.id,
-        name: create.name.clone(),
-        root_home: SetId(0),
-        sets: sets.collect(),
-        layout: Layout::first(&weights),
-        options: BTreeMap::new(),
-    };
-    let volume =
-        VolumeState { map, replica: create.replica, stripe: create.stripe, started: false, force: create.force };
-    state.volumes.insert(create.name.clone(), Arc::new(volume));
-    Ok(())
+    (sets.collect(), weights)
 }
 
 /// Checks a new brick against the nodes and the bricks that there are; what people call it.
@@ -249,7 +262,7 @@ pub(super) fn check_new_brick(state: &ClusterState, new: &NewBrick) -> Result<St
     Ok(shown)
 }
 
-fn check_bricks(state: &ClusterState, create: &CreateVolume) -> Result<(), Refusal> {
+pub(super) fn check_bricks(state: &ClusterState, create: &CreateVolume) -> Result<(), Refusal> {
     for (i, new) in create.bricks.iter().enumerate() {
         let shown = check_new_brick(state, new)?;
         for other in &create.bricks[..i] {

@@ -42,6 +42,7 @@ fn map(brick: &Path) -> VolumeMap {
         sets: vec![SetMap::first(SetId(0), vec![member(1), member(2)])],
         layout: Layout::first(&[1]),
         options: BTreeMap::from([("read-only".to_owned(), "on".to_owned())]),
+        elastic: None,
     }
 }
 

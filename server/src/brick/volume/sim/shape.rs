@@ -40,6 +40,7 @@ pub fn volume_map(shape: &Shape) -> VolumeMap {
         sets: shape.node_of.iter().enumerate().map(set).collect(),
         layout: Layout::first(&vec![1; shape.node_of.len()]),
         options: BTreeMap::new(),
+        elastic: None,
     }
 }
 

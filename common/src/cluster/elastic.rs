@@ -1,0 +1,279 @@
+//! The state of a volume that grows, rebalances or shrinks. `docs/internals/rebalance.md` describes the protocol.
+//!
+//! ```text
+//! layout change:  Preparing --all sets--> Frozen --all sets--> Sweeping --all sets--> (none)
+//!                     ^                     |   the new layout
+//!                     +------ too slow -----+   takes effect here
+//!
+//! run:  Running <--> Paused        Running --all sources--> Completed | Failed
+//!          +-----------+--> Stopping --all sets--> Stopped
+//! ```
+//!
+//! No node coordinates either of them. The primary of each set does the work of the current step and acknowledges it
+//! through Raft, and the last acknowledgement starts the next step. Files move only while no layout change is under way.
+
+use crate::cluster::map::{SetMap, VolumeMap};
+use crate::ids::SetId;
+use crate::layout::generation::Layout;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most sets that a volume can ever have had. The id of a removed set is not used again.
+pub const SET_IDS_MAX: usize = 1024;
+/// Most skipped or lost objects that the cluster state lists for one volume. The node's log names every one.
+pub const LISTED_MAX: usize = 1000;
+/// Longest path or reason of a listed object, in bytes.
+pub const LISTED_TEXT_MAX_BYTES: usize = 512;
+
+/// The part of a volume's map that appears with its first add-brick, rebalance or remove-brick, and then stays.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Elastic {
+    /// The capacity of each set, by set id.
+    pub weights: Vec<u64>,
+    /// Numbers the steps that sets acknowledge, so that a late acknowledgement counts for no other step.
+    pub step: u64,
+    /// The sets that have acknowledged the current step.
+    pub done: BTreeSet<SetId>,
+    /// The layout change that is under way.
+    pub change: Option<LayoutChange>,
+    /// The current or the last run.
+    pub run: Option<Run>,
+}
+
+/// A change of the layout.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LayoutChange {
+    /// How far it has come.
+    pub phase: Phase,
+    /// The layout that is not in force: the next one before `Sweeping`, and the previous one during it.
+    pub other: Layout,
+    /// The root directory's home under the next layout.
+    pub root_home: SetId,
+    /// How often the freeze took too long and was lifted.
+    pub thaws: u32,
+    /// Sets were given up by force, so objects may have lost their directories.
+    pub is_after_loss: bool,
+}
+
+/// The phase of a layout change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// Each set shows that it is up and flushes its disk, which keeps the freeze short.
+    Preparing,
+    /// Name operations wait until each set has ended its transactions.
+    Frozen,
+    /// The new layout is in force. Each set tells the new owners of its names about them.
+    Sweeping,
+}
+
+/// A rebalance, or the draining of sets that are to be removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Run {
+    /// Counts the runs of the volume, from 1.
+    pub id: u64,
+    /// The sets to drain. Empty for a rebalance.
+    pub leaving: BTreeSet<SetId>,
+    /// Its state.
+    pub state: RunState,
+}
+
+/// The state of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    /// Files move, as soon as no layout change is under way.
+    Running,
+    /// No further move starts.
+    Paused,
+    /// The operator has stopped it, and moves that were under way are ending.
+    Stopping,
+    /// It was stopped.
+    Stopped,
+    /// Every source set has finished.
+    Completed,
+    /// A leaving set has objects that cannot move.
+    Failed,
+}
+
+/// What a run has done. Kept apart from the map, so that progress reports are not sent to every client.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// When the run was started, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// When it ended, or when the last report came.
+    pub updated_ms: u64,
+    /// By source set.
+    pub sets: BTreeMap<SetId, SetProgress>,
+}
+
+/// What one source set has done.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SetProgress {
+    /// What earlier workers moved, before a restart, a failover or a pause.
+    pub earlier: Amount,
+    /// The last report of the current worker.
+    pub report: Report,
+}
+
+/// A number of objects and their allocated bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Amount {
+    /// Files, symbolic links, special files and directories.
+    pub files: u64,
+    /// Bytes.
+    pub bytes: u64,
+}
+
+/// The progress of the worker that moves the objects of one set.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// A random number that identifies the worker.
+    pub worker: u64,
+    /// What this worker has moved.
+    pub moved: Amount,
+    /// What is still to move, as far as it knows.
+    pub left: Amount,
+    /// Its recent rate in bytes per second.
+    pub bytes_per_second: u64,
+    /// Its recent rate in objects per second.
+    pub files_per_second: u64,
+    /// How many objects it has skipped.
+    pub skipped_count: u64,
+    /// The first of them.
+    pub skipped: Vec<Skipped>,
+    /// It has given up on a leaving set that is not empty.
+    pub has_failed: bool,
+}
+
+/// An object that did not move, or was lost with its set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Skipped {
+    /// Its path in the volume, or its gfid if it has no name.
+    pub path: String,
+    /// Why.
+    pub reason: String,
+}
+
+/// What a set would move under a layout: its part of `plan`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Survey {
+    /// Size of the set's file system, in bytes.
+    pub total_bytes: u64,
+    /// Bytes that are available on it.
+    pub available_bytes: u64,
+    /// Everything that is homed on the set.
+    pub stored: Amount,
+    /// What would move, by destination.
+    pub moves: BTreeMap<SetId, Amount>,
+    /// Files with several names that a rebalance leaves where they are.
+    pub hard_linked: u64,
+}
+
+impl std::ops::AddAssign for Amount {
+    fn add_assign(&mut self, other: Amount) {
+        self.files = self.files.saturating_add(other.files);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
+impl SetProgress {
+    /// What all workers of the set have moved.
+    pub fn moved(&self) -> Amount {
+        let mut sum = self.earlier;
+        sum += self.report.moved;
+        sum
+    }
+}
+
+impl Run {
+    /// Whether objects may be on their way from one set to another.
+    pub fn is_active(&self) -> bool {
+        matches!(self.state, RunState::Running | RunState::Paused | RunState::Stopping)
+    }
+
+    /// Whether it keeps its sets out of the layout: from `start` until `stop` or `commit`.
+    pub fn is_removal(&self) -> bool {
+        !self.leaving.is_empty() && self.state != RunState::Stopped
+    }
+}
+
+impl SetMap {
+    /// Whether remove-brick has removed the set. It keeps its place in the map, without members.
+    pub fn is_retired(&self) -> bool {
+        self.members.is_empty()
+    }
+}
+
+impl VolumeMap {
+    /// The sets that have not been removed.
+    pub fn live_sets(&self) -> impl Iterator<Item = &SetMap> {
+        self.sets.iter().filter(|set| !set.is_retired())
+    }
+
+    /// Whether this set has been removed.
+    pub fn is_retired(&self, set: SetId) -> bool {
+        self.sets.get(usize::from(set.0)).is_some_and(SetMap::is_retired)
+    }
+
+    /// The layout change that is under way.
+    pub fn layout_change(&self) -> Option<&LayoutChange> {
+        self.elastic.as_ref()?.change.as_ref()
+    }
+
+    /// The current or the last run.
+    pub fn run(&self) -> Option<&Run> {
+        self.elastic.as_ref()?.run.as_ref()
+    }
+
+    /// Whether name operations have to wait.
+    pub fn is_frozen(&self) -> bool {
+        self.layout_change().is_some_and(|change| change.phase == Phase::Frozen)
+    }
+
+    /// The previous layout, while its owners may know names that the present owners do not.
+    pub fn previous_layout(&self) -> Option<&Layout> {
+        self.layout_change().filter(|change| change.phase == Phase::Sweeping).map(|change| &change.other)
+    }
+
+    /// Whether an object may have another home than it once had.
+    pub fn has_moves(&self) -> bool {
+        self.run().is_some()
+    }
+
+    /// Whether objects may be changing their homes, which a directory listing has to allow for.
+    pub fn is_moving(&self) -> bool {
+        self.run().is_some_and(Run::is_active)
+    }
+
+    /// Whether remove-brick is emptying this set.
+    pub fn is_leaving(&self, set: SetId) -> bool {
+        self.run().is_some_and(|run| run.is_removal() && run.leaving.contains(&set))
+    }
+
+    /// The layout that the volume will have once the layout change under way, if any, has taken effect.
+    pub fn coming_layout(&self) -> &Layout {
+        self.layout_change().filter(|change| change.phase != Phase::Sweeping).map_or(&self.layout, |it| &it.other)
+    }
+
+    /// The layout that the volume would have without these sets.
+    pub fn layout_without(&self, weights: &[u64], leaving: &BTreeSet<SetId>) -> Layout {
+        let weight = |(set, weight): (&SetMap, &u64)| match set.is_retired() || leaving.contains(&set.id) {
+            true => 0,
+            false => (*weight).max(1),
+        };
+        self.layout.spread(&self.sets.iter().zip(weights).map(weight).collect::<Vec<u64>>())
+    }
+
+    /// The sets whose acknowledgement the current step still needs. Empty if nothing is under way.
+    pub fn awaited_sets(&self) -> Vec<SetId> {
+        let Some(elastic) = &self.elastic else { return Vec::new() };
+        let takes_part = |set: &SetId| match (&elastic.change, &elastic.run) {
+            (Some(_), _) => true,
+            (None, Some(run)) if run.state == RunState::Stopping => true,
+            (None, Some(run)) => run.is_active() && (run.leaving.is_empty() || run.leaving.contains(set)),
+            (None, None) => false,
+        };
+        self.live_sets().map(|set| set.id).filter(|set| takes_part(set) && !elastic.done.contains(set)).collect()
+    }
+}
