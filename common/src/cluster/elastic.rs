@@ -51,8 +51,6 @@ pub struct LayoutChange {
     pub root_home: SetId,
     /// How often the freeze took too long and was lifted.
     pub thaws: u32,
-    /// Sets were given up by force, so objects may have lost their directories.
-    pub is_after_loss: bool,
 }
 
 /// The phase of a layout change.
@@ -76,6 +74,8 @@ pub struct Run {
     pub leaving: BTreeSet<SetId>,
     /// Its state.
     pub state: RunState,
+    /// It is the repair that follows `remove-brick force`. It moves nothing, and goes from `Stopping` to `Stopped`.
+    pub is_forced: bool,
 }
 
 /// The state of a run.
@@ -153,6 +153,19 @@ pub struct Skipped {
     pub path: String,
     /// Why.
     pub reason: String,
+}
+
+/// What the primary of a set says about it when asked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SetFacts {
+    /// Size of the primary's file system, in bytes.
+    pub total_bytes: u64,
+    /// Bytes that are available on the fullest replica.
+    pub available_bytes: u64,
+    /// Mounts connected to the primary's node that are too old to follow a layout change.
+    pub old_mounts: u64,
+    /// The device number of the primary's file system, which tells bricks of one node that share their space.
+    pub device: u64,
 }
 
 /// What a set would move under a layout: its part of `plan`.
@@ -244,6 +257,11 @@ impl VolumeMap {
     /// Whether objects may be changing their homes, which a directory listing has to allow for.
     pub fn is_moving(&self) -> bool {
         self.run().is_some_and(Run::is_active)
+    }
+
+    /// Whether the volume is being repaired after `remove-brick force`.
+    pub fn is_after_loss(&self) -> bool {
+        self.run().is_some_and(|run| run.is_forced && run.is_active())
     }
 
     /// Whether remove-brick is emptying this set.

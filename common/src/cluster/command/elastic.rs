@@ -183,19 +183,19 @@ fn add_sets(
     elastic_of(map, weights)?.weights.extend(added_weights);
     map.sets.extend(sets);
     follow_options(volume);
-    begin_change(&mut volume.map, false);
+    begin_change(&mut volume.map);
     Ok(())
 }
 
 /// Starts the change to the layout that the weights call for, without the sets that are leaving.
-fn begin_change(map: &mut VolumeMap, is_after_loss: bool) {
+fn begin_change(map: &mut VolumeMap) {
     let leaving: BTreeSet<SetId> = map.sets.iter().map(|set| set.id).filter(|set| map.is_leaving(*set)).collect();
     let Some(elastic) = &map.elastic else { return };
     let other = map.layout_without(&elastic.weights, &leaving);
     let staying = || map.live_sets().map(|set| set.id).filter(|set| !leaving.contains(set));
     let root_home = staying().find(|set| *set == map.root_home).or_else(|| staying().next()).unwrap_or(map.root_home);
     if let Some(elastic) = &mut map.elastic {
-        elastic.change = Some(LayoutChange { phase: Phase::Preparing, other, root_home, thaws: 0, is_after_loss });
+        elastic.change = Some(LayoutChange { phase: Phase::Preparing, other, root_home, thaws: 0 });
         elastic.next_step();
     }
 }
@@ -212,7 +212,7 @@ fn start(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], n
     }
     begin_run(volume, leaving, weights, now_ms)?;
     if !is_again && !leaving.is_empty() {
-        begin_change(&mut volume.map, false);
+        begin_change(&mut volume.map);
     }
     Ok(())
 }
@@ -220,7 +220,7 @@ fn start(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], n
 fn begin_run(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], now_ms: u64) -> Result<(), Refusal> {
     let elastic = elastic_of(&mut volume.map, weights)?;
     let id = elastic.run.as_ref().map_or(1, |run| run.id + 1);
-    elastic.run = Some(Run { id, leaving: leaving.clone(), state: RunState::Running });
+    elastic.run = Some(Run { id, leaving: leaving.clone(), state: RunState::Running, is_forced: false });
     if elastic.change.is_none() {
         elastic.next_step();
     }
@@ -279,12 +279,11 @@ fn force(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], n
     let map = &mut volume.map;
     retire(map, leaving);
     // Moves between the other sets may be under way. The run counts as active until they have ended.
-    run_mut(map).into_iter().for_each(|run| run.state = RunState::Stopping);
+    run_mut(map).into_iter().for_each(|run| (run.state, run.is_forced) = (RunState::Stopping, true));
     if map.previous_layout().is_none() {
-        begin_change(map, true);
+        begin_change(map);
     } else if let Some(elastic) = &mut map.elastic {
         // The sweep has to end first, because only one previous layout is kept. `advance` then starts the next change.
-        elastic.change.iter_mut().for_each(|change| change.is_after_loss = true);
         elastic.next_step();
     }
     Ok(())
@@ -340,7 +339,7 @@ fn advance(volume: &mut VolumeState) {
     map.layout.generation += 1;
     map.elastic.iter_mut().for_each(Elastic::next_step);
     if gives_slots_back {
-        begin_change(map, false);
+        begin_change(map);
     }
 }
 
@@ -360,7 +359,7 @@ fn advance_change(map: &mut VolumeMap) {
             elastic.change = None;
             // A set was given up during the sweep, and still has a part in the layout.
             if map.is_retired(map.root_home) || map.layout.runs.iter().any(|(_, set)| map.is_retired(*set)) {
-                begin_change(map, true);
+                begin_change(map);
             }
         }
     }
