@@ -43,7 +43,7 @@ pub async fn ask_once(door: &Door, call: &AdminCall, within: Duration) -> anyhow
 
 /// The error for an answer that does not fit the call.
 pub fn unexpected(result: &AdminResult) -> anyhow::Error {
-    anyhow::anyhow!("brickd gave an answer that does not fit: {result:?}")
+    anyhow::anyhow!("brickd sent an unexpected reply: {result:?}")
 }
 
 async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
@@ -58,7 +58,7 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
                 match client.run(request.clone()).await {
                     Ok(reply) => match read_reply(reply.into_inner())? {
                         result if is_finished(&result) => return Ok(result),
-                        _ => anyhow::anyhow!("the node starts anew, and does not answer as a member yet"),
+                        _ => anyhow::anyhow!("the node is restarting and does not answer as a member yet"),
                     },
                     Err(status) => match door.refusal(&status) {
                         Some(refusal) => bail!("{refusal}"),
@@ -73,7 +73,9 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
             Err(error) => error,
         };
         if started.elapsed() > retry_for(call) {
-            return Err(lost.context("no reply came, and whether the command ran is unknown: look before trying again"));
+            return Err(
+                lost.context("no reply arrived, so it is unknown whether the command ran: check before trying again")
+            );
         }
         tokio::time::sleep(RETRY_EVERY).await;
     }
@@ -117,7 +119,8 @@ fn read_reply(reply: AdminReply) -> anyhow::Result<AdminResult> {
     if !reply.ok {
         bail!("{}", reply.error);
     }
-    serde_json::from_slice(&reply.json).context("brickd's answer cannot be read: use the same release of both")
+    serde_json::from_slice(&reply.json)
+        .context("cannot decode the reply from brickd: use the same release of brickctl and brickd")
 }
 
 #[cfg(test)]

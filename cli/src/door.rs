@@ -68,7 +68,7 @@ impl Door {
             Door::Socket(socket) => open_socket(socket, call_timeout).await,
             Door::Host { host, away } => {
                 let channel = tokio::time::timeout(call_timeout, away.connect()).await;
-                let channel = channel.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not answer in time")));
+                let channel = channel.unwrap_or_else(|_| Err(anyhow::anyhow!("the connection timed out")));
                 channel.with_context(|| format!("cannot reach brickd at {host}"))
             }
         }

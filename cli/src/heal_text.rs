@@ -11,11 +11,7 @@ const BAR: usize = 30;
 
 /// What is left to be healed.
 pub fn describe_info(info: &HealInfo) -> String {
-    let health = if info.healthy {
-        "every brick is in sync, nothing is left to be healed"
-    } else {
-        not_healthy(info.may_be_old)
-    };
+    let health = if info.healthy { "every brick is in sync, nothing to heal" } else { not_healthy(info.may_be_old) };
     let mut text = format!("Volume {}: {health}\n", info.volume);
     let heading = ["SET", "BRICK", "STATE", "NAMES", "OBJECTS", "DATA", "DONE", "TIME LEFT"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
@@ -29,13 +25,12 @@ pub fn describe_info(info: &HealInfo) -> String {
         }
         for file in &set.undecided {
             let file = describe_difference(file);
-            let _ = writeln!(text, "set {}: not read until somebody has decided which copy is right: {file}", set.set);
+            let _ = writeln!(text, "set {}: unreadable until an operator chooses the correct replica: {file}", set.set);
         }
         if !set.undecided.is_empty() {
             let _ = writeln!(
                 text,
-                "set {}: look at the copies on their bricks; 'brickctl volume heal {} full' goes on with those of the brick \
-                 that leads",
+                "set {}: inspect the file on each brick; 'brickctl volume heal {} full' keeps the primary's version",
                 set.set, info.volume
             );
         }
@@ -56,7 +51,7 @@ pub fn describe_info(info: &HealInfo) -> String {
 
 fn state_of(member: &MemberHeal) -> &'static str {
     match member.state.as_str() {
-        "in_sync" if member.is_primary => "in sync, leads",
+        "in_sync" if member.is_primary => "in sync, primary",
         "in_sync" => "in sync",
         "held" => "held",
         "catching_up" => "catching up",
@@ -102,9 +97,9 @@ pub fn describe_compare(report: &CompareReport) -> String {
     let count: u64 = report.sets.iter().map(|set| set.differences_count).sum();
     let healed: u64 = report.sets.iter().map(|set| set.healed_count).sum();
     let mut text = match (report.equal, count) {
-        (true, 0) => format!("Volume {}: all copies are equal\n", report.volume),
-        (true, _) => format!("Volume {}: {healed} differences are healed, all copies are equal\n", report.volume),
-        (false, 0) => format!("Volume {}: no difference was found, but not all copies were compared\n", report.volume),
+        (true, 0) => format!("Volume {}: all replicas are identical\n", report.volume),
+        (true, _) => format!("Volume {}: {healed} differences healed, all replicas are identical\n", report.volume),
+        (false, 0) => format!("Volume {}: no difference found, but not all replicas were compared\n", report.volume),
         (false, _) => format!("Volume {}: {count} differences, {healed} of them healed\n", report.volume),
     };
     for set in &report.sets {
@@ -118,7 +113,7 @@ pub fn describe_compare(report: &CompareReport) -> String {
         }
         let more = set.differences_count.saturating_sub(set.differences.len() as u64);
         if more > 0 {
-            let _ = writeln!(text, "set {}: and {more} differences more", set.set);
+            let _ = writeln!(text, "set {}: and {more} more differences", set.set);
         }
     }
     text
@@ -179,11 +174,11 @@ mod tests {
         let set = SetHeal { set: SetId(1), state: "degraded".into(), note, members, undecided };
         let text = describe_info(&HealInfo { volume: "v".into(), healthy: false, may_be_old: false, sets: vec![set] });
         assert!(text.contains("1    n2:/b  catching up (healing)  3      2        2.0 KiB  40%   1.5 s\n"), "{text}");
-        assert!(text.contains("set 1: n2:/b is catching up since 1970-01-01 00:00:00 UTC: lost: nobody"), "{text}");
+        assert!(text.contains("set 1: n2:/b is catching up since 1970-01-01 00:00:00 UTC: lost: its node"), "{text}");
         assert!(text.contains("last failure at 1970-01-01 00:00:00 UTC: no room\n"), "{text}");
         assert!(text.contains("set 1: its primary changes\n"), "{text}");
-        assert!(text.contains("is right: /a: contents: 5 bytes on n1:/b, 6 bytes on n2:/b\n"), "{text}");
-        assert!(text.contains("'brickctl volume heal v full' goes on with those of the brick that leads\n"), "{text}");
+        assert!(text.contains("replica: /a: contents: 5 bytes on n1:/b, 6 bytes on n2:/b\n"), "{text}");
+        assert!(text.contains("'brickctl volume heal v full' keeps the primary's version\n"), "{text}");
     }
 
     #[test]
@@ -208,7 +203,7 @@ mod tests {
         let text = describe_compare(&CompareReport { volume: "v".into(), equal: false, sets: vec![set] });
         assert!(text.starts_with("Volume v: 3 differences, 0 of them healed\n"), "{text}");
         assert!(text.contains("set 0: /a: mode: 0644 on n1:/b, 0600 on n2:/b\n"), "{text}");
-        assert!(text.ends_with("set 0: and 2 differences more\n"), "{text}");
+        assert!(text.ends_with("set 0: and 2 more differences\n"), "{text}");
     }
 
     #[test]

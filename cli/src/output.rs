@@ -25,7 +25,11 @@ pub fn write_to_reader(text: &str) -> anyhow::Result<bool> {
 
 /// What a report says of what it does not call healthy.
 pub fn not_healthy(may_be_old: bool) -> &'static str {
-    if may_be_old { "health unknown (no leader has confirmed what this node knows: ask again)" } else { "not healthy" }
+    if may_be_old {
+        "health unknown (no Raft leader has confirmed this node's state: try again)"
+    } else {
+        "not healthy"
+    }
 }
 
 /// Prints that a change was made.
@@ -72,7 +76,7 @@ pub fn confirm(global: &Global, question: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(UsageError(format!("{question} Standard input is no terminal to ask on: give -y")).into());
+        return Err(UsageError(format!("{question} Standard input is not a terminal: confirm with -y")).into());
     }
     eprint!("{question} (y/N) ");
     let mut answer = String::new();

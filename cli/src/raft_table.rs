@@ -13,7 +13,7 @@ pub fn describe_raft(report: &RaftReport) -> String {
     let mut text = table(&rows);
     for node in &report.nodes {
         if let Some(fault) = node.raft.as_ref().and_then(|raft| raft.fault.as_ref()) {
-            text.push_str(&format!("{}: its Raft member has ended: {fault}\n", node.name));
+            text.push_str(&format!("{}: Raft has stopped: {fault}\n", node.name));
         }
     }
     text
@@ -48,9 +48,8 @@ pub fn describe_no_majority(no_majority: Option<&NoMajority>) -> String {
     let since = since_ms.map_or_else(String::new, |since_ms| format!(" since {}", date(since_ms)));
     let (there, missing) = (voters - missing.len(), missing.join(", "));
     format!(
-        "No majority{since}: {there} of {voters} voters can be reached, {needed} have to be; missing: {missing}\n\
-         Meanwhile: {stands_still}\n\
-         What to do: {to_do}\n"
+        "No majority{since}: {there} of {voters} voters are reachable, {needed} are needed; missing: \
+         {missing}\nImpact: {stands_still}\nWhat to do: {to_do}\n"
     )
 }
 
@@ -77,12 +76,12 @@ fn describe_change(name: &str, before: &RaftMemberReport, now: &RaftMemberReport
     let term = now.term;
     if (before.role, before.term) != (now.role, term) {
         return match now.role {
-            RaftRole::Candidate => Some(format!("{name} asks for votes in term {term}")),
+            RaftRole::Candidate => Some(format!("{name} starts an election in term {term}")),
             RaftRole::Leader => Some(format!("{name} leads in term {term}")),
-            RaftRole::Stopped => Some(format!("the Raft member of {name} has ended")),
-            RaftRole::Learner if before.role != now.role => Some(format!("{name} has no vote now")),
-            RaftRole::Follower if before.role == RaftRole::Leader => Some(format!("{name} leads no longer")),
-            RaftRole::Follower if before.role == RaftRole::Learner => Some(format!("{name} has a vote now")),
+            RaftRole::Stopped => Some(format!("Raft has stopped on {name}")),
+            RaftRole::Learner if before.role != now.role => Some(format!("{name} is no longer a voter")),
+            RaftRole::Follower if before.role == RaftRole::Leader => Some(format!("{name} is no longer the leader")),
+            RaftRole::Follower if before.role == RaftRole::Learner => Some(format!("{name} is now a voter")),
             RaftRole::Follower | RaftRole::Learner => now.voted_for.as_ref().map_or_else(
                 || Some(format!("{name} is in term {term}")),
                 |vote| Some(format!("{name} votes for {vote} in term {term}")),
@@ -91,8 +90,8 @@ fn describe_change(name: &str, before: &RaftMemberReport, now: &RaftMemberReport
     }
     match (&before.leader, &now.leader) {
         (before, Some(leader)) if before.as_ref() != Some(leader) => Some(format!("{name} follows {leader}")),
-        (Some(leader), None) if leader == name => Some(format!("{name} is not answered by a majority")),
-        (Some(leader), None) => Some(format!("{name} knows no leader, it was {leader}")),
+        (Some(leader), None) if leader == name => Some(format!("{name} has lost contact with the majority")),
+        (Some(leader), None) => Some(format!("{name} has no leader; the last one was {leader}")),
         _ => None,
     }
 }
@@ -148,7 +147,7 @@ mod tests {
         let ended =
             RaftMemberReport { role: RaftRole::Stopped, fault: Some("disk full".to_owned()), ..follower(2, "node-2") };
         let text = describe_raft(&RaftReport { nodes: vec![node("node-1", ended)] });
-        assert!(text.ends_with("node-1: its Raft member has ended: disk full\n"), "{text}");
+        assert!(text.ends_with("node-1: Raft has stopped: disk full\n"), "{text}");
     }
 
     #[test]
@@ -175,7 +174,7 @@ mod tests {
         let told: Vec<String> = looks.windows(2).flat_map(|pair| describe_changes(&pair[0], &pair[1])).collect();
         let expected = [
             "node-1 does not answer",
-            "node-2 asks for votes in term 2",
+            "node-2 starts an election in term 2",
             "node-2 leads in term 2",
             "node-3 votes for node-2 in term 2",
             "node-1 answers again",
@@ -186,6 +185,6 @@ mod tests {
         let cut = RaftMemberReport { leader: None, ..leader(2, "node-2") };
         let cut = RaftReport { nodes: vec![node("node-2", cut)] };
         let lines = describe_changes(&looks[4], &cut);
-        assert_eq!(lines, ["node-2 is not answered by a majority", "node-1 is gone", "node-3 is gone"]);
+        assert_eq!(lines, ["node-2 has lost contact with the majority", "node-1 is gone", "node-3 is gone"]);
     }
 }

@@ -61,14 +61,10 @@ pub fn describe_status(status: &VolumeStatus) -> String {
             let _ = writeln!(text, "{}:{}: {error}", brick.node, brick.path);
         }
         if let Some(left) = brick.left {
-            let _ = writeln!(
-                text,
-                "{}:{}: {left} objects, names and pieces of data are left to copy",
-                brick.node, brick.path
-            );
+            let _ = writeln!(text, "{}:{}: {left} objects, names and data ranges left to copy", brick.node, brick.path);
         }
         if brick.mending {
-            let _ = writeln!(text, "{}:{}: is looked through after a loss of power", brick.node, brick.path);
+            let _ = writeln!(text, "{}:{}: recovery scan in progress after a power loss", brick.node, brick.path);
         }
         for damage in &brick.damage {
             let _ = writeln!(text, "{}:{}: damaged: {damage}", brick.node, brick.path);
@@ -95,12 +91,13 @@ fn describe_sets(sets: &[SetReport]) -> String {
     }));
     let mut text = table(&rows);
     for set in sets {
-        let held = "is held: the set takes no changes until it is back, or another brick has caught up";
+        let held = "is held: the set accepts no changes until it is back or another brick has caught up";
         for (left, what) in [(&set.held, held), (&set.catching_up, "is catching up"), (&set.out, "is out")] {
             left.iter().for_each(|left| text.push_str(&describe_left(set, left, what)));
         }
         for brick in &set.waits_for {
-            let _ = writeln!(text, "set {}: waits until {brick} is back, or a majority that lets it go", set.set);
+            let _ =
+                writeln!(text, "set {}: blocked until {brick} is back or a majority of voters can remove it", set.set);
         }
         if let Some(to_do) = &set.to_do {
             let _ = writeln!(text, "set {}: {to_do}", set.set);
@@ -108,18 +105,13 @@ fn describe_sets(sets: &[SetReport]) -> String {
         if let Some(replacing) = &set.replacing {
             let ReplaceReport { old, new, state, since_ms } = replacing;
             let what = match state.as_str() {
-                "waiting" => "waits for its node, or for the brick that leads",
+                "waiting" => "is waiting for its node or for the primary",
                 _ => "is catching up",
             };
-            let _ =
-                writeln!(text, "set {}: {new} takes the place of {old} since {}: it {what}", set.set, date(*since_ms));
+            let _ = writeln!(text, "set {}: {new} is replacing {old} since {}: it {what}", set.set, date(*since_ms));
         }
         if let Some(reset) = &set.last_reset {
-            let _ = writeln!(
-                text,
-                "set {}: went on with {} alone in epoch {}, by a reset",
-                set.set, reset.from, reset.epoch
-            );
+            let _ = writeln!(text, "set {}: was reset to the data of {} in epoch {}", set.set, reset.from, reset.epoch);
         }
     }
     text
@@ -166,20 +158,17 @@ mod tests {
         };
         let text = describe_status(&status);
         assert!(text.contains("1    degraded  7      n1:/b    1 of 2   0            1\n"), "{text}");
-        let line = "set 1: n2:/b is out since 1970-01-01 00:00:00 UTC (epoch 7): lost: nobody reached it\n";
+        let line = "set 1: n2:/b is out since 1970-01-01 00:00:00 UTC (epoch 7): lost: its node was unreachable\n";
         assert!(text.ends_with(line), "{text}");
         let replacing =
             ReplaceReport { old: "n2:/b".into(), new: "n3:/b".into(), state: "catching_up".into(), since_ms: 0 };
         let text = describe_sets(&[SetReport { replacing: Some(replacing), ..set.clone() }]);
-        assert!(
-            text.contains("n3:/b takes the place of n2:/b since 1970-01-01 00:00:00 UTC: it is catching up"),
-            "{text}"
-        );
+        assert!(text.contains("n3:/b is replacing n2:/b since 1970-01-01 00:00:00 UTC: it is catching up"), "{text}");
         let held = LeftReport { brick: "n1:/b".into(), reason: LeftReason::Failed, since_ms: None, epoch: 8 };
         let mut set = SetReport { held: vec![held], ..set };
         set.advise("vol");
         let text = describe_sets(&[set]);
-        assert!(text.contains("0 of 2") && text.contains("n1:/b is held: the set takes no changes"), "{text}");
+        assert!(text.contains("0 of 2") && text.contains("n1:/b is held: the set accepts no changes"), "{text}");
         assert!(text.contains("'brickctl volume reset-set vol 1 --from NODE:/PATH --accept-loss'"), "{text}");
     }
 

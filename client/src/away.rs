@@ -125,7 +125,7 @@ impl Keys {
         }
         let bundle = read(&self.file)?;
         if bundle.who().id != self.credentials.identity().who().id {
-            bail!("{} is another client's by now", self.file.display());
+            bail!("{} now belongs to another client", self.file.display());
         }
         let found = identity_of(&bundle)?;
         let is_due = found.wants_renewal(SystemTime::now());
@@ -149,7 +149,7 @@ impl Keys {
     fn ask(&self, addresses: Vec<String>, request: &str) -> anyhow::Result<String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let request = RenewRequest { request: request.to_owned(), ..RenewRequest::default() };
-        let mut last = anyhow::anyhow!("no address of a node is known");
+        let mut last = anyhow::anyhow!("no node address is known");
         for address in addresses {
             let asked = async {
                 let mut client = ClusterClient::new(connect(vec![address], &self.credentials).await?);
@@ -159,7 +159,7 @@ impl Keys {
             match runtime.block_on(async { timeout(RENEW_TIMEOUT, asked).await }) {
                 Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
                 Ok(Err(error)) => last = error,
-                Err(_) => last = anyhow::anyhow!("no node has signed in time"),
+                Err(_) => last = anyhow::anyhow!("no node signed the certificate in time"),
             }
         }
         Err(last)
@@ -177,13 +177,13 @@ async fn connect(addresses: Vec<String>, credentials: &Arc<Credentials>) -> anyh
 }
 
 fn read(file: &Path) -> anyhow::Result<Bundle> {
-    Bundle::read(file)?.with_context(|| format!("{} is not there", file.display()))
+    Bundle::read(file)?.with_context(|| format!("{} does not exist", file.display()))
 }
 
 fn identity_of(bundle: &Bundle) -> anyhow::Result<Identity> {
     let name = &bundle.name;
     bundle.identity(SystemTime::now()).with_context(|| {
-        format!("client '{name}' is not let in any more: remove and add it again with 'brickctl client' on a node")
+        format!("client '{name}' is no longer authorised: remove it and add it again with 'brickctl client' on a node")
     })
 }
 
@@ -199,10 +199,10 @@ pub fn explain(reason: &str) -> String {
         return ConnectError::Removed.to_string();
     }
     if is("CertificateExpired") {
-        return "the node says that this client's certificate has expired: compare the clocks".to_owned();
+        return "the node reports that this client's certificate has expired: compare the clocks".to_owned();
     }
     if is("UnknownCA") || is("UnknownIssuer") {
-        return "the node is of another cluster than this client's bundle".to_owned();
+        return "the node belongs to a different cluster than this client's bundle".to_owned();
     }
     reason.to_owned()
 }

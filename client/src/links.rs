@@ -57,7 +57,7 @@ impl Link {
         let shared = Arc::new(shared);
         let (sender, greeted) = mpsc::channel();
         let theirs = shared.clone();
-        let gone = || ConnectError::Refused("the session ended before it began".into());
+        let gone = || ConnectError::Refused("the session closed during the handshake".into());
         start_thread(move || session::run(&theirs, &sender))?;
         let runtime = greeted.recv().map_err(|_| gone())??;
         Ok(Link { shared, runtime })
@@ -130,7 +130,7 @@ impl Links {
         let mut places = known.len()..LINKS_MAX;
         for node in nodes_of(map).into_iter().filter(|node| !known.contains(&Some(*node))) {
             let Some(place) = places.next() else {
-                tracing::error!(%node, "there are sessions with {LINKS_MAX} nodes already, and none more is begun");
+                tracing::error!(%node, "the limit of {LINKS_MAX} node sessions is reached");
                 break;
             };
             let options = ConnectOptions { target: Target::Beside, ..self.options.clone() };
@@ -174,15 +174,15 @@ impl Links {
         for (set, (before, now)) in changed {
             let node = nodes.get(now.place).copied().flatten().unwrap_or_default();
             let (epoch, is_moved) = (now.epoch, before.place != now.place);
-            tracing::info!(volume = %map.name, set, epoch, %node, is_moved, "a set has got another primary");
+            tracing::info!(volume = %map.name, set, epoch, %node, is_moved, "a set has a new primary");
         }
         let (told, are_same) = (&self.client.told, leads[..] == before[..]);
         let stand_in = choose_stand_in(&all, told, Instant::now()).filter(|_| are_same);
         match (told.stand_in(), stand_in) {
             (None, Some(_)) => tracing::warn!(volume = %map.name,
-                "read-only, and what is read may be old: the node with the only vote is lost, the other one stands in"),
+                "read-only, and reads may be stale: the only voter is unreachable, so the other node serves reads"),
             (Some(_), None) => {
-                tracing::warn!(volume = %map.name, "no node stands in any more: changes are taken again")
+                tracing::warn!(volume = %map.name, "the voter is reachable again: changes are accepted")
             }
             _ => (),
         }

@@ -43,7 +43,7 @@ pub struct Row {
 impl Row {
     /// Of the session of that place, below `LINKS_MAX`.
     pub fn new(numbers: Arc<Numbers>, place: usize) -> Row {
-        assert!(place < LINKS_MAX, "more sessions than numbers are kept for");
+        assert!(place < LINKS_MAX, "too many sessions to track request numbers");
         Row { numbers, place, beside: Vec::new() }
     }
 

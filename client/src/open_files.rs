@@ -29,7 +29,7 @@ pub fn prepare() {
         }
     }
     if let Err(error) = make_table() {
-        tracing::info!("the table of open files will grow by and by: {error}");
+        tracing::info!("cannot preallocate the file descriptor table: {error}");
     }
 }
 

@@ -51,7 +51,7 @@ enum Word {
 
 /// The other side has written what is no record: the session has to end.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the ring in the memory that was lent holds what is no message")]
+#[error("the shared-memory ring holds an invalid message")]
 pub struct Spoiled;
 
 /// A ring's place in shared memory, which is all zero at first.

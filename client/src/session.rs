@@ -229,7 +229,7 @@ async fn greet_beside(shared: &Arc<Shared>) -> Result<Session, ConnectError> {
             let path = shared.told.identity_path();
             let path = path.ok_or_else(|| no_node("this machine has no certificate for it".into()))?;
             let identity = Identity::load_file(&path).map_err(|error| no_node(format!("{error:#}")))?;
-            let identity = identity.ok_or_else(|| no_node(format!("{} is not there", path.display())))?;
+            let identity = identity.ok_or_else(|| no_node(format!("{} does not exist", path.display())))?;
             Credentials::new(identity, Revocations::default())
         }
     };
@@ -264,7 +264,7 @@ async fn greet_over_tls(
         greet_over(shared, channel, Arc::default(), no_node).await
     };
     let greeted = tokio::time::timeout(GREETING_TIMEOUT, connect).await;
-    greeted.unwrap_or_else(|_| Err(no_node("it does not answer in time".into())))
+    greeted.unwrap_or_else(|_| Err(no_node("the connection timed out".into())))
 }
 
 fn endpoint() -> Endpoint {
@@ -293,7 +293,7 @@ async fn greet_over(
     let borrowed = inbox.take(first.descriptor).and_then(|memory| match Borrowed::map(memory) {
         Ok(borrowed) => Some(borrowed),
         Err(error) => {
-            tracing::warn!("the node's memory for data cannot be used: {error}");
+            tracing::warn!("cannot use the node's shared-memory buffer: {error}");
             None
         }
     });
@@ -301,12 +301,12 @@ async fn greet_over(
         Ok(ServerMessage::Welcome(welcome)) => {
             shared.welcomed(&welcome, borrowed)?;
             if !shared.resume() {
-                return Err(no_server("its sets have changed while it was greeted".into()));
+                return Err(no_server("its sets changed during the session handshake".into()));
             }
             Ok(Session { replies, inbox, channel: reused })
         }
         Ok(ServerMessage::Refused(reason)) => Err(ConnectError::Refused(reason)),
-        _ => Err(no_server("it does not greet as a brickd does".into())),
+        _ => Err(no_server("its session handshake is not that of brickd".into())),
     }
 }
 
@@ -361,7 +361,7 @@ fn finish(shared: &Arc<Shared>, mut reply: Reply, file: Option<OwnedFd>) {
         Ok(ServerMessage::FilesVoid) => return shared.void_files(),
         Ok(ServerMessage::News(news)) => {
             if let Err(error) = shared.hear(&news) {
-                tracing::error!("what the node tells of the volume is not understood: {error}");
+                tracing::error!("cannot decode the node's volume update: {error}");
             }
             return;
         }

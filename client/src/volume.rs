@@ -100,7 +100,7 @@ pub enum ConnectError {
     #[error("this client was removed from the cluster")]
     Removed,
     /// The node sent a map that is not understood.
-    #[error("the volume map is not understood: {0}")]
+    #[error("cannot decode the volume map: {0}")]
     BadMap(#[from] serde_json::Error),
     /// This process could not start what it needs.
     #[error("cannot start the session: {0}")]

@@ -69,7 +69,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         key: "atime",
         kind: OptionKind::Choice(&["relatime", "noatime", "strict"]),
         default: "relatime",
-        help: "when a read changes a file's access time",
+        help: "when a read updates a file's access time",
     },
     OptionSpec {
         key: "comment",
@@ -81,7 +81,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         key: LEASE,
         kind: OptionKind::Milliseconds(*LEASE_RANGE_MS.start(), *LEASE_RANGE_MS.end()),
         default: "2000ms",
-        help: "how long a primary may count on a member that it does not hear; the set stands still as long when its node dies",
+        help: "primary lease duration; if a replica's node fails, I/O to its replica set pauses for about this long",
     },
     OptionSpec {
         key: MIN_FREE_DISK,
@@ -93,25 +93,27 @@ pub const OPTIONS: &[OptionSpec] = &[
         key: MIN_IN_SYNC,
         kind: OptionKind::CountOrAuto(REPLICA_MAX),
         default: "auto",
-        help: "the fewest bricks of a set that acknowledge a change; auto is 1 of 2, else more than half",
+        help: "minimum number of in-sync replicas needed to accept a change; auto is 1 for replica 2, otherwise a \
+             majority",
     },
     OptionSpec {
         key: READ_CHECK,
         kind: OptionKind::Choice(&["off", "open", "full"]),
         default: "off",
-        help: "compare the copies of a file when it is opened, or the data of each read too: what differs is not read",
+        help: "compare a file's replicas on open (open) or on every read (full), and never return data from a \
+             diverged replica",
     },
     OptionSpec {
         key: "read-only",
         kind: OptionKind::Switch,
         default: "off",
-        help: "refuse every change of the volume's contents (EROFS)",
+        help: "reject every change to the volume's contents (EROFS)",
     },
     OptionSpec {
         key: READ_WITHOUT_LEASE,
         kind: OptionKind::Switch,
         default: "on",
-        help: "two nodes without a witness: while the voter is lost the other one answers reads, which may be old",
+        help: "in a two-node cluster without a witness, serve possibly stale reads while the only voter is unreachable",
     },
     OptionSpec {
         key: REBALANCE_THROTTLE,
@@ -123,7 +125,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         key: "reserve",
         kind: OptionKind::Percent(RESERVE_MAX_PERCENT),
         default: "1%",
-        help: "share of each brick's file system that new data must leave free",
+        help: "percentage of each brick's file system that new data must leave free",
     },
 ];
 

@@ -29,50 +29,50 @@ const SOCKET_PATH_MAX_BYTES: usize = 107;
 #[derive(Parser, Debug, Default)]
 #[command(name = "brickd", version, after_help = "Try 'brickctl playground start' for a cluster on one machine.")]
 struct Args {
-    /// Directory of this node's state [default: /var/lib/brickfs]
+    /// State directory [default: /var/lib/brickfs]
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
     /// Unix socket to listen on [default: /run/brickfs/brickd.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Name of this node [default: its last name, else the host name]
+    /// Name of this node [default: its stored name, or the host name on first start]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Look for the next call for a moment before sleeping: faster where waking a CPU is slow, as on virtual
-    /// machines; stops by itself where others want the CPU [default: on]
+    /// Busy-poll briefly for the next request before sleeping. This lowers latency on virtual machines and backs
+    /// off when other processes need the CPU [default: on]
     #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new())]
     poll: Option<bool>,
-    /// Niceness of the thread that serves, from -20 to 19: below 0 it goes before the programs that wait for
-    /// it [default: -5 where that is allowed, or the one that brickd was started with]
+    /// Niceness of the file-serving thread, from -20 to 19 [default: -5 if permitted, otherwise the niceness that
+    /// brickd was started with]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     nice: Option<i32>,
-    /// Where other nodes and clients reach this node, over TLS: ADDRESS:PORT, or none for the Unix socket alone
-    /// [default: port 24180 of every address of this machine]
+    /// TLS listener for other nodes and remote clients, or none to use only the Unix socket
+    /// [default: port 24180 on all addresses]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
     listen: Option<String>,
-    /// HOST:PORT that the cluster is told for it; may be given more than once [default: the address to listen on, or
-    /// the one that this machine goes out by]
+    /// Address at which other nodes and clients reach this node; can be repeated [default: the listen address, or
+    /// the source address of the default route]
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Vec<String>,
-    /// Own address that connections to other nodes are made from [default: what the routes say]
+    /// Source address for connections to other nodes [default: chosen by the routing table]
     #[arg(long, value_name = "ADDRESS")]
     connect_from: Option<IpAddr>,
-    /// Be a witness once this node joins a cluster: it votes and has no bricks
+    /// Join as a witness, a node that votes but holds no bricks
     #[arg(long)]
     witness: bool,
-    /// How many seconds the certificates last that this node signs [default: 7776000, which is 90 days]
+    /// Lifetime of the certificates that this node signs [default: 7776000, which is 90 days]
     #[arg(long, value_name = "SECONDS")]
     certificate_life_s: Option<u64>,
-    /// Where programs read metrics, GET /metrics: ADDRESS:PORT, or none. On an address of this machine alone, such as
-    /// 127.0.0.1, in plain HTTP; elsewhere over TLS with the certificate of a node or an administrator [default:
-    /// 127.0.0.1:24181 for a node that listens on port 24180, else none]
+    /// Prometheus endpoint (GET /metrics), or none. A loopback address serves plain HTTP; any other address
+    /// requires TLS with a node or administrator certificate [default:
+    /// 127.0.0.1:24181 if the node listens on port 24180, otherwise none]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
     metrics: Option<String>,
-    /// Settings file with the keys state, socket, node_name, log, poll, nice, listen, advertise, connect_from, witness,
-    /// certificate_life_s, metrics [default: /etc/brickfs/brickd.toml if it exists]
+    /// Configuration file with the keys state, socket, node_name, log, poll, nice, listen, advertise, connect_from,
+    /// witness, certificate_life_s, metrics [default: /etc/brickfs/brickd.toml if it exists]
     #[arg(long, value_name = "TOML")]
     config: Option<PathBuf>,
-    /// What to log: error, warn, info, debug, trace, or a filter such as brickd=debug [default: info]
+    /// Log level (error, warn, info, debug, trace) or a filter such as brickd=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }
@@ -178,7 +178,7 @@ fn merge(args: Args, file: File) -> anyhow::Result<Config> {
         bail!("the socket path {} is longer than {SOCKET_PATH_MAX_BYTES} bytes", config.socket.display());
     }
     if let Some(name) = config.node_name.as_deref().filter(|name| !is_node_name(name)) {
-        bail!("'{name}' cannot name a node: give letters, digits, '.', '_' or '-'");
+        bail!("'{name}' is not a valid node name: use letters, digits, '.', '_' or '-'");
     }
     Ok(config)
 }
@@ -189,7 +189,7 @@ fn parse_listen(text: Option<&str>) -> anyhow::Result<Option<SocketAddr>> {
         Some("none") => Ok(None),
         Some(text) => match text.parse::<SocketAddr>() {
             Ok(address) if address.port() != 0 => Ok(Some(address)),
-            _ => bail!("listen must be ADDRESS:PORT with numbers, as in 192.0.2.1:24180, or none, not '{text}'"),
+            _ => bail!("listen must be a numeric ADDRESS:PORT, such as 192.0.2.1:24180, or none, not '{text}'"),
         },
     }
 }
@@ -197,7 +197,7 @@ fn parse_listen(text: Option<&str>) -> anyhow::Result<Option<SocketAddr>> {
 fn addresses_of(listen: Option<SocketAddr>, advertise: Vec<String>) -> anyhow::Result<Vec<String>> {
     let Some(listen) = listen else {
         if let Some(address) = advertise.first() {
-            bail!("advertise '{address}' is of no use with listen none: nobody could connect");
+            bail!("advertise '{address}' cannot be combined with listen none: nobody could connect");
         }
         return Ok(Vec::new());
     };

@@ -80,7 +80,7 @@ fn serve_until_stopped(config: &Config) -> anyhow::Result<()> {
     rustix::process::umask(rustix::fs::Mode::empty());
     let _lock = lock_state(&config.state)?;
     while serve_once(config)? == End::Rejoined {
-        tracing::info!("starting anew");
+        tracing::info!("restarting");
     }
     tracing::info!("stopped");
     Ok(())
@@ -175,7 +175,7 @@ async fn listen_tcp(address: SocketAddr) -> anyhow::Result<TcpListener> {
         bound => bound,
     };
     listener.with_context(|| {
-        format!("cannot listen on {address} for other nodes: give another --listen, or --listen none to be alone")
+        format!("cannot listen on {address} for other nodes: give another --listen, or --listen none for a single node")
     })
 }
 
@@ -242,11 +242,11 @@ async fn serve(
         let listening = config.listen.map_or_else(|| "none".to_owned(), |address| address.to_string());
         tracing::info!(socket = %config.socket.display(), listen = listening, state = %config.state.display(), "serving");
         let sockets = UnixListenerStream::new(listener).map(|socket| socket.and_then(QuietSocket::new));
-        local.serve_with_incoming(sockets).await.context("the server ended")
+        local.serve_with_incoming(sockets).await.context("the local listener stopped")
     };
     let result = tokio::select! {
         ended = local => ended.map(|()| End::Stopped),
-        ended = run_if_some(remote) => ended.context("the server for other nodes ended").map(|()| End::Stopped),
+        ended = run_if_some(remote) => ended.context("the network listener stopped").map(|()| End::Stopped),
         _ = terminate.recv() => Ok(End::Stopped),
         _ = interrupt.recv() => Ok(End::Stopped),
         () = node.rejoined() => Ok(End::Rejoined),

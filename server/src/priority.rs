@@ -15,7 +15,7 @@ pub fn serve_with(nice: Option<i32>) {
     let nice = nice.unwrap_or(if started_with == 0 { SERVING_NICE } else { started_with });
     let set = keep_from_children().and_then(|()| Ok(rustix::process::setpriority_process(None, nice)?));
     if let Err(error) = set {
-        tracing::info!("serving with a niceness of {started_with} instead of {nice}: {error}");
+        tracing::info!("running at niceness {started_with} instead of {nice}: {error}");
     }
 }
 

@@ -98,7 +98,7 @@ async fn run(connection: &mut Option<Connection>, socket: &Path, request: &Admin
 
 /// What `brickd` itself does not know is not known.
 fn read(reply: &AdminReply) -> Said {
-    const NOT_KNOWN: [&str; 3] = ["no leader: ", "whether the command was done is not known", "this node waits for"];
+    const NOT_KNOWN: [&str; 3] = ["no leader: ", "it is unknown whether the command ran", "this node is waiting for"];
     if !reply.ok {
         let error = reply.error.clone();
         let is_known = !NOT_KNOWN.iter().any(|start| error.starts_with(start));

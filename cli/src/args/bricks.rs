@@ -2,38 +2,38 @@
 
 use clap::Args;
 
-/// Another brick in the place of one.
+/// Arguments of `volume replace-brick`.
 #[derive(Args, Debug)]
 pub struct ReplaceBrick {
     /// The volume
     pub name: String,
-    /// The brick that goes, NODE:/PATH; what it holds stays there
+    /// The brick to replace, as NODE:/PATH; its files are not deleted
     pub old: String,
-    /// The new one, NODE:/PATH; the last directory of the path is made
+    /// The new brick, as NODE:/PATH; the last path component is created
     #[arg(required_unless_present = "stop")]
     pub new: Option<String>,
-    /// Stop replacing it: the brick stays, and the new one is nobody's
+    /// Cancel a replacement in progress and keep the old brick
     #[arg(long, conflicts_with_all = ["new", "force", "no_wait"])]
     pub stop: bool,
-    /// Also take a brick on the root file system
+    /// Allow a brick on the root file system
     #[arg(long)]
     pub force: bool,
-    /// Do not wait until the new brick has everything: 'volume status' shows how far it is
+    /// Return without waiting for the copy; 'volume status' shows its progress
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// Another disk for a brick.
+/// Arguments of `volume reset-brick`.
 #[derive(Args, Debug)]
 pub struct ResetBrick {
     /// The volume
     pub name: String,
-    /// The brick, NODE:/PATH. If it has its former contents still, they are set aside
+    /// The brick, as NODE:/PATH; any previous contents are moved to .brickfs/former
     pub brick: String,
-    /// Also take a directory on the root file system
+    /// Allow a brick on the root file system
     #[arg(long)]
     pub force: bool,
-    /// Do not wait until the brick has everything: 'volume status' shows how far it is
+    /// Return without waiting for the copy; 'volume status' shows its progress
     #[arg(long)]
     pub no_wait: bool,
 }

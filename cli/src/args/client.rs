@@ -7,32 +7,32 @@ use std::path::PathBuf;
 /// `brickctl client ...`
 #[derive(Subcommand, Debug)]
 pub enum ClientCommand {
-    /// Let a machine mount, and write its bundle; the bundle is a secret
+    /// Authorise a client and write its bundle, which contains a private key
     Add {
         /// Name of the client
         name: String,
-        /// The volume that it may use [default: all]
+        /// Restrict the client to this volume [default: all volumes]
         #[arg(long, value_name = "VOLUME")]
         volume: Option<String>,
-        /// It may change nothing
+        /// Allow read-only access
         #[arg(long)]
         ro: bool,
-        /// Directory of the volume that it sees as the root
+        /// Restrict the client to this directory, which it sees as the root
         #[arg(long, value_name = "/DIR", requires = "volume")]
         subdir: Option<String>,
-        /// What its root does is done as nobody (65534)
+        /// Map the client's root user to nobody (65534)
         #[arg(long)]
         squash_root: bool,
-        /// It may run brickctl from elsewhere, and mounts nothing
+        /// Allow remote administration with 'brickctl --host' instead of mounting
         #[arg(long, conflicts_with_all = ["volume", "ro", "subdir", "squash_root"])]
         admin: bool,
         /// Write the bundle to this file, which must not exist [default: standard output]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// List the clients, and what they may do
+    /// List the clients and their access rights
     List,
-    /// Take a client's rights away, on open mounts too
+    /// Revoke a client's access, including its active mounts
     Remove {
         /// The client
         name: String,
@@ -41,7 +41,7 @@ pub enum ClientCommand {
     Install {
         /// The bundle; '-' reads it from standard input
         bundle: PathBuf,
-        /// The settings of mounts; the bundle goes to clients/ beside it
+        /// The client configuration file; the bundle is stored in clients/ next to it
         #[arg(long, value_name = "PATH", default_value = CLIENT_CONFIG)]
         config: PathBuf,
     },

@@ -5,11 +5,11 @@ use clap::ValueEnum;
 /// What `volume heal` does.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum HealWhat {
-    /// Show what is left to be healed, by brick
+    /// Show each brick's heal backlog
     #[default]
     Info,
-    /// Compare the copies of everything, and heal from each set's primary what differs
+    /// Compare all replicas and repair differences from each set's primary
     Full,
-    /// Compare the copies of everything: trees, attributes, contents; exit with 3 unless all are equal
+    /// Compare names, attributes and data on all replicas; exit with 3 unless they are identical
     Check,
 }

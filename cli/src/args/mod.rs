@@ -15,12 +15,12 @@ pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
-/// brickctl: administrates a BrickFS cluster
+/// brickctl: manage a BrickFS cluster
 #[derive(Parser, Debug)]
 #[command(
     name = "brickctl",
     version,
-    after_help = "Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded (with --check, and of volume heal check)."
+    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 degraded (--check, volume heal check)."
 )]
 pub struct Args {
     /// Options of every command.
@@ -34,22 +34,22 @@ pub struct Args {
 /// Options of every command.
 #[derive(ClapArgs, Debug, Default)]
 pub struct Global {
-    /// Talk to the playground with this state directory [default: the playground that is running, if one is]
+    /// Use the playground in this state directory [default: the running playground, if any]
     #[arg(long, value_name = "STATE", env = "BRICKFS_PLAYGROUND", global = true)]
     pub dir: Option<PathBuf>,
-    /// Talk to the brickd that listens here [default: /run/brickfs/brickd.sock]
+    /// Unix socket of the local brickd [default: /run/brickfs/brickd.sock]
     #[arg(long, value_name = "PATH", global = true)]
     pub socket: Option<PathBuf>,
-    /// Talk to a node from elsewhere, as a client that was added with --admin
+    /// Connect to a remote node, as a client that was added with --admin
     #[arg(long = "host", id = "via_host", value_name = "HOST[:PORT]", global = true, conflicts_with = "socket")]
     pub via_host: Option<String>,
-    /// The bundle for --host [default: the one that 'brickctl client install' has put in /etc/brickfs/clients]
+    /// Administrator bundle for --host [default: the one installed in /etc/brickfs/clients]
     #[arg(long = "bundle", id = "admin_bundle", value_name = "FILE", global = true, requires = "via_host")]
     pub admin_bundle: Option<PathBuf>,
-    /// How to print
+    /// Output format
     #[arg(short = 'o', long, value_name = "FORMAT", value_enum, default_value = "text", global = true)]
     pub output: Format,
-    /// Answer every question with yes
+    /// Do not ask for confirmation
     #[arg(short = 'y', long, global = true)]
     pub yes: bool,
 }
@@ -57,7 +57,7 @@ pub struct Global {
 /// How to print.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Format {
-    /// Tables for people
+    /// Human-readable tables
     #[default]
     Text,
     /// JSON with a stable schema
@@ -67,19 +67,19 @@ pub enum Format {
 /// The groups of commands.
 #[derive(Subcommand, Debug)]
 pub enum Group {
-    /// Volumes: make, start, stop, look at, set options
+    /// Create, inspect, configure and repair volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// The cluster: its nodes, and how they agree
+    /// Inspect the cluster; back up and restore its configuration
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// The nodes of the cluster: let one join, list them, remove one
+    /// Add, list and remove nodes
     #[command(subcommand)]
     Peer(PeerCommand),
-    /// Machines that are no nodes: let one in, list them, remove one, install a bundle
+    /// Manage access for remote clients and administrators
     #[command(subcommand)]
     Client(ClientCommand),
-    /// A whole cluster on this machine, to try things out
+    /// Run a throwaway cluster on this machine
     #[command(subcommand)]
     Playground(PlaygroundCommand),
 }
@@ -87,58 +87,58 @@ pub enum Group {
 /// `brickctl volume ...`
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Make a volume of bricks; it is stopped at first
+    /// Create a volume; it stays stopped until 'volume start'
     Create {
         /// Name of the new volume
         name: String,
-        /// Bricks of a replica set, 1 to 5: each R bricks in a row are copies of each other, on R nodes
+        /// Replica count, 1 to 5; every R consecutive bricks form one replica set and must be on different nodes
         #[arg(long, default_value_t = 1, value_name = "R")]
         replica: u16,
-        /// Replica sets of a stripe group
+        /// Replica sets per stripe group; only 1 is supported
         #[arg(long, default_value_t = 1, value_name = "S")]
         stripe: u16,
-        /// Also take bricks on the root file system (two copies on one node are never taken)
+        /// Allow bricks on the root file system (two replicas on one node are never allowed)
         #[arg(long)]
         force: bool,
-        /// The bricks in order, NODE:/PATH each; the last directory of a path is made
+        /// The bricks in order, each as NODE:/PATH; the last path component is created
         #[arg(required = true, value_name = "BRICK")]
         bricks: Vec<String>,
     },
-    /// Serve a volume
+    /// Start a volume, so that it can be mounted
     Start {
         /// The volume
         name: String,
     },
-    /// Serve a volume no more; mounts of it get errors
+    /// Stop a volume; I/O on its mounts fails until it is started again
     Stop {
         /// The volume
         name: String,
     },
-    /// Forget a stopped volume; what its bricks hold stays there
+    /// Delete a stopped volume; the files on its bricks are kept
     Delete {
         /// The volume
         name: String,
     },
     /// List the volumes
     List,
-    /// Show type, bricks and options of a volume, or of all
+    /// Show the type, bricks and options of one volume or all volumes
     Info {
         /// The volume
         name: Option<String>,
     },
-    /// Show how the bricks of a volume are, and its sets: who leads, who is in sync, who is not, since when and why
+    /// Show the health and free space of a volume's bricks and the state of its replica sets
     Status {
         /// The volume
         name: String,
-        /// Exit with 3 if anything is not as it should be
+        /// Exit with 3 unless everything is healthy
         #[arg(long)]
         check: bool,
     },
-    /// Heal the copies of a volume: what is left, or compare them all
+    /// Show the heal backlog, or compare and repair the replicas
     Heal {
         /// The volume
         name: String,
-        /// What to do
+        /// The action
         #[arg(value_enum, default_value = "info")]
         what: HealWhat,
     },
@@ -158,24 +158,24 @@ pub enum VolumeCommand {
         /// The option [default: all]
         key: Option<String>,
     },
-    /// Let another brick take the place of one, while the volume is in use and with no copy less meanwhile
+    /// Replace a brick online, without reducing redundancy during the copy
     ReplaceBrick(ReplaceBrick),
-    /// Use the disk that is at a brick's path now: it is filled from the other copies
+    /// Refill a brick from the other replicas after its disk was replaced
     ResetBrick(ResetBrick),
-    /// Last resort for a set whose bricks in sync are all lost: go on with what one brick has, and give up the others'
+    /// Last resort when a set has lost its in-sync bricks: keep one brick's data and discard the others'
     ResetSet {
         /// The volume
         name: String,
         /// Number of the set, as 'volume status' shows it
         set: u16,
-        /// The brick to go on with, NODE:/PATH
+        /// The brick whose data is kept, as NODE:/PATH
         #[arg(long, value_name = "BRICK")]
         from: String,
-        /// Yes: changes that were acknowledged and that this brick does not have are lost
+        /// Confirm that acknowledged changes missing from this brick will be lost
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Give an option, or all, its default again
+    /// Reset one option or all options to the default
     Reset {
         /// The volume
         name: String,
@@ -187,37 +187,37 @@ pub enum VolumeCommand {
 /// `brickctl cluster ...`
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Show the nodes: who leads, who votes, who can be reached
+    /// Show the nodes, the Raft leader, the voters and their connectivity
     Status {
-        /// Exit with 3 if anything is not as it should be
+        /// Exit with 3 unless everything is healthy
         #[arg(long)]
         check: bool,
     },
-    /// Show Raft on each node: term, vote, leader, log
+    /// Show each node's Raft state: term, vote, leader and log position
     Raft {
-        /// Go on, a table whenever something changes, until interrupted
+        /// Print a new table after every change, until interrupted
         #[arg(long)]
         watch: bool,
     },
-    /// Write the configuration of the cluster to a file: nodes, volumes, options, clients; not what volumes hold
+    /// Back up the cluster configuration (nodes, volumes, options, clients); file data is not included
     Backup {
-        /// The file
+        /// The backup file
         file: PathBuf,
-        /// File with the passphrase that encrypts the authority's key; without one the key is not in the backup
+        /// Include the CA key, encrypted with the passphrase in this file
         #[arg(long, value_name = "F")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Begin the cluster anew on this node, which is alone, from a backup: for when too many nodes are lost
+    /// Re-create the cluster from a backup on this empty node, after a majority of voters is permanently lost
     Restore {
-        /// The file
+        /// The backup file
         file: PathBuf,
-        /// File with the passphrase of the authority's key
+        /// File with the passphrase that decrypts the CA key
         #[arg(long, value_name = "F")]
         passphrase_file: Option<PathBuf>,
-        /// Whose place this node takes [default: the only one, or the one with this node's name]
+        /// The node in the backup that this node becomes [default: the only one, or the one with this node's name]
         #[arg(long = "as", value_name = "NODE")]
         as_node: Option<String>,
-        /// Make a new authority although the backup has one: clients need new bundles
+        /// Create a new CA even if the backup contains one; clients then need new bundles
         #[arg(long, conflicts_with = "passphrase_file")]
         new_authority: bool,
     },

@@ -6,13 +6,13 @@ use std::time::Duration;
 /// `brickctl peer ...`
 #[derive(Subcommand, Debug)]
 pub enum PeerCommand {
-    /// Make a token that lets one node join; it is a secret
+    /// Create a secret, single-use token that lets one node join
     Token {
-        /// How long it is good: 90s, 15m, 1h, 2d
+        /// How long the token is valid, such as 90s, 15m, 1h or 2d
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = parse_duration)]
         valid: Duration,
     },
-    /// Let this node join the cluster of a token
+    /// Join this node to the cluster that issued a token
     Join {
         /// A node of that cluster, HOST or HOST:PORT [default: the addresses in the token]
         host: Option<String>,
@@ -22,7 +22,7 @@ pub enum PeerCommand {
     },
     /// List the nodes
     List,
-    /// Take a node without bricks out of the cluster; it comes back as a new node alone, with its state directory emptied and a new token
+    /// Remove a node that has no bricks; to rejoin, it needs an empty state directory and a new token
     Remove {
         /// The node's name
         node: String,
@@ -31,7 +31,7 @@ pub enum PeerCommand {
 
 /// `90s`, `15m`, `1h`, `2d`; a number alone is seconds.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("'{text}' is no time: give a number with s, m, h or d, such as 15m");
+    let wrong = || format!("'{text}' is not a duration: give a number with s, m, h or d, such as 15m");
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit_s: u64 = match &text[digits.len()..] {
         "" | "s" => 1,

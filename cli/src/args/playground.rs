@@ -9,13 +9,13 @@ pub const NODES_MAX: u16 = 9;
 /// `brickctl playground ...`
 #[derive(Subcommand, Debug)]
 pub enum PlaygroundCommand {
-    /// Start brickd processes, make a volume over new bricks, and mount it
+    /// Start brickd processes, create a volume and mount it
     Start(PlaygroundStart),
-    /// Show what runs
+    /// Show the playground's nodes and mount
     Status,
     /// Unmount and mount again, for a client with cold caches
     Remount,
-    /// End a node at once (SIGKILL), as a loss of power would
+    /// Kill a node's brickd (SIGKILL)
     KillNode {
         /// The node: 2 or node-2
         #[arg(value_name = "I", value_parser = parse_node)]
@@ -27,73 +27,73 @@ pub enum PlaygroundCommand {
         #[arg(value_name = "I", value_parser = parse_node)]
         node: u16,
     },
-    /// Stop a node in its tracks (SIGSTOP): its connections stay, but it does nothing
+    /// Freeze a node (SIGSTOP); its connections stay open
     PauseNode {
         /// The node: 2 or node-2
         #[arg(value_name = "I", value_parser = parse_node)]
         node: u16,
     },
-    /// Let a paused node go on (SIGCONT)
+    /// Resume a paused node (SIGCONT)
     ResumeNode {
         /// The node: 2 or node-2
         #[arg(value_name = "I", value_parser = parse_node)]
         node: u16,
     },
-    /// Cut a node off: packets between it and the other nodes are dropped (by nftables)
+    /// Partition a node from the others by dropping packets with nftables
     CutNode {
         /// The node: 2 or node-2
         #[arg(value_name = "I", value_parser = parse_node)]
         node: u16,
-        /// Cut it off from this node only [default: from all others]
+        /// Partition it from this node only [default: from all others]
         #[arg(long, value_name = "J", value_parser = parse_node)]
         from: Option<u16>,
-        /// Drop only what node I sends; what is sent to it arrives
+        /// Drop only the packets that node I sends
         #[arg(long)]
         one_way: bool,
     },
-    /// End all cuts of a node
+    /// Remove all network partitions of a node
     HealNode {
         /// The node: 2 or node-2
         #[arg(value_name = "I", value_parser = parse_node)]
         node: u16,
     },
-    /// Start one more node, and let it join
+    /// Start another node and join it to the cluster
     JoinNode {
-        /// The node: the next free number [default: that one]
+        /// The node, which must be the next free number [default: the next free number]
         #[arg(value_name = "I", value_parser = parse_node)]
         node: Option<u16>,
     },
-    /// Show how nodes agree, step by step: election, log, loss of the leader, merge
+    /// Demonstrate Raft step by step: election, replication, leader failure and partition
     Raft,
-    /// Unmount, stop the processes and remove what was made
+    /// Unmount, stop the nodes and delete the playground's files
     Stop,
 }
 
 /// `brickctl playground start ...`
 #[derive(ClapArgs, Debug)]
 pub struct PlaygroundStart {
-    /// How many brickd processes, 1 to 9
+    /// Number of nodes, 1 to 9
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub nodes: u16,
-    /// How many bricks
+    /// Number of bricks
     #[arg(long, default_value_t = 4, value_name = "B")]
     pub bricks: u16,
-    /// Bricks of a replica set, at most 5 and as many as there are nodes
+    /// Replica count, at most 5 and at most the number of nodes
     #[arg(long, default_value_t = 1, value_name = "R")]
     pub replica: u16,
-    /// Replica sets of a stripe group
+    /// Replica sets per stripe group; only 1 is supported
     #[arg(long, default_value_t = 1, value_name = "S")]
     pub stripe: u16,
     /// Name of the volume
     #[arg(long, default_value = "demo", value_name = "V")]
     pub volume: String,
-    /// Where to mount it; made if missing
+    /// Mount point; created if missing
     #[arg(long, default_value = "/mnt/brickfs", value_name = "DIR")]
     pub mount: PathBuf,
-    /// Do not mount it
+    /// Do not mount the volume
     #[arg(long)]
     pub no_mount: bool,
-    /// TCP port of node-1; node I has the one I-1 above it [default: 10000, with one node no port]
+    /// TCP port of node-1; node I listens on P+I-1 [default: 10000; a single node opens no port]
     #[arg(long, value_name = "P")]
     pub base_port: Option<u16>,
 }
@@ -103,7 +103,7 @@ fn parse_node(text: &str) -> Result<u16, String> {
     let number = text.strip_prefix("node-").unwrap_or(text);
     match number.as_bytes() {
         [digit @ b'1'..=b'9'] => Ok(u16::from(digit - b'0')),
-        _ => Err(format!("'{text}' is no node of a playground: give 1 to {NODES_MAX}, or node-1 to node-{NODES_MAX}")),
+        _ => Err(format!("'{text}' is not a playground node: give 1 to {NODES_MAX}, or node-1 to node-{NODES_MAX}")),
     }
 }
 

@@ -60,8 +60,8 @@ pub fn restore(global: &Global, order: &Order<'_>) -> anyhow::Result<Outcome> {
     let text = SecretText(read_text(order.file, BACKUP_MAX_BYTES)?);
     confirm(
         global,
-        "A restore begins the cluster anew on this node. No old node of it may run now, nor ever again with its old state \
-         directory. Go on?",
+        "A restore re-creates the cluster on this node. Every node of the old cluster must be stopped, and must \
+         never run again with its old state directory. Continue?",
     )?;
     let (as_node, new_authority) = (order.as_node.map(str::to_owned), order.new_authority);
     let restore = AdminCall::ClusterRestore { text, passphrase, as_node, new_authority };
@@ -78,30 +78,31 @@ pub fn restore(global: &Global, order: &Order<'_>) -> anyhow::Result<Outcome> {
 
 fn describe_backup(file: &Path, backup: &BackupText) -> String {
     let key = match backup.has_key {
-        true => "the authority's key is in it, encrypted: keep the passphrase elsewhere",
-        false => "without the authority's key: a restore makes a new authority, and clients need new bundles",
+        true => "with the encrypted CA key: store the passphrase separately",
+        false => "without the CA key: a restore creates a new certificate authority, and clients need new bundles",
     };
     let (file, cluster) = (file.display(), backup.cluster);
     let (nodes, volumes) = (count(backup.nodes_count, "node"), count(backup.volumes_count, "volume"));
-    format!("Cluster {cluster} ({nodes}, {volumes}) is in {file}, {key}.\n")
+    format!("Backed up cluster {cluster} ({nodes}, {volumes}) to {file}, {key}.\n")
 }
 
 fn describe_restored(restored: &Restored) -> String {
     let Restored { cluster, name, waits_for, dropped, .. } = restored;
     let volumes = count(restored.volumes_count, "volume");
-    let mut text = format!("This node is node '{name}' of cluster {cluster} now, with {volumes}.\n");
+    let mut text = format!("This node is now node '{name}' of cluster {cluster}, with {volumes}.\n");
     if !restored.keeps_authority {
-        text.push_str("The authority is a new one: clients need new bundles.\n");
+        text.push_str("The certificate authority is new: clients need new bundles.\n");
     }
     if !waits_for.is_empty() {
-        text.push_str(&format!("These nodes have bricks and are waited for: {}.\n", waits_for.join(", ")));
+        text.push_str(&format!("These nodes have bricks and must join again: {}.\n", waits_for.join(", ")));
     }
     if !dropped.is_empty() {
-        text.push_str(&format!("These nodes are members no more: {}.\n", dropped.join(", ")));
+        text.push_str(&format!("These nodes are no longer members: {}.\n", dropped.join(", ")));
     }
     let old: Vec<&str> = waits_for.iter().chain(dropped).chain([name]).map(String::as_str).collect();
     text.push_str(&format!(
-        "Before an old node ({}) is started again, move its state directory away: it has the log of the old cluster.\n",
+        "Before you start an old node ({}) again, move its state directory away: it holds the Raft log of the old \
+         cluster.\n",
         old.join(", ")
     ));
     text
@@ -116,7 +117,7 @@ fn read_passphrase(path: &Path) -> anyhow::Result<SecretText> {
     let text = read_text(path, PASSPHRASE_MAX_BYTES)?;
     let line = text.strip_suffix('\n').unwrap_or(&text);
     if line.is_empty() || line.contains('\n') {
-        let text = format!("--passphrase-file: {} is not one line with a passphrase", path.display());
+        let text = format!("--passphrase-file: {} must hold exactly one line, the passphrase", path.display());
         return Err(UsageError(text).into());
     }
     Ok(SecretText(line.to_owned()))
@@ -127,7 +128,7 @@ fn read_text(path: &Path, bytes_max: u64) -> anyhow::Result<String> {
     let read = File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_string(&mut text));
     read.with_context(|| format!("cannot read {}", path.display()))?;
     if text.len() as u64 > bytes_max {
-        bail!("{} has more than {bytes_max} bytes: it is something else", path.display());
+        bail!("{} is larger than {bytes_max} bytes: check the file name", path.display());
     }
     Ok(text)
 }
@@ -135,7 +136,7 @@ fn read_text(path: &Path, bytes_max: u64) -> anyhow::Result<String> {
 /// A rename would put a file in the place of a device.
 fn check_target(path: &Path) -> anyhow::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(meta) if !meta.is_file() => bail!("{} is there and is not a file", path.display()),
+        Ok(meta) if !meta.is_file() => bail!("{} exists and is not a regular file", path.display()),
         _ => Ok(()),
     }
 }
@@ -207,10 +208,10 @@ mod tests {
         };
         let text = describe_restored(&restored);
         let lines: Vec<&str> = text.lines().collect();
-        assert!(lines[0].ends_with("now, with 2 volumes.") && lines[1].contains("new bundles"), "{text}");
-        assert_eq!(lines[2], "These nodes have bricks and are waited for: node-2.");
-        assert_eq!(lines[3], "These nodes are members no more: node-3.");
-        assert!(lines[4].starts_with("Before an old node (node-2, node-3, node-1) is started again"), "{text}");
+        assert!(lines[0].ends_with(", with 2 volumes.") && lines[1].contains("new bundles"), "{text}");
+        assert_eq!(lines[2], "These nodes have bricks and must join again: node-2.");
+        assert_eq!(lines[3], "These nodes are no longer members: node-3.");
+        assert!(lines[4].starts_with("Before you start an old node (node-2, node-3, node-1) again"), "{text}");
         let alone = Restored { waits_for: vec![], dropped: vec![], keeps_authority: true, ..restored };
         assert_eq!(describe_restored(&alone).lines().count(), 2);
     }

@@ -21,29 +21,29 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
     let ReplaceBrick { name, old, force, no_wait, .. } = order;
     let Some(new) = &order.new else {
         call(door, &AdminCall::VolumeEndReplace { name: name.clone(), old: old.clone() })?;
-        let text = "the directory of the brick that was to take its place keeps what it holds";
-        return print_done(global, &format!("{old} stays; {text}."));
+        let text = "the data already copied to the new brick was not deleted";
+        return print_done(global, &format!("{old} stays in the volume; {text}."));
     };
     let (volume, force) = (name.clone(), *force);
     call(door, &AdminCall::VolumeReplaceBrick { name: volume, old: old.clone(), new: new.clone(), force })?;
     if *no_wait {
         let how = format!("see 'brickctl volume status {name}'");
-        return print_done(global, &format!("{new} takes the place of {old} once it has everything: {how}."));
+        return print_done(global, &format!("{new} will replace {old} once it is in sync: {how}."));
     }
     wait_until_in_sync(global, door, name, new)?;
-    print_done(global, &format!("{new} has taken the place of {old}, whose directory keeps what it holds."))
+    print_done(global, &format!("{new} has replaced {old}. The files in the old brick directory were not deleted."))
 }
 
 /// Another disk for a brick.
 pub fn reset(global: &Global, door: &Door, order: &ResetBrick) -> anyhow::Result<()> {
     let ResetBrick { name, brick, force, no_wait } = order;
-    confirm(global, &format!("{brick} starts again empty and is filled from the other copies. Go on?"))?;
+    confirm(global, &format!("{brick} will be emptied and refilled from the other replicas. Continue?"))?;
     call(door, &AdminCall::VolumeResetBrick { name: name.clone(), brick: brick.clone(), force: *force })?;
     if *no_wait {
         return print_done(global, &format!("{brick} is being filled: see 'brickctl volume status {name}'."));
     }
     wait_until_in_sync(global, door, name, brick)?;
-    print_done(global, &format!("{brick} has everything."))
+    print_done(global, &format!("{brick} is in sync."))
 }
 
 /// How far a brick is.
@@ -72,7 +72,7 @@ fn progress_of(status: &VolumeStatus, brick: &str) -> Progress {
         replaces || set.catching_up.iter().any(|left| left.brick == brick)
     });
     let what = match (&report.error, is_copied) {
-        (Some(error), _) => format!("waits: {error}"),
+        (Some(error), _) => format!("is waiting: {error}"),
         (None, true) => "is catching up".to_owned(),
         (None, false) => return Progress::Idle,
     };
@@ -87,8 +87,8 @@ fn why_idle(door: &Door, name: &str, brick: &str) -> String {
     };
     let member = sets.into_iter().flat_map(|set| set.members).find(|member| member.brick == brick);
     match member.and_then(|member| member.last_failure) {
-        Some(failure) => format!("waits for another try: {}", failure.what),
-        None => "waits for the brick that leads its set".to_owned(),
+        Some(failure) => format!("is waiting for a retry: {}", failure.what),
+        None => "is waiting for the primary of its set".to_owned(),
     }
 }
 
@@ -101,7 +101,7 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
             Ok(AdminResult::Status(status)) => status,
             Ok(other) => return Err(unexpected(&other)),
             Err(error) if heard_at.elapsed() > SILENCE_MAX => {
-                return Err(error).context("the order goes on, and nobody says how far it is");
+                return Err(error).context("the operation continues, but no node reports its progress");
             }
             Err(_) => {
                 std::thread::sleep(LOOK_EVERY);
@@ -111,7 +111,7 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
         heard_at = Instant::now();
         let (what, left) = match progress_of(&status, brick) {
             Progress::InSync => return Ok(()),
-            Progress::Gone => bail!("{brick} is none of volume '{name}' any more: somebody has stopped it"),
+            Progress::Gone => bail!("{brick} is no longer part of volume '{name}': the replacement was cancelled"),
             Progress::OnItsWay(what, left) => (what, left),
             Progress::Idle => (why_idle(door, name, brick), None),
         };

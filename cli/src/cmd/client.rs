@@ -40,12 +40,9 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
         },
         ClientCommand::Remove { name } => {
             let door = playground::door_of(global)?;
-            confirm(
-                global,
-                &format!("Removing client '{name}' ends its mounts, which get errors from then on. Go on?"),
-            )?;
+            confirm(global, &format!("Removing client '{name}' makes all I/O on its mounts fail. Continue?"))?;
             call(&door, &AdminCall::ClientRemove { name: name.clone() })?;
-            print_done(global, &format!("Client '{name}' is removed. Its bundle is of no use any more."))?;
+            print_done(global, &format!("Client '{name}' is removed. Its bundle is revoked."))?;
         }
         ClientCommand::Install { bundle, config } => install(global, bundle, config)?,
     }
@@ -55,7 +52,7 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
 fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) -> anyhow::Result<()> {
     // Before anything is changed: a bundle that cannot be kept is lost.
     if out.is_none() && std::io::stdout().is_terminal() {
-        let text = "the bundle has a secret key, which does not belong on a terminal: give --out FILE, or a pipe";
+        let text = "the bundle contains a private key and is not printed to a terminal: give --out FILE, or use a pipe";
         return Err(UsageError(text.to_owned()).into());
     }
     let door = playground::door_of(global)?;
@@ -67,9 +64,8 @@ fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) 
     let Some(file) = file else { return print_bundle(global, &bundle) };
     let path = file.keep(bundle.bundle.0.as_bytes())?;
     let text = format!(
-        "Client '{name}' is let in; its certificate is good until {} and renews itself.\n\
-         Next, carry {path} to its machine in a way that nobody else can read, and there:\n  \
-         brickctl client install {path}",
+        "Client '{name}' is added. Its certificate is valid until {} and renews automatically.\nNext, copy {path} \
+         to the client over a secure channel and run there:\n  brickctl client install {path}",
         date(bundle.ends_ms),
         path = path.display()
     );
@@ -116,8 +112,8 @@ fn print_bundle(global: &Global, bundle: &BundleText) -> anyhow::Result<()> {
     }
     write_out(&bundle.bundle.0)?;
     eprintln!(
-        "The certificate is good until {} and renews itself. Next, on the client's machine, with the bundle on standard \
-         input:\n  brickctl client install -",
+        "The certificate is valid until {} and renews automatically. Next, run on the client, with the bundle on \
+         standard input:\n  brickctl client install -",
         date(bundle.ends_ms)
     );
     Ok(())
@@ -130,7 +126,7 @@ fn install(global: &Global, from: &Path, config: &Path) -> anyhow::Result<()> {
     if !is_new {
         return print_done(
             global,
-            &format!("{} has a newer certificate of this client already: it stays.", file.display()),
+            &format!("{} already has a newer certificate for this client and was kept.", file.display()),
         );
     }
     let volume = bundle.volume.as_deref().unwrap_or("VOLUME");
@@ -138,7 +134,7 @@ fn install(global: &Global, from: &Path, config: &Path) -> anyhow::Result<()> {
     print_done(
         global,
         &format!(
-            "Installed as {}; {} is not needed any more. Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
+            "Installed as {}; {} is no longer needed. Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
             file.display(),
             from.display()
         ),
@@ -171,7 +167,7 @@ fn print_clients(global: &Global, clients: &[ClientInfo]) -> anyhow::Result<()> 
 }
 
 fn describe_clients(clients: &[ClientInfo]) -> String {
-    let heading = ["CLIENT", "VOLUME", "DIRECTORY", "RIGHTS", "ADDED", "CERTIFICATE ENDS"];
+    let heading = ["CLIENT", "VOLUME", "DIRECTORY", "RIGHTS", "ADDED", "CERTIFICATE EXPIRES"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     let date_of = |ms: Option<u64>| ms.filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), date);
     rows.extend(clients.iter().map(|client| {
@@ -186,10 +182,10 @@ fn describe_clients(clients: &[ClientInfo]) -> String {
 
 fn rights(client: &ClientInfo) -> String {
     if client.role == "admin" {
-        return "administrates".to_owned();
+        return "administrator".to_owned();
     }
     let rights = if client.read_only { "read" } else { "read, write" };
-    if client.squash_root { format!("{rights}, no root") } else { rights.to_owned() }
+    if client.squash_root { format!("{rights}, root squashed") } else { rights.to_owned() }
 }
 
 #[cfg(test)]
@@ -228,10 +224,10 @@ mod tests {
         let text = describe_clients(&[client, all, admin]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
-            lines[1].contains("data") && lines[1].contains("/home") && lines[1].contains("read, no root"),
+            lines[1].contains("data") && lines[1].contains("/home") && lines[1].contains("read, root squashed"),
             "{text}"
         );
         assert!(lines[2].contains("(all)") && lines[2].contains("read, write"), "{text}");
-        assert!(lines[3].contains("administrates"), "{text}");
+        assert!(lines[3].contains("administrator"), "{text}");
     }
 }

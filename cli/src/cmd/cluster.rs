@@ -113,16 +113,16 @@ fn describe_cluster(report: &ClusterReport) -> String {
         for unreachable in &node.unreachable_from {
             let since = match unreachable.for_ms {
                 Some(ms) => format!("for {:.1} s", ms as f64 / 1000.0),
-                None => "since its start".to_owned(),
+                None => "since it started".to_owned(),
             };
             let (from, reason) = (&unreachable.from, &unreachable.reason);
-            text.push_str(&format!("{from} does not reach {}, {since}: {reason}\n", node.name));
+            text.push_str(&format!("{from} cannot reach {}, {since}: {reason}\n", node.name));
         }
     }
     if report.degraded_count > 0 {
         let more = if report.degraded_count > report.degraded_sets.len() { ", ..." } else { "" };
         text.push_str(&format!(
-            "{} sets do not have all their bricks in sync ({}{more}): see 'brickctl volume status'\n",
+            "{} sets have bricks that are out of sync ({}{more}): see 'brickctl volume status'\n",
             report.degraded_count,
             report.degraded_sets.join(", ")
         ));
@@ -178,11 +178,11 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("node-2  server  127.0.0.1:10000  yes    no         -\n"), "{text}");
-        assert!(text.contains("node-1 does not reach node-2, for 1.2 s: refused\n"), "{text}");
+        assert!(text.contains("node-1 cannot reach node-2, for 1.2 s: refused\n"), "{text}");
         let voters =
-            "No majority since 1970-01-01 00:00:00 UTC: 1 of 2 voters can be reached, 2 have to be; missing: node-2\n";
+            "No majority since 1970-01-01 00:00:00 UTC: 1 of 2 voters are reachable, 2 are needed; missing: node-2\n";
         assert!(text.contains(voters) && text.contains("\nWhat to do: start brickd on node-2, or"), "{text}");
-        let sets = "2 sets do not have all their bricks in sync (vol set 0, ...): see 'brickctl volume status'\n";
+        let sets = "2 sets have bricks that are out of sync (vol set 0, ...): see 'brickctl volume status'\n";
         assert!(text.ends_with(sets), "{text}");
     }
 }

@@ -32,7 +32,7 @@ pub fn run(global: &Global, name: &str, what: HealWhat) -> anyhow::Result<Outcom
     match (report.equal, action) {
         (true, _) => Ok(Outcome::Fine),
         (false, HealAction::Check) => Ok(Outcome::Degraded),
-        (false, HealAction::Full) => bail!("not all bricks of volume '{name}' are known to be equal now: see above"),
+        (false, HealAction::Full) => bail!("the replicas of volume '{name}' are not known to be identical: see above"),
     }
 }
 

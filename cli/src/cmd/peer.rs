@@ -33,7 +33,7 @@ pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
             other => return Err(unexpected(&other)),
         },
         PeerCommand::Remove { node } => {
-            confirm(global, &format!("Removing node '{node}' ends its part in the cluster for good. Go on?"))?;
+            confirm(global, &format!("Node '{node}' will be removed from the cluster permanently. Continue?"))?;
             call(&door, &AdminCall::PeerRemove { node: node.clone() })?;
             let text =
                 format!("Node '{node}' is removed. To join again it needs an empty state directory and a token.");
@@ -68,7 +68,7 @@ fn read_token(typed: &str) -> anyhow::Result<String> {
     }
     let token = text.trim();
     if token.is_empty() || token.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        let text = "--token: that is no token; make one with 'brickctl peer token' on a node of the cluster";
+        let text = "--token: this is not a join token; create one with 'brickctl peer token' on a node of the cluster";
         return Err(UsageError(text.to_owned()).into());
     }
     Ok(token.to_owned())
@@ -86,12 +86,12 @@ fn print_token(global: &Global, token: &JoinToken) -> anyhow::Result<()> {
 fn describe_token(token: &JoinToken, now_ms: u64) -> String {
     let left = span(Duration::from_millis(token.ends_ms.saturating_sub(now_ms)));
     let addresses = match token.addresses.as_slice() {
-        [] => "names no address: give 'peer join' one".to_owned(),
-        addresses => format!("leads to {}", addresses.join(", ")),
+        [] => "contains no address: pass one to 'peer join'".to_owned(),
+        addresses => format!("points to {}", addresses.join(", ")),
     };
     format!(
-        "The token is good for one node, until {} ({left}), and {addresses}.\n\
-         Next, on the new node, with the token on standard input:\n  brickctl peer join --token -\n",
+        "The token admits one node, is valid until {} ({left}), and {addresses}.\nNext, run on the new node, with \
+         the token on standard input:\n  brickctl peer join --token -\n",
         date(token.ends_ms)
     )
 }
@@ -114,7 +114,7 @@ fn print_peers(global: &Global, peers: &[PeerInfo]) -> anyhow::Result<()> {
 }
 
 fn describe_peers(peers: &[PeerInfo]) -> String {
-    let heading = ["NODE", "ROLE", "ADDRESSES", "BRICKS", "MEMBER SINCE", "CERTIFICATE ENDS"];
+    let heading = ["NODE", "ROLE", "ADDRESSES", "BRICKS", "MEMBER SINCE", "CERTIFICATE EXPIRES"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     let date_of = |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), date);
     rows.extend(peers.iter().map(|peer| {
@@ -149,9 +149,9 @@ mod tests {
         };
         let text = describe_token(&token, 0);
         assert!(!text.contains("secret"), "{text}");
-        assert!(text.contains("until 1970-01-01 01:00:00 UTC (60 min), and leads to 10.0.0.1:24007."), "{text}");
+        assert!(text.contains("until 1970-01-01 01:00:00 UTC (60 min), and points to 10.0.0.1:24007."), "{text}");
         assert!(text.ends_with("brickctl peer join --token -\n"), "{text}");
-        assert!(describe_token(&JoinToken { addresses: Vec::new(), ..token }, 0).contains("names no address"));
+        assert!(describe_token(&JoinToken { addresses: Vec::new(), ..token }, 0).contains("contains no address"));
     }
 
     #[test]

@@ -24,17 +24,20 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         }
         VolumeCommand::Start { name } => start(global, ask(AdminCall::VolumeStart { name: name.clone() })?)?,
         VolumeCommand::Stop { name } => {
-            confirm(global, &format!("Stopping volume '{name}' makes it unreachable for its mounts. Go on?"))?;
+            confirm(global, &format!("Stopping volume '{name}' makes all I/O on its mounts fail. Continue?"))?;
             ask(AdminCall::VolumeStop { name: name.clone() })?;
             print_done(global, &format!("Volume '{name}' is stopped."))?;
         }
         VolumeCommand::Delete { name } => {
             confirm(
                 global,
-                &format!("Deleting volume '{name}' cannot be taken back (its bricks keep their files). Go on?"),
+                &format!("Deleting volume '{name}' cannot be undone (its bricks keep their files). Continue?"),
             )?;
             ask(AdminCall::VolumeDelete { name: name.clone() })?;
-            print_done(global, &format!("Volume '{name}' is deleted. Its brick directories keep what they hold."))?;
+            print_done(
+                global,
+                &format!("Volume '{name}' is deleted. The files in its brick directories were not deleted."),
+            )?;
         }
         VolumeCommand::List => list(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
         VolumeCommand::Info { name: Some(name) } => {
@@ -67,7 +70,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Reset { name, key } => {
             ask(AdminCall::VolumeReset { name: name.clone(), key: key.clone() })?;
             let what = key.as_ref().map_or("All options".to_owned(), |key| format!("Option '{key}'"));
-            print_done(global, &format!("{what} of volume '{name}': back to default."))?;
+            print_done(global, &format!("{what} of volume '{name}': reset to default."))?;
         }
     }
     Ok(Outcome::Fine)
@@ -97,7 +100,7 @@ fn reset_set(
 ) -> anyhow::Result<()> {
     let text = reset_text(name, set, from);
     if accept_loss {
-        confirm(global, &format!("{text} Go on?"))?;
+        confirm(global, &format!("{text} Continue?"))?;
     }
     let (name, from) = (name.to_owned(), from.to_owned());
     call(door, &AdminCall::VolumeResetSet { name, set, from, accept_loss })?;
@@ -106,8 +109,8 @@ fn reset_set(
 
 fn reset_text(name: &str, set: u16, from: &str) -> String {
     format!(
-        "Set {set} of volume '{name}' goes on with what {from} has; what its other bricks have is given up, acknowledged or \
-         not, and they start again empty."
+        "Set {set} of volume '{name}' continues with the data on {from}. Its other bricks are emptied, and changes \
+         that only they hold are lost, even acknowledged ones."
     )
 }
 
@@ -118,7 +121,7 @@ fn print_created(global: &Global, info: &VolumeInfo) -> anyhow::Result<()> {
     match global.output {
         Format::Json => print_json(info),
         Format::Text => write_out(&format!(
-            "Volume '{0}' is made ({1}, {2} bricks). Start it with 'brickctl volume start {0}'.\n",
+            "Volume '{0}' is created ({1}, {2} bricks). Start it with 'brickctl volume start {0}'.\n",
             info.name,
             info.kind,
             info.bricks.len()
@@ -171,7 +174,7 @@ fn list(global: &Global, volumes: &[VolumeInfo]) -> anyhow::Result<()> {
         return print_json(&volumes);
     }
     if volumes.is_empty() {
-        return write_out("There are no volumes. Make one with 'brickctl volume create NAME NODE:/PATH...'.\n");
+        return write_out("There are no volumes. Create one with 'brickctl volume create NAME NODE:/PATH...'.\n");
     }
     let mut rows = vec![["NAME", "TYPE", "BRICKS", "STATUS"].map(str::to_owned).to_vec()];
     rows.extend(volumes.iter().map(|volume| {
@@ -186,7 +189,7 @@ fn options(global: &Global, result: AdminResult) -> anyhow::Result<()> {
         return print_json(&values);
     }
     let shown = |option: &OptionValue| if option.value.is_empty() { "(none)".to_owned() } else { option.value.clone() };
-    let mut rows = vec![["OPTION", "VALUE", "", "WHAT IT DOES"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["OPTION", "VALUE", "", "DESCRIPTION"].map(str::to_owned).to_vec()];
     rows.extend(values.iter().map(|option| {
         let default = if option.is_default { "default" } else { "set" };
         vec![option.key.clone(), shown(option), default.to_owned(), option.help.clone()]

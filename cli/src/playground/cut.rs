@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 /// Where the program is; the second is not in everybody's PATH.
 const NFT_PLACES: [&str; 2] = ["nft", "/usr/sbin/nft"];
-const NFT_MISSING: &str = "cutting nodes off needs the program nft: install the package nftables";
+const NFT_MISSING: &str = "partitioning nodes needs the program nft: install the package nftables";
 
 /// A sender and a receiver whose packets are dropped.
 type Pair = (u16, u16);
@@ -121,7 +121,7 @@ fn run_nft(rules: &str) -> anyhow::Result<()> {
         let output = child.wait_with_output()?;
         if !output.status.success() {
             let said = String::from_utf8_lossy(&output.stderr);
-            bail!("nft does not take the rules: {}", said.lines().next().unwrap_or("it does not say why"));
+            bail!("nft rejected the rules: {}", said.lines().next().unwrap_or("no reason given"));
         }
         return Ok(());
     }

@@ -55,26 +55,30 @@ pub fn run(global: &Global, command: &PlaygroundCommand) -> anyhow::Result<Outco
         PlaygroundCommand::PauseNode { node } => {
             nodes::pause(&dir_in_use(global)?, *node)?;
             let name = node_name(*node);
-            print_done(global, &format!("{name} is paused; 'brickctl playground resume-node {name}' lets it go on."))?;
+            print_done(global, &format!("{name} is paused; 'brickctl playground resume-node {name}' resumes it."))?;
         }
         PlaygroundCommand::ResumeNode { node } => {
             nodes::resume(&dir_in_use(global)?, *node)?;
-            print_done(global, &format!("{} goes on.", node_name(*node)))?;
+            print_done(global, &format!("{} is resumed.", node_name(*node)))?;
         }
         PlaygroundCommand::CutNode { node, from, one_way } => {
             let cut_from = nodes::cut_off(&dir_in_use(global)?, *node, *from, *one_way)?;
-            let (name, which) = (node_name(*node), if *one_way { "what it sends is" } else { "packets both ways are" });
+            let (name, which) = (
+                node_name(*node),
+                if *one_way { "its outgoing packets are" } else { "packets in both directions are" },
+            );
             let others = cut_from.join(", ");
             let text = format!(
-                "{name} is cut off from {others}: {which} dropped; 'brickctl playground heal-node {name}' ends it."
+                "{name} is partitioned from {others}: {which} dropped; 'brickctl playground heal-node {name}' \
+                 reconnects it."
             );
             print_done(global, &text)?;
         }
         PlaygroundCommand::HealNode { node } => {
             let name = node_name(*node);
             let text = match nodes::heal(&dir_in_use(global)?, *node)?.as_slice() {
-                [] => format!("{name} is cut off from nobody."),
-                left => format!("{name} is healed; {} are cut off themselves.", left.join(", ")),
+                [] => format!("{name} is not partitioned."),
+                left => format!("{name} is reconnected; {} are still partitioned.", left.join(", ")),
             };
             print_done(global, &text)?;
         }

@@ -109,7 +109,10 @@ pub fn unmount(path: &Path) -> anyhow::Result<()> {
 /// Unmounts; if it is in use it disappears now and ends when its last user does.
 pub fn unmount_even_if_busy(path: &Path) -> anyhow::Result<()> {
     let Err(error) = unmount(path) else { return Ok(()) };
-    eprintln!("brickctl: {} is in use ({error:#}): it is detached now and ends with its last user", path.display());
+    eprintln!(
+        "brickctl: {} is busy ({error:#}): it was unmounted lazily and goes away with its last user",
+        path.display()
+    );
     let resolved = resolve(path);
     rustix::mount::unmount(resolved.as_os_str().as_bytes(), UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)
         .with_context(|| format!("cannot unmount {}", path.display()))

@@ -54,16 +54,16 @@ fn spawn(dir: &Path, record: &mut Playground, index: u16) -> anyhow::Result<Chil
 /// Waits until a `brickd` that was started answers.
 pub fn wait_until_ready(dir: &Path, index: u16, child: &mut Child) -> anyhow::Result<()> {
     let name = node_name(index);
-    process::wait_until_ready(child, &NodePaths::of(dir, &name)).with_context(|| format!("{name} does not start"))
+    process::wait_until_ready(child, &NodePaths::of(dir, &name)).with_context(|| format!("{name} failed to start"))
 }
 
 /// Lets a new node join, with a token of a node that is a member.
 pub fn join(dir: &Path, member: &str, index: u16) -> anyhow::Result<Joined> {
     let name = node_name(index);
     let token = peer::make_token(&NodePaths::of(dir, member).socket, Some(TOKEN_VALID));
-    let token = token.with_context(|| format!("{member} gives no token"))?;
+    let token = token.with_context(|| format!("{member} did not issue a token"))?;
     let joined = peer::join(&NodePaths::of(dir, &name).socket, None, token.token);
-    joined.with_context(|| format!("{name} does not join"))
+    joined.with_context(|| format!("{name} failed to join"))
 }
 
 /// Waits until all reach each other, as a member sees it, and vote that should: members become voters one by one.
@@ -75,7 +75,7 @@ pub fn wait_until_healthy(dir: &Path, member: &str) -> anyhow::Result<()> {
             Ok(report) if report.healthy => return Ok(Some(())),
             Ok(report) => {
                 let reason = report.nodes.iter().flat_map(|node| &node.unreachable_from).next();
-                reason.map_or("not all of them vote that should".to_owned(), |reason| reason.reason.clone())
+                reason.map_or("not all expected voters are voting".to_owned(), |reason| reason.reason.clone())
             }
             Err(error) => format!("{error:#}"),
         };
@@ -92,7 +92,7 @@ pub fn start(dir: &Path, index: u16) -> anyhow::Result<u32> {
     let node = record.node(index)?;
     match record.life_of(dir, node) {
         Life::Gone => (),
-        Life::Paused => bail!("{0} is paused: 'brickctl playground resume-node {0}' lets it go on", node.name),
+        Life::Paused => bail!("{0} is paused: 'brickctl playground resume-node {0}' resumes it", node.name),
         Life::Running => bail!("{} is running already", node.name),
     }
     let mut child = spawn(dir, &mut record, index)?;
@@ -139,11 +139,11 @@ pub fn cut_off(dir: &Path, index: u16, from: Option<u16>, one_way: bool) -> anyh
     if let Some(from) = from {
         record.node(from)?;
         if from == index {
-            return Err(UsageError("--from: a node cannot be cut off from itself".to_owned()).into());
+            return Err(UsageError("--from: a node cannot be partitioned from itself".to_owned()).into());
         }
     }
     if record.nodes.len() < 2 {
-        bail!("there is one node only: it has nobody to be cut off from");
+        bail!("a playground with one node cannot be partitioned");
     }
     cut::require_nft()?;
     let cut = Cut { node: index, from, one_way };
@@ -187,7 +187,7 @@ pub fn join_new(dir: &Path, wanted: Option<u16>) -> anyhow::Result<Joined> {
         // Out again, so that it can be tried again: what did not join is in nobody's way.
         let undone = remove_new(dir, &mut record, index);
         if let Err(left) = undone {
-            eprintln!("brickctl: not everything could be removed again: {left:#}");
+            eprintln!("brickctl: cleanup is incomplete: {left:#}");
         }
     }
     joined

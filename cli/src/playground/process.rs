@@ -72,7 +72,7 @@ pub fn wait_until_ready(child: &mut Child, paths: &NodePaths) -> anyhow::Result<
 fn answers(child: &mut Child, paths: &NodePaths) -> anyhow::Result<()> {
     let listens = wait_for(READY_TIMEOUT, READY_POLL, || {
         if let Some(status) = child.try_wait()? {
-            bail!("brickd ended at once ({status}): {}", last_line(&paths.log));
+            bail!("brickd exited at start ({status}): {}", last_line(&paths.log));
         }
         Ok(std::os::unix::net::UnixStream::connect(&paths.socket).ok())
     })?;
@@ -165,13 +165,13 @@ fn signal_until(pid: u32, state: &Path, signal: Signal, wanted: Life) -> anyhow:
     let pidfd = open_brickd(pid, state).context("brickd is not running")?;
     pidfd_send_signal(&pidfd, signal).with_context(|| format!("cannot signal brickd (pid {pid})"))?;
     let heeded = wait_for(SIGNAL_TIMEOUT, SIGNAL_POLL, || Ok((look(pid, state) == wanted).then_some(())))?;
-    heeded.with_context(|| format!("brickd (pid {pid}) does not heed the signal"))
+    heeded.with_context(|| format!("brickd (pid {pid}) did not react to the signal"))
 }
 
 fn kill_and_wait(pidfd: &OwnedFd, pid: u32) -> anyhow::Result<()> {
     pidfd_send_signal(pidfd, Signal::KILL).with_context(|| format!("cannot kill brickd (pid {pid})"))?;
     if !wait_for_end(pidfd, KILL_TIMEOUT_S)? {
-        bail!("brickd (pid {pid}) does not end; it may be waiting for a disk");
+        bail!("brickd (pid {pid}) does not exit; it may be waiting for a disk");
     }
     Ok(())
 }

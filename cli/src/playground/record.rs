@@ -87,7 +87,7 @@ impl PlaygroundNode {
     /// 2 for `node-2`.
     pub fn index(&self) -> anyhow::Result<u16> {
         let index = (1..=NODES_MAX).find(|index| node_name(*index) == self.name);
-        index.with_context(|| format!("'{}' cannot name a node of a playground", self.name))
+        index.with_context(|| format!("'{}' is not a valid name for a playground node", self.name))
     }
 }
 

@@ -42,7 +42,7 @@ pub fn make(dir: &Path, options: &PlaygroundStart) -> anyhow::Result<Playground>
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     if let Err(error) = build(dir, &mut record, options) {
         if let Err(left) = stop::take_down(dir, &record) {
-            eprintln!("brickctl: not everything could be removed again: {left:#}");
+            eprintln!("brickctl: cleanup is incomplete: {left:#}");
         }
         return Err(error.context("the playground did not start"));
     }
@@ -62,7 +62,7 @@ fn check_options(dir: &Path, options: &PlaygroundStart) -> anyhow::Result<()> {
     if let Some(base_port) = base_port_of(options) {
         let most = u16::MAX - (options.nodes - 1);
         if !(1..=most).contains(&base_port) {
-            return usage(format!("--base-port {base_port}: give 1 to {most}, node I has the port I-1 above it"));
+            return usage(format!("--base-port {base_port}: give 1 to {most}; node I listens on this port plus I-1"));
         }
     }
     if !(1..=VOLUME_BRICKS_MAX).contains(&usize::from(options.bricks)) {
@@ -71,7 +71,8 @@ fn check_options(dir: &Path, options: &PlaygroundStart) -> anyhow::Result<()> {
     if options.replica > REPLICA_MAX || options.replica > options.nodes {
         let (replica, most) = (options.replica, REPLICA_MAX);
         return usage(format!(
-            "--replica {replica}: at most {most}, and as many --nodes, for each copy is on another node"
+            "--replica {replica}: give at most {most}, and at least as many --nodes, because each replica needs \
+             its own node"
         ));
     }
     if !is_volume_name(&options.volume) {
@@ -107,7 +108,7 @@ fn check_surroundings(dir: &Path, mount: Option<&Path>) -> anyhow::Result<()> {
     }
     let all_nodes = (1..=NODES_MAX).map(node_name);
     if stop::made_names(all_nodes).iter().any(|name| mount.starts_with(dir.join(name))) {
-        bail!("{} lies in what the playground makes: give another --mount", mount.display());
+        bail!("{} is inside the playground's own files: give another --mount", mount.display());
     }
     match fs::metadata(mount) {
         Ok(meta) if !meta.is_dir() => bail!("{} is not a directory: give another --mount", mount.display()),
@@ -128,7 +129,7 @@ fn check_nodes(dir: &Path, nodes: u16, base_port: Option<u16>) -> anyhow::Result
 fn build(dir: &Path, record: &mut Playground, options: &PlaygroundStart) -> anyhow::Result<()> {
     record.save(dir)?;
     if record.base_port.is_some() {
-        cut::remove_table(dir).context("cannot remove the cuts of an earlier playground")?;
+        cut::remove_table(dir).context("cannot remove the partition rules of an earlier playground")?;
     }
     fs::create_dir(dir.join("bricks"))?;
     let mut started = Vec::new();
@@ -176,7 +177,7 @@ fn report(global: &Global, dir: &Path, record: &Playground, options: &Playground
         let port = port.map_or_else(String::new, |port| format!(", port {port}"));
         text.push_str(&format!("  {}: brickd, pid {}{port}\n", node.name, node.pid));
     }
-    let copies = if options.replica > 1 { format!(", each file on {}", options.replica) } else { String::new() };
+    let copies = if options.replica > 1 { format!(", replica {}", options.replica) } else { String::new() };
     text.push_str(&format!(
         "  volume '{volume}': {} bricks in {}{copies}\n",
         options.bricks,
@@ -210,12 +211,10 @@ fn report(global: &Global, dir: &Path, record: &Playground, options: &Playground
 fn next_commands(volume: &str, options: &PlaygroundStart) -> Vec<(String, &'static str)> {
     let mut commands = vec![(format!("volume info {volume}"), ""), (format!("volume status {volume}"), "")];
     if options.replica > 1 {
-        commands.push((
-            "playground kill-node 2".to_owned(),
-            "a node dies: go on reading and writing, after a pause of seconds",
-        ));
-        commands.push((format!("volume status {volume}"), "which bricks are out, since when and why"));
-        commands.push(("playground start-node 2".to_owned(), "it is back: what it missed is copied while you work"));
+        commands
+            .push(("playground kill-node 2".to_owned(), "kill a node: I/O pauses for a few seconds, then continues"));
+        commands.push((format!("volume status {volume}"), "which bricks are out of sync, since when and why"));
+        commands.push(("playground start-node 2".to_owned(), "restart it: its bricks heal in the background"));
     }
     if options.nodes > 1 {
         commands

@@ -22,7 +22,7 @@ pub fn status(global: &Global, dir: &Path) -> anyhow::Result<()> {
         let state = describe(record.life_of(dir, node), node.pid, &cuts_of(&record, node));
         text.push_str(&format!("  {}: {state}, log {}\n", node.name, NodePaths::of(dir, &node.name).log.display()));
     }
-    let mount = record.mount.as_ref().map_or("not asked for".to_owned(), |mount| {
+    let mount = record.mount.as_ref().map_or("not requested".to_owned(), |mount| {
         format!("{} ({})", mount.display(), if mounted { "mounted" } else { "not mounted" })
     });
     text.push_str(&format!("  volume: {}\n  mount: {mount}\n", record.volume));
@@ -56,7 +56,7 @@ fn describe(life: Life, pid: u32, cut_from: &[String]) -> String {
         text.push_str(&format!(", pid {pid}"));
     }
     if !cut_from.is_empty() {
-        text.push_str(&format!(", cut off from {}", cut_from.join(" and ")));
+        text.push_str(&format!(", partitioned from {}", cut_from.join(" and ")));
     }
     text
 }
@@ -70,6 +70,6 @@ mod tests {
         assert_eq!(describe(Life::Running, 7, &[]), "running, pid 7");
         assert_eq!(describe(Life::Gone, 7, &[]), "not running");
         let others = ["node-1", "node-3"].map(str::to_owned);
-        assert_eq!(describe(Life::Paused, 7, &others), "paused, pid 7, cut off from node-1 and node-3");
+        assert_eq!(describe(Life::Paused, 7, &others), "paused, pid 7, partitioned from node-1 and node-3");
     }
 }

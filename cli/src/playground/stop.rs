@@ -62,7 +62,7 @@ fn end_nodes(dir: &Path, record: &Playground) -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let end = |node: &PlaygroundNode| process::end_brickd(node.pid, &NodePaths::of(dir, &node.name).state);
         let ends: Vec<_> = record.nodes.iter().map(|node| scope.spawn(move || end(node))).collect();
-        ends.into_iter().try_for_each(|end| end.join().unwrap_or_else(|_| bail!("ending a node panicked")))
+        ends.into_iter().try_for_each(|end| end.join().unwrap_or_else(|_| bail!("stopping a node panicked")))
     })
 }
 

@@ -71,7 +71,7 @@ impl Fs {
             if self.backend.losses_count() == since.losses_count {
                 return done(Ok(()));
             }
-            tracing::error!(gfid = %directory.gfid, "power was lost: names that were not synced may be as before");
+            tracing::error!(gfid = %directory.gfid, "the servers lost power: directory changes that were not synced may be lost");
             return done(Err(Errno::EIO));
         }
         let fs = self.clone();

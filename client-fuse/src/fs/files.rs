@@ -236,7 +236,7 @@ impl Fs {
                 fs.pages.closed(file.object.gfid);
             }
             if let Some(errno) = lock(&fs.writes).forget_handle(ino, handle) {
-                tracing::error!(gfid = %file.object.gfid, "a write failed and nobody was left to be told: {errno}");
+                tracing::error!(gfid = %file.object.gfid, "a write failed after its file was closed, so no program saw the error: {errno}");
             }
             lock(&fs.unsynced).forget_handle(&file.object.gfid, handle);
             fs.end_locks_through(ino, handle, file.object);

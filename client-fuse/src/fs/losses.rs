@@ -82,7 +82,7 @@ impl Fs {
     /// it is wrong.
     fn tell_lost(&self, (ino, object): (u64, ObjectRef), lost: Option<Vec<u64>>) {
         let Some(writers) = lost else { return };
-        tracing::error!(gfid = %object.gfid, "power was lost where this file is: what was not synced may be gone");
+        tracing::error!(gfid = %object.gfid, "this file's servers lost power: data that was not synced may be lost");
         let open = lock(&self.files).numbers_of(|file| file.object.gfid == object.gfid);
         lock(&self.unsynced).lost(object.gfid, &writers, &open);
         lock(&self.tables).changed(ino);

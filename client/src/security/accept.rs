@@ -133,7 +133,7 @@ pub fn incoming(
             };
             let Some((socket, address, permit)) = accepted else { continue };
             let Some(share) = sources.take(address.ip()) else {
-                on_refused(address, "too many handshakes from this address are under way");
+                on_refused(address, "too many handshakes from this address are in progress");
                 continue;
             };
             while let Err(wait) = allowance.take(Instant::now()) {
@@ -237,7 +237,7 @@ pub async fn connect(
     let late = || io::Error::new(ErrorKind::TimedOut, format!("no handshake within {} ms", limit.as_millis()));
     let stream = timeout(limit, connect).await.map_err(|_| late())??;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let certificate = certificate.ok_or_else(|| io::Error::other("the node has shown no certificate"))?;
+    let certificate = certificate.ok_or_else(|| io::Error::other("the node presented no certificate"))?;
     let identity = PeerIdentity::of_certificate(certificate).map_err(io::Error::other)?;
     let link = match &tls.credentials {
         Some(credentials) => Link::known(stream, credentials.clone(), identity),

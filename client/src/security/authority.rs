@@ -47,7 +47,7 @@ impl AuthorityCertificate {
         let is_root = certificate.is_ca() && certificate.subject() == certificate.issuer();
         let may_sign = certificate.key_usage()?.is_some_and(|usage| usage.value.key_cert_sign());
         if unit != UNIT || id != cluster || !is_root || !may_sign || certificate.verify_signature(None).is_err() {
-            bail!("this is not the certificate of a cluster's authority");
+            bail!("this is not a cluster CA certificate");
         }
         Ok(AuthorityCertificate {
             cluster: parse_id("O", cluster)?,
@@ -111,7 +111,7 @@ impl Authority {
     pub fn found(cluster: ClusterId, state: &Path) -> anyhow::Result<Authority> {
         let path = state.join(TLS_DIR).join(CERTIFICATE_FILE);
         if files::read(&path)?.is_some() {
-            bail!("{} exists already: an authority is not replaced by another", path.display());
+            bail!("{} exists already: the certificate authority cannot be replaced", path.display());
         }
         let authority = Authority::make(cluster, SystemTime::now())?;
         authority.store(state)?;
@@ -139,7 +139,7 @@ impl Authority {
         ) else {
             return Ok(None);
         };
-        Authority::from_pem(&certificate, &key).map(Some).context("the authority's files")
+        Authority::from_pem(&certificate, &key).map(Some).context("the CA files")
     }
 
     /// The authority out of certificate and key, which must belong together: what a new voter is given.
@@ -148,9 +148,9 @@ impl Authority {
         let [der] = pem::decode(key, [pem::PRIVATE_KEY])?;
         let der = PrivatePkcs8KeyDer::from(der.as_slice());
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256);
-        let key = Zeroizing::new(key.map_err(|_| anyhow::anyhow!("the key is not an ECDSA P-256 one"))?);
+        let key = Zeroizing::new(key.map_err(|_| anyhow::anyhow!("the key is not an ECDSA P-256 key"))?);
         if parse(&certificate.der)?.public_key().raw != key.subject_public_key_info() {
-            bail!("the authority's key does not belong to its certificate");
+            bail!("the CA key does not match the CA certificate");
         }
         Ok(Authority { certificate, key })
     }
@@ -195,7 +195,7 @@ impl Authority {
         let key = requested_key(request)?;
         let end = SystemTime::UNIX_EPOCH + Duration::from_secs(self.certificate.not_after_s);
         if end <= now {
-            bail!("the cluster's authority has expired: nothing can be signed with it");
+            bail!("the cluster's CA certificate has expired: it cannot sign certificates");
         }
         if grant.serial.0 == 0 {
             return Err(BadIdentity::Serial.into());
@@ -237,19 +237,19 @@ fn certificate_params(parts: [&str; 3], serial: Serial) -> CertificateParams {
 /// The public key of a request that was signed with its private one.
 fn requested_key(request: &str) -> anyhow::Result<SubjectPublicKeyInfo> {
     if request.len() > REQUEST_MAX_BYTES {
-        bail!("a request for a certificate has at most {REQUEST_MAX_BYTES} bytes");
+        bail!("a certificate request has at most {REQUEST_MAX_BYTES} bytes");
     }
     let [der] = pem::decode(request, [pem::REQUEST])?;
     let request = match X509CertificationRequest::from_der(&der) {
         Ok(([], request)) => request,
-        _ => bail!("this is not a request for a certificate"),
+        _ => bail!("this is not a certificate request"),
     };
     if request.verify_signature().is_err() {
         bail!("the request is not signed with the key that it names");
     }
     let key = SubjectPublicKeyInfo::from_der(request.certification_request_info.subject_pki.raw)?;
     if key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-        bail!("the key of a certificate is an ECDSA P-256 one");
+        bail!("a certificate's key must be ECDSA P-256");
     }
     Ok(key)
 }

@@ -40,7 +40,7 @@ fn an_authority_is_founded_once_and_opened_again() {
 fn key_and_certificate_of_different_authorities_are_refused() {
     let (one, other) = (authority(1), authority(1));
     let wrong = Authority::from_pem(&one.certificate().pem(), &other.key_pem());
-    assert!(wrong.unwrap_err().to_string().contains("does not belong"));
+    assert!(wrong.unwrap_err().to_string().contains("does not match"));
     assert!(Authority::from_pem(&one.certificate().pem(), &one.key_pem()).is_ok());
     // A certificate that the authority has signed is none of an authority.
     let node = one.sign(NewKey::make().unwrap().request(), &grant(Role::Peer, 1), SystemTime::now()).unwrap();
@@ -147,7 +147,7 @@ fn bad_requests_are_refused() {
 
     let mut longer = der.to_vec();
     longer.push(0);
-    assert!(reason(&pem::encode(pem::REQUEST, &longer)).contains("not a request"));
+    assert!(reason(&pem::encode(pem::REQUEST, &longer)).contains("not a certificate request"));
     let p384 = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
     let p384 = CertificateParams::default().serialize_request(&p384).unwrap();
     assert!(reason(&pem::encode(pem::REQUEST, p384.der())).contains("P-256"));

@@ -108,13 +108,17 @@ impl Bundle {
             anyhow::anyhow!("this is not a client bundle: it starts with version, name, cluster and addresses")
         })?;
         if head.version != VERSION {
-            bail!("the client bundle is of version {}, and this release knows version {VERSION}", head.version);
+            bail!("the client bundle has version {}, this release reads version {VERSION}", head.version);
         }
         let labels = [pem::CERTIFICATE, pem::PRIVATE_KEY, pem::CERTIFICATE];
         let [certificate, key, authority] = pem::decode(sections, labels).context("the client bundle")?;
         let authority = AuthorityCertificate::from_der(&authority)?;
         if authority.cluster() != head.cluster {
-            bail!("the client bundle names the cluster {}, its authority {}", head.cluster, authority.cluster());
+            bail!(
+                "the client bundle names cluster {}, but its CA certificate names {}",
+                head.cluster,
+                authority.cluster()
+            );
         }
         let certificate = pem::encode(pem::CERTIFICATE, &certificate);
         let key = pem::encode(pem::PRIVATE_KEY, &key);
@@ -127,7 +131,7 @@ impl Bundle {
         let renewed =
             Bundle::new(&self.name, volume, self.addresses.clone(), certificate, &key.pem(), &self.authority)?;
         if renewed.who.holder() != self.who.holder() {
-            bail!("the new certificate is one of {}, not of {}", renewed.who, self.who);
+            bail!("the new certificate belongs to {}, not to {}", renewed.who, self.who);
         }
         Ok(renewed)
     }
@@ -253,7 +257,7 @@ mod tests {
         assert!(refused(&TEXT.replace("version = 1", "version = 2")).contains("version 2"));
         assert!(refused(&TEXT.replace("volume", "colour")).contains("starts with version"));
         assert!(refused(&TEXT.replace("version = 1", "version = 1\nmore = 1")).contains("starts with version"));
-        assert!(refused(&TEXT.replace("cluster = \"01", "cluster = \"02")).contains("names the cluster"));
+        assert!(refused(&TEXT.replace("cluster = \"01", "cluster = \"02")).contains("names cluster"));
         assert!(refused(&format!("{}more", *TEXT)).contains("PEM"));
         assert!(refused(&TEXT[..TEXT.len() - 40]).contains("PEM"));
         assert!(refused(&TEXT.replace("-----BEGIN PRIVATE KEY-----\n", "")).contains("PEM"));

@@ -26,7 +26,7 @@ pub async fn connect_to_any(addresses: &[String], tls: &ClientTls, from: Option<
         }
     }
     if reasons.is_empty() {
-        reasons.push("it has no address".to_owned());
+        reasons.push("no address is known for it".to_owned());
     }
     Err(io::Error::new(io::ErrorKind::NotConnected, reasons.join("; ")))
 }
@@ -34,9 +34,9 @@ pub async fn connect_to_any(addresses: &[String], tls: &ClientTls, from: Option<
 async fn connect_to(address: &str, tls: &ClientTls, from: Option<IpAddr>) -> io::Result<TlsIo> {
     let found: Vec<SocketAddr> = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(address))
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "its name could not be looked up in time"))??
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the host name lookup timed out"))??
         .collect();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for address in found {
         match connect(address, from, tls, CONNECT_TIMEOUT).await {
             Ok((link, _identity)) => return Ok(TokioIo::new(link)),

@@ -58,7 +58,7 @@ pub fn read(path: &Path) -> anyhow::Result<Option<Zeroizing<String>>> {
             bail!("it has {} bytes, and at most {FILE_MAX_BYTES} are expected", meta.len());
         }
         if meta.permissions().mode() & 0o077 != 0 {
-            tracing::warn!(path = %path.display(), "others could read this private file; it is closed to them now");
+            tracing::warn!(path = %path.display(), "this private file was readable by other users; its mode has been tightened");
             file.set_permissions(Permissions::from_mode(FILE_MODE))?;
         }
         // Room first: a text that grows leaves copies of itself behind.

@@ -79,7 +79,7 @@ impl Identity {
     ) -> anyhow::Result<Identity> {
         let identity = Identity::assemble(key, certificate, authority)?;
         if identity.who.holder() != holder {
-            bail!("the certificate is one of {}, not of {} {}", identity.who, holder.role, holder.id);
+            bail!("the certificate belongs to {}, not to {} {}", identity.who, holder.role, holder.id);
         }
         identity.verify(unix(now))?;
         Ok(identity)
@@ -96,7 +96,7 @@ impl Identity {
         let signing = any_ecdsa_type(&private);
         pkcs8.zeroize();
         private.zeroize();
-        let signing = signing.map_err(|_| anyhow::anyhow!("the key is not an ECDSA one"))?;
+        let signing = signing.map_err(|_| anyhow::anyhow!("the key is not an ECDSA key"))?;
         let sent = vec![CertificateDer::from(der.to_vec()), authority.der().clone()];
         let certified = CertifiedKey::new(sent, signing);
         if certified.keys_match().is_err() {
@@ -125,7 +125,7 @@ impl Identity {
     fn verify(&self, now: UnixTime) -> anyhow::Result<()> {
         let [certificate, ..] = self.certified.cert.as_slice() else { bail!("there is no certificate") };
         let verified = self.chain.check_client(certificate, now);
-        verified.map(drop).map_err(|error| anyhow::anyhow!("it does not hold: {}", explain_tls(&error)))
+        verified.map(drop).map_err(|error| anyhow::anyhow!("verification failed: {}", explain_tls(&error)))
     }
 
     /// Checks like [`Identity::new`] and then replaces what is in the state directory. After an error that is as

@@ -50,8 +50,8 @@ fn what_does_not_belong_together_changes_nothing() {
     assert!(try_install(&sign(&other, &key, now), peer).contains("not signed by this cluster"));
     assert!(try_install(&sign(&authority, &key, now - 2 * DAYS_90), peer).contains("expired"));
     assert!(try_install(&sign(&authority, &key, now + HOUR), peer).contains("not valid yet"));
-    assert!(try_install(&sign(&authority, &key, now), holder(Role::Peer, 2)).contains("not of peer 0202"));
-    assert!(try_install(&sign(&authority, &key, now), holder(Role::Admin, 1)).contains("not of admin"));
+    assert!(try_install(&sign(&authority, &key, now), holder(Role::Peer, 2)).contains("not to peer 0202"));
+    assert!(try_install(&sign(&authority, &key, now), holder(Role::Admin, 1)).contains("not to admin"));
     assert!(try_install("junk", peer).contains("PEM"));
     assert!(try_install(&authority.certificate().pem(), peer).contains("authority"));
     assert_eq!(fs::read(&path).unwrap(), before);

@@ -28,7 +28,7 @@ pub struct Installed {
 impl Installed {
     /// Reads the one that a person has named.
     pub fn read(file: &Path) -> anyhow::Result<Installed> {
-        let bundle = Bundle::read(file)?.with_context(|| format!("{} is not there", file.display()))?;
+        let bundle = Bundle::read(file)?.with_context(|| format!("{} does not exist", file.display()))?;
         Ok(Installed { file: file.to_owned(), bundle })
     }
 }
@@ -41,7 +41,7 @@ pub fn dir_of(config: &Path) -> PathBuf {
 /// Puts a bundle there, for its owner alone; answers the file, and whether it was written. One of the same client that
 /// is there already and lasts longer stays: it has renewed itself since.
 pub fn install(bundle: &Bundle, dir: &Path, now: SystemTime) -> anyhow::Result<(PathBuf, bool)> {
-    bundle.identity(now).context("this bundle is of no use any more: make another one with 'brickctl client add'")?;
+    bundle.identity(now).context("this bundle is no longer valid: create a new one with 'brickctl client add'")?;
     let file = dir.join(format!("{}@{}.{EXTENSION}", bundle.name, bundle.authority().cluster()));
     match dir.parent() {
         Some(parent) if !parent.exists() => {
@@ -107,7 +107,7 @@ pub fn choose<'a>(installed: &'a [Installed], hosts: &[TypedHost], volume: &str)
         }
         if let [one, other, ..] = of_cluster.as_slice() {
             bail!(
-                "clients {} may both mount this: say which with -o bundle={} or -o bundle={}",
+                "clients {} can both mount this volume: choose with -o bundle={} or -o bundle={}",
                 names(&[*one, *other]),
                 one.file.display(),
                 other.file.display()
@@ -137,10 +137,10 @@ pub fn choose_admin<'a>(installed: &'a [Installed], host: &TypedHost) -> anyhow:
     match (named.as_slice(), all.as_slice()) {
         ([one], _) | ([], [one]) => Ok(one),
         ([], []) => {
-            bail!("no bundle of an administrator is installed: make one with 'brickctl client add NAME --admin'")
+            bail!("no administrator bundle is installed: create one with 'brickctl client add NAME --admin'")
         }
         ([], several) | (several, _) => {
-            bail!("there are several administrators' bundles ({}): name one with --bundle FILE", names(several))
+            bail!("several administrator bundles are installed ({}): choose one with --bundle FILE", names(several))
         }
     }
 }
@@ -249,7 +249,7 @@ mod tests {
         let admin = |all, host: &str| choose_admin(all, &TypedHost::parse(host).unwrap());
         assert_eq!(admin(&all, "a").unwrap().bundle.name, "admin");
         assert_eq!(admin(&all, "else").unwrap().bundle.name, "admin");
-        assert!(admin(&all[..3], "a").unwrap_err().to_string().contains("no bundle of an administrator"));
+        assert!(admin(&all[..3], "a").unwrap_err().to_string().contains("no administrator bundle"));
         assert!(choose(&all, &[], "").unwrap_err().to_string().contains("several client bundles"));
         assert_eq!(choose(&all[2..], &[], "").unwrap().len(), 1);
     }
@@ -273,7 +273,7 @@ mod tests {
             let line = choose(&all, &hosts, "vol").unwrap_err().to_string();
             assert_eq!(
                 line,
-                "clients reads, writes may both mount this: say which with -o bundle=/etc/reads.bundle or -o \
+                "clients reads, writes can both mount this volume: choose with -o bundle=/etc/reads.bundle or -o \
                  bundle=/etc/writes.bundle"
             );
         }

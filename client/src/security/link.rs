@@ -54,7 +54,7 @@ impl<S> Link<S> {
     pub fn stranger(stream: S, time: Duration) -> Link<S> {
         let end = Box::pin(async move {
             sleep(time).await;
-            "an end without a certificate has had its time"
+            "the time limit for an unauthenticated connection has passed"
         });
         Link { stream, end: Some(end), ended: None }
     }

@@ -50,10 +50,10 @@ impl Places {
         let (count, count_max, what) = match whose {
             Whose::Stranger => (taken.strangers_count, limits.strangers_max, "without a certificate"),
             Whose::Client(id) => (taken.clients.get(&id).copied().unwrap_or(0), limits.of_client_max, "of this client"),
-            Whose::Other => (taken.count, limits.connections_max, "in all"),
+            Whose::Other => (taken.count, limits.connections_max, "in total"),
         };
         if count_max == 0 && matches!(whose, Whose::Stranger) {
-            return Err("it has shown no certificate of the cluster".to_owned());
+            return Err("it presented no certificate of this cluster".to_owned());
         }
         if count >= count_max {
             return Err(format!("there are {count_max} connections {what} already"));
@@ -61,7 +61,7 @@ impl Places {
         // Nodes and operators always find a way in: an eighth of all is theirs.
         let reserved = if matches!(whose, Whose::Other) { 0 } else { limits.connections_max / 8 };
         if taken.count >= limits.connections_max - reserved {
-            return Err(format!("there are {} connections in all already", taken.count));
+            return Err(format!("there are {} connections in total already", taken.count));
         }
         taken.count += 1;
         match whose {
@@ -125,14 +125,14 @@ mod tests {
         drop(first);
         kept.extend([take(&client), take(&peer), take(&peer)].into_iter().flatten());
         assert_eq!(kept.len(), 6);
-        assert_eq!(refused(&peer), "there are 6 connections in all already");
-        assert_eq!(refused(&other), "there are 6 connections in all already");
+        assert_eq!(refused(&peer), "there are 6 connections in total already");
+        assert_eq!(refused(&other), "there are 6 connections in total already");
         let many = Places::new(Limits { connections_max: 16, of_client_max: 16, ..limits });
         let of_client: Vec<_> = std::iter::from_fn(|| many.take(&other).ok()).collect();
         assert_eq!(of_client.len(), 14, "an eighth is for nodes");
         assert!(many.take(&stranger).is_err() && many.take(&peer).is_ok());
         let without = Places::new(Limits { strangers_max: 0, ..limits });
-        assert_eq!(without.take(&stranger).err().unwrap(), "it has shown no certificate of the cluster");
+        assert_eq!(without.take(&stranger).err().unwrap(), "it presented no certificate of this cluster");
         kept.clear();
         let taken = places.taken();
         assert_eq!((taken.count, taken.strangers_count, taken.clients.len()), (0, 0, 0));

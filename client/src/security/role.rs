@@ -111,7 +111,7 @@ pub enum BadIdentity {
     #[error("the certificate's subject is not O=<cluster>, OU=<role>, CN=<id> alone")]
     Subject,
     /// A part has no value that is known.
-    #[error("the certificate's {part} is '{value}', which says nothing here")]
+    #[error("the certificate's {part} has the unknown value '{value}'")]
     Part {
         /// Which one.
         part: &'static str,
@@ -119,7 +119,7 @@ pub enum BadIdentity {
         value: String,
     },
     /// The serial number is zero, negative or longer than 16 bytes.
-    #[error("the certificate's serial number is not one of this cluster's")]
+    #[error("the certificate's serial number is not in this cluster's format")]
     Serial,
 }
 

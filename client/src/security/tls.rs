@@ -182,20 +182,20 @@ pub fn explain_tls(error: &Error) -> String {
             CertificateError::Expired => "the certificate has expired".to_owned(),
             CertificateError::ExpiredContext { time, not_after } => {
                 let ago_s = time.as_secs().saturating_sub(not_after.as_secs());
-                format!("the certificate has expired {ago_s} s ago by the clock of this node")
+                format!("the certificate has expired {ago_s} s ago by this node's clock")
             }
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                 "the certificate is not valid yet by the clock of this node: compare the clocks".to_owned()
             }
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                "the certificate is not one of a node".to_owned()
+                "the certificate is not a node certificate".to_owned()
             }
             CertificateError::Revoked => "the certificate was revoked".to_owned(),
             CertificateError::Other(other) => other.to_string(),
             other => other.to_string(),
         },
         Error::NoApplicationProtocol | Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
-            "the two ends have no protocol in common: are the nodes of one release?".to_owned()
+            "no common protocol: do the nodes run the same release?".to_owned()
         }
         Error::AlertReceived(alert) => format!("the other end refused: {alert:?}"),
         Error::InvalidMessage(_) => "the other end does not speak TLS".to_owned(),

@@ -83,7 +83,7 @@ async fn one_without_a_certificate_is_a_stranger_who_can_check_the_pinned_author
     assert_eq!(listener.accepted.recv().await.unwrap().identity, None);
 
     let refused = talk(&listener, ClientTls::joining([9; 32]).unwrap()).await.unwrap_err();
-    assert_eq!(refused, "the node that answers is not of the token's cluster");
+    assert_eq!(refused, "the node that answered does not belong to the token's cluster");
     assert!(listener.refused.recv().await.unwrap().starts_with("the other end refused"));
 }
 
@@ -159,17 +159,17 @@ async fn only_a_node_may_answer_and_where_one_is_expected_only_that() {
     let (node, client) = (credentials(&authority, Role::Peer, 1), credentials(&authority, Role::Client, 2));
     let to_any = ClientTls::member(&node, None).unwrap();
     let refused = talk(&listen(&client).await, to_any.clone()).await.unwrap_err();
-    assert_eq!(refused, "the certificate is not one of a node");
+    assert_eq!(refused, "the certificate is not a node certificate");
     // Even if it were allowed to serve.
     let key = KeyPair::generate().unwrap();
     let cluster = authority.certificate().cluster().to_string();
     let admin = signed_by(&authority, &params([&cluster, "admin", &NodeId([2; 16]).to_string()]), &key);
     let listener = listen_with(answering_with(vec![admin], &key), Limits::default()).await;
     let refused = talk(&listener, to_any.clone()).await.unwrap_err();
-    assert_eq!(refused, "a node was expected to answer, not one with the role admin");
+    assert_eq!(refused, "expected a node certificate, got one with the role admin");
     let foreign = signed_by(&authority, &params([&NodeId([7; 16]).to_string(), "peer", &cluster]), &key);
     let listener = listen_with(answering_with(vec![foreign], &key), Limits::default()).await;
-    assert!(talk(&listener, to_any).await.unwrap_err().contains("of another cluster"));
+    assert!(talk(&listener, to_any).await.unwrap_err().contains("to another cluster"));
 
     let listener = listen(&node).await;
     let refused = talk(&listener, ClientTls::member(&client, Some(NodeId([3; 16]))).unwrap()).await.unwrap_err();

@@ -84,16 +84,16 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     /// Something else.
-    #[error("this is not a join token: one starts with '{NAME}{VERSION}.' and comes from 'brickctl peer token'")]
+    #[error("this is not a join token: a token starts with '{NAME}{VERSION}.' and comes from 'brickctl peer token'")]
     NotAToken,
     /// A token of another release.
-    #[error("the token is of version {0}, and this release knows version {VERSION}: use the same release on all nodes")]
+    #[error("the token has version {0}, this release reads version {VERSION}: use the same release on all nodes")]
     Version(String),
     /// Cut off or changed on its way.
-    #[error("the token is damaged: copy the whole of it, or make a new one with 'brickctl peer token'")]
+    #[error("the token is damaged: copy all of it, or create a new one with 'brickctl peer token'")]
     Damaged,
     /// The addresses of a token to be made.
-    #[error("a token has 1 to {ADDRESSES_MAX} addresses of the form host:port, and '{0}' is none")]
+    #[error("a token has 1 to {ADDRESSES_MAX} addresses of the form host:port, not '{0}'")]
     Address(String),
 }
 

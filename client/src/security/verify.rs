@@ -65,14 +65,14 @@ impl Chain {
         let identity = self.identity(certificate)?;
         match identity.role {
             Role::Peer => Ok(identity),
-            role => Err(refusal(format!("a node was expected to answer, not one with the role {role}"))),
+            role => Err(refusal(format!("expected a node certificate, got one with the role {role}"))),
         }
     }
 
     fn identity(&self, certificate: &CertificateDer<'_>) -> Result<PeerIdentity, Error> {
         let identity = PeerIdentity::of_certificate(certificate).map_err(|error| refusal(error.to_string()))?;
         if identity.cluster != self.cluster {
-            return Err(refusal(format!("the certificate is of another cluster, {}", identity.cluster)));
+            return Err(refusal(format!("the certificate belongs to another cluster, {}", identity.cluster)));
         }
         Ok(identity)
     }
@@ -153,13 +153,14 @@ impl ServerCertVerifier for OfServers {
                 let identity = credentials.identity().chain.check_server(end_entity, now)?;
                 check_revoked(credentials, &identity)?;
                 if let Some(expected) = expected.filter(|expected| *expected != identity.id) {
-                    return Err(refusal(format!("the node {} answers where {expected} was expected", identity.id)));
+                    return Err(refusal(format!("node {} answered instead of {expected}", identity.id)));
                 }
             }
             OfServers::Joining(hash) => {
                 let is_pinned = |given: &&CertificateDer<'_>| <[u8; 32]>::from(Sha256::digest(given)) == *hash;
                 let pinned = intermediates.iter().find(is_pinned);
-                let pinned = pinned.ok_or_else(|| refusal("the node that answers is not of the token's cluster"))?;
+                let pinned =
+                    pinned.ok_or_else(|| refusal("the node that answered does not belong to the token's cluster"))?;
                 let authority = AuthorityCertificate::from_der(pinned).map_err(|error| refusal(error.to_string()))?;
                 let chain = Chain::new(&authority).map_err(|error| refusal(error.to_string()))?;
                 chain.check_server(end_entity, now)?;

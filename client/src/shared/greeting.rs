@@ -67,7 +67,7 @@ impl Shared {
     /// The node has greeted, and may have lent memory for data.
     pub(crate) fn welcomed(&self, welcome: &Welcome, borrowed: Option<Borrowed>) -> Result<(), ConnectError> {
         if *self.node.get_or_init(|| welcome.node) != welcome.node {
-            return Err(ConnectError::Refused(format!("node {} answers where another one was", welcome.node)));
+            return Err(ConnectError::Refused(format!("node {} answered instead of the expected node", welcome.node)));
         }
         self.hear(&welcome.news)?;
         if let Some(root) = welcome.root {
@@ -107,7 +107,7 @@ impl Shared {
         };
         let files: Vec<String> = lost.iter().take(8).map(|object| object.gfid.to_string()).collect();
         let volume = &self.options.volume;
-        tracing::error!(%volume, count = lost.len(), ?files, "the lease of this client has ended: its locks are lost");
+        tracing::error!(%volume, count = lost.len(), ?files, "this client's lease has expired: its locks are lost");
         if let Some(on_locks_lost) = self.on_locks_lost.get() {
             on_locks_lost(&lost);
         }

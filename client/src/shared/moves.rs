@@ -146,7 +146,7 @@ impl State {
     /// Ends the session; the node is to be greeted anew. Answers what is to be stopped.
     fn end_to_greet(&mut self) -> Option<AbortHandle> {
         self.is_to_greet = true;
-        self.close("the node is greeted anew: a set has got another primary".to_owned());
+        self.close("reconnecting to the node: a set has a new primary".to_owned());
         if self.wheel == Wheel::Free {
             self.wheel = Wheel::Left;
         }
@@ -173,7 +173,7 @@ impl Shared {
 
     /// Ends a session that cannot be relied on; the node is greeted anew. Called by who has the wheel.
     pub(crate) fn give_up_session(&self, why: &str) {
-        tracing::error!(volume = %self.options.volume, "the session is given up: {why}");
+        tracing::error!(volume = %self.options.volume, "the session is abandoned: {why}");
         let serving = self.lock().end_to_greet();
         serving.iter().for_each(AbortHandle::abort);
         self.wake_stream();

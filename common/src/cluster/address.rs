@@ -51,7 +51,7 @@ pub struct TypedHost {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadHost {
     /// As NFS has it: what is behind the last colon could be a port.
-    #[error("'{0}': an address of IPv6 is typed in brackets, as in [::1] or [::1]:24180")]
+    #[error("'{0}': write an IPv6 address in brackets, as in [::1] or [::1]:24180")]
     NoBrackets(String),
     /// Anything else.
     #[error("'{0}' is not a host: give HOST, HOST:PORT, [IPV6] or [IPV6]:PORT")]
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(typed("[FD00:0:0::1]:7"), read("[fd00::1]:7", "fd00::1", Some(7)));
         for bare in ["::1", "fd00::1", "::1:24180"] {
             let line = typed(bare).unwrap_err().to_string();
-            assert!(line.starts_with(&format!("'{bare}': an address of IPv6 is typed in brackets")), "{line}");
+            assert!(line.starts_with(&format!("'{bare}': write an IPv6 address in brackets")), "{line}");
         }
         for bad in ["", ":", "a:", "a:0", "a:b", "a b", "[::1", "::1]", "[]", "[a]", "[::1]7", "[::1]:", "-a"] {
             assert!(matches!(typed(bad), Err(BadHost::Bad(_))), "{bad}: {:?}", typed(bad));

@@ -64,12 +64,11 @@ impl NoMajority {
         let lacking = (needed + missing.len()).saturating_sub(voters);
         let names = missing.join(", ");
         let whom = if lacking < missing.len() { format!("{lacking} of {names}") } else { names };
-        let stands_still = "nothing can be changed in the cluster and its volumes, and sets of several bricks wait for each \
-                            brick in sync whose node does not answer: they are not written, and read only where \
-                            'volume status' says so";
+        let stands_still = "the configuration cannot be changed, and a replica set with an in-sync brick on an \
+             unreachable node accepts no writes; it serves reads only if 'volume status' says so";
         let to_do = format!(
-            "start brickd on {whom}, or mend the way there; only if that is lost for good, begin the cluster anew from a \
-             backup: 'brickctl cluster restore', as docs/RAFT.md says"
+            "start brickd on {whom}, or restore network connectivity; only after a permanent loss, re-create the \
+             cluster from a backup with 'brickctl cluster restore' (see docs/operations.md)"
         );
         NoMajority { voters, needed, missing, since_ms, stands_still: stands_still.to_owned(), to_do }
     }
@@ -196,7 +195,7 @@ mod tests {
     fn without_a_majority_it_is_said_who_has_to_come_back() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let one = NoMajority::new(1, names(&["a"]), Some(5));
-        assert_eq!((one.needed, one.to_do.starts_with("start brickd on a, or mend")), (1, true), "{}", one.to_do);
+        assert_eq!((one.needed, one.to_do.starts_with("start brickd on a, or restore")), (1, true), "{}", one.to_do);
         let three = NoMajority::new(3, names(&["a", "b"]), None);
         assert_eq!(
             (three.needed, three.to_do.starts_with("start brickd on 1 of a, b, or")),

@@ -26,7 +26,7 @@ pub enum BadRestore {
         nodes: String,
     },
     /// Several nodes, none of this one's name.
-    #[error("say with --as whose place this node takes: {nodes}")]
+    #[error("choose with --as which node this one replaces: {nodes}")]
     Ambiguous {
         /// The nodes of the backup.
         nodes: String,
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(choose_node(&many, Some("node-2"), "x"), Ok(B));
         assert_eq!(choose_node(&many, None, "node-3"), Ok(C));
         let error = choose_node(&many, None, "x").unwrap_err().to_string();
-        assert_eq!(error, "say with --as whose place this node takes: node-1, node-2, node-3");
+        assert_eq!(error, "choose with --as which node this one replaces: node-1, node-2, node-3");
         let error = choose_node(&many, Some("y"), "node-1").unwrap_err().to_string();
         assert_eq!(error, "the backup has no node 'y', only node-1, node-2, node-3");
         let one = ClusterState::of_one_node(ClusterId([9; 16]), A, "node-1");

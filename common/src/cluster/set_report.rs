@@ -96,8 +96,9 @@ impl SetReport {
     /// It is read without a lease meanwhile (PROTOCOL 24).
     pub fn note_stand_in(&mut self) {
         self.state = "read-only".to_owned();
-        let what = "read from the copy on this node, which may be old if the other node lives behind a cut \
-                    (read-without-lease); with a witness ('brickd --witness') it would be written too";
+        let what = "reads are served from this node's replica and may be stale if the other node is running behind a \
+             network partition (read-without-lease); with a witness ('brickd --witness') the set would stay \
+             writable";
         self.to_do = Some(what.to_owned());
     }
 
@@ -113,8 +114,8 @@ impl SetReport {
             _ => return,
         };
         self.to_do = Some(format!(
-            "bring back what is held; only if it is lost for good, 'brickctl volume reset-set {volume} {} --from {from} \
-             --accept-loss' goes on with what that brick has, and gives up what the others have",
+            "bring the held bricks back; only after a permanent loss, 'brickctl volume reset-set {volume} {} \
+             --from {from} --accept-loss' continues with that brick's data and discards the others'",
             self.set
         ));
     }

@@ -33,12 +33,12 @@ impl LeftReason {
     /// A few words for people.
     pub fn describe(self) -> &'static str {
         match self {
-            LeftReason::Lost => "lost: nobody reached it",
+            LeftReason::Lost => "lost: its node was unreachable",
             LeftReason::Failed => "its disk failed",
             LeftReason::Slow => "it was too slow",
-            LeftReason::Full => "it alone had no space left",
-            LeftReason::Differs => "it had something else than the primary",
-            LeftReason::Renewed => "it got another disk",
+            LeftReason::Full => "it ran out of space",
+            LeftReason::Differs => "it differed from the primary",
+            LeftReason::Renewed => "its disk was replaced",
             LeftReason::Reset => "reset by an operator",
             LeftReason::Restored => "the cluster was restored from a backup",
         }

@@ -88,9 +88,9 @@ impl SetMap {
         let silent = self.bricks().filter(|member| !recalled.contains_key(&member.brick));
         let silent: Vec<String> = silent.map(|member| format!("{}:{}", member.node_name, member.path)).collect();
         let what = match silent.is_empty() {
-            true => "which brick of the set is the newest cannot be told: choose one".to_owned(),
+            true => "the newest brick of the set cannot be determined: choose one".to_owned(),
             false => {
-                format!("the set waits for what {} knows; if that is lost for good, choose another", silent.join(", "))
+                format!("the set is waiting for {}; after a permanent loss, choose another brick", silent.join(", "))
             }
         };
         Some(format!("the cluster was restored from a backup, and {what} with 'brickctl volume reset-set'"))
@@ -168,9 +168,9 @@ mod tests {
         };
         let waits = told(&restored(&new_set(2)), B, None);
         assert_eq!(reset(&waits, A), Err(SetRefusal::NotRecalled(A)));
-        assert!(waits.describe_recall().unwrap().contains("the set waits for what"));
+        assert!(waits.describe_recall().unwrap().contains("the set is waiting for"));
         let waits = told(&waits, A, Some(7));
-        assert!(waits.describe_recall().unwrap().contains("cannot be told"));
+        assert!(waits.describe_recall().unwrap().contains("cannot be determined"));
         let set = reset(&waits, B).unwrap();
         assert_eq!((set.primary, set.in_sync.as_slice(), set.epoch), (B, [B].as_slice(), waits.epoch + 1));
         assert_eq!((set.recalled.is_none(), set.member(A).unwrap().incarnation), (true, 2));

@@ -6,7 +6,7 @@ use crate::ids::BrickId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SetRefusal {
     /// Decided on another epoch.
-    #[error("decided in epoch {decided}, the set is in epoch {current}: look again")]
+    #[error("the request is for epoch {decided}, but the set is in epoch {current}: check the status and try again")]
     StaleEpoch {
         /// The epoch of the decision.
         decided: u64,
@@ -29,10 +29,10 @@ pub enum SetRefusal {
     #[error("brick {0} is the primary already")]
     PrimaryAlready(BrickId),
     /// It cannot lead.
-    #[error("brick {0} cannot lead: it is not in sync, or is known to be lost or broken")]
+    #[error("brick {0} cannot become the primary: it is out of sync, unreachable or failed")]
     CannotLead(BrickId),
     /// A disk that was replaced since.
-    #[error("brick {brick} has incarnation {current} by now, not {given}")]
+    #[error("brick {brick} is at incarnation {current}, not {given}")]
     OtherIncarnation {
         /// The brick.
         brick: BrickId,
@@ -53,7 +53,10 @@ pub enum SetRefusal {
     )]
     Needed(BrickId),
     /// A second replacement in a set.
-    #[error("brick {new} is taking the place of brick {old} already: one at a time; see 'brickctl volume status'")]
+    #[error(
+        "brick {new} is already replacing brick {old}: a set replaces one at a time; see 'brickctl volume \
+         status'"
+    )]
     ReplacingAlready {
         /// Whose place.
         old: BrickId,
@@ -65,23 +68,22 @@ pub enum SetRefusal {
     NotReplaced(BrickId),
     /// A node with two copies.
     #[error(
-        "the new brick would be on the node of brick {0}, and be lost with it: name a brick on a node that has none of this \
-         set"
+        "the new brick would share a node with brick {0} of the same set: choose a node that has no brick of this set"
     )]
     SameNode(BrickId),
     /// A node that would have to serve both.
     #[error(
-        "the new brick would be on the node of brick {0}, which is in sync, and a node serves one brick of a set: this copy \
-         would be missing until the new one is full; name a brick on another node"
+        "the new brick would share a node with brick {0}, which is in sync; a node serves one brick per set, so \
+         the set would lose a replica during the copy: choose a brick on another node"
     )]
     OneOfANode(BrickId),
     /// All in sync are lost or broken.
     #[error(
-        "none of the set's bricks in sync is there to copy from: bring one back first, see 'brickctl volume status'"
+        "no in-sync brick of the set is available to copy from: bring one back first, see 'brickctl volume status'"
     )]
     NobodyToCopyFrom,
     /// A reset that nobody took responsibility for.
-    #[error("a reset gives up changes that were acknowledged: say --accept-loss")]
+    #[error("a reset discards acknowledged changes: confirm with --accept-loss")]
     LossNotAccepted,
     /// A reset of a set that has members in sync.
     #[error("brick {0} is in sync and not known to be lost: the set needs no reset")]
@@ -92,9 +94,9 @@ pub enum SetRefusal {
     )]
     Restored,
     /// A brick says of its past what nobody wants to know.
-    #[error("the set does not wait for what its bricks know")]
+    #[error("the set is not waiting for its bricks after a restore")]
     NotRestored,
     /// A reset after a restore, to a brick that is not there.
-    #[error("brick {0} has not been heard of since the cluster was restored: it has to be there")]
+    #[error("brick {0} has not reported since the cluster was restored: bring it online first")]
     NotRecalled(BrickId),
 }

@@ -45,7 +45,7 @@ impl Access {
     pub fn admit_hello(&self, hello: &mut Hello) -> Result<(), String> {
         let Grant { name, client } = &*self.grant;
         if client.is_admin {
-            return Err(format!("client '{name}' administrates, and mounts nothing"));
+            return Err(format!("client '{name}' is an administrator and cannot mount"));
         }
         if let Some(volume) = client.volume
             && *hello.volume_id.get_or_insert(volume) != volume

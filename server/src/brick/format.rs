@@ -102,7 +102,7 @@ pub fn mark_root(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) ->
     rustix::fs::setxattr(brick_dir, META_XATTR, &meta.encode(), rustix::fs::XattrFlags::empty()).with_context(
         || {
             format!(
-                "{}: the file system takes no trusted.* extended attributes; use ext4, xfs, btrfs or tmpfs",
+                "{}: the file system does not support trusted.* extended attributes; use ext4, xfs, btrfs or tmpfs",
                 brick_dir.display()
             )
         },
@@ -137,7 +137,7 @@ pub fn seal(brick_dir: &Path, made: Timestamp) -> anyhow::Result<()> {
 /// Whose brick `brick_dir` is; `None` if it has no `.brickfs`.
 pub fn read_identity(brick_dir: &Path) -> anyhow::Result<Option<BrickIdentity>> {
     let dot = brick_dir.join(DOT_DIR);
-    if !dot.try_exists().with_context(|| format!("cannot look into {}", brick_dir.display()))? {
+    if !dot.try_exists().with_context(|| format!("cannot read the directory {}", brick_dir.display()))? {
         return Ok(None);
     }
     let path = dot.join("format");
@@ -155,7 +155,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
     if let Some(feature) = file.features.first() {
-        bail!("{} needs the feature '{feature}', which this brickd does not have", brick_dir.display());
+        bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }
     Ok(file.identity)
 }

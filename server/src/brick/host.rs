@@ -141,7 +141,7 @@ fn note_client(state: &mut State<PosixStore>, hello: &Hello) {
     for engine in state.bricks() {
         if let Err(error) = engine.store.note_client(&hello.client) {
             let brick = engine.store.path.display();
-            tracing::warn!(client = %hello.client, %brick, "a restart will not wait for this client: {error}");
+            tracing::warn!(client = %hello.client, %brick, "cannot record this client, so a restart will not wait for it to reclaim its locks: {error}");
         }
     }
 }
@@ -340,7 +340,7 @@ impl Host {
         let (volume, _) = self.find_volume(hello)?;
         if volume.stands_in() {
             // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
-            return Err(format!("the directory {path} cannot be mounted while the node with the only vote is lost"));
+            return Err(format!("the directory {path} cannot be mounted while the only voter is unreachable"));
         }
         let parts = path.split('/').filter(|part| !part.is_empty());
         let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
@@ -385,7 +385,7 @@ impl Host {
         let mut state = volume.lock();
         let known = state.clients.by_id.get(&hello.client).map_or(0, |client| client.session);
         if hello.session <= known {
-            return Err(format!("session {} of this client is over, {known} is newer", hello.session));
+            return Err(format!("session {} of this client was superseded by session {known}", hello.session));
         }
         state.clients.check_owner(&hello.client, owner)?;
         let is_known = state.clients.has_lease(&hello.client);
@@ -405,7 +405,7 @@ impl Host {
             let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
             let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
             if locked.map(|(object, _)| object.home).any(|set| state.is_about_to_lead(self.node, set, epoch_of(set))) {
-                return Err("this node is about to lead a set of which the client has locks".to_owned());
+                return Err("this node is becoming the primary of a set in which the client holds locks".to_owned());
             }
             // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
             welcome.locks_lost = true;
@@ -517,7 +517,7 @@ fn forget_ended(volume: &Volume<PosixStore>) {
     for id in state.clients.ended.clone() {
         for engine in state.bricks() {
             if let Err(error) = engine.store.forget_client(&id) {
-                tracing::warn!(client = %id, set = %engine.id, "its record stays: {error}");
+                tracing::warn!(client = %id, set = %engine.id, "cannot remove the client's record: {error}");
             }
         }
         // After its record: were it the other way round, a restart in between would believe its greeting.
@@ -535,7 +535,7 @@ fn start_ticking(
 ) {
     let host = Arc::downgrade(host);
     let started = std::thread::Builder::new().name(name.into()).spawn(move || tick_until_dropped(&host, &ticks, tick));
-    started.map_or_else(|error| tracing::error!("no thread for leases and barriers: {error}"), |_| ());
+    started.map_or_else(|error| tracing::error!("cannot start the thread for leases and barriers: {error}"), |_| ());
 }
 
 fn tick_until_dropped(

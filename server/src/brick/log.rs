@@ -50,7 +50,7 @@ impl EffectLog {
             let file = File::create_new(dir.join(name))?;
             if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, SEGMENT_BYTES).is_err() {
                 file.write_all_at(&vec![0u8; SEGMENT_BYTES as usize], 0)
-                    .context("no room for the effect log (2 x 4 MiB)")?;
+                    .context("no space for the effect log (2 x 4 MiB)")?;
             }
             file.write_all_at(&header(1 - index as u64), 0)?;
             file.sync_all()?;
@@ -71,7 +71,7 @@ impl EffectLog {
         let mut generations = [0u64; 2];
         for (file, generation) in segments.iter().zip(generations.iter_mut()) {
             let mut head = [0u8; HEADER_BYTES as usize];
-            file.read_exact_at(&mut head, 0).context("effect log segment is cut short")?;
+            file.read_exact_at(&mut head, 0).context("effect log segment is truncated")?;
             anyhow::ensure!(
                 &head[..8] == MAGIC,
                 "effect log segment has the format '{}', this brickd reads '{}'",

@@ -189,14 +189,14 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> A
         }
         for (set, positions) in lost {
             if let Err(error) = state.log_void(set, &positions) {
-                tracing::error!(%set, "a restart may take writes for done that the power has taken: {error}");
+                tracing::error!(%set, "cannot void log records after a power loss, so a restart may treat lost writes as done: {error}");
             }
         }
         let mut noted = Vec::new();
         for engine in state.bricks() {
             match engine.store.noted_clients() {
                 Ok(ids) => noted.extend(ids),
-                Err(error) => tracing::error!(set = %engine.id, "its clients cannot be listed: {error}"),
+                Err(error) => tracing::error!(set = %engine.id, "cannot list the brick's clients: {error}"),
             }
         }
         state.clients.expect(noted);
@@ -285,7 +285,7 @@ fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> Ending {
     } else if let Some(last) = reading.last_applied().cloned() {
         // The process may have died while it was applied.
         let stands = store.redo(&last).unwrap_or_else(|error| {
-            tracing::warn!(set = %store.set, "the last effect before the restart is to be healed: {error}");
+            tracing::warn!(set = %store.set, "the last effect before the restart needs healing: {error}");
             false
         });
         if !stands {
@@ -312,19 +312,19 @@ fn open_member(
     let mut reading = LogReading::of(log);
     let dot_dir = path.join(DOT_DIR);
     let mut note = BrickNote::open(&ways.notes, member.brick, member.incarnation)
-        .with_context(|| format!("cannot open the note of a brick in {}", ways.notes.display()))?;
+        .with_context(|| format!("cannot open the brick's progress record in {}", ways.notes.display()))?;
     let is_older = note.noted().tells_older(last_run(&dot_dir)?, reading.flushed());
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
     let has_no_name = store.has_shown_names() == Ok(false);
     let Ending { notes, cut_write } = find_ending(&mut store, &mut reading);
-    let torn = Torn::open(&dot_dir).with_context(|| format!("cannot look into {}", dot_dir.display()))?;
+    let torn = Torn::open(&dot_dir).with_context(|| format!("cannot read the directory {}", dot_dir.display()))?;
     let now = now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let now_us = u64::try_from(now_us).unwrap_or(0);
     let (run, first_seq) = begin_run(&dot_dir, reading.last(), now_us, note.noted().run)?;
-    note.note_run(run).context("cannot write the note of a brick")?;
+    note.note_run(run).context("cannot write the brick's progress record")?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
@@ -404,7 +404,7 @@ fn scan_since(
     // Times of files are those of the last tick of the kernel's clock.
     let since = Timestamp { sec: barrier.sec.saturating_sub(SCAN_MARGIN_S), ..barrier };
     let scan = store.scan_changed_since(since)?;
-    tracing::info!(brick = %store.path.display(), keys = scan.keys.len(), "power was lost: the brick was looked through");
+    tracing::info!(brick = %store.path.display(), keys = scan.keys.len(), "the recovery scan after a power loss has finished");
     let scanned = (!scan.is_cut).then_some(scan.keys);
     Ok(scanned.zip(doubtful(overwritten)).map(|(scanned, written_over)| [scanned, written_over].concat()))
 }

@@ -43,13 +43,14 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
     let hint = match set.members.len() {
         1 => String::new(),
         _ => format!(
-            "; if the disk that is there now is to be filled from the other copies: 'brickctl volume reset-brick {} {}:{}'",
+            "; to refill the disk that is mounted there now from the other replicas, run 'brickctl volume \
+             reset-brick {} {}:{}'",
             map.name, member.node_name, member.path
         ),
     };
     let shown = path.display();
     let Some(found) = read_identity(path)? else {
-        bail!("{shown} has no {DOT_DIR}: is its disk mounted? Nothing was made in it{hint}");
+        bail!("{shown} has no {DOT_DIR}: is its disk mounted? Nothing was written to it{hint}");
     };
     if !found.is_of_brick(&expected) {
         bail!(
@@ -63,8 +64,8 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
         same if same == member.incarnation => Ok(()),
         former if former < member.incarnation && is_given_up => renew(path, &expected, now),
         former => bail!(
-            "{shown} is a disk that this brick had before, or was made for a reset that was not done (incarnation {former}, \
-             expected {}): mount the right one{hint}",
+            "{shown} is an earlier disk of this brick, or was prepared for a reset that did not finish \
+             (incarnation {former}, expected {}): mount the right disk{hint}",
             member.incarnation
         ),
     }
@@ -98,7 +99,7 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
     mark_root(brick_dir, identity, made)?;
     fs::rename(&next, &dot).with_context(|| format!("cannot make {}", dot.display()))?;
     let former = dot.join(FORMER_DIR);
-    tracing::warn!(former = %former.display(), "the brick starts again empty; what it had is set aside: remove it when nobody needs it");
+    tracing::warn!(former = %former.display(), "the brick was reset; its previous contents were set aside: delete them when they are no longer needed");
     seal(brick_dir, made)
 }
 
@@ -156,7 +157,7 @@ mod tests {
         fs::create_dir(&path).unwrap();
         for is_given_up in [false, true] {
             let error = find(&map(&path, 2, is_given_up)).unwrap_err();
-            assert!(error.contains("Nothing was made in it") && error.contains("reset-brick demo n3:"), "{error}");
+            assert!(error.contains("Nothing was written to it") && error.contains("reset-brick demo n3:"), "{error}");
         }
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         make(&map(&path, 1, false));

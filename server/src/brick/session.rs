@@ -109,7 +109,7 @@ impl Replies {
                 Some(lender)
             }
             Err(error) => {
-                tracing::warn!("no memory can be lent, data goes over the socket: {error}");
+                tracing::warn!("cannot create a shared-memory buffer, so data goes over the socket: {error}");
                 None
             }
         });
@@ -159,7 +159,7 @@ impl Pool {
             let receiver = receiver.clone();
             let run = move || receiver.into_iter().for_each(|work| work());
             if let Err(error) = std::thread::Builder::new().name(format!("brick-io-{index}")).spawn(run) {
-                tracing::error!("no thread for file calls: {error}");
+                tracing::error!("cannot start a thread for file operations: {error}");
             }
         }
         Pool { queue: sender, room: Arc::new(Semaphore::new(POOL_QUEUE)) }
@@ -174,7 +174,7 @@ impl Pool {
             drop(room);
         });
         if self.queue.send(work).is_err() {
-            tracing::error!("no thread for file calls is left");
+            tracing::error!("no thread for file operations is left");
         }
     }
 
@@ -293,7 +293,7 @@ impl FopsService {
         let outlet = outlet.map(|outlet| Arc::new(Mutex::new(outlet)));
         let replies = Replies { lender: lender.map(Arc::new), outlet, ..replies.clone() };
         let mut calls = Calls::new(calls, inlet, &self.activity);
-        let refused = || self.note_refusal(who.clone(), &hello.volume, "a change by a client that may only read");
+        let refused = || self.note_refusal(who.clone(), &hello.volume, "a read-only client attempted a change");
         let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies, refused).await;
         if let (Err(_), Some(mut outlet)) = (&ended, replies.lock_outlet()) {
             outlet.pass_by(); // the error is the last message: what is put into the ring from now on is never due
@@ -337,7 +337,9 @@ impl FopsService {
         if self.host.is_unheard_of(session, call.set, call.epoch) {
             (self.catch_up)().await;
             if self.host.is_unheard_of(session, call.set, call.epoch) {
-                return Err(Status::unavailable("a call names an epoch that this node has not heard of: greet again"));
+                return Err(Status::unavailable(
+                    "a request names an epoch that this node does not know yet: reconnect",
+                ));
             }
         }
         Ok(())
@@ -368,7 +370,7 @@ impl FopsService {
                     }
                     match self.host.news(session) {
                         Ok(news) => replies.send(ServerMessage::News(news), None).await?,
-                        Err(error) => tracing::error!("a client cannot be told of a change: {error}"),
+                        Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
                     }
                     changed.set(next_change(changes));
                     continue;
@@ -377,10 +379,10 @@ impl FopsService {
             };
             let Some(mut call) = message? else { return Ok(()) };
             if !is_served && self.host.is_served_again(session) {
-                return Err(Status::unavailable("the volume was started again: greet again"));
+                return Err(Status::unavailable("the volume was restarted: reconnect"));
             }
             if call.lent_length > 0 && !take_lent(replies.lender.as_deref(), &mut call) {
-                return Err(Status::invalid_argument("data in memory that was not lent"));
+                return Err(Status::invalid_argument("a request refers to data outside the shared-memory buffer"));
             }
             if visitor.is_some() {
                 self.take_from_visitor(session, &mut call).await?;
@@ -417,7 +419,7 @@ impl FopsService {
                         }
                     });
                 }
-                Ran::SessionOver => return Err(Status::unavailable("the client's lease has ended: greet again")),
+                Ran::SessionOver => return Err(Status::unavailable("the client's lease has expired: reconnect")),
             }
         }
     }

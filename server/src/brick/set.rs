@@ -217,11 +217,11 @@ impl<S: BrickStore> SetEngine<S> {
             match step {
                 // What it counts has happened; the next change of the directory counts anew.
                 Step::TouchDir { .. } if self.replica.is_none() || !error.is_of_disk() => {
-                    tracing::warn!(set = %self.id, %error, "not done, and left so: {step}")
+                    tracing::warn!(set = %self.id, %error, "a step was skipped: {step}")
                 }
                 // Begun: only forward, which the next start does (`redo_last`).
                 Step::Move { gfid, to, .. } if self.store.bears(&Gfid(*gfid), &to.parent(), &to.name) == Ok(true) => {
-                    self.fail("the end of a rename", error);
+                    self.fail("finishing a rename", error);
                     return Err(self.leave_half_done(error));
                 }
                 _ => {
@@ -387,14 +387,14 @@ impl<S: BrickStore> SetEngine<S> {
             && let Some(Step::Finish { tx, items, .. }) = effect.steps.iter().take_while(|step| *step != failed).last()
             && let Err(error) = self.store.apply(&Step::undo_claims(*tx, items.clone()), &effect.stamp())
         {
-            tracing::error!(set = %self.id, %tx, "the claims of a rename that failed could not be put back: {error}");
+            tracing::error!(set = %self.id, %tx, "cannot restore the claims of a failed rename: {error}");
         }
         if let Some(Step::Commit { tx, .. }) = effect.steps.first()
             && let Err(error) = self.store.apply(&Step::Forget { tx: *tx }, &effect.stamp())
         {
-            tracing::error!(set = %self.id, %tx, "a commit that failed could not be taken back: {error}");
+            tracing::error!(set = %self.id, %tx, "cannot roll back a failed commit: {error}");
         }
-        tracing::warn!(set = %self.id, %error, position = ?effect.position, "effect taken back at {failed}");
+        tracing::warn!(set = %self.id, %error, position = ?effect.position, "effect rolled back at {failed}");
         self.log_aborted(asker, effect.time);
     }
 
@@ -402,7 +402,7 @@ impl<S: BrickStore> SetEngine<S> {
     /// set answers reads and takes no more changes (R8; PROTOCOL 23: its last member stays).
     pub fn fail(&mut self, what: &str, error: Errno) {
         if self.failed.is_none() {
-            tracing::error!(set = %self.id, "{what} failed ({error}): this brick takes no more changes");
+            tracing::error!(set = %self.id, "{what} failed ({error}): this brick accepts no more changes");
             self.failed = Some(format!("{what} failed ({error}): read-only; check the disk and restart brickd"));
         }
     }

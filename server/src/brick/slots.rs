@@ -25,7 +25,7 @@ use std::sync::Arc;
 const TO_OPEN: &str = "it is about to be opened";
 
 /// Of a slot whose brick was open.
-const WIPED: &str = "its directory was emptied while it was served";
+const WIPED: &str = "its directory was emptied while it was being served";
 
 /// The brick that a map names on a node, and which of its disks.
 fn named(set: &SetMap, node: NodeId) -> Option<(BrickId, u64)> {
@@ -66,7 +66,7 @@ impl Volume<PosixStore> {
                 (_, None) => Slot::Elsewhere,
             };
             if let Some((brick, incarnation)) = opened(slot) {
-                tracing::info!(set = %set.id, %brick, incarnation, "the brick is none of its set's any more: it is closed");
+                tracing::info!(set = %set.id, %brick, incarnation, "the brick no longer belongs to its set and was closed");
                 // Its process might come back as another one's.
                 state.clients.forget_results(set.id, None);
             }
@@ -126,7 +126,7 @@ impl Volume<PosixStore> {
             Ok((engine, effects)) => {
                 // They were noted on the bricks that were open when they greeted (PROTOCOL 16).
                 if let Err(error) = leased.iter().try_for_each(|client| engine.store.note_client(client)) {
-                    tracing::warn!(set = %set.id, "a restart may not wait for the clients of this brick: {error}");
+                    tracing::warn!(set = %set.id, "a restart may not wait for this brick's clients to reclaim their locks: {error}");
                 }
                 *slot = Slot::Open(Box::new(engine));
                 effects.iter().for_each(|effect| state.clients.remember(set.id, effect));

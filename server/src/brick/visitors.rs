@@ -77,7 +77,7 @@ impl Visitors {
 
     /// A place for a session, or why there is none.
     pub fn enter(self: &Arc<Self>, id: NodeId) -> Result<Visitor, String> {
-        let grant = self.grants.of(id).ok_or("this client is not known here, or was removed")?;
+        let grant = self.grants.of(id).ok_or("this client is unknown or was removed")?;
         let mut shares = self.shares();
         if shares.len() >= SHARES_MAX {
             shares.retain(|_, share| share.is_used());
@@ -87,7 +87,7 @@ impl Visitors {
             return Err(format!("client '{}' has {SESSIONS_MAX} sessions with this node already", grant.name));
         }
         if share.begun.take(Instant::now()).is_err() {
-            return Err(format!("client '{}' begins more than {SESSIONS_PER_S} sessions a second", grant.name));
+            return Err(format!("client '{}' opens more than {SESSIONS_PER_S} sessions a second", grant.name));
         }
         share.sessions_count += 1;
         let (access, memory, works) = (Arc::new(Access::new(grant)), share.memory.clone(), share.works.clone());
@@ -190,7 +190,7 @@ mod tests {
         assert!(visitors.enter(NodeId([6; 16])).is_ok(), "others have their own");
         sessions.pop();
         sessions.push(visitors.enter(ID).unwrap());
-        assert!(visitors.enter(NodeId([8; 16])).err().unwrap().contains("not known"));
+        assert!(visitors.enter(NodeId([8; 16])).err().unwrap().contains("unknown"));
         sessions.clear();
         assert!(visitors.shares().values().all(|share| !share.is_used()));
         let begun = (0..200).filter(|_| visitors.enter(ID).is_ok()).count();

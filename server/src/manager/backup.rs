@@ -103,9 +103,10 @@ impl Backup {
         if head != HEAD {
             bail!("the backup begins with '{}', this brickd reads '{HEAD}'", head.escape_debug());
         }
-        let (summed, body, checksum) = split(text).context("the backup is cut off: its last line is no checksum")?;
+        let (summed, body, checksum) =
+            split(text).context("the backup is truncated: its last line is not a checksum")?;
         if checksum_of(summed) != checksum {
-            bail!("the backup is damaged: its checksum is another one");
+            bail!("the backup is damaged: its checksum does not match");
         }
         let body: Body = serde_json::from_str(body).context("the backup does not decode")?;
         let bound = serde_json::to_vec(&body.state)?;
@@ -121,12 +122,12 @@ impl Backup {
     /// The authority in it.
     pub fn open_authority(&self, passphrase: &str) -> anyhow::Result<Authority> {
         let Some(sealed) = &self.authority else {
-            bail!("the backup was made without a passphrase: the authority's key is not in it");
+            bail!("the backup was made without a passphrase, so it does not contain the CA key");
         };
         let authority = unseal(sealed, passphrase, &self.bound)?;
         let (cluster, of) = (self.state.cluster, authority.certificate().cluster());
         if of != cluster {
-            bail!("the backup is of cluster {cluster}, the authority in it of {of}");
+            bail!("the backup is of cluster {cluster}, but its CA belongs to {of}");
         }
         Ok(authority)
     }
@@ -151,12 +152,12 @@ fn key_of(passphrase: &str, salt: &[u8], iterations: u32) -> anyhow::Result<Less
     let mut key = Zeroizing::new([0; 32]);
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, count, salt, passphrase.as_bytes(), key.as_mut_slice());
     let key = UnboundKey::new(&CHACHA20_POLY1305, key.as_slice());
-    Ok(LessSafeKey::new(key.map_err(|_| anyhow::anyhow!("the key of the backup cannot be made"))?))
+    Ok(LessSafeKey::new(key.map_err(|_| anyhow::anyhow!("cannot derive the backup's encryption key"))?))
 }
 
 fn seal(authority: &Authority, passphrase: &str, bound: &[u8]) -> anyhow::Result<Sealed> {
     if passphrase.chars().count() < PASSPHRASE_MIN_CHARS {
-        bail!("a passphrase of a backup has at least {PASSPHRASE_MIN_CHARS} characters");
+        bail!("a backup passphrase needs at least {PASSPHRASE_MIN_CHARS} characters");
     }
     // A new salt makes a new key, so the nonce is never used twice with one.
     let (salt, nonce): ([u8; SALT_BYTES], [u8; NONCE_BYTES]) = (rand::random(), rand::random());
@@ -167,7 +168,7 @@ fn seal(authority: &Authority, passphrase: &str, bound: &[u8]) -> anyhow::Result
     let key = key_of(passphrase, &salt, ITERATIONS)?;
     let nonce_used = Nonce::assume_unique_for_key(nonce);
     let sealed = key.seal_in_place_append_tag(nonce_used, Aad::from(bound), &mut *text);
-    sealed.map_err(|_| anyhow::anyhow!("the authority's key cannot be encrypted"))?;
+    sealed.map_err(|_| anyhow::anyhow!("cannot encrypt the CA key"))?;
     Ok(Sealed {
         kdf: KDF.to_owned(),
         iterations: ITERATIONS,
@@ -186,15 +187,15 @@ fn unseal(sealed: &Sealed, passphrase: &str, bound: &[u8]) -> anyhow::Result<Aut
     let bytes = |text: &str| STANDARD.decode(text).context("the backup's key does not decode");
     let nonce: [u8; NONCE_BYTES] = match bytes(&sealed.nonce)?.try_into() {
         Ok(nonce) => nonce,
-        Err(_) => bail!("the backup's nonce is not one of {NONCE_BYTES} bytes"),
+        Err(_) => bail!("the backup's nonce is not {NONCE_BYTES} bytes long"),
     };
     let mut text = Zeroizing::new(bytes(&sealed.sealed)?);
     let key = key_of(passphrase, &bytes(&sealed.salt)?, sealed.iterations)?;
     let opened = key.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(bound), text.as_mut_slice());
-    let opened = opened.map_err(|_| anyhow::anyhow!("the passphrase is not the one of this backup"))?;
+    let opened = opened.map_err(|_| anyhow::anyhow!("wrong passphrase for this backup"))?;
     let both = std::str::from_utf8(opened).ok().and_then(|text| Some(text.split_at(text.find(KEY_BEGINS)?)));
     let (certificate, key) = both.context("the backup's key does not decode")?;
-    Authority::from_pem(certificate, key).context("the backup's authority")
+    Authority::from_pem(certificate, key).context("the backup's CA")
 }
 
 #[cfg(test)]

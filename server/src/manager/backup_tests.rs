@@ -46,7 +46,7 @@ fn the_key_comes_back_by_its_passphrase_alone() {
     assert_eq!(opened.certificate(), authority.certificate());
     for wrong in ["", "correct horse batterY", "correct horse battery "] {
         let error = backup.open_authority(wrong).err().unwrap().to_string();
-        assert_eq!(error, "the passphrase is not the one of this backup");
+        assert_eq!(error, "wrong passphrase for this backup");
     }
     assert!(write_backup(&state(), Some((&authority, "short")), 1).is_err());
 }
@@ -87,7 +87,7 @@ fn a_text_that_was_cut_off_or_changed_is_refused() {
     }
     assert!(refusal("").contains("not a backup"));
     assert!(refusal(&text.replacen("backup 1", "backup 2", 1)).contains("this brickd reads"));
-    assert!(refusal(&format!("{text}more\n")).contains("cut off"));
+    assert!(refusal(&format!("{text}more\n")).contains("truncated"));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_text_that_was_forged_is_refused() {
     let above = text.rsplit_once(CHECKSUM_WORD).unwrap().0;
     let renamed = summed(&above.replacen("node-1", "node-2", 1));
     let error = Backup::read(&renamed).unwrap().open_authority(PASSPHRASE).err().unwrap().to_string();
-    assert_eq!(error, "the passphrase is not the one of this backup", "the key is bound to the state");
+    assert_eq!(error, "wrong passphrase for this backup", "the key is bound to the state");
     let many = summed(&above.replacen("600000", "4000000000", 1));
     let error = Backup::read(&many).unwrap().open_authority(PASSPHRASE).err().unwrap().to_string();
     assert!(error.contains("iterations"), "{error}");

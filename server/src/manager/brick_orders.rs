@@ -176,9 +176,8 @@ impl Manager {
         for (at, order) in own {
             answers.insert(at, self.carry_out(order).map_err(|error| Refused(format!("{error:#}")).into()));
         }
-        let read = |json: anyhow::Result<Vec<u8>>| {
-            serde_json::from_slice(&json?).context("the answer of a node to an order cannot be read")
-        };
+        let read =
+            |json: anyhow::Result<Vec<u8>>| serde_json::from_slice(&json?).context("cannot decode a node's reply");
         Ok(answers.into_iter().map(read).collect())
     }
 
@@ -235,7 +234,7 @@ impl Manager {
         let ended = self.give(nodes.iter().map(end).collect()).and_then(|ended| ended.into_iter().collect());
         if let Err::<(), _>(error) = ended {
             let error = format!("{error:#}");
-            tracing::warn!(%volume, error, "a node does not know yet that a create has ended");
+            tracing::warn!(%volume, error, "a node does not know yet that a volume create has finished");
         }
     }
 
@@ -291,7 +290,7 @@ pub(super) async fn end_interrupted_creates(node: Arc<Node>, records: Records) {
         for pending in pending(&records).iter().filter(|pending| old.contains(&pending.volume)) {
             if let Err(error) = end_create_in_doubt(&node, &records, pending).await {
                 let error = format!("{error:#}");
-                tracing::warn!(volume = %pending.volume, error, "an interrupted volume create cannot be ended yet");
+                tracing::warn!(volume = %pending.volume, error, "cannot clean up an interrupted volume create yet");
             }
         }
         old = pending(&records).iter().map(|pending| pending.volume).collect();
@@ -301,7 +300,7 @@ pub(super) async fn end_interrupted_creates(node: Arc<Node>, records: Records) {
 
 fn pending(records: &Records) -> Vec<PendingCreate> {
     records.pending().unwrap_or_else(|error| {
-        tracing::error!("the records of creates cannot be read: {error:#}");
+        tracing::error!("cannot read the records of pending volume creates: {error:#}");
         Vec::new()
     })
 }
@@ -322,7 +321,7 @@ pub(super) async fn end_create_in_doubt(node: &Node, records: &Records, pending:
     };
     let is_done = !is_given_up || is_there(&*node.state()?);
     if !is_done {
-        tracing::warn!(volume = %pending.volume, "putting away what an interrupted volume create left");
+        tracing::warn!(volume = %pending.volume, "cleaning up after an interrupted volume create");
     }
     let (records, volume) = (records.clone(), pending.volume);
     tokio::task::spawn_blocking(move || create::end_create(&records, volume, is_done)).await?

@@ -56,7 +56,7 @@ pub fn parse_brick(text: &str) -> anyhow::Result<BrickPath> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let path = format!("/{}", parts.join("/"));
     if !is_normal_path(&path) {
-        bail!("brick '{}': a path must not be '/' or hold '..' or control characters", shorten(text));
+        bail!("brick '{}': a path must not be '/' or contain '..' or control characters", shorten(text));
     }
     Ok(BrickPath { node: node.to_owned(), path })
 }
@@ -79,9 +79,9 @@ pub fn check_brick_but(
         Ok(meta) if meta.is_dir() => meta,
         Ok(_) => bail!("brick {brick}: {} is not a directory", parent.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            bail!("brick {brick}: its parent directory {} does not exist: make it first", parent.display())
+            bail!("brick {brick}: its parent directory {} does not exist: create it first", parent.display())
         }
-        Err(error) => bail!("brick {brick}: cannot look at {}: {error}", parent.display()),
+        Err(error) => bail!("brick {brick}: cannot stat {}: {error}", parent.display()),
     };
     let resolved = fs::canonicalize(parent).with_context(|| format!("brick {brick}: cannot resolve"))?.join(last);
     let existing = match fs::symlink_metadata(path) {
@@ -97,7 +97,7 @@ pub fn check_brick_but(
         check_contents(&brick, state)?;
     }
     let device = existing.as_ref().map_or(parent_meta.dev(), |meta| meta.dev());
-    if !force && device == fs::metadata("/").context("cannot look at /")?.dev() {
+    if !force && device == fs::metadata("/").context("cannot stat /")?.dev() {
         bail!(
             "brick {brick} is on the root file system, which a full volume would fill: give a directory on a disk of \
              its own, or --force"
@@ -156,7 +156,7 @@ fn check_ancestors(brick: &BrickPath, resolved: &Path) -> anyhow::Result<()> {
         if ancestor.join(DOT_DIR).join("format").exists() {
             let whose = read_identity(ancestor).ok().flatten().map(|identity| identity.volume_name);
             let whose = whose.map_or_else(String::new, |name| format!(" of volume '{name}'"));
-            bail!("brick {brick} is in {}, a brick{whose}: use a directory apart from it", ancestor.display());
+            bail!("brick {brick} is inside {}, a brick{whose}: use a directory outside it", ancestor.display());
         }
     }
     Ok(())
@@ -174,8 +174,8 @@ fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()>
                 (true, true) => format!("volume '{name}'"),
                 // Its record would tell, on this node alone; what it says is over within these minutes.
                 (true, false) => bail!(
-                    "brick {brick} holds a brick of volume '{name}', which is not there: if a create of it was \
-                     interrupted, that is put away within 2 minutes; if it was deleted, empty this directory or use \
+                    "brick {brick} holds a brick of volume '{name}', which does not exist: an interrupted create \
+                     is cleaned up within 2 minutes; if the volume was deleted, empty this directory or use \
                      another one"
                 ),
                 (false, _) => format!("volume '{name}' of another cluster ({})", identity.cluster),
@@ -193,7 +193,7 @@ fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()>
     if let Some(entry) = entries.next() {
         let name = entry.with_context(|| format!("brick {brick}: cannot list it"))?.file_name();
         let name = shorten(&name.to_string_lossy());
-        bail!("brick {brick} is not empty (it holds '{name}'): use an empty directory, such as one made in it");
+        bail!("brick {brick} is not empty (it holds '{name}'): use an empty directory, such as a new subdirectory");
     }
     Ok(())
 }

@@ -78,7 +78,7 @@ impl Bricks {
                 let bricks = self.clone();
                 let followed = tokio::task::spawn_blocking(move || bricks.follow(&state)).await;
                 if followed.is_err() {
-                    tracing::error!("the bricks could not follow a change of the cluster's state");
+                    tracing::error!("cannot apply a change of the cluster state to the bricks");
                 }
             }
             if watched.changed().await.is_err() {

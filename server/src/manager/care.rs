@@ -97,11 +97,11 @@ impl Node {
             let status = self.member.status().await;
             self.drop_key_without_vote(&status, &mut keyless_since);
             if let Some(fault) = &status.fault {
-                tracing::error!(fault, "the Raft member of this node has ended: it follows no command any more");
+                tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
                 return;
             }
             if matches!(self.state(), Err(CommandError::Removed)) {
-                tracing::error!("this node was removed from its cluster: its Raft member ends");
+                tracing::error!("this node was removed from its cluster: stopping Raft");
                 self.drop_key();
                 return self.member.stop().await;
             }
@@ -114,7 +114,7 @@ impl Node {
                 None => _ = ticks.tick().await,
                 Some(step) => {
                     if let Err(error) = self.take_step(&step).await {
-                        tracing::info!(?step, error, "a change of the members has to wait");
+                        tracing::info!(?step, error, "a membership change is postponed");
                         sleep(INTERVAL).await;
                     }
                 }
@@ -136,7 +136,7 @@ impl Node {
     fn drop_key(&self) {
         match Authority::drop_key(&self.state_dir) {
             Ok(()) => self.set_authority(None),
-            Err(error) => tracing::error!("the authority's key cannot be deleted: {error:#}"),
+            Err(error) => tracing::error!("cannot delete the CA key: {error:#}"),
         }
     }
 
@@ -161,7 +161,7 @@ impl Node {
                 if let Some(node) = new {
                     self.give_key(*node).await?;
                 }
-                tracing::info!(?voters, "the voters change");
+                tracing::info!(?voters, "changing the voters");
                 self.member.change_voters(voters.clone(), deadline).await.map_err(text)
             }
         }
@@ -171,8 +171,8 @@ impl Node {
         if node == self.id {
             return Ok(());
         }
-        let authority = self.authority().ok_or("this node does not have the authority's key")?;
-        let mut client = self.peers.client(node).ok_or("it has no address")?;
+        let authority = self.authority().ok_or("this node does not have the CA key")?;
+        let mut client = self.peers.client(node).ok_or("no address is known for it")?;
         let (certificate, key) = (authority.certificate().pem(), authority.key_pem().to_string());
         let given =
             timeout(STEP_TIMEOUT, client.take_authority_key(TakeAuthorityKeyRequest { certificate, key })).await;

@@ -44,7 +44,7 @@ impl Node {
 
     /// Signs a further certificate for a member; only with the authority's key.
     pub async fn sign_renewal(&self, node: NodeId, request: &str) -> anyhow::Result<String> {
-        let authority = self.authority().context("this node is no voter: it cannot sign")?;
+        let authority = self.authority().context("this node is not a voter: it cannot sign certificates")?;
         let planned = self.plan_certificate(node);
         let certificate = authority.sign(request, &planned.grant, SystemTime::now())?;
         let (serial, ends_ms) = (planned.grant.serial.in_state(), planned.ends_ms);
@@ -84,7 +84,7 @@ impl Node {
                 Err(_) => last = format!("voter {voter} did not answer in time"),
             }
         }
-        bail!("no voter has signed: {last}")
+        bail!("no voter signed the certificate: {last}")
     }
 
     /// Renews this node's certificate whenever it is time to, until it is dropped.

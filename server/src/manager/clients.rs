@@ -87,15 +87,13 @@ impl Node {
 
     /// Signs a further certificate for a client; only with the authority's key.
     pub async fn sign_client(&self, client: NodeId, request: &str) -> anyhow::Result<String> {
-        let authority = self.authority().context("this node is no voter: it cannot sign")?;
+        let authority = self.authority().context("this node is not a voter: it cannot sign certificates")?;
         let known = self.hear_of_client(client).await?;
         let now = now_ms();
         // Before anything is written down: a client may ask as often as it likes.
         if known.certificates.iter().filter(|certificate| certificate.ends_ms > now).count() >= CLIENT_CERTIFICATES_MAX
         {
-            bail!(
-                "this client has {CLIENT_CERTIFICATES_MAX} certificates that have not ended, the most that it may have"
-            );
+            bail!("this client already has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit");
         }
         let role = if known.is_admin { Role::Admin } else { Role::Client };
         let grant =
@@ -118,7 +116,7 @@ impl Node {
         match timeout(HEAR_TIMEOUT, heard).await {
             Ok(Ok(state)) => state.as_ref().and_then(|state| has_it(state)).context("no client"),
             Ok(Err(_)) => Err(CommandError::NoState.into()),
-            Err(_) => bail!("this client is not known here, or was removed"),
+            Err(_) => bail!("this client is unknown or was removed"),
         }
     }
 
@@ -134,7 +132,7 @@ fn addresses_of(state: &ClusterState) -> anyhow::Result<Vec<String>> {
     let all = state.nodes.values().flat_map(|node| node.addresses.iter().cloned());
     let addresses: Vec<String> = all.take(ADDRESSES_MAX).collect();
     if addresses.is_empty() {
-        bail!("the nodes listen on their own sockets alone: start brickd with --listen ADDRESS:PORT first");
+        bail!("the nodes listen only on their Unix sockets: start brickd with --listen ADDRESS:PORT first");
     }
     Ok(addresses)
 }

@@ -76,7 +76,7 @@ impl ClusterDb {
     pub fn sync_then(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         let waiters = self.0.waiters.as_ref().expect("taken by drop alone");
         if let Err(mpsc::SendError(done)) = waiters.send(Box::new(done)) {
-            done(Err(io::Error::other("the thread that syncs the cluster store has ended")));
+            done(Err(io::Error::other("the thread that syncs the cluster store has stopped")));
         }
     }
 
@@ -84,14 +84,14 @@ impl ClusterDb {
     pub async fn sync(&self) -> io::Result<()> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.sync_then(move |result| drop(sender.send(result)));
-        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the thread that syncs the cluster store has ended")))
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the thread that syncs the cluster store has stopped")))
     }
 
     /// The same for threads without a runtime.
     pub fn sync_blocking(&self) -> io::Result<()> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.sync_then(move |result| drop(sender.send(result)));
-        receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the thread that syncs the cluster store has ended")))
+        receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the thread that syncs the cluster store has stopped")))
     }
 }
 

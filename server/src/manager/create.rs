@@ -52,7 +52,7 @@ pub fn parse_bricks(state: &ClusterState, order: &Order<'_>) -> anyhow::Result<V
     for text in order.bricks {
         let brick = parse_brick(text)?;
         let Some(node) = state.node_by_name(&brick.node) else {
-            bail!("brick {brick}: there is no node '{}'; there is {}", brick.node, node_names(state));
+            bail!("brick {brick}: there is no node '{}'; the nodes are {}", brick.node, node_names(state));
         };
         if state.nodes.get(&node).is_some_and(|node| node.role == NodeRole::Witness) {
             bail!("brick {brick}: node '{}' is a witness, which votes and has no bricks", brick.node);
@@ -73,9 +73,8 @@ pub fn notes_on(state: &ClusterState, replica: u16) -> Vec<String> {
         return Vec::new();
     }
     vec![
-        "this cluster has two nodes, and one of them has the only vote: the volume goes on without the other one, but \
-         not without that one; let a third node join, at least a witness ('brickd --witness'), and it survives the loss \
-         of any one"
+        "this cluster has two nodes, and one of them has the only vote: the volume stops accepting writes if that \
+         node fails; add a third node or a witness ('brickd --witness') to survive the loss of any one node"
             .to_owned(),
     ]
 }
@@ -190,12 +189,13 @@ pub fn make_brick(identity: &BrickIdentity, member: &MemberMap, existed: bool, m
     let path = Path::new(&member.path);
     if !existed {
         let made = fs::DirBuilder::new().mode(0o755).create(path);
-        made.with_context(|| format!("cannot make brick directory {}", path.display()))?;
+        made.with_context(|| format!("cannot create brick directory {}", path.display()))?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
     }
-    initialise(path, identity, made).with_context(|| format!("cannot make brick {}:{}", member.node_name, member.path))
+    initialise(path, identity, made)
+        .with_context(|| format!("cannot create brick {}:{}", member.node_name, member.path))
 }
 
 /// Puts away what was made of a create.
@@ -230,7 +230,7 @@ fn undo_brick(is_ours: impl Fn(&BrickIdentity) -> bool, brick: &PendingBrick) ->
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         if name != DOT_DIR {
-            bail!("'{}' is in it, so it was used: nothing of it is removed", name.to_string_lossy());
+            bail!("it contains '{}', so it has been used: nothing is removed", name.to_string_lossy());
         }
     }
     if dot.exists() {

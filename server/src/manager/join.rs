@@ -49,9 +49,9 @@ impl Node {
     /// Makes a token that lets one node join.
     pub async fn make_token(&self, valid_s: Option<u64>, made_by: String) -> anyhow::Result<JoinToken> {
         let state = self.state()?;
-        let own = state.nodes.get(&self.id).context("this node is not a member any more")?;
+        let own = state.nodes.get(&self.id).context("this node is no longer a member")?;
         if own.addresses.is_empty() {
-            bail!("this node listens on its own socket alone: start brickd with --listen ADDRESS:PORT first");
+            bail!("this node listens only on its Unix socket: start brickd with --listen ADDRESS:PORT first");
         }
         let token = Token::new(self.credentials.identity().authority().hash(), own.addresses.clone())?;
         let now = now_ms();
@@ -118,7 +118,7 @@ impl Node {
     async fn pass_join_on(&self, request: &JoinRequest) -> anyhow::Result<JoinReply> {
         let leader = self.member.leader().filter(|leader| *leader != self.id);
         let client = leader.and_then(|leader| self.peers.client(leader));
-        let mut client = client.context("no voter can be reached from here to sign: try again")?;
+        let mut client = client.context("no voter is reachable to sign the certificate: try again")?;
         let reply = timeout(JOIN_TIMEOUT, client.join(request.clone())).await.context("the leader is too slow")?;
         reply.map(tonic::Response::into_inner).map_err(|status| anyhow::anyhow!(describe(&status)))
     }
@@ -133,7 +133,7 @@ impl Node {
             return Ok(joined);
         }
         if wish.addresses.is_empty() {
-            bail!("this node listens on its own socket alone: start brickd with --listen ADDRESS:PORT first");
+            bail!("this node listens only on its Unix socket: start brickd with --listen ADDRESS:PORT first");
         }
         let addresses = match address {
             None => token.addresses.clone(),
@@ -156,16 +156,16 @@ impl Node {
         }
         let authority = AuthorityCertificate::from_pem(&reply.authority)?;
         if authority.hash() != token.authority_hash {
-            bail!("the node that was asked has another authority than the token's: nothing was changed");
+            bail!("the contacted node's CA does not match the token: nothing was changed");
         }
         // Its own id, or that of the node whose place it takes in a restored cluster.
         let holder = Identity::holder_in(&reply.certificate)?;
         if holder.role != Role::Peer {
-            bail!("the cluster has given a certificate of the role {}: nothing was changed", holder.role);
+            bail!("the cluster issued a certificate with the role {}: nothing was changed", holder.role);
         }
         // From here on the next start finishes what a crash cuts short.
         Identity::install(&self.state_dir, &key, &reply.certificate, &authority, holder, SystemTime::now())?;
-        tracing::info!(cluster = %authority.cluster(), "joined a cluster, starting anew as its member");
+        tracing::info!(cluster = %authority.cluster(), "joined a cluster, restarting as its member");
         self.set_rejoined();
         let (cluster, nodes) = (authority.cluster(), Vec::new());
         Ok(Joined { cluster, name: self.name(), nodes })

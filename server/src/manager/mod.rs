@@ -107,7 +107,7 @@ impl Manager {
         node.read_index().await;
         let Ok(state) = node.state() else { return };
         if tokio::task::spawn_blocking(move || bricks.follow(&state)).await.is_err() {
-            tracing::error!("the bricks could not follow a change of the cluster's state");
+            tracing::error!("cannot apply a change of the cluster state to the bricks");
         }
     }
 
@@ -151,7 +151,7 @@ impl Manager {
                 let is_unknown = matches!(command, Command::RemoveNode { node, .. } if node == NodeId::default());
                 let names = create::node_names(&*self.state()?);
                 self.command(id, command).map_err(|error| match is_unknown && error.is::<String>() {
-                    true => anyhow!("there is no node '{}'; there is {names}", shorten(node)),
+                    true => anyhow!("there is no node '{}'; the nodes are {names}", shorten(node)),
                     false => error,
                 })?;
             }
@@ -168,8 +168,8 @@ impl Manager {
         }
         if voters.len() == 1 {
             bail!(
-                "'{name}' is the only voter, and the cluster ends with it: let a third node join first, at least a \
-                 witness, so that others vote as well"
+                "'{name}' is the only voter, and the cluster cannot work without it: first add a third node or a \
+                 witness, so that other nodes vote too"
             );
         }
         let reached = self.block_on(async move { node.look_at_all().await })?;
@@ -178,8 +178,8 @@ impl Manager {
         let (left, all) = (voters.iter().filter(stays).count(), voters.len());
         if 2 * left <= all {
             bail!(
-                "without '{name}' only {left} of {all} voters can be reached, which is no majority: first bring back or \
-                 remove the nodes that 'brickctl cluster status' misses"
+                "without '{name}' only {left} of {all} voters are reachable, which is no majority: first bring \
+                 back or remove the nodes that 'brickctl cluster status' shows as unreachable"
             );
         }
         Ok(())
@@ -198,16 +198,16 @@ impl Manager {
                 self.check_votes_without(removed, &node)?;
                 if removed == self.node.id && !self.node.is_alone() {
                     // The others stop listening to it with the commit.
-                    bail!("'{node}' is the node that is asked, and would not hear what comes of it: ask another one");
+                    bail!("'{node}' cannot remove itself: run this command on another node");
                 }
                 Command::RemoveNode { node: removed, now_ms: now_ms() }
             }
-            AdminCall::VolumeCreate { .. } => bail!("a create is more than a command"),
+            AdminCall::VolumeCreate { .. } => bail!("internal error: a create is not a single command"),
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => {
-                bail!("a reset is more than a command")
+                bail!("internal error: a reset is not a single command")
             }
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => {
-                bail!("a replacement is more than a command")
+                bail!("internal error: a replacement is not a single command")
             }
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
             AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerList {} => {
@@ -218,9 +218,9 @@ impl Manager {
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => bail!("not a change"),
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
-            AdminCall::ClientAdd { .. } => bail!("a new client is more than a command"),
+            AdminCall::ClientAdd { .. } => bail!("internal error: adding a client is not a single command"),
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => bail!("not a change"),
-            AdminCall::ClusterRestore { .. } => bail!("a restore is no command"),
+            AdminCall::ClusterRestore { .. } => bail!("internal error: a restore is not a command"),
         })
     }
 

@@ -41,16 +41,16 @@ pub enum CommandError {
         voters: usize,
     },
     /// It may be done or not, now or later.
-    #[error("whether the command was done is not known ({0}): look before you try again")]
+    #[error("it is unknown whether the command ran ({0}): check before you try again")]
     Unknown(String),
     /// The node's Raft member has ended.
-    #[error("the Raft member of this node has ended ({0}): see the log, mend the cause and start brickd again")]
+    #[error("Raft has stopped on this node ({0}): see the log, fix the cause and restart brickd")]
     Ended(String),
     /// This node was removed from its cluster.
     #[error("this node was removed from its cluster: stop brickd, remove its state directory, start it and join again")]
     Removed,
     /// This node has no state of its cluster yet.
-    #[error("this node waits for its cluster: no other node has sent it the state yet; see 'brickctl cluster status'")]
+    #[error("this node is waiting for the cluster state from another node; see 'brickctl cluster status'")]
     NoState,
 }
 

@@ -53,7 +53,7 @@ fn find_brick<'a>(state: &'a ClusterState, volume: &str, brick: &str) -> anyhow:
     let (volume, brick) = (find_volume(state, volume)?, parse_brick(brick)?);
     let name = &volume.map.name;
     find(volume, &brick)
-        .ok_or_else(|| anyhow!("brick {brick} is none of volume '{name}': see 'brickctl volume info {name}'"))
+        .ok_or_else(|| anyhow!("brick {brick} is not part of volume '{name}': see 'brickctl volume info {name}'"))
 }
 
 /// What a command would do, or why it is refused, by the names of its bricks.
@@ -90,12 +90,13 @@ impl Manager {
         match known {
             Some(known) if takes_place(&known) => return Ok(()),
             Some(known) if known.member.brick == found.member.brick => bail!(
-                "{new} is that brick: for another disk at the same path there is 'brickctl volume reset-brick {name} {new}'"
+                "{new} is the same brick: to use a new disk at the same path, run 'brickctl volume reset-brick \
+                 {name} {new}'"
             ),
             _ => {}
         }
         let Some(node) = state.node_by_name(&new.node) else {
-            bail!("brick {new}: there is no node '{}'; there is {}", new.node, node_names(&state));
+            bail!("brick {new}: there is no node '{}'; the nodes are {}", new.node, node_names(&state));
         };
         let new = NewBrick { brick, node, path: new.path, weight: 1 };
         let replace = ReplaceBrick { old: found.at(), new };
@@ -134,9 +135,7 @@ impl Manager {
         let command = Command::RenewBrick(at);
         try_out(&state, &command)?;
         if !self.volume(name)?.started {
-            bail!(
-                "volume '{name}' is stopped, so nobody knows whether its other copies are still good: start it first"
-            );
+            bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
         }
         self.asker().check_source(at.volume, found.set.id, at.brick)?;
         self.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;

@@ -31,7 +31,8 @@ impl Manager {
         let from = parse_brick(order.from)?;
         if state.node_by_name(&from.node).is_some_and(|node| self.node.peers.is_known_away(node)) {
             bail!(
-                "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose one of them"
+                "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose \
+                 another brick"
             );
         }
         self.command(id, command).map_err(|error| {

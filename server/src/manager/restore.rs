@@ -66,7 +66,7 @@ impl Restoring {
             let authority = Authority::from_pem(&stored.certificate, &key)?;
             Ok(Restoring { state, command: stored.command, node: stored.node, authority })
         };
-        read().map(Some).with_context(|| format!("the restore under way in {}", path.display()))
+        read().map(Some).with_context(|| format!("the restore in progress in {}", path.display()))
     }
 
     /// Writes it down: this is the moment from which it is done sooner or later.
@@ -84,7 +84,7 @@ impl Restoring {
         match Restoring::load(dir)? {
             None => Ok(false),
             Some(restoring) if restoring.command == id => Ok(true),
-            Some(_) => bail!("another restore is under way on this node"),
+            Some(_) => bail!("another restore is in progress on this node"),
         }
     }
 
@@ -116,7 +116,7 @@ impl Manager {
                 let voters = self.node.member.voters();
                 let names = voters.iter().filter_map(|voter| Some(state.nodes.get(voter)?.name.as_str()));
                 let names = names.collect::<Vec<_>>().join(", ");
-                bail!("the authority's key is on voters only: make a backup with it on one of {names}");
+                bail!("only voters have the CA key: run a backup with a passphrase on one of {names}");
             }
         };
         Ok(BackupText {
@@ -132,7 +132,7 @@ impl Manager {
     /// again, it says that it is done.
     pub(super) fn restore(&self, id: CommandId, call: &AdminCall) -> anyhow::Result<AdminResult> {
         let AdminCall::ClusterRestore { text, passphrase, as_node, new_authority } = call else {
-            bail!("this is no restore");
+            bail!("this is not a restore request");
         };
         let backup = Backup::read(&text.0)?;
         let state = &backup.state;
@@ -150,13 +150,14 @@ impl Manager {
             self.node.check_alone()?;
             if !waits_for.is_empty() && self.addresses.is_empty() {
                 bail!(
-                    "other nodes have to join, and this one listens on its own socket alone: start brickd with --listen"
+                    "other nodes have to join, but this one listens only on its Unix socket: start brickd with \
+                     --listen"
                 );
             }
             let authority = authority_of(&backup, passphrase.as_ref(), *new_authority)?;
             let state = restored_state(state, node, self.addresses.clone(), keeps_authority, now_ms());
             Restoring { state, command: id, node, authority }.store(&self.node.state_dir)?;
-            tracing::info!(made_ms = backup.made_ms, name, "a backup is restored, starting anew");
+            tracing::info!(made_ms = backup.made_ms, name, "a backup was restored, restarting");
             self.node.set_rejoined();
         }
         let (cluster, volumes_count) = (state.cluster, state.volumes.len());
@@ -168,11 +169,11 @@ impl Manager {
 /// The authority of the restored cluster: the old one, or, where the operator says so or there is none, a new one.
 fn authority_of(backup: &Backup, passphrase: Option<&SecretText>, wants_new: bool) -> anyhow::Result<Authority> {
     match passphrase {
-        Some(_) if wants_new => bail!("a new authority and the passphrase of the old one do not go together"),
+        Some(_) if wants_new => bail!("--new-authority cannot be combined with --passphrase-file"),
         Some(passphrase) => backup.open_authority(&passphrase.0),
-        None if backup.has_authority() && !wants_new => bail!(
-            "the authority's key is in the backup: give its --passphrase-file, or --new-authority to do without it"
-        ),
+        None if backup.has_authority() && !wants_new => {
+            bail!("the backup contains the CA key: give its --passphrase-file, or --new-authority to create a new CA")
+        }
         None => Authority::make(backup.state.cluster, SystemTime::now()),
     }
 }

@@ -92,12 +92,12 @@ impl Node {
         let command = Command::ChangeSet(ChangeSet { set: at, change, now_ms: now_ms() });
         match self.run(rand::random(), command).await {
             Ok(outcome) => match outcome.refusal {
-                None => tracing::info!(%volume, %set, epoch, ?change, "a change of the set is committed"),
+                None => tracing::info!(%volume, %set, epoch, ?change, "a set membership change is committed"),
                 Some(refusal) => {
-                    tracing::info!(%volume, %set, epoch, ?change, refusal, "a change of the set is refused")
+                    tracing::info!(%volume, %set, epoch, ?change, refusal, "a set membership change is refused")
                 }
             },
-            Err(error) => tracing::info!(%volume, %set, epoch, ?change, %error, "a change of the set has to wait"),
+            Err(error) => tracing::info!(%volume, %set, epoch, ?change, %error, "a set membership change is postponed"),
         }
     }
 }

@@ -105,9 +105,9 @@ impl Node {
                     self.tell_done(&command, returns);
                 }
                 Ok(Outcome { refusal: Some(refusal), .. }) => {
-                    tracing::info!(refusal, ?command, "a change of sets was refused: they are looked at again");
+                    tracing::info!(refusal, ?command, "a set membership change was refused and will be planned again");
                 }
-                Err(error) => tracing::info!(?error, ?command, "a change of sets has to wait"),
+                Err(error) => tracing::info!(?error, ?command, "a set membership change is postponed"),
             }
         }
         has_done
@@ -146,10 +146,10 @@ impl Node {
             Command::NodeLost(lost) => {
                 let node = self.state().ok().and_then(|state| Some(state.nodes.get(&lost.node)?.name.clone()));
                 let (node, sets) = (node.unwrap_or_default(), lost.sets.len());
-                tracing::warn!(node, sets, "the node is lost: its bricks have left their sets, or are held");
+                tracing::warn!(node, sets, "the node is lost: its bricks are out of sync or held");
             }
             Command::ChangeSet(ChangeSet { set, change, .. }) => {
-                tracing::info!(volume = %set.volume, set = %set.set, ?change, "a set goes on");
+                tracing::info!(volume = %set.volume, set = %set.set, ?change, "a set resumes");
                 if let SetChange::MemberBack { brick } = change {
                     returns.note((set.volume, set.set, *brick), Instant::now());
                 }

@@ -46,9 +46,11 @@ impl Node {
             let is_still = silence >= STILL_AFTER;
             match (was_still, is_still) {
                 (false, true) => {
-                    tracing::warn!("no file is served, as where a disk hangs: other nodes take over what they can");
+                    tracing::warn!(
+                        "file serving is stalled, possibly by a hung disk: other nodes take over where they can"
+                    );
                 }
-                (true, false) => tracing::info!("files are served again"),
+                (true, false) => tracing::info!("file serving has resumed"),
                 _ => (),
             }
             was_still = is_still;

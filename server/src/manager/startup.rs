@@ -96,8 +96,8 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let (is_new, json) = (!db_path.exists() && old.is_none(), dir.join("cluster.json"));
     if is_new && json.exists() {
         bail!(
-            "{} has no cluster state but {} exists: bring the store back from a backup, or move {} away to start a new, \
-             empty cluster",
+            "{} has no cluster state but {} exists: restore the store from a backup, or move {} away to start a \
+             new, empty cluster",
             db_path.display(),
             json.display(),
             json.display()
@@ -118,7 +118,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let member = {
         let (db, link, json) = (db.clone(), peers.clone(), json.clone());
         let open = async move { RaftMember::open(&db, own.node, json, link, Timing::default()).await };
-        thread.block_on(open).context("the manager thread ended")??
+        thread.block_on(open).context("the manager thread stopped")??
     };
     let given_name = settings.name.clone().unwrap_or_else(|| settings.default_name.clone());
     if own.is_founding {
@@ -195,7 +195,10 @@ fn open_identity(
             return Ok((own, identity));
         }
         let Some(authority) = Authority::open(dir)? else {
-            tracing::error!("the certificate of this node has expired: no other node listens to it; join it again");
+            tracing::error!(
+                "the certificate of this node has expired, so other nodes reject it: remove the node and join it \
+                 again"
+            );
             return Ok((own, identity));
         };
         return Ok((own, sign_own(dir, &authority, own, life)?));
@@ -203,7 +206,7 @@ fn open_identity(
     let authority = match Authority::open(dir)? {
         Some(authority) if authority.certificate().cluster() == own.cluster => authority,
         Some(authority) => bail!(
-            "{} holds the authority of cluster {}, and this is a node of {}",
+            "{} holds the CA of cluster {}, but this node belongs to {}",
             dir.display(),
             authority.certificate().cluster(),
             own.cluster
@@ -224,8 +227,8 @@ fn sign_own(dir: &Path, authority: &Authority, own: Own, lifetime: Duration) -> 
 fn found(thread: &ManagerThread, member: &RaftMember, own: Own, state: ClusterState) -> anyhow::Result<()> {
     let member = member.clone();
     let founded = thread.block_on(async move { member.found(state, Instant::now() + FOUND_TIMEOUT).await });
-    founded.context("the manager thread ended")?.context("cannot write the first state of the cluster")?;
-    tracing::info!(cluster = %own.cluster, node = %own.node, "this node has begun a cluster");
+    founded.context("the manager thread stopped")?.context("cannot write the initial cluster state")?;
+    tracing::info!(cluster = %own.cluster, node = %own.node, "this node has created a new cluster");
     Ok(())
 }
 
@@ -246,7 +249,7 @@ impl Opened {
         let tell = node.clone().tell(settings.clone());
         if node.is_alone() {
             // A setting that cannot be is said at once, by a start that fails.
-            return self.thread.block_on(tell).context("the manager thread ended")?;
+            return self.thread.block_on(tell).context("the manager thread stopped")?;
         }
         drop(self.thread.run(node.keep_telling(settings.clone())));
         Ok(())
@@ -291,7 +294,7 @@ impl Node {
             return;
         }
         if self.member.wait_leader(Instant::now() + HEAR_TIMEOUT).await.is_none() {
-            tracing::warn!("nothing was heard of the cluster: volumes start by its state of before");
+            tracing::warn!("no contact with the cluster: starting volumes from the last known state");
         }
     }
 
@@ -346,7 +349,7 @@ impl Node {
         while let Err(error) = self.clone().tell(settings.clone()).await {
             let error = format!("{error:#}");
             if error != last {
-                tracing::warn!(error, "the cluster does not know yet what has changed about this node");
+                tracing::warn!(error, "the cluster has not recorded this node's changed settings yet");
                 last = error;
             }
             sleep(TELL_AGAIN).await;
@@ -355,7 +358,7 @@ impl Node {
 
     fn next_to_tell(&self, settings: &Settings) -> anyhow::Result<Option<Command>> {
         let state = self.state()?;
-        let own = state.nodes.get(&self.id).context("this node is not a member of its cluster any more")?;
+        let own = state.nodes.get(&self.id).context("this node is no longer a member of its cluster")?;
         let node = self.id;
         if let Some(name) = settings.name.as_ref().filter(|name| **name != own.name) {
             return Ok(Some(Command::RenameNode { node, name: name.clone() }));

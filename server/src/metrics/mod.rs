@@ -60,7 +60,7 @@ pub fn parse_setting(text: Option<&str>, listen: Option<SocketAddr>) -> anyhow::
         Some("none") => Ok(None),
         Some(text) => match text.parse::<SocketAddr>() {
             Ok(address) if address.port() != 0 => Ok(Some(address)),
-            _ => bail!("metrics must be ADDRESS:PORT with numbers, as in 127.0.0.1:24181, or none, not '{text}'"),
+            _ => bail!("metrics must be a numeric ADDRESS:PORT, such as 127.0.0.1:24181, or none, not '{text}'"),
         },
     }
 }
@@ -196,16 +196,16 @@ async fn answer<S: Source>(
 
 async fn respond<S: Source>(request: &Request<Incoming>, source: Arc<S>) -> Response<Full<Bytes>> {
     if request.uri().path() != METRICS {
-        return plain(StatusCode::NOT_FOUND, "there is /metrics alone\n");
+        return plain(StatusCode::NOT_FOUND, "only /metrics is served\n");
     }
     if request.method() != Method::GET {
-        let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "metrics are read by GET\n");
+        let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
     match source.figures().await {
         Some(figures) => plain(StatusCode::OK, write_text(&figures)),
-        None => plain(StatusCode::SERVICE_UNAVAILABLE, "the figures are being read already: ask later\n"),
+        None => plain(StatusCode::SERVICE_UNAVAILABLE, "too many scrapes in progress: try again later\n"),
     }
 }
 

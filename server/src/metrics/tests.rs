@@ -159,8 +159,8 @@ async fn elsewhere_they_are_for_nodes_and_administrators() {
     for (role, id, why) in [
         (Role::Client, CLIENT, "the role client may not call this"),
         // An administrator whom the state does not know, or not as one.
-        (Role::Admin, NodeId([8; 16]), "this client is not known here, or was removed"),
-        (Role::Admin, CLIENT, "this client is not known here, or was removed"),
+        (Role::Admin, NodeId([8; 16]), "this client is unknown or was removed"),
+        (Role::Admin, CLIENT, "this client is unknown or was removed"),
     ] {
         let answer = ask_tls(address, &of(role, id), PROTOCOL).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 403 ") && answer.ends_with(&format!("{why}\n")), "{answer}");
@@ -177,5 +177,5 @@ async fn elsewhere_they_are_for_nodes_and_administrators() {
             tokio::task::yield_now().await;
         }
     });
-    assert!(log.await.unwrap().contains("it has shown no certificate of the cluster"));
+    assert!(log.await.unwrap().contains("it presented no certificate of this cluster"));
 }

@@ -104,26 +104,30 @@ type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl Text {
     fn process(&mut self, process: &ProcessFigures) {
-        self.head("brickfs_build_info", "gauge", "The release of brickd, 1.");
+        self.head("brickfs_build_info", "gauge", "Always 1; the label gives the release of brickd.");
         self.sample("brickfs_build_info", &[("version", &process.version)], 1);
         self.gauge("brickfs_uptime_seconds", "Seconds since brickd was started.", Some(process.uptime_s));
-        self.gauge("brickfs_process_resident_bytes", "Memory of brickd.", process.resident_bytes);
+        self.gauge("brickfs_process_resident_bytes", "Resident memory of brickd in bytes.", process.resident_bytes);
         self.gauge("brickfs_process_open_descriptors", "Open file descriptors of brickd.", process.descriptors);
     }
 
     fn cluster(&mut self, c: &ClusterFigures) {
-        self.gauge("brickfs_raft_term", "Term of this node's vote.", Some(c.term));
-        self.gauge("brickfs_raft_is_leader", "Whether this node leads.", Some(u8::from(c.is_leader)));
-        self.gauge("brickfs_raft_has_leader", "Whether this node knows who leads.", Some(u8::from(c.knows_leader)));
-        self.gauge("brickfs_raft_last_log_index", "Last entry of this node's log.", c.last_log);
-        self.gauge("brickfs_raft_committed_index", "Last entry that this node knows to be committed.", c.committed);
-        self.gauge("brickfs_raft_applied_index", "Last entry in this node's state.", c.applied);
-        self.counter("brickfs_cluster_commands_total", "Commands that made this node's state.", c.commands);
-        self.gauge("brickfs_cluster_nodes", "Nodes of the cluster, this one counted.", Some(c.nodes));
-        self.gauge("brickfs_peers_reachable", "Other nodes that this one reaches.", Some(c.reachable_peers));
-        let help = "Seconds until this node's certificate ends.";
+        self.gauge("brickfs_raft_term", "Current Raft term of this node.", Some(c.term));
+        self.gauge("brickfs_raft_is_leader", "Whether this node is the Raft leader.", Some(u8::from(c.is_leader)));
+        self.gauge("brickfs_raft_has_leader", "Whether this node knows a Raft leader.", Some(u8::from(c.knows_leader)));
+        self.gauge("brickfs_raft_last_log_index", "Index of the last entry in this node's Raft log.", c.last_log);
+        self.gauge(
+            "brickfs_raft_committed_index",
+            "Index of the last entry that this node knows to be committed.",
+            c.committed,
+        );
+        self.gauge("brickfs_raft_applied_index", "Index of the last entry that this node has applied.", c.applied);
+        self.counter("brickfs_cluster_commands_total", "Commands applied to this node's cluster state.", c.commands);
+        self.gauge("brickfs_cluster_nodes", "Nodes in the cluster, including this one.", Some(c.nodes));
+        self.gauge("brickfs_peers_reachable", "Other nodes that this one can reach.", Some(c.reachable_peers));
+        let help = "Seconds until this node's certificate expires.";
         self.gauge("brickfs_certificate_left_seconds", help, Some(c.certificate_left_s));
-        let help = "Lines that the audit log misses since the start of brickd.";
+        let help = "Audit log lines lost since brickd started.";
         self.counter("brickfs_audit_lines_lost_total", help, c.audit_lines_lost);
     }
 
@@ -136,11 +140,13 @@ impl Text {
         });
         self.per_brick(volumes, "brickfs_brick_online", "Whether the brick is served.", |brick| brick.is_online.into());
         self.per_brick(volumes, "brickfs_brick_total_bytes", "Size of the brick's file system.", |b| b.total_bytes);
-        self.per_brick(volumes, "brickfs_brick_free_bytes", "What is free there.", |brick| brick.free_bytes);
-        self.per_brick(volumes, "brickfs_brick_damaged", "What was found damaged.", |brick| brick.damaged);
-        let help = "Whether the brick is looked through for what a loss of power left.";
+        self.per_brick(volumes, "brickfs_brick_free_bytes", "Free bytes on the brick's file system.", |brick| {
+            brick.free_bytes
+        });
+        self.per_brick(volumes, "brickfs_brick_damaged", "Damaged items found on the brick.", |brick| brick.damaged);
+        let help = "Whether a recovery scan is running on the brick after a power loss.";
         self.per_brick(volumes, "brickfs_brick_mending", help, |brick| brick.is_mending.into());
-        let help = "What the brick has sent to other members of its set to heal them, since it was opened.";
+        let help = "Heal traffic that the brick has sent to other replicas since it was opened.";
         self.per_brick(volumes, "brickfs_brick_heal_sent_bytes", help, |brick| brick.heal_sent_bytes);
     }
 

@@ -123,7 +123,9 @@ impl Audit {
         }
         let entry = match std::mem::take(unsaid_count) {
             0 => entry,
-            count => Entry { result: format!("{} (and {count} like it were not noted)", cut(entry.result)), ..entry },
+            count => {
+                Entry { result: format!("{} ({count} similar events were suppressed)", cut(entry.result)), ..entry }
+            }
         };
         self.record(entry);
     }
@@ -167,7 +169,7 @@ fn run(lines: &Receiver<Line>, lost: &AtomicU64, mut write: impl FnMut(Option<&[
         }
         match &failed {
             Some(error) if !is_failing => tracing::error!(%error, "the audit log cannot be written"),
-            None if is_failing => tracing::info!("the audit log is written again"),
+            None if is_failing => tracing::info!("the audit log is writable again"),
             _ => (),
         }
         is_failing = failed.is_some();

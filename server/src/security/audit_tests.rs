@@ -161,5 +161,5 @@ fn strangers_do_not_fill_the_log() {
     drop(audit);
     let lines = lines(&state.path().join(FILE));
     assert!(lines.len() < 1_000);
-    assert_eq!(lines.last().unwrap()["result"], "ok (and 7 like it were not noted)");
+    assert_eq!(lines.last().unwrap()["result"], "ok (7 similar events were suppressed)");
 }

@@ -103,10 +103,10 @@ pub enum Refusal {
     #[error("the role {0} may not call this")]
     Role(Role),
     /// With a certificate of a client that is not in the cluster state.
-    #[error("this client is not known here, or was removed")]
+    #[error("this client is unknown or was removed")]
     Unknown,
     /// Over the local socket what only comes from other nodes.
-    #[error("this call is made by other nodes only")]
+    #[error("only other nodes may make this call")]
     NotLocal,
 }
 

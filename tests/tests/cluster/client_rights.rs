@@ -63,7 +63,7 @@ fn one_that_may_change_nothing_reads_and_locks() {
             ensure!(session.ask(read).await?.errno == 0, "a read");
             Ok(())
         })?;
-        site.audited(1, "session with volume", "may only read")?;
+        site.audited(1, "session with volume", "read-only client")?;
         ensure!(fs::read_to_string(ours.path().join("file"))? == "text");
         drop(file);
         theirs.unmount()?;

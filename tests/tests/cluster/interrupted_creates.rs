@@ -171,7 +171,7 @@ fn a_create_whose_coordinator_dies_before_the_command_is_put_away_and_can_be_typ
         }
         // The second node does not know yet that nobody comes: until then a try says that there is a brick.
         let line = held.type_create(3, "back", &[2, 3])?.err().context("made over the brick of another create")?;
-        ensure!(line.contains("back-2") && line.contains("put away within 2 minutes"), "{line}");
+        ensure!(line.contains("back-2") && line.contains("cleaned up within 2 minutes"), "{line}");
         let since = Instant::now();
         held.look_at_records(2)?;
         eventually_ok("the same create typed again", PUT_AWAY_WITHIN, || {

@@ -140,9 +140,9 @@ fn a_node_with_bricks_stays_and_a_removed_one_is_a_stranger() {
         ensure!(line.contains("node-4") && line.contains(&format!("volume '{VOLUME}'")), "{line}");
         ensure!(line.contains("/dev/shm/"), "the brick is not named: {line}");
         let line = nodes.brickctl(1, &["peer", "remove", "node-9"])?.refused(FAILED)?;
-        ensure!(line.contains("no node 'node-9'; there is node-1, node-2, node-3, node-4"), "{line}");
+        ensure!(line.contains("no node 'node-9'; the nodes are node-1, node-2, node-3, node-4"), "{line}");
         let line = nodes.brickctl(1, &["peer", "remove", "node-1"])?.refused(FAILED)?;
-        ensure!(line.contains("ask another one"), "{line}");
+        ensure!(line.contains("cannot remove itself"), "{line}");
         nodes.brickctl(1, &["volume", "delete", VOLUME])?.ok()?;
         // A voter is removed: the fourth votes in its place.
         let voters = nodes.voters(1)?;

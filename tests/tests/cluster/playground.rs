@@ -190,7 +190,7 @@ fn the_play_shows_election_log_and_merge_on_a_playground_that_runs() {
         // It is as it was, and can be played again, for people this time.
         playground.healthy(1)?;
         let text = playground.run(&["raft"])?.ok()?;
-        ensure!(text.contains("4. The leader is cut off") && text.contains("as it should"), "{text}");
+        ensure!(text.contains("4. The leader is partitioned") && text.contains("as expected"), "{text}");
         playground.healthy(1)?;
         // What is not well is not played on.
         playground.run(&["kill-node", "2"])?.ok()?;

@@ -132,7 +132,7 @@ fn which_of_two_bundles_mounts_is_for_the_operator_to_say() {
         let source = site.source(&[1], VOLUME);
         let line = site.mount_refused(&machine, Some(&source))?;
         let files = machine.bundles()?;
-        ensure!(line.contains("clients reads, writes may both mount this: say which with -o bundle="), "{line}");
+        ensure!(line.contains("clients reads, writes can both mount this volume: choose with -o bundle="), "{line}");
         ensure!(files.iter().all(|file| line.contains(&file.display().to_string())), "{line}");
         for (file, may_write) in files.iter().zip([false, true]) {
             let options = format!("strict,timeout=60,bundle={}", file.display());

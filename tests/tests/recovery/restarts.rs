@@ -32,7 +32,7 @@ fn set_mtime(path: &Path, sec: i64, nsec: i64) -> anyhow::Result<()> {
 
 /// All bricks have been looked through.
 fn looked_through(cluster: &Cluster) -> anyhow::Result<()> {
-    eventually_ok("the bricks have been looked through", LOOK_TIMEOUT, || {
+    eventually_ok("the recovery scan has finished", LOOK_TIMEOUT, || {
         let status = cluster.status()?;
         let bricks = status["bricks"].as_array().context("no bricks")?;
         ensure!(bricks.iter().all(|brick| brick["mending"] == false), "{status:#}");

@@ -93,9 +93,9 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
             |nodes: &Nodes, more: &[&str]| nodes.brickctl(2, &[&["volume", "replace-brick", VOLUME], more].concat());
         // Refused with one line, and nothing is made.
         for (args, why) in [
-            ([site.named(1, 9), new.clone()], "is none of volume"),
-            ([site.named(1, 9), site.named(2, 2)], "is none of volume"),
-            ([old.clone(), site.named(2, 3)], "be lost with it"),
+            ([site.named(1, 9), new.clone()], "is not part of volume"),
+            ([site.named(1, 9), site.named(2, 2)], "is not part of volume"),
+            ([old.clone(), site.named(2, 3)], "has no brick of this set"),
             ([old.clone(), site.named(1, 3)], "a node serves one brick"),
             ([old.clone(), old.clone()], "reset-brick"),
             ([old.clone(), brick_on(3, &site.dir)], "not empty"),
@@ -121,7 +121,7 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
             site.nodes.start(3)?;
             // The same order again waits until it is done, unless it is done already.
             let again = replace(&site.nodes, &[&old, &new, "--force"])?;
-            let is_waited_for = again.code == Some(0) && again.stdout.contains("has taken the place");
+            let is_waited_for = again.code == Some(0) && again.stdout.contains("has replaced");
             ensure!(is_waited_for || again.refused(1)?.contains("is a brick of the volume already"));
             workers.go_on(20)
         })();
@@ -301,7 +301,7 @@ fn an_older_copy_of_a_brick_is_nobodys_source() {
             ensure!(count == 12 * 21, "{name} has {count} names");
         }
         site.wait_whole(1)?;
-        ensure!(site.nodes.log(1).contains("this is an older copy of the brick"), "it was not noticed");
+        ensure!(site.nodes.log(1).contains("restored from an older copy"), "it was not noticed");
         site.are_equal(1, 2)?;
         ensure!(!site.brick(1).join(".brickfs/older").exists(), "it counts as an older copy still");
         mount.unmount()
@@ -320,7 +320,7 @@ fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
         shell(r#"cd "$1" && ls | tail -n +2 | xargs rm -rf"#, &[&site.brick(1)])?.ok()?;
         let told = full()?;
         ensure!(
-            told.code != Some(0) && told.stdout.contains("is the one that is wrong"),
+            told.code != Some(0) && told.stdout.contains("holds the wrong version"),
             "{}{}",
             told.stdout,
             told.stderr

@@ -25,7 +25,7 @@ fn has_gone_smoothly(copies: &Copies) -> anyhow::Result<()> {
     for node in copies.nodes.numbers() {
         copies.wait_whole(node)?;
         let log = copies.nodes.log(node);
-        let refusal = log.lines().find(|line| line.contains("cannot do what") || line.contains("cannot be taken"));
+        let refusal = log.lines().find(|line| line.contains("cannot apply") || line.contains("cannot remove stale"));
         ensure!(refusal.is_none(), "node {node}: {refusal:?}");
     }
     copies.heal(3, "check", 0).map(drop)

@@ -210,7 +210,7 @@ fn a_member_that_was_away_shows_what_is_left_and_then_nothing() {
         };
         refused(&["volume", "heal", "nothing"], "there is no volume")?;
         site.nodes.make_volume(1, "single")?;
-        refused(&["volume", "heal", "single", "check"], "one copy of everything")?;
+        refused(&["volume", "heal", "single", "check"], "is not replicated")?;
         site.nodes.brickctl(1, &["volume", "heal", VOLUME, "all"])?.code.filter(|code| *code == 2).context("usage")?;
         let mount = site.mount(1)?;
         fs::write(mount.path().join("before"), "x").at(mount.path())?;

@@ -165,7 +165,7 @@ fn where_nobody_can_say_what_is_right_an_operator_does() {
         ensure!(info["healthy"] == false && told["path"] == "/file", "{info:#}");
         ensure!(told["members"].as_array().map(Vec::len) == Some(2), "{info:#}");
         let text = copies.nodes.brickctl(1, &["volume", "heal", VOLUME])?.ok()?;
-        ensure!(text.contains("which copy is right: /file: contents: "), "{text}");
+        ensure!(text.contains("the correct replica: /file: contents: "), "{text}");
         // From the brick that leads.
         copies.heal(1, "full", 0)?;
         ensure!(fs::read(&path).at(&path)? == b"whole", "it is read again");

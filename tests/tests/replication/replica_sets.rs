@@ -176,7 +176,7 @@ fn a_node_that_dies_leaves_its_sets_and_others_lead_within_a_lease() {
         let cluster = sets.nodes.status(leader)?;
         ensure!(cluster["degraded_count"] == 3 && cluster["healthy"] == false, "{cluster}");
         let text = sets.nodes.brickctl(leader, &["volume", "status", VOLUME])?.ok()?;
-        ensure!(text.contains("is out since") && text.contains("lost: nobody reached it"), "{text}");
+        ensure!(text.contains("is out since") && text.contains("lost: its node was unreachable"), "{text}");
         ensure!(sets.nodes.brickctl(leader, &["volume", "status", VOLUME, "--check"])?.code == Some(3), "--check");
         // It changes once and then no more.
         let after = sets.nodes.commands(leader)?;

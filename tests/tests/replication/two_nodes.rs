@@ -45,7 +45,7 @@ fn what_was_written_is_read_back_after_the_voter_was_killed() {
         say(&format!("all is read {:.1?} after the death of the voter", killed.elapsed()));
         ensure!((1..=blocks).contains(&rustix::fs::statvfs(mount.path())?.f_blocks), "df counts something twice");
         fails_with(fs::write(mount.path().join("refused"), "x"), libc::EROFS)?;
-        ensure!(mount.log().contains("may be old"), "{}", mount.log());
+        ensure!(mount.log().contains("may be stale"), "{}", mount.log());
         let status = safe.nodes.brickctl(OTHER, &["volume", "status", VOLUME])?.ok()?;
         ensure!(status.contains("read-without-lease") && status.contains("start brickd on node-1"), "{status}");
         // Neither the node nor the mount has to have seen the voter.
@@ -113,7 +113,7 @@ fn behind_a_cut_only_the_side_of_the_voter_is_written() {
         net.lose(&[(VOTER, OTHER), (OTHER, VOTER)])?;
         // First: a change that is sent before the voter leads all may be applied on the other node too, and show there.
         eventually_ok("the voter goes on alone", SEEN_WITHIN, || {
-            ensure!(between.log().contains("a set has got another primary") && behind.log().contains("may be old"));
+            ensure!(between.log().contains("a set has a new primary") && behind.log().contains("may be stale"));
             Ok(())
         })?;
         write(&between, "newer")?;

@@ -43,9 +43,9 @@ fn while_cut_off(
     let cut_at = Instant::now();
     // At once: after a while without answers it does not take itself for the leader any more.
     let stale = append_in_vain(observer, &old.leader, before)?;
-    telling.say(format!("{}, the leader of term {}, is cut off from the others.", old.leader, old.term))?;
+    telling.say(format!("{}, the leader of term {}, is partitioned from the others.", old.leader, old.term))?;
     telling.say(format!(
-        "It still takes commands: its log ends with {} now, and {} is still the last committed.",
+        "It still accepts commands: its log now ends at {}, but the last committed entry is still {}.",
         last_log(&stale),
         index_of(stale.committed)
     ))?;
@@ -55,7 +55,7 @@ fn while_cut_off(
     // Up to a second late: a node that is asked waits that long for the one that it does not reach.
     let elected_after = cut_at.elapsed();
     telling.say(format!(
-        "{} leads the others in term {}, seen {} after the cut.",
+        "{} leads the others in term {}, {} after the partition began.",
         new.leader,
         new.term,
         span(elected_after)
@@ -64,14 +64,14 @@ fn while_cut_off(
 
     let committed = commit_beside(observer, &new, &stale)?;
     telling.say(format!(
-        "They commit a command: entry {}, where {} has one of term {} that nobody else has.",
+        "They commit a command as entry {}, where {} has an uncommitted entry of term {}.",
         last_log(&committed),
         old.leader,
         old.term
     ))?;
     let now = own_row(observer, &old.leader)?;
     if now.committed >= stale.last_log || now.last_log_term != stale.last_log_term {
-        bail!("{} was cut off and yet its log went on: {}", old.leader, last_log(&now));
+        bail!("{} is partitioned, yet its log advanced: {}", old.leader, last_log(&now));
     }
     telling.figure("cut_off", old.leader.as_str());
     telling.figure("old_term", old.term);
@@ -97,7 +97,7 @@ fn append_in_vain(observer: &Observer, leader: &str, before: &RaftMemberReport) 
     let stale = observer
         .wait_for(&what, APPEND_WITHIN, |report| row(report, leader).filter(|raft| raft.last_log >= wanted).cloned())?;
     if stale.committed != before.committed {
-        bail!("{leader} was cut off and yet entry {} is committed", index_of(stale.committed));
+        bail!("{leader} is partitioned, yet entry {} was committed", index_of(stale.committed));
     }
     Ok(stale)
 }
@@ -134,9 +134,9 @@ fn merge(
     if own.last_log < stale.last_log || own.last_log_term < Some(new.term) {
         bail!("the log of {} ends with {}: its stale entries are still there", old.leader, last_log(&own));
     }
-    telling.say(format!("The cut is healed: {} follows {} after {}.", old.leader, reign.leader, span(took)))?;
+    telling.say(format!("The partition is healed: {} follows {} after {}.", old.leader, reign.leader, span(took)))?;
     telling.say(format!(
-        "Its entries up to {} are gone: its log ends with {}, as that of all others.",
+        "Its entries up to {} were discarded: its log ends at {}, like all others.",
         last_log(stale),
         last_log(&own)
     ))?;

@@ -78,10 +78,10 @@ struct Act {
 }
 
 const ACTS: [Act; 4] = [
-    Act { title: "Who leads", play: quiet::show_leader },
-    Act { title: "A command goes into every log", play: quiet::show_command },
+    Act { title: "Leader election", play: quiet::show_leader },
+    Act { title: "Log replication", play: quiet::show_command },
     Act { title: "The leader is killed", play: leader_killed::play },
-    Act { title: "The leader is cut off: two logs, and the merge", play: leader_cut::play },
+    Act { title: "The leader is partitioned: the logs diverge and converge", play: leader_cut::play },
 ];
 
 /// What an act tells.
@@ -113,15 +113,15 @@ pub fn raft(global: &Global) -> anyhow::Result<()> {
     if is_temporary {
         let stopped = require_record(&dir).and_then(|record| stop::take_down(&dir, &record));
         match (&played, stopped) {
-            (Ok(()), stopped) => stopped.context("the playground does not stop")?,
-            (Err(_), Err(left)) => eprintln!("brickctl: the playground does not stop: {left:#}"),
+            (Ok(()), stopped) => stopped.context("cannot stop the playground")?,
+            (Err(_), Err(left)) => eprintln!("brickctl: cannot stop the playground: {left:#}"),
             (Err(_), Ok(())) => (),
         }
     }
     played?;
     match global.output {
         Format::Json => print_json(&stage.steps),
-        Format::Text => write_out("\nEverything came out as it should.\n"),
+        Format::Text => write_out("\nAll steps behaved as expected.\n"),
     }
 }
 
@@ -184,7 +184,7 @@ fn require_all_well(dir: &Path) -> anyhow::Result<()> {
             Life::Gone => bail!("{name} is not running: 'brickctl playground start-node {name}' first"),
         }
         if !cut::cut_from(&record, node.index()?).is_empty() {
-            bail!("{name} is cut off: 'brickctl playground heal-node {name}' first");
+            bail!("{name} is partitioned: 'brickctl playground heal-node {name}' first");
         }
     }
     Ok(())

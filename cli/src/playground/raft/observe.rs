@@ -88,8 +88,9 @@ impl Observer {
             let node = status.as_ref().and_then(|status| status.nodes.iter().find(|node| node.name == lost));
             Ok(node.and_then(|node| node.unreachable_from.iter().find(|said| said.from == asked)).cloned())
         })?;
-        complaint
-            .with_context(|| format!("{asked} does not say within {} s that it cannot reach {lost}", within.as_secs()))
+        complaint.with_context(|| {
+            format!("{asked} did not report within {} s that it cannot reach {lost}", within.as_secs())
+        })
     }
 }
 

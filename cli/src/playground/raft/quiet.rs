@@ -49,7 +49,9 @@ pub fn show_command(observer: &Observer, telling: &mut Telling) -> anyhow::Resul
     telling.figure("leader", reign.leader.as_str());
     telling.figure("index", index);
     telling.figure("last_log_before", before);
-    telling
-        .say(format!("The command (make a join token) was given to {asked}, which passed it to {}.", reign.leader))?;
+    telling.say(format!(
+        "The command (create a join token) was sent to {asked}, which forwarded it to {}.",
+        reign.leader
+    ))?;
     telling.say(format!("It is entry {index}: appended to every log, committed by a majority, applied by all."))
 }

@@ -84,7 +84,7 @@ impl Differing {
     pub fn note_undecided(&mut self, gfid: Gfid, at: Option<u64>, has: Aspect) {
         let is_known = self.undecided.contains_key(&gfid);
         if !is_known {
-            tracing::error!(%gfid, ?has, "the copies of a file differ, and it is not read until somebody has decided");
+            tracing::error!(%gfid, ?has, "the replicas of a file differ: it is unreadable until an operator chooses the correct one");
         }
         if is_known || self.undecided.len() < FILES_MAX {
             self.undecided.insert(gfid, Undecided { at, has });

@@ -26,9 +26,10 @@ impl Granted {
     pub fn open(dot_dir: &Path, own_ms: u64) -> anyhow::Result<Granted> {
         let path = dot_dir.join(FILE);
         let longest_ms = match fs::read_to_string(&path) {
-            Ok(text) => {
-                text.trim().parse().map_err(|_| anyhow!("{} is damaged: it holds no milliseconds", path.display()))?
-            }
+            Ok(text) => text
+                .trim()
+                .parse()
+                .map_err(|_| anyhow!("{} is damaged: it does not hold a number of milliseconds", path.display()))?,
             Err(error) if error.kind() == ErrorKind::NotFound => LEASE_MS,
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
@@ -49,7 +50,7 @@ impl Granted {
         if own_ms != self.longest_ms
             && let Err(error) = self.note(own_ms)
         {
-            tracing::warn!("the next start waits for a longer lease: {error:#}");
+            tracing::warn!("the next start will wait for a longer lease: {error:#}");
         }
     }
 

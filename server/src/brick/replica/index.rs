@@ -69,7 +69,7 @@ impl StoredIndex {
         let path = dot_dir.join(DIR);
         let db = match ClusterDb::open(&path) {
             Err(error) if matches!(error.downcast_ref(), Some(sled::Error::Corruption { .. })) => {
-                tracing::warn!(path = %path.display(), "the change index is damaged and made anew: {error:#}");
+                tracing::warn!(path = %path.display(), "the change index is damaged and is being re-created: {error:#}");
                 std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
                 ClusterDb::open(&path)
             }
@@ -86,11 +86,11 @@ impl StoredIndex {
             Ok(Some(index)) => index,
             Ok(None) if self.tree.is_empty() => ChangeIndex::starting_at(floor),
             Ok(None) => {
-                tracing::warn!(path = %self.path.display(), "the change index is not whole: it knows nothing");
+                tracing::warn!(path = %self.path.display(), "the change index is incomplete and is ignored");
                 ChangeIndex::starting_at(floor)
             }
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), "the change index knows nothing: {error:#}");
+                tracing::warn!(path = %self.path.display(), "the change index is ignored: {error:#}");
                 ChangeIndex::starting_at(floor)
             }
         }
@@ -98,7 +98,7 @@ impl StoredIndex {
 
     fn about(&self) -> anyhow::Result<Option<About>> {
         let Some(bytes) = self.tree.get(ABOUT)? else { return Ok(None) };
-        About::decode(&bytes).map(Some).context("its record is damaged or of a later version")
+        About::decode(&bytes).map(Some).context("its header is damaged or has a later version")
     }
 
     fn read(&self) -> anyhow::Result<Option<ChangeIndex>> {
@@ -117,14 +117,14 @@ impl StoredIndex {
         let index = ChangeIndex::restore(about.floor, about.fed_to, keys);
         match fault {
             Some(error) => Err(error.into()),
-            None => index.map(Some).context("it has a key that is none"),
+            None => index.map(Some).context("it contains an invalid key"),
         }
     }
 
     /// Stores what is new. On the disk when this returns; after an error nobody knows what is, and all of it is to be
     /// stored again.
     pub fn store(&mut self, part: &Unstored) -> anyhow::Result<()> {
-        ensure!(part.is_all || !self.is_torn, "the change index {} is to be stored whole", self.path.display());
+        ensure!(part.is_all || !self.is_torn, "the change index {} must be stored in full", self.path.display());
         let stored = self.write_part(part);
         self.is_torn = stored.is_err();
         stored
@@ -159,7 +159,7 @@ impl StoredIndex {
             }
             Ok(self.db.sync_blocking()?)
         };
-        raise().with_context(|| format!("the floor of the change index {} cannot be kept", self.path.display()))
+        raise().with_context(|| format!("cannot store the floor of the change index {}", self.path.display()))
     }
 }
 

@@ -249,7 +249,7 @@ pub fn begin_run(dot_dir: &Path, logged: Position, now_us: u64, noted: u64) -> a
     let run = known.0.max(noted).saturating_add(1);
     let former = if known.0 == 0 { 0 } else { known.1.saturating_add(SEQ_ROOM) };
     let first_seq = now_us.max(logged.seq.saturating_add(1)).max(former);
-    ensure!(first_seq < u64::MAX - SEQ_ROOM, "{}: the numbers of effects are used up", path.display());
+    ensure!(first_seq < u64::MAX - SEQ_ROOM, "{}: the effect sequence numbers are exhausted", path.display());
     let new = dot_dir.join("run.new");
     let write = || -> std::io::Result<()> {
         let mut file = File::create(&new)?;

@@ -88,7 +88,7 @@ impl Replica {
             self.granted.former_are_over(lease.duration_ms());
         }
         if let Err(error) = self.note.note_flushed(sure) {
-            tracing::warn!("how far a brick has come cannot be noted: {error}");
+            tracing::warn!("cannot record the brick's progress: {error}");
         }
     }
 
@@ -125,9 +125,8 @@ impl Replica {
     /// Why what is on the brick is not the set's.
     pub fn describe_older(&self) -> Option<String> {
         self.older.as_ref().map(|_| {
-            "this is an older copy of the brick, which was put back, or it was emptied: it is made equal to the \
-             others, and never leads before that; if there is nothing newer, 'brickctl volume reset-set' goes on \
-             with it"
+            "this brick was emptied or restored from an older copy: it cannot be the primary until it is healed; \
+             if no newer replica exists, 'brickctl volume reset-set' continues with it"
                 .to_owned()
         })
     }

@@ -403,7 +403,7 @@ impl Replica {
     pub fn commit(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Errno> {
         let Some(mut ordered) = self.ordered.take_if(|ordered| ordered.position == effect.position) else {
             tracing::error!(position = %effect.position, ordered = ?self.ordered.as_ref().map(|other| other.position),
-                "an effect was applied that has no place in the order");
+                "an effect was applied without a position in the set's order");
             return Err(Errno::EIO);
         };
         ordered.payload = encode_payload(effect, mtime, data)?;

@@ -44,7 +44,8 @@ impl OlderCopy {
             write().with_context(|| format!("cannot write {}", path.display()))?;
             tracing::error!(
                 brick = %dot_dir.display(),
-                "this is an older copy of the brick, or it was emptied: it does not count as in sync until it is made equal to the others"
+                "this brick was emptied or restored from an older copy: it does not count as in sync until it is \
+                 healed"
             );
         }
         Ok(Some(OlderCopy { since_epoch, path }))
@@ -53,7 +54,7 @@ impl OlderCopy {
     /// It has all that the set has. What stays for a moment longer costs another compare.
     pub fn end(self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::error!(path = %self.path.display(), "the brick will be made equal again: {error}");
+            tracing::error!(path = %self.path.display(), "the brick will be healed again: {error}");
         }
     }
 }

@@ -103,8 +103,8 @@ pub fn begin(dot_dir: &Path, set: &SetMap, me: BrickId) -> anyhow::Result<()> {
     match note(dot_dir, set, me).with_context(|| format!("cannot write into {}", dot_dir.display()))? {
         true => Ok(()),
         false => bail!(
-            "the brick has heard of a later epoch of its set than this node, and waits for that; if it never comes: \
-             'brickctl volume reset-brick'"
+            "the brick has seen a later epoch of its set than this node, and waits for the node to catch up; if it \
+             never does, run 'brickctl volume reset-brick'"
         ),
     }
 }
@@ -123,8 +123,7 @@ pub fn recall(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp)
         }
     };
     let dot_dir = path.join(DOT_DIR);
-    let past =
-        Past::read(&dot_dir).with_context(|| format!("cannot read what {} knows of its past", path.display()))?;
+    let past = Past::read(&dot_dir).with_context(|| format!("cannot read the epoch history of {}", path.display()))?;
     let (epoch, in_sync) = match past {
         Some(past) => {
             // One that the backup does not know may have gone on from there.

@@ -44,7 +44,7 @@ impl Torn {
         if self.is_torn {
             match fs::remove_file(&self.path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    tracing::warn!(path = %self.path.display(), "the brick counts as half healed: {error}");
+                    tracing::warn!(path = %self.path.display(), "the brick is treated as partly healed: {error}");
                 }
                 _ => self.is_torn = false,
             }

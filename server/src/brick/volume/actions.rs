@@ -52,7 +52,7 @@ impl State<PosixStore> {
         if let Some(engine) = self.replicated(set).filter(|engine| engine.cut_write.is_some())
             && let Err(error) = engine.tell_cut_write(now)
         {
-            tracing::debug!(%set, "what was being written when brickd died has to wait: {error}");
+            tracing::debug!(%set, "cannot yet resend the write that was in progress when brickd died: {error}");
         }
     }
 
@@ -163,7 +163,7 @@ impl State<PosixStore> {
                 engine.note(position, Note::Healed(changed))?;
                 engine.note_position(position);
                 if let Err(error) = engine.store.take_over(&key, &content) {
-                    engine.note_heal_failure(format!("what this member lacks cannot be taken over: {error} ({key:?})"));
+                    engine.note_heal_failure(format!("cannot apply healed data on this replica: {error} ({key:?})"));
                     engine.refuse((stream, from), position, error);
                     return Ok(());
                 }
@@ -176,7 +176,7 @@ impl State<PosixStore> {
                 engine.note(position, Note::Healed(keys.clone()))?;
                 engine.note_position(position);
                 if let Err(error) = engine.store.take_out(&keys) {
-                    engine.note_heal_failure(format!("names cannot be taken out of the way: {error}"));
+                    engine.note_heal_failure(format!("cannot remove stale names during a heal: {error}"));
                     engine.refuse((stream, from), position, error);
                     return Ok(());
                 }
@@ -191,7 +191,9 @@ impl State<PosixStore> {
                     Ok(read) => read,
                     // Another member may have it; alone, this one tries again later, and the other is not whole until then.
                     Err(error) => {
-                        engine.note_heal_failure(format!("what a member lacks cannot be read here: {error} ({key:?})"));
+                        engine.note_heal_failure(format!(
+                            "cannot read the data that another replica needs: {error} ({key:?})"
+                        ));
                         engine.disk_failed("a read", error);
                         if let Some(replica) = &mut engine.replica {
                             let now_ms = replica.now_ms();
@@ -229,7 +231,7 @@ impl State<PosixStore> {
                 if let Some(replica) = engine.replica.as_mut().filter(|replica| replica.is_to_be_made_good())
                     && let Err(error) = replica.torn.begin()
                 {
-                    tracing::error!(%set, "cannot note that the brick is being healed: {error}");
+                    tracing::error!(%set, "cannot record that the brick is being healed: {error}");
                     return Err(error.into());
                 }
                 let mark = engine.mark();
@@ -370,7 +372,7 @@ impl SetEngine<PosixStore> {
         let applied = if is_dropped { Ok(()) } else { self.apply_of_other(&effect, mtime, &data) };
         if let Err(error) = applied {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
-            tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot do what the primary's did");
+            tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
             return Err(error);
         }
         self.applied += 1;

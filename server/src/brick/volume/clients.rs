@@ -149,14 +149,14 @@ impl Clients {
     /// Refuses a greeting under an id that is another one's, or one more of a client from elsewhere than it may have.
     pub fn check_owner(&self, id: &ClientId, owner: Option<NodeId>) -> Result<(), String> {
         match self.by_id.get(id).filter(|known| known.session > 0) {
-            Some(known) if known.owner != owner => return Err("this mount is another client's".to_owned()),
+            Some(known) if known.owner != owner => return Err("this mount ID belongs to another client".to_owned()),
             Some(_) => return Ok(()),
             None => {}
         }
         let count = self.by_id.values().filter(|known| known.owner.is_some() && known.owner == owner).count();
         if count >= MOUNTS_MAX {
             return Err(format!(
-                "this client has {MOUNTS_MAX} mounts here already, those included that ended just now"
+                "this client has {MOUNTS_MAX} mounts on this node already, including recently closed ones"
             ));
         }
         Ok(())
@@ -265,7 +265,7 @@ impl Clients {
         }
         for id in ended {
             self.ended.push(id);
-            tracing::info!(client = %id, "the lease of a client has ended");
+            tracing::info!(client = %id, "a client's lease has expired");
             let Some(mut client) = self.by_id.remove(&id) else { continue };
             closed.extend(self.close_all(std::mem::take(&mut client.opens)));
             let has_room = self.by_id.values().map(|other| other.results.len()).sum::<usize>() < RESULTS_MAX;
@@ -288,7 +288,10 @@ impl Clients {
         if gap <= STALL {
             return;
         }
-        tracing::warn!(seconds = gap.as_secs(), "brickd stood still: the leases of its clients go on for so long");
+        tracing::warn!(
+            seconds = gap.as_secs(),
+            "brickd was stalled: its clients' leases are extended by the same time"
+        );
         self.grace_until += gap;
         for client in self.by_id.values_mut() {
             client.last_seen = client.last_seen.map(|at| at + gap);

@@ -104,7 +104,7 @@ impl<S: BrickStore> Volume<S> {
             let at = TouchedAt { time: Some(touch.time), is_late: touch.is_late };
             let told = self.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
             if let Err(error) = &told {
-                tracing::warn!(%dir, %home, "the home of a directory could not be told of a change yet: {error}");
+                tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
                 away.extend((*error == Errno::EHOSTDOWN).then_some(home));
             }
             if let Ok(engine) = self.lock().set(set) {

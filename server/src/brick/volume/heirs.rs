@@ -96,7 +96,7 @@ impl<S: BrickStore> Volume<S> {
             }
         }
         if let Some((gfid, error)) = left {
-            tracing::warn!(count, %gfid, "copies of directories do not know yet what children inherit: {error}");
+            tracing::warn!(count, %gfid, "inherited attributes have not reached all copies of a directory yet: {error}");
         }
     }
 
@@ -170,7 +170,7 @@ impl<S: BrickStore> State<S> {
             let Ok(attr) = engine.store.attr(&gfid) else { continue };
             let step = perm_of(gfid, Some(attr.perm));
             if let Err(error) = engine.commit(None, time, vec![step], Default::default()) {
-                tracing::error!(%set, %gfid, "a restart would forget a change that copies do not know: {error}");
+                tracing::error!(%set, %gfid, "cannot log a pending change of inherited attributes, so a restart would lose it: {error}");
             }
         }
     }

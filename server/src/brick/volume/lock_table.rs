@@ -135,7 +135,7 @@ impl LockTable {
             let owner = LockOwner { client, number: owner };
             let wanted = Wanted { owner, range: lock.range, kind: lock.kind, pid: lock.pid };
             if self.files.entry(gfid).or_default().grant(&wanted, &mut self.of_client).is_err() {
-                tracing::error!(%client, %gfid, "a lock that was announced is one too many");
+                tracing::error!(%client, %gfid, "a reclaimed lock exceeds the lock limit");
             }
             touched.push(gfid);
         }

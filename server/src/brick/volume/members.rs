@@ -116,7 +116,7 @@ impl Volume<PosixStore> {
             if let Err(error) = past::note(&dot_dir, set, me)
                 && let Some(engine) = self.lock().replicated(set.id)
             {
-                engine.fail("the note of its past", error.into());
+                engine.fail("writing the epoch history", error.into());
             }
         }
     }
@@ -216,9 +216,9 @@ impl Volume<PosixStore> {
             };
             if let Err(error) = performed {
                 // R8: what it was told it cannot do.
-                tracing::error!(%set, "a member of a replica set cannot go on: {error}");
+                tracing::error!(%set, "a replica cannot continue: {error}");
                 if let Some(engine) = state.replicated(set) {
-                    engine.fail("the log of a member", error);
+                    engine.fail("the replica's log", error);
                     engine.replica.as_mut().into_iter().for_each(|replica| replica.member.fail());
                 }
             }
@@ -232,7 +232,7 @@ impl Volume<PosixStore> {
             replica.blocked.wake_all();
             replica.turns.give();
             if std::mem::take(&mut replica.leads) {
-                tracing::info!(%set, "this brick does not lead its set any more");
+                tracing::info!(%set, "this brick is no longer the primary of its set");
                 // Operations that wait for a transaction are asked again elsewhere: they must not go on here.
                 engine.held = Held::default();
                 engine.forget_waiters();
@@ -253,7 +253,7 @@ impl Volume<PosixStore> {
         match engine.read_transactions().and_then(|()| engine.store.loss()) {
             Ok(loss) => engine.loss = loss,
             Err(error) => {
-                tracing::error!(%set, "what transactions or a loss of power left on the brick cannot be read: {error}");
+                tracing::error!(%set, "cannot read the brick's transaction and recovery records: {error}");
                 return;
             }
         }
@@ -261,7 +261,7 @@ impl Volume<PosixStore> {
         replica.leads = true;
         replica.compares.differing.forget();
         let (since_epoch, is_in_doubt) = (replica.since_epoch, replica.is_to_be_made_good());
-        tracing::info!(%set, epoch = replica.member.map().epoch, "this brick leads its set");
+        tracing::info!(%set, epoch = replica.member.map().epoch, "this brick is now the primary of its set");
         let is_unseen = is_in_doubt || engine.is_unseen();
         engine.in_doubt = is_unseen;
         if is_unseen {
@@ -269,7 +269,7 @@ impl Volume<PosixStore> {
             // all of it (PROTOCOL 8).
             engine.note_lost_power();
             if let Err(error) = engine.record_unseen(&context) {
-                tracing::debug!(%set, "other members will know later that it is to be looked through: {error}");
+                tracing::debug!(%set, "cannot yet tell the other replicas that a recovery scan is pending: {error}");
             }
         }
         state.tell_cut_write(set);

@@ -71,7 +71,7 @@ impl Pass {
     /// What came of one object.
     fn count(&self, set: SetId, gfid: &Gfid, result: Result<usize, Errno>) -> usize {
         result.unwrap_or_else(|error| {
-            tracing::warn!(%set, %gfid, "an object could not be looked at or mended: {error}");
+            tracing::warn!(%set, %gfid, "the recovery scan could not check or repair an object: {error}");
             self.leave()
         })
     }
@@ -93,7 +93,7 @@ impl<S: BrickStore> Volume<S> {
             let (mut mended, mut left, mut is_seen) = (0, Vec::new(), true);
             for set in sets.iter().copied() {
                 mended += self.mend_set(set, &pass, &mut left).await.unwrap_or_else(|error| {
-                    tracing::warn!(%set, "a brick could not be looked through: {error}");
+                    tracing::warn!(%set, "the recovery scan of a brick failed: {error}");
                     is_seen = false;
                     0
                 });
@@ -196,7 +196,7 @@ impl<S: BrickStore> Volume<S> {
             return Ok(0);
         }
         if engine.store.drop_unfinished(&gfid)? {
-            tracing::info!(%set, %gfid, "a file that a loss of power cut short while it was made goes");
+            tracing::info!(%set, %gfid, "removing a file whose creation was interrupted by a power loss");
             return Ok(1);
         }
         match engine.store.link_count(&gfid) {
@@ -206,7 +206,7 @@ impl<S: BrickStore> Volume<S> {
         }
         let rest = engine.rest_without(&context, &gfid)?;
         let unlink = Step::Unlink { gfid: gfid.0, place: NOWHERE, rest };
-        tracing::info!(%set, %gfid, "a file that a loss of power left without a name goes");
+        tracing::info!(%set, %gfid, "removing a file that a power loss left without a name");
         state.commit(set, None, context.now, vec![unlink], Default::default())?;
         // Where a parked link has lost its record the file stays, and is no more looked at for that.
         Ok(usize::from(state.set(set)?.store.meta(&gfid).is_err()))
@@ -304,7 +304,10 @@ impl<S: BrickStore> Volume<S> {
                 let store = &mut state.set(set)?.store;
                 let path = store.shown_path(&place.parent(), &place.name);
                 let goal = if is_worth_it { " to lost+found" } else { "" };
-                store.report_damage(format!("{path}: {} has lost its place and cannot go{goal}: {error}", meta.gfid));
+                store.report_damage(format!(
+                    "{path}: {} has lost its parent directory and cannot be moved{goal}: {error}",
+                    meta.gfid
+                ));
                 Ok(pass.leave())
             }
         }
@@ -365,7 +368,7 @@ impl<S: BrickStore> Volume<S> {
             let engine = state.set(set)?;
             let Some(meta) = engine.native(&dir, &text)? else { return Ok(0) };
             if meta.kind != Kind::Directory && matches!(engine.store.link_count(&meta.gfid), Err(Errno::ESTALE)) {
-                tracing::info!(%set, gfid = %meta.gfid, "a file gets its handle back");
+                tracing::info!(%set, gfid = %meta.gfid, "restoring a file's handle");
                 engine.store.heal_file_handle(&meta.gfid, &dir, &text)?;
             }
             meta
@@ -399,7 +402,7 @@ impl<S: BrickStore> Volume<S> {
         if is_hidden {
             return self.displace(set, place, &meta, pass).await;
         }
-        tracing::info!(%set, gfid = %meta.gfid, "a name that a loss of power left without a claim gets it back");
+        tracing::info!(%set, gfid = %meta.gfid, "restoring a claim that a power loss removed");
         match self.tell(set, dentry_set, PeerCall::Reclaim { place, old, claim: own }).await? {
             PeerReply::Done => Ok(1),
             _ => Ok(pass.leave()),
@@ -510,7 +513,7 @@ fn drop_native<S: BrickStore>(
         (Step::Unlink { gfid: meta.gfid.0, place: place.clone(), rest }, 0)
     };
     let path = engine.store.shown_path(&place.parent(), &place.name);
-    tracing::info!(%set, gfid = %meta.gfid, "a name that a loss of power brought back goes: {path}");
+    tracing::info!(%set, gfid = %meta.gfid, "removing a stale name that a power loss brought back: {path}");
     let mut steps = vec![step];
     steps.extend(engine.touch_steps(&[(place.parent(), delta)])?);
     state.commit(set, None, context.now, steps, Default::default())?;

@@ -437,7 +437,7 @@ impl<S: BrickStore> State<S> {
         let mut kept = engine.kept_records();
         kept.extend(self.clients.kept_results(set));
         if let Err(error) = engine.store.turn_log(&kept) {
-            tracing::error!(%set, "the effect log cannot be turned: {error}");
+            tracing::error!(%set, "cannot rotate the effect log: {error}");
         }
         if engine.replica.is_some()
             && let Some(flush) = engine.store.log_head_flusher()

@@ -135,7 +135,7 @@ impl<S: BrickStore> Volume<S> {
                 && let Err(error) = self.settle_as((set, tx, coordinator), is_committed, items).await
             {
                 // It stays held, and is tried again with each barrier.
-                tracing::warn!(%set, %tx, "a transaction cannot be brought to its end after a loss of power: {error}");
+                tracing::warn!(%set, %tx, "cannot complete a transaction after a power loss: {error}");
             }
         }
         {
@@ -152,7 +152,9 @@ impl<S: BrickStore> Volume<S> {
                 Ok(_) => {}
                 Err(error) if may_pass(error) => return Err((other, error)),
                 // Nothing of it is here, whatever becomes of it there.
-                Err(error) => tracing::warn!(set = %other, %tx, "cannot be undone after a loss of power: {error}"),
+                Err(error) => {
+                    tracing::warn!(set = %other, %tx, "cannot roll back a transaction after a power loss: {error}")
+                }
             }
         }
         Ok(())
@@ -249,7 +251,7 @@ impl<S: BrickStore> SetEngine<S> {
         self.doubt.is_busy = false;
         match ended {
             Ok(()) => {
-                tracing::info!(set = %self.id, "after a loss of power: what other sets decided is known again");
+                tracing::info!(set = %self.id, "power-loss recovery: the other sets' transactions have been recovered");
                 self.doubt.stage = Certainty::Settled;
                 for waiter in self.doubt.waiters.drain(..) {
                     // Whoever has gone meanwhile needs no waking.
@@ -258,9 +260,11 @@ impl<S: BrickStore> SetEngine<S> {
             }
             Err((of, error)) if !std::mem::replace(&mut self.doubt.is_reported, true) => tracing::warn!(
                 set = %self.id, %of,
-                "after a loss of power names wait until another set has said what it decided: {error}"
+                "power-loss recovery: name operations wait until another set reports its transactions: {error}"
             ),
-            Err((of, error)) => tracing::debug!(set = %self.id, %of, "names still wait for another set: {error}"),
+            Err((of, error)) => {
+                tracing::debug!(set = %self.id, %of, "name operations are still waiting for another set: {error}")
+            }
         }
     }
 
@@ -382,7 +386,7 @@ impl<S: BrickStore> SetEngine<S> {
         if items.is_empty() {
             return Ok(());
         }
-        tracing::info!(set = %self.id, %tx, %coordinator, "done again after a loss of power: {items:?}");
+        tracing::info!(set = %self.id, %tx, %coordinator, "replayed after a power loss: {items:?}");
         let done = match self.held.blocker(&tx, &items) {
             Some(_) => Err(Errno::EAGAIN),
             None => {
@@ -394,9 +398,7 @@ impl<S: BrickStore> SetEngine<S> {
             // Other members are being healed of it, or this one has no lease for a moment.
             Err(Errno::EHOSTDOWN) => Err(Errno::EHOSTDOWN),
             Err(error) => {
-                let line = format!(
-                    "transaction {tx} of set {coordinator} cannot be done again after a loss of power: {error}"
-                );
+                let line = format!("cannot replay transaction {tx} of set {coordinator} after a power loss: {error}");
                 self.store.report_damage(line);
                 Ok(())
             }

@@ -420,14 +420,14 @@ impl Volume<PosixStore> {
         let Some(replica) = state.replica(set) else { return true };
         let keys = [Key::Object { gfid }, Key::Data { gfid, start: 0, end: TO_END }];
         let mending: Vec<Mending> = sides.wrong.iter().map(|brick| replica.member.mend(*brick, &keys)).collect();
-        tracing::warn!(%set, %gfid, ?mending, "members have something else of a file than this one, which is right");
+        tracing::warn!(%set, %gfid, ?mending, "a file differs on other replicas; this replica is correct");
         self.drive(&mut state, set);
         !mending.contains(&Mending::Needed)
     }
 
     /// Asks for a primary who is right, until there is another one than this. False: there cannot be.
     async fn give_lead(self: &Arc<Self>, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
-        tracing::warn!(%set, %gfid, right = ?sides.right, "others are right about a file, and this member is not");
+        tracing::warn!(%set, %gfid, right = ?sides.right, "a file differs on this replica; other replicas are correct");
         let (begun, right) = (Instant::now(), sides.right.iter().copied().collect::<Vec<_>>());
         while begun.elapsed() < PATIENCE {
             match self.ask_to_lead(set, &right) {

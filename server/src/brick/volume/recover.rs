@@ -70,7 +70,7 @@ impl<S: BrickStore> Volume<S> {
                 let settled = join_all(some.iter().copied().map(|holder| self.settle(holder))).await;
                 if let Some(error) = settled.iter().find_map(|settled| settled.err()) {
                     let (set, _, coordinator) = some[0];
-                    tracing::warn!(%set, %coordinator, "transactions wait for the set that decided them: {error}");
+                    tracing::warn!(%set, %coordinator, "transactions are waiting for their coordinator: {error}");
                 }
                 if settled.iter().all(|settled| *settled == Err(Errno::EHOSTDOWN)) {
                     break;
@@ -135,7 +135,7 @@ impl<S: BrickStore> Volume<S> {
         };
         match written {
             Ok(()) => drop(engine.committed.get_mut(&tx).map(|committed| committed.commitment = rest)),
-            Err(error) => tracing::warn!(%set, %tx, "what a set has finished could not be written off: {error}"),
+            Err(error) => tracing::warn!(%set, %tx, "cannot record that a set has finished a transaction: {error}"),
         }
     }
 
@@ -217,7 +217,7 @@ impl<S: BrickStore> Volume<S> {
         for other in others {
             let done = self.tell(set, *other, PeerCall::Release { tx }).await;
             if let Err(error) = self.note_life(set, tx, *other, done) {
-                tracing::warn!(set = %other, %tx, "what a transaction parked could not be let go yet: {error}");
+                tracing::warn!(set = %other, %tx, "cannot yet release the objects that a transaction parked: {error}");
                 return;
             }
         }
@@ -444,7 +444,7 @@ impl<S: BrickStore> crate::brick::set::SetEngine<S> {
         match (written, self.committed.get_mut(tx)) {
             (Ok(()), Some(committed)) => committed.stage = Stage::Flushed,
             (Ok(()), None) => {}
-            (Err(error), _) => tracing::warn!(set = %self.id, %tx, "a transaction stays as it is: {error}"),
+            (Err(error), _) => tracing::warn!(set = %self.id, %tx, "cannot resolve a transaction yet: {error}"),
         }
     }
 
@@ -452,7 +452,7 @@ impl<S: BrickStore> crate::brick::set::SetEngine<S> {
     fn forget(&mut self, tx: &TxId, context: &super::peer::Context) {
         match self.apply_beside(Step::Forget { tx: *tx }, context.now) {
             Ok(()) => drop(self.committed.remove(tx)),
-            Err(error) => tracing::warn!(set = %self.id, %tx, "a transaction could not be forgotten: {error}"),
+            Err(error) => tracing::warn!(set = %self.id, %tx, "cannot delete a transaction's record: {error}"),
         }
     }
 }

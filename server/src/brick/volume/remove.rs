@@ -65,7 +65,7 @@ impl<S: BrickStore> Volume<S> {
             name_changes: found.name_changes,
         };
         if let Err(error) = self.tell(found.object.home, set, drop).await {
-            tracing::info!(%set, "a claim stays until its name is used again: {error}");
+            tracing::info!(%set, "a stale claim remains until its name is reused: {error}");
         }
     }
 

@@ -178,7 +178,7 @@ impl<S: BrickStore> Volume<S> {
             state.map.root_home
         };
         if let Err(error) = self.tell(set, root_home, PeerCall::UnlockRenames { tx: id }).await {
-            tracing::warn!("the lock on directory renames could not be given back: {error}; its holder is asked");
+            tracing::warn!("cannot release the directory rename lock: {error}; its holder will be asked");
         }
     }
 
@@ -194,7 +194,7 @@ impl<S: BrickStore> Volume<S> {
         }
         for dir in moved {
             if let Err(error) = self.follow_dir(dir).await {
-                tracing::info!(dir = %dir.gfid, "copies of a moved directory stay where they are: {error}");
+                tracing::info!(dir = %dir.gfid, "cannot move the copies of a renamed directory: {error}");
             }
         }
     }

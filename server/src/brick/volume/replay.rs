@@ -80,7 +80,7 @@ fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno>
         };
         match store.meta(&gfid) {
             Ok(meta) if meta.home == set && meta.position < position && !is_named => {
-                tracing::warn!(%set, %tx, "a transaction is undone: a power loss has kept its record alone");
+                tracing::warn!(%set, %tx, "rolling back a transaction: only its record survived a power loss");
                 let at = Stamp { position, time: meta.ctime };
                 let items = changed_claims(store, set, &commitment);
                 store.apply(&Step::undo_claims(tx, items), &at)?;
@@ -186,7 +186,7 @@ fn write_off<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, mut lost: 
         let outcome = Outcome { aborted: true, ..Outcome::default() };
         let gone = Effect { position, steps: Vec::new(), outcome, ..effect };
         if let Err(error) = store.append(&gone) {
-            store.report_damage(format!("an effect that did not happen could not be written off: {error}"));
+            store.report_damage(format!("cannot mark an unapplied effect as void: {error}"));
         }
         effects.push(gone);
     }

@@ -41,7 +41,7 @@ impl<S: BrickStore> Volume<S> {
             }
             let path = engine.store.shown_path(&from.parent(), &from.name);
             let gfid = meta.gfid;
-            tracing::warn!(%set, %gfid, "a loss of power has left {path} without a place: it is in {LOST_AND_FOUND} now");
+            tracing::warn!(%set, %gfid, "a power loss left {path} without a parent directory: it was moved to {LOST_AND_FOUND}");
             let subdirs = i32::from(meta.kind == Kind::Directory);
             let touched = engine.touch_steps(&[(from.parent(), -subdirs), (dir.gfid, subdirs)])?;
             let mut steps = vec![Step::Move { gfid: meta.gfid.0, from, to, replaced: None }];

@@ -66,9 +66,9 @@ impl Volume<PosixStore> {
         let volume = &state.map.name;
         match (before, stands_in) {
             (false, true) => {
-                tracing::warn!(%volume, "the only voter is lost: the copies here are read, and may be old")
+                tracing::warn!(%volume, "the only voter is unreachable: serving reads from local replicas, which may be stale")
             }
-            (true, false) => tracing::info!(%volume, "nothing is read without a lease any more"),
+            (true, false) => tracing::info!(%volume, "no longer serving reads without a lease"),
             _ => (),
         }
         before != stands_in

@@ -160,7 +160,7 @@ impl<S: BrickStore> Volume<S> {
             }
             let finish = PeerCall::Finish { tx: tx.id, is_committed: false, items };
             if let Err(error) = self.peer(set, finish).await {
-                tracing::info!(%set, "a set could not be told that a transaction is off: {error}; it will ask");
+                tracing::info!(%set, "cannot tell a set that a transaction was aborted: {error}; it will ask");
             }
         }
     }
@@ -407,7 +407,7 @@ impl<S: BrickStore> SetEngine<S> {
                 }
                 break;
             }
-            tracing::warn!(set = %self.id, %gfid, "what was to be moved, or where to, is lost: it stays");
+            tracing::warn!(set = %self.id, %gfid, "the source or target of a move was lost: nothing is moved");
             items.pop();
         }
         Ok(())

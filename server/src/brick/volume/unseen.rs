@@ -87,7 +87,7 @@ impl Volume<PosixStore> {
             if engine.replica.is_some()
                 && let Err(error) = engine.record_unseen(&context)
             {
-                tracing::info!(set = %engine.id, "other members do not know yet what is looked through here: {error}");
+                tracing::info!(set = %engine.id, "the other replicas do not know yet that a recovery scan is running: {error}");
             }
         }
         if concerned.is_empty() {
@@ -101,12 +101,12 @@ impl Volume<PosixStore> {
         if let Err(error) =
             std::thread::Builder::new().name("brick-mend".into()).spawn(move || volume.look_at(concerned))
         {
-            tracing::error!("no thread to look through the bricks: {error}");
+            tracing::error!("cannot start the recovery scan thread: {error}");
         }
     }
 
     fn look_at(&self, concerned: BTreeMap<SetId, Option<u64>>) {
-        tracing::info!("power may have been lost: the bricks are looked through");
+        tracing::info!("power may have been lost: starting a recovery scan");
         for set in concerned.keys() {
             // With the record on all members the mark here is needed no more: it would stay if another member went on.
             if block_on(self.settle_reply(*set))
@@ -120,10 +120,10 @@ impl Volume<PosixStore> {
         let mut state = self.lock();
         state.is_mending = false;
         if !is_done {
-            tracing::warn!(mended = total, "not all could be looked at or mended: the bricks are looked through again");
+            tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
             return state.look_again(Instant::now());
         }
-        tracing::info!(mended = total, "the bricks have been looked through");
+        tracing::info!(mended = total, "the recovery scan has finished");
         let context = state.peer_context();
         let mut is_noted = true;
         for engine in state.bricks() {

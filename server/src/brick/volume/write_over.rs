@@ -50,7 +50,7 @@ impl Volume<PosixStore> {
                 replica.member.stream() == *stream && replica.member.map().epoch == stream.epoch
             }));
             if is_current && let Err(error) = state.perform(set, action) {
-                tracing::error!(%set, "a member of a replica set cannot go on: {error}");
+                tracing::error!(%set, "a replica cannot continue: {error}");
             }
         }
         if let Some(replica) = state.replica(set) {

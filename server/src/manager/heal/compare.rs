@@ -153,7 +153,7 @@ impl Comparing {
             let why = match now.set.standing(member.brick) {
                 // Of the others it is said why there was nobody to compare it with.
                 Some(Standing::InSync) if now.set.in_sync.len() == 1 => continue,
-                Some(Standing::InSync) => "was not in sync all the time: it was not compared, or not in full",
+                Some(Standing::InSync) => "was not in sync throughout: it was not compared in full",
                 Some(Standing::CatchingUp) => "is catching up: it was not compared",
                 Some(Standing::Out) | None => "is out of sync: it was not compared",
             };
@@ -176,7 +176,7 @@ impl Comparing {
             match answers {
                 Ok(answers) => {
                     let read: Option<Vec<R>> = answers.into_iter().map(&read).collect();
-                    return Ok((now.set.in_sync, read.context("the answer of a brick does not fit")?));
+                    return Ok((now.set.in_sync, read.context("unexpected reply from a brick")?));
                 }
                 Err(error) if begun.elapsed() > PATIENCE => return Err(error),
                 Err(_) => self.wait()?,
@@ -196,7 +196,7 @@ impl Comparing {
             let now = self.now()?;
             let why = match self.asker.ask(&now, now.set.primary, question.clone()).map(&read) {
                 Ok(Some(answer)) => return Ok(answer),
-                Ok(None) => anyhow::anyhow!("the members do not answer their primary: is one of them about to leave?"),
+                Ok(None) => anyhow::anyhow!("the replicas do not answer their primary: check 'brickctl volume status'"),
                 Err(error) => error,
             };
             if begun.elapsed() > PATIENCE {

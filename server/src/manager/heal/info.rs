@@ -40,7 +40,7 @@ impl Asker {
         let bricks: Vec<BrickId> = of.set.bricks().map(|member| member.brick).collect();
         let answers = self.ask_all(of, &bricks, &Question::Health).into_iter().map(|answer| match answer {
             Ok(Answer::Health(health)) => Ok(health),
-            Ok(_) => Err("its answer does not fit".to_owned()),
+            Ok(_) => Err("unexpected reply".to_owned()),
             Err(error) => Err(format!("{error:#}")),
         });
         bricks.into_iter().zip(answers).collect()
@@ -71,8 +71,8 @@ impl Asker {
 fn describe_set(set: &SetMap, healths: &Healths) -> SetHeal {
     let primary = match healths.get(&set.primary) {
         Some(Ok(health)) if health.leads => Ok(health),
-        Some(Ok(_)) => Err("the set is changing its primary: ask again in a moment".to_owned()),
-        Some(Err(error)) => Err(format!("its primary does not say what is left: {error}")),
+        Some(Ok(_)) => Err("the set is changing its primary: try again in a moment".to_owned()),
+        Some(Err(error)) => Err(format!("its primary did not report the heal backlog: {error}")),
         None => Err("it has no primary".to_owned()),
     };
     let member = |member: &MemberMap| describe_member(set, member, primary.as_ref().ok().copied(), healths);

@@ -55,7 +55,7 @@ impl Job {
     pub(super) fn note(&self, change: impl FnOnce(&mut HealJob)) -> anyhow::Result<()> {
         change(&mut lock(&self.now));
         if lock(&self.asked_at).elapsed() > PATIENCE {
-            bail!("nobody asked how it stands for {} s", PATIENCE.as_secs());
+            bail!("no client asked for its progress for {} s", PATIENCE.as_secs());
         }
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Jobs {
             return Ok((job.clone(), false));
         }
         if jobs.values().any(|job| job.volume == volume && !job.is_over()) {
-            bail!("the bricks of volume '{volume}' are being compared already: wait until that has ended");
+            bail!("the bricks of volume '{volume}' are being compared already: wait until that has finished");
         }
         let job = Arc::new(Job::new(volume));
         jobs.insert(number, job.clone());
@@ -79,7 +79,7 @@ impl Jobs {
 
     fn find(&self, number: u64) -> anyhow::Result<Arc<Job>> {
         let found = lock(&self.0).get(&number).cloned();
-        found.context("brickd was started anew meanwhile, and the compare has ended with it: begin again")
+        found.context("brickd restarted, which cancelled the comparison: run the command again")
     }
 }
 
@@ -107,7 +107,7 @@ impl Manager {
             };
             let started = std::thread::Builder::new().name("heal-compare".into()).spawn(compare);
             if let Err(error) = started {
-                lock(&job.now).error = Some(format!("no thread for it: {error}"));
+                lock(&job.now).error = Some(format!("cannot start a thread for it: {error}"));
             }
         }
         Ok(job.look())

@@ -90,8 +90,8 @@ impl Comparing {
         if std::mem::take(&mut self.mends.is_primary_wrong) {
             let primary = self.now()?;
             self.report.notes.push(format!(
-                "{} leads the set and is the one that is wrong: what only it has, or lacks, was not copied to the others. Restart its \
-                 brickd, so that another brick leads, and run this again",
+                "{} is the primary and holds the wrong version: its differences were not copied to the other \
+                 replicas. Restart its brickd so that another brick becomes the primary, then run this again",
                 primary.name(primary.set.primary)
             ));
         }
@@ -120,7 +120,10 @@ impl Comparing {
     fn mend_member(&self, brick: BrickId, keys: &[Key]) -> anyhow::Result<()> {
         let set = self.now()?.set;
         if brick == self.source && set.in_sync.len() <= 2 {
-            bail!("it led when this began, and another brick leads now: see with 'check' which copy is the right one");
+            bail!(
+                "it was the primary when this began, and the primary has changed: use 'check' to see which replica \
+                 is correct"
+            );
         }
         let epoch = set.epoch;
         for some in keys.chunks(KEYS_AT_ONCE) {
@@ -132,9 +135,9 @@ impl Comparing {
             match self.ask_primary(&Question::Mend(brick, some.to_vec()), read)? {
                 Mending::Begun | Mending::NotPrimary => {}
                 Mending::Needed => bail!(
-                    "it has to leave in_sync for it, and the set cannot do without it now: bring the other bricks back first"
+                    "healing takes it out of sync, and the set cannot spare it now: bring the other bricks back first"
                 ),
-                Mending::NotInSync => bail!("it is out of sync by now: run this again when it is back"),
+                Mending::NotInSync => bail!("it is out of sync now: run this again when it is back"),
             }
         }
         self.wait_until_back(brick, epoch)
@@ -154,7 +157,7 @@ impl Comparing {
                 (seen, since) = (Some(stands.clone()), Instant::now());
             }
             if since.elapsed() > PATIENCE {
-                bail!("it does not go on ({stands}): 'volume heal' says more");
+                bail!("no progress ({stands}): see 'brickctl volume heal'");
             }
             self.note_progress(1_000, Some(format!("healing {name}: {stands}")))?;
             self.wait()?;
@@ -167,7 +170,7 @@ impl Comparing {
         let member = health.others.into_iter().find(|(of, _)| *of == brick).map(|(_, member)| member);
         match member.and_then(|member| member.left) {
             Some(left) => format!("{} names, {} objects, {} bytes left", left.names, left.objects, left.bytes),
-            None => "it is being asked what it has".to_owned(),
+            None => "its state is being queried".to_owned(),
         }
     }
 }

@@ -64,10 +64,10 @@ impl Manager {
 fn find_volume(state: &ClusterState, name: &str) -> anyhow::Result<Arc<VolumeState>> {
     let Some(volume) = state.volumes.get(name) else { bail!(Refusal::NoSuchVolume(shorten(name))) };
     if volume.map.sets.iter().all(|set| set.members.len() == 1) {
-        bail!("volume '{name}' keeps one copy of everything: there is nothing to heal it from");
+        bail!("volume '{name}' is not replicated: there is nothing to heal from");
     }
     if !volume.started {
-        bail!("volume '{name}' is stopped: its bricks are healed and compared while it is started");
+        bail!("volume '{name}' is stopped: start it to heal or compare its bricks");
     }
     Ok(volume.clone())
 }
@@ -94,7 +94,7 @@ impl Asker {
         let state = self.state()?;
         let found = state.volume_by_id(volume).filter(|volume| volume.started);
         let found = found.context("the volume was stopped or deleted meanwhile")?;
-        let set = found.map.sets.get(usize::from(set.0)).context("the volume has no such set any more")?;
+        let set = found.map.sets.get(usize::from(set.0)).context("the volume no longer has this set")?;
         Ok(SetNow { volume, set: set.clone() })
     }
 
@@ -104,13 +104,14 @@ impl Asker {
         let sources: Vec<BrickId> = now.set.successors(emptied).map(|member| member.brick).collect();
         let answers = self.ask_all(&now, &sources, &Question::Health);
         let best = answers.into_iter().reduce(Result::or).context("no other brick is in sync")?;
-        best.map(drop).with_context(|| format!("{} may be the last good copy: no other one answers", now.name(emptied)))
+        best.map(drop)
+            .with_context(|| format!("{} may be the last good replica: no other one answers", now.name(emptied)))
     }
 
     /// Asks one brick, and waits: on a thread that may block.
     fn ask(&self, of: &SetNow, brick: BrickId, question: Question) -> anyhow::Result<Answer> {
         let node = self.node.upgrade().context("brickd is stopping")?;
-        let member = of.set.member(brick).context("it is no member of its set any more")?;
+        let member = of.set.member(brick).context("it is no longer a member of its set")?;
         if member.node == node.id {
             let bricks = self.bricks.upgrade().context("brickd is stopping")?;
             let answer = bricks.answer_heal(of.volume, of.set.id, brick, question);
@@ -140,7 +141,7 @@ impl Asker {
                 scope.spawn(move || self.ask(of, brick, question.clone()))
             };
             let asked: Vec<_> = bricks.iter().map(ask).collect();
-            let lost = || Err(anyhow::anyhow!("the question failed inside brickd; see its log"));
+            let lost = || Err(anyhow::anyhow!("the request failed inside brickd; see its log"));
             asked.into_iter().map(|answer| answer.join().unwrap_or_else(|_| lost())).collect()
         })
     }
@@ -149,13 +150,13 @@ impl Asker {
 async fn send(mut client: PeerClient, request: HealRequest) -> anyhow::Result<Answer> {
     let reply = match timeout(ANSWER_TIMEOUT, client.heal(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
-        Ok(Err(status)) => bail!("its node says: {}", describe(&status)),
+        Ok(Err(status)) => bail!("its node reports: {}", describe(&status)),
         Err(_) => bail!("its node did not answer within {} s", ANSWER_TIMEOUT.as_secs()),
     };
     if !reply.refusal.is_empty() {
         bail!("{}", reply.refusal);
     }
-    postcard::from_bytes(&reply.answer).context("its answer cannot be read: are the nodes of one release?")
+    postcard::from_bytes(&reply.answer).context("cannot decode its reply: do the nodes run the same release?")
 }
 
 #[cfg(test)]
@@ -179,7 +180,7 @@ mod tests {
         let state = apply(&state, &create("one", 8, 1, vec![brick(3, a)])).unwrap();
         let refused = |state: &ClusterState, name| find_volume(state, name).unwrap_err().to_string();
         assert!(refused(&state, "none").contains("there is no volume 'none'"));
-        assert!(refused(&state, "one").contains("one copy of everything"));
+        assert!(refused(&state, "one").contains("is not replicated"));
         assert!(refused(&state, "two").contains("is stopped"));
         let state = apply(&state, &Command::StartVolume { name: "two".to_owned() }).unwrap();
         assert_eq!(find_volume(&state, "two").unwrap().map.id, VolumeId([7; 16]));

@@ -90,7 +90,7 @@ pub async fn made<C>(node: NodeId, connecting: impl Future<Output = io::Result<C
         Ok(connection) => return Some(connection),
         Err(error) => error,
     };
-    tracing::debug!(%node, %error, "no line can be made to another node");
+    tracing::debug!(%node, %error, "cannot open a peer connection");
     sleep(AGAIN_AFTER).await;
     None
 }
@@ -120,7 +120,7 @@ async fn read<F: Future<Output = ()>>(
             }
         }
         if reader.read_buf(&mut unread).await? == 0 {
-            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the other node has ended it"));
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the other node closed it"));
         }
         silent_beats.store(0, Ordering::Relaxed);
     }
@@ -167,7 +167,7 @@ async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<F
             batch.clear();
         }
     }
-    Err(io::Error::new(ErrorKind::ConnectionAborted, "it is needed no more"))
+    Err(io::Error::new(ErrorKind::ConnectionAborted, "it is no longer needed"))
 }
 
 async fn beat(beats: mpsc::WeakSender<Frame>, silent_beats: &AtomicU32) -> Endless {
@@ -176,7 +176,7 @@ async fn beat(beats: mpsc::WeakSender<Frame>, silent_beats: &AtomicU32) -> Endle
         // Where there is no room, other frames tell that this end lives.
         beats.upgrade().map(|beats| beats.try_send(Frame::default()));
     }
-    Err(io::Error::new(ErrorKind::TimedOut, "the other node is silent"))
+    Err(io::Error::new(ErrorKind::TimedOut, "the other node stopped sending heartbeats"))
 }
 
 #[cfg(test)]

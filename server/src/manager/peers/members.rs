@@ -40,11 +40,11 @@ impl Peers {
             let set = message.set;
             let frame = match encode(&message) {
                 Ok(frame) => frame,
-                Err(error) => return tracing::error!(%set, "a message between members cannot be written: {error}"),
+                Err(error) => return tracing::error!(%set, "cannot encode a replication message: {error}"),
             };
             if frame.size() > MESSAGE_MAX_BYTES {
                 // It would end the line, and with it what others say.
-                return tracing::error!(%set, bytes = frame.size(), "a message between members is too large");
+                return tracing::error!(%set, bytes = frame.size(), "a replication message is too large");
             }
             let back = matches!(message.message, Message::ToPrimary(..)).then(|| peers.line_back(node)).flatten();
             let Some(line) = back.or_else(|| peers.line_to_members(node, &asking)) else { return };
@@ -100,13 +100,13 @@ impl Peers {
                 Some(message) => host.on_member_message(message),
                 None if std::mem::replace(&mut has_reported, true) => {}
                 None => {
-                    tracing::error!(%node, "another node tells members what is not understood here: are the nodes of one release?")
+                    tracing::error!(%node, "cannot decode a replication message: do the nodes run the same release?")
                 }
             }
             ready(())
         };
         let error = line::run(connection, queue, MESSAGE_MAX_BYTES, take).await;
-        tracing::debug!(%node, %error, "a line between members has ended");
+        tracing::debug!(%node, %error, "a replication connection closed");
     }
 }
 

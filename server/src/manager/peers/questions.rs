@@ -128,7 +128,7 @@ impl Questions {
         };
         if let Some(connection) = line::made(node, connecting).await {
             let error = line::run(connection, queue, WIRE_MAX_BYTES, take).await;
-            tracing::debug!(%node, %error, "the questions to sets of another node ended");
+            tracing::debug!(%node, %error, "the connection for requests to another node's sets closed");
         }
     }
 

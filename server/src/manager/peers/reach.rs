@@ -209,7 +209,10 @@ mod tests {
         assert_eq!((early.hears[&A].clone(), &early.hears[&OWN]), (BTreeSet::from([B]), &early.heard));
         assert_eq!(reach.heard(OWN, [A, B], at(2250)).unwrap().lost, BTreeSet::from([B]));
         let strangers = NodeId([3; 16]);
-        assert!(reach.heard(OWN, [strangers], at(2250)).unwrap().lost.contains(&strangers), "it has no address");
+        assert!(
+            reach.heard(OWN, [strangers], at(2250)).unwrap().lost.contains(&strangers),
+            "no address is known for it"
+        );
     }
 
     #[test]

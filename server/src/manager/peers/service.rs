@@ -64,11 +64,11 @@ async fn admit(node: &Node, who: Entry, request: &JoinRequest) -> anyhow::Result
 impl Cluster for ClusterService {
     async fn bricks(&self, request: Request<BricksRequest>) -> Result<Response<BricksReply>, Status> {
         let order: BrickOrder = serde_json::from_slice(&request.get_ref().json)
-            .map_err(|error| Status::invalid_argument(format!("not an order: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("invalid brick request: {error}")))?;
         let (manager, audit, who) = (self.manager.clone(), self.node.audit.clone(), entry_of(request.extensions()));
         let carry_out = move || audit.record_change(who, order.describe(), || manager.carry_out(order));
         let result = tokio::task::spawn_blocking(carry_out).await;
-        let result = result.map_err(|_| Status::internal("the order failed inside brickd; see its log"))?;
+        let result = result.map_err(|_| Status::internal("the brick request failed inside brickd; see its log"))?;
         Ok(Response::new(match result {
             Ok(json) => BricksReply { refusal: String::new(), json: json.into() },
             Err(error) => BricksReply { refusal: format!("{error:#}"), ..BricksReply::default() },
@@ -81,13 +81,13 @@ impl Cluster for ClusterService {
         let ids = (VolumeId::from_slice(&volume), set.map(SetId), BrickId::from_slice(&brick));
         let question = postcard::from_bytes(&question);
         let ((Some(volume), Some(set), Some(brick)), Ok(question)) = (ids, question) else {
-            return Err(Status::invalid_argument("not a question to a brick: are the nodes of one release?"));
+            return Err(Status::invalid_argument("invalid heal request: do the nodes run the same release?"));
         };
         let host = self.host.clone();
         // It reads files.
         let answer = tokio::task::spawn_blocking(move || host.answer_heal(volume, set, brick, question)).await;
-        let answer = answer.map_err(|_| Status::internal("the question failed inside brickd; see its log"))?;
-        let told = answer.map_err(|errno| format!("it cannot be asked now: {errno}"));
+        let answer = answer.map_err(|_| Status::internal("the request failed inside brickd; see its log"))?;
+        let told = answer.map_err(|errno| format!("the brick is unavailable: {errno}"));
         let told = told.and_then(|answer| postcard::to_allocvec(&answer).map_err(|error| error.to_string()));
         Ok(Response::new(match told {
             Ok(answer) => HealReply { refusal: String::new(), answer: answer.into() },
@@ -115,7 +115,7 @@ impl Cluster for ClusterService {
         let ProposeRequest { id, command, timeout_ms, may_pass_on } = request.into_inner();
         let id = id.as_ref().try_into().map_err(|_| Status::invalid_argument("a command id has 16 bytes"))?;
         let command: Command = serde_json::from_slice(&command)
-            .map_err(|error| Status::invalid_argument(format!("not a command: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("invalid command: {error}")))?;
         let limit = Duration::from_millis(timeout_ms.into()).min(COMMAND_TIMEOUT);
         let deadline = Instant::now() + limit;
         let outcome = match may_pass_on {
@@ -131,7 +131,7 @@ impl Cluster for ClusterService {
             Ok(Kind::Append) => RaftCall::Append,
             Ok(Kind::Vote) => RaftCall::Vote,
             Ok(Kind::Snapshot) => RaftCall::Snapshot,
-            Ok(Kind::Unspecified) | Err(_) => return Err(Status::invalid_argument("not a message of Raft")),
+            Ok(Kind::Unspecified) | Err(_) => return Err(Status::invalid_argument("invalid Raft message")),
         };
         match self.node.member.receive(call, body).await {
             Ok(body) => Ok(Response::new(RaftReply { body })),
@@ -142,9 +142,9 @@ impl Cluster for ClusterService {
     async fn pass_raft(&self, request: Request<PassRaftRequest>) -> Result<Response<RaftReply>, Status> {
         let PassRaftRequest { to, message } = request.into_inner();
         let to = NodeId::from_slice(&to).ok_or_else(|| Status::invalid_argument("a node's id has 16 bytes"))?;
-        let message = message.ok_or_else(|| Status::invalid_argument("there is no message to pass on"))?;
+        let message = message.ok_or_else(|| Status::invalid_argument("there is no message to forward"))?;
         let client = self.node.peers.client(to).filter(|_| !self.node.peers.is_known_away(to));
-        let mut client = client.ok_or_else(|| Status::unavailable("this node does not reach that one either"))?;
+        let mut client = client.ok_or_else(|| Status::unavailable("this node cannot reach that node either"))?;
         // Who asks gives up in its own time, which ends this call as well.
         match timeout(PASS_TIMEOUT, client.raft(message)).await {
             Ok(reply) => reply.map_err(|status| Status::new(status.code(), describe(&status))),
@@ -171,7 +171,9 @@ impl Cluster for ClusterService {
             (Role::Peer, None) => self.node.sign_renewal(identity.id, asked).await,
             (Role::Peer, Some(client)) => self.node.sign_client(client, asked).await,
             (Role::Client | Role::Admin, None) => self.node.client_certificate(identity.id, asked).await,
-            (Role::Client | Role::Admin, Some(_)) => Err(anyhow::anyhow!("a client asks for itself alone")),
+            (Role::Client | Role::Admin, Some(_)) => {
+                Err(anyhow::anyhow!("a client can renew only its own certificate"))
+            }
         };
         let result = signed.as_ref().map_or_else(|error| format!("{error:#}"), |_| "ok".to_owned());
         let what = of.map_or_else(String::new, |client| format!(" of client {client}"));
@@ -198,7 +200,7 @@ impl Cluster for ClusterService {
         let taken = self.node.audit.record_change(who, what, || {
             let authority = Authority::from_pem(&given.certificate, &given.key)?;
             if authority.certificate().hash() != self.node.credentials.identity().authority().hash() {
-                anyhow::bail!("this is the key of another authority than this node's");
+                anyhow::bail!("this key does not belong to this node's CA");
             }
             authority.store(&self.node.state_dir)?;
             self.node.set_authority(Some(authority));

@@ -70,7 +70,7 @@ pub async fn answer_all(host: Arc<Host>, activity: Arc<Activity>, connection: Co
     let [waiting, deciding] = [(); 2].map(|()| Arc::new(Semaphore::new(WAITING_MAX)));
     let answering = Answering { host, activity, sender, waiting, deciding, has_reported: AtomicBool::new(false) };
     let error = line::run(connection, queue, WIRE_MAX_BYTES, |frame| answering.answer(frame)).await;
-    tracing::info!("the questions of another node ended: {error}");
+    tracing::info!("the connection for another node's requests closed: {error}");
 }
 
 struct Answering {
@@ -91,7 +91,7 @@ impl Answering {
         let Ok((number, _)) = postcard::take_from_bytes(&frame.head) else { return };
         let Some((volume, set, call)) = decode(&frame.head) else {
             if !self.has_reported.swap(true, Ordering::Relaxed) {
-                tracing::error!("another node asks what is not understood here: are the nodes of one release?");
+                tracing::error!("cannot decode another node's request: do the nodes run the same release?");
             }
             return self.send(encode(number, Err(Errno::EPROTO))).await;
         };

@@ -82,7 +82,7 @@ impl Peers {
                 };
                 Some(look)
             }
-            Ok(look) => self.note_fault(node, format!("node {} answers there", look.node)),
+            Ok(look) => self.note_fault(node, format!("node {} answers at that address", look.node)),
             Err(reason) => self.note_fault(node, reason),
         }
     }
@@ -99,5 +99,5 @@ impl Peers {
 
 async fn ask(mut client: PeerClient) -> Result<Look, String> {
     let reply = client.look(LookRequest {}).await.map_err(|status| describe(&status))?;
-    serde_json::from_slice(&reply.into_inner().json).map_err(|error| format!("its answer cannot be read: {error}"))
+    serde_json::from_slice(&reply.into_inner().json).map_err(|error| format!("cannot decode its reply: {error}"))
 }

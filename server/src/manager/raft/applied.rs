@@ -51,8 +51,8 @@ impl Applied {
         if self.memory.is_full() {
             // Not remembered: the same command may be sent again.
             let why = format!(
-                "too many changes at once: the cluster remembers each for {} s, and has no room for more; try again in \
-                 some seconds",
+                "too many changes at once: the cluster remembers each for {} s, and that table is full; try again \
+                 in a few seconds",
                 REMEMBERED_MS / 1_000
             );
             return refused(number, why);

@@ -8,7 +8,7 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// This member does not lead. The command was not done and never will be by this call.
-    #[error("this node does not lead the cluster")]
+    #[error("this node is not the Raft leader")]
     NotLeader {
         /// Who does, as far as this member knows.
         leader: Option<NodeId>,
@@ -20,7 +20,7 @@ pub enum ProposeError {
     #[error("the cluster did not answer in time")]
     Deadline,
     /// The member has ended. The command may still be done.
-    #[error("the Raft member of this node has ended")]
+    #[error("Raft has stopped on this node")]
     Stopped,
 }
 
@@ -31,10 +31,10 @@ pub enum ChangeError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// Another change is not committed yet.
-    #[error("another change of the members is under way")]
+    #[error("another membership change is in progress")]
     InProgress,
     /// A voter has to be a learner first.
-    #[error("node {0} is no learner")]
+    #[error("node {0} is not a learner")]
     NoLearner(NodeId),
     /// No cluster without voters.
     #[error("a cluster needs a voter")]

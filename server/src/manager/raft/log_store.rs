@@ -204,7 +204,7 @@ impl RaftLogStorage<Types> for LogStore {
 }
 
 fn index_of(key: &[u8]) -> anyhow::Result<u64> {
-    let bytes = key.try_into().ok().with_context(|| format!("{key:?} is no index of an entry"))?;
+    let bytes = key.try_into().ok().with_context(|| format!("{key:?} is not a log index"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

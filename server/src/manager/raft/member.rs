@@ -243,7 +243,7 @@ impl RaftMember {
     /// Asks the other members for their votes, if this one may.
     pub(super) async fn elect(&self) {
         if let Err(error) = self.raft.trigger().elect().await {
-            tracing::warn!(%error, "cannot ask for votes");
+            tracing::warn!(%error, "cannot start an election");
         }
     }
 
@@ -297,7 +297,7 @@ impl RaftMember {
     /// Ends the member. What it acknowledged is on the disk in any case.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(%error, "the Raft member did not end well");
+            tracing::error!(%error, "Raft did not shut down cleanly");
         }
     }
 }

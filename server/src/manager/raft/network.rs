@@ -190,7 +190,7 @@ fn encode_piece(mut request: InstallSnapshotRequest<Types>) -> serde_json::Resul
 }
 
 fn decode_piece(body: &[u8]) -> Result<InstallSnapshotRequest<Types>, ReceiveError> {
-    let cut = || ReceiveError::Malformed("it is cut off".to_owned());
+    let cut = || ReceiveError::Malformed("it is truncated".to_owned());
     let (len, rest) = body.split_first_chunk::<4>().ok_or_else(cut)?;
     let (head, piece) = rest.split_at_checked(u32::from_be_bytes(*len) as usize).ok_or_else(cut)?;
     let mut request: InstallSnapshotRequest<Types> = decode(head)?;

@@ -112,7 +112,10 @@ impl StateMachine {
         let written = tokio::task::spawn_blocking(move || files::write(&path, &json_of(&state)?)).await;
         // The store has it: a copy that cannot be written is a fault to look at, not a failed command.
         if let Err(error) = written.map_err(anyhow::Error::from).flatten() {
-            tracing::error!(error = format!("{error:#}"), "the readable copy of the cluster state is old");
+            tracing::error!(
+                error = format!("{error:#}"),
+                "cannot update cluster.json, the readable copy of the cluster state"
+            );
         }
     }
 }

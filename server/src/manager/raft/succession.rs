@@ -29,7 +29,7 @@ impl RaftMember {
         let is_silent = self.last_heard() + wait <= Instant::now();
         // openraft does what it is told to, also where it may not elect by itself.
         if is_silent && self.may_elect() && self.leader() == Some(leader) {
-            tracing::info!(%leader, "the leader is gone: this node asks for votes");
+            tracing::info!(%leader, "the leader is unreachable: starting an election");
             self.elect().await;
             // Not twice: the election takes as long.
             tokio::time::sleep(TURN).await;

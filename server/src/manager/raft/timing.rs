@@ -54,7 +54,7 @@ pub fn config_of(timing: Timing) -> anyhow::Result<Config> {
         max_in_snapshot_log_to_keep: timing.kept_entries,
         ..Config::default()
     };
-    config.validate().context("Raft's times do not fit together")
+    config.validate().context("the Raft timeouts are inconsistent")
 }
 
 #[cfg(test)]

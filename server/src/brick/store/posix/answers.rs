@@ -336,7 +336,7 @@ impl BrickStore for PosixStore {
 
     fn report_damage(&mut self, line: String) {
         if self.is_redoing {
-            tracing::debug!(brick = %self.path.display(), "cut short: {line}");
+            tracing::debug!(brick = %self.path.display(), "listing truncated: {line}");
             return;
         }
         if self.damage.len() < DAMAGE_LINES_MAX && !self.damage.contains(&line) {

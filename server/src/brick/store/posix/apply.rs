@@ -81,7 +81,7 @@ impl PosixStore {
         if let Err(error) = removed
             && error != Sys::NOENT
         {
-            tracing::warn!(%gfid, "what a failed make left could not be removed: {error}");
+            tracing::warn!(%gfid, "cannot clean up after a failed create: {error}");
         }
     }
 
@@ -443,7 +443,7 @@ impl PosixStore {
         rustix::fs::ftruncate(&*file, *size).map_err(errno)?;
         // Cut it is, whatever becomes of the rest: half done, and no refusal that changed nothing.
         self.set_other_attr(step, at).map_err(|error| {
-            tracing::error!(gfid = %Gfid(*gfid), "a file was cut, and its attributes not changed: {error}");
+            tracing::error!(gfid = %Gfid(*gfid), "a file was truncated, but its attributes were not changed: {error}");
             Errno::EIO
         })
     }

@@ -115,7 +115,7 @@ impl PosixStore {
             let place = text.and_then(|text| read_dir_handle(text.as_bytes()));
             let Some((parent, Ok(name))) = place.map(|(parent, name)| (parent, Name::new(name))) else { continue };
             if let Err(error) = self.entry(&parent, name.as_bytes()) {
-                tracing::warn!(%parent, %name, "a directory that was being moved cannot be looked for: {error}");
+                tracing::warn!(%parent, %name, "cannot locate a directory whose move was interrupted: {error}");
             }
         }
         Ok(())

@@ -17,7 +17,7 @@ static CLOSER: LazyLock<SyncSender<OwnedFd>> = LazyLock::new(|| {
     let (sender, files) = mpsc::sync_channel(WAITING_MAX);
     let close_all = move || files.into_iter().for_each(drop);
     if let Err(error) = std::thread::Builder::new().name("brick-free".into()).spawn(close_all) {
-        tracing::warn!("large files are freed while calls wait: {error}");
+        tracing::warn!("large files are freed in the foreground, which delays other requests: {error}");
     }
     sender
 });

@@ -222,7 +222,7 @@ impl PosixStore {
         for name in missing {
             // Looked through, everything gets its handle and its claim again.
             store.lost_power = true;
-            store.report_damage(format!("{DOT_DIR}/{name} was missing and is made again"));
+            store.report_damage(format!("{DOT_DIR}/{name} was missing and has been re-created"));
         }
         store.count_parked_links()?;
         store.heal_limbo()?;
@@ -309,7 +309,7 @@ fn read_meta(read: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Resul
             Err(error @ (MetaError::Damaged | MetaError::Newer(_))) => error.to_string(),
         },
         Err(rustix::io::Errno::NOENT) => return Ok(None),
-        Err(rustix::io::Errno::NODATA) => "it has no record of ours".to_owned(),
+        Err(rustix::io::Errno::NODATA) => "it has no BrickFS metadata".to_owned(),
         Err(rustix::io::Errno::RANGE) => "the record is damaged".to_owned(),
         Err(error) => return Err(ReadError::Errno(errno(error))),
     };

@@ -79,7 +79,7 @@ impl PosixStore {
     /// that the brick is opened until it is made good, and another one another, since the brick is mounted anew.
     pub fn note_loss(&self, flushed: Position) {
         if let Err(error) = self.write_loss(flushed) {
-            tracing::error!(brick = %self.path.display(), "clients will not hear that power was lost: {error}");
+            tracing::error!(brick = %self.path.display(), "cannot record the power loss, so clients will not be told of it: {error}");
         }
     }
 
@@ -119,7 +119,7 @@ impl PosixStore {
         let path = unseen_file(&self.path);
         let noted = if is_unseen { write_durably(&path, "") } else { std::fs::remove_file(&path) };
         if let Err(error) = noted {
-            tracing::warn!(brick = %self.path.display(), is_unseen, "a restart will not know of it: {error}");
+            tracing::warn!(brick = %self.path.display(), is_unseen, "cannot record this, so a restart will not know of it: {error}");
         }
     }
 
@@ -132,7 +132,7 @@ impl PosixStore {
 
     fn note(&self, text: io::Result<String>) {
         if let Err(error) = text.and_then(|text| write_durably(&file(&self.path), &text)) {
-            tracing::warn!(brick = %self.path.display(), "the brick will be looked through again: {error}");
+            tracing::warn!(brick = %self.path.display(), "the recovery scan will run again: {error}");
         }
     }
 }

@@ -25,7 +25,7 @@ impl PosixStore {
         self.seen.clear();
         rustix::fs::renameat(dir, name, &aside, &kept[..]).map_err(errno)?;
         let (brick, kept) = (self.path.display(), kept.escape_ascii().to_string());
-        tracing::warn!(%brick, problem, "'{shown}' was in the way of a heal, and lies in {path}/{kept} now");
+        tracing::warn!(%brick, problem, "'{shown}' blocked a heal and was moved to {path}/{kept}");
         Ok(())
     }
 

@@ -196,7 +196,7 @@ impl PosixStore {
         match self.record_here(gfid)? {
             Some((meta, _)) if meta.kind == Kind::File => {}
             _ => {
-                self.report_damage(format!("file {gfid} has data on the primary and is not here"));
+                self.report_damage(format!("file {gfid} has data on the primary but is missing here"));
                 return Err(Errno::EIO);
             }
         }

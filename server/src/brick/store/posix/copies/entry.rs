@@ -42,7 +42,7 @@ impl PosixStore {
         match (wanted.object, dir) {
             (None, None) => {}
             (None, Some(dir)) => self.keeping_times(&dir, |store| store.take_out_physical(dir.as_fd(), name))?,
-            (Some((gfid, _)), None) => return self.refuse(&place, &Gfid(gfid), "its directory is not here"),
+            (Some((gfid, _)), None) => return self.refuse(&place, &Gfid(gfid), "its directory is missing here"),
             (Some((gfid, Kind::Directory)), Some(dir)) => self.put_dir_name(&Gfid(gfid), &place, &dir)?,
             (Some((gfid, _)), Some(dir)) => self.put_file_name(&Gfid(gfid), &place, &dir)?,
         }
@@ -53,9 +53,7 @@ impl PosixStore {
     /// The objects come before the names: who finds one missing has lost it since.
     fn refuse(&mut self, place: &Place, gfid: &Gfid, why: &str) -> Result<(), Errno> {
         let path = self.shown_path(&place.parent(), &place.name);
-        self.report_damage(format!(
-            "{path}: it cannot be made the name of object {gfid}, as it is on the primary: {why}"
-        ));
+        self.report_damage(format!("{path}: cannot link it to object {gfid}, as on the primary: {why}"));
         Err(Errno::EIO)
     }
 
@@ -64,7 +62,7 @@ impl PosixStore {
         let (kept, source) = match self.file_is_orphan(gfid)? {
             Some(true) => (self.orphans.as_fd(), gfid.hex()),
             Some(false) => (self.handles.as_fd(), handle_path(gfid)),
-            None => return self.refuse(place, gfid, "it is not here"),
+            None => return self.refuse(place, gfid, "it is missing here"),
         };
         let inode = |dir, name: &[u8]| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_ino);
         let wanted = inode(kept, source.as_bytes()).map_err(errno)?;
@@ -87,7 +85,7 @@ impl PosixStore {
             return self.put_dir_handle(gfid, &place.parent(), &place.name);
         }
         if self.parked_dirs.contains(gfid) || self.any_dir(gfid)?.is_none() {
-            return self.refuse(place, gfid, "it is not here");
+            return self.refuse(place, gfid, "it is missing here");
         }
         self.keeping_times(dir, |store| store.take_out_physical(dir.as_fd(), &place.name))?;
         self.dir_to_limbo(gfid)?;
@@ -95,6 +93,6 @@ impl PosixStore {
         if self.put_dir_at(gfid, place)? || (self.clear_way(gfid, &place.parent())? && self.put_dir_at(gfid, place)?) {
             return Ok(());
         }
-        self.refuse(place, gfid, "something else is in the way")
+        self.refuse(place, gfid, "another object has that name")
     }
 }
