@@ -104,9 +104,9 @@ fn bricks_in_a_row_are_copies_and_every_node_leads_as_many_sets() {
         let (one, other, third) = (sets.brick(1, 0), sets.brick(1, 1), sets.brick(2, 2));
         let create = |args: &[&str]| sets.nodes.brickctl(2, &[&["volume", "create", VOLUME, "--force"], args].concat());
         let refused = create(&["--replica", "2", &one, &other])?.refused(1)?;
-        ensure!(refused.contains("each 2 bricks in a row are one set"), "{refused}");
+        ensure!(refused.contains("every 2 consecutive bricks"), "{refused}");
         let refused = create(&["--replica", "3", &one, &other, &third])?.refused(1)?;
-        ensure!(refused.contains("each 3 bricks in a row are one set"), "{refused}");
+        ensure!(refused.contains("every 3 consecutive bricks"), "{refused}");
         let six: Vec<String> = (0..6).map(|at| sets.brick(at % 3 + 1, at)).collect();
         let six: Vec<&str> = six.iter().map(String::as_str).collect();
         let refused = create(&[&["--replica", "6"], &six[..]].concat())?.refused(1)?;

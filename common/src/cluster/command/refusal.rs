@@ -14,13 +14,13 @@ use crate::volume_spec::{BadOption, REPLICA_MAX, VOLUME_BRICKS_MAX};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A create that was interrupted and given up.
-    #[error("the create was interrupted and given up: nothing of it is left, give it again")]
+    #[error("the volume create was interrupted and rolled back: run it again")]
     GivenUp,
     /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
     #[error(transparent)]
     Resize(#[from] ResizeRefusal),
     /// The name cannot be a volume's.
-    #[error("'{0}' cannot name a volume: give 1 to 64 letters, digits, '_' or '-', not starting with '-'")]
+    #[error("'{0}' is not a valid volume name: give 1 to 64 letters, digits, '_' or '-', not starting with '-'")]
     BadVolumeName(String),
     /// The name is taken.
     #[error("volume '{0}' exists already: choose another name, or see 'brickctl volume info {0}'")]
@@ -51,8 +51,8 @@ pub enum Refusal {
     NoReplicas(u16),
     /// Two bricks of one set on one node.
     #[error(
-        "bricks {first} and {second} would be copies of each other on one node, and be lost with it (--force does not \
-         change that): each {replica} bricks in a row are one set, so order them like 'n1:/a n2:/a n1:/b n2:/b'"
+        "bricks {first} and {second} would be replicas on the same node, which even --force does not allow: every \
+         {replica} consecutive bricks form one replica set, so order them like 'n1:/a n2:/a n1:/b n2:/b'"
     )]
     SameNode {
         /// Number of the set.
@@ -65,7 +65,7 @@ pub enum Refusal {
         replica: u16,
     },
     /// An option of sets with several bricks.
-    #[error("option '{0}' is for volumes with replicas: this one has one copy of everything")]
+    #[error("option '{0}' is for volumes with replicas: this one is not replicated")]
     NeedsReplicas(String),
     /// More members in sync than there are.
     #[error(
@@ -79,8 +79,8 @@ pub enum Refusal {
     },
     /// A change of the lease under those that count on it.
     #[error(
-        "option 'lease' changes while the volume is stopped alone, because its bricks have to agree on it: stop it first \
-         with 'brickctl volume stop {0}'"
+        "option 'lease' can be changed only while the volume is stopped, because its bricks have to agree on it: \
+         stop it first with 'brickctl volume stop {0}'"
     )]
     LeaseWhileStarted(String),
     /// Stripes do not exist yet.
@@ -109,7 +109,7 @@ pub enum Refusal {
         volume: String,
     },
     /// A brick inside or around another.
-    #[error("brick {brick} is {side} brick {other} of volume '{volume}': use a directory apart from it")]
+    #[error("brick {brick} is {side} brick {other} of volume '{volume}': use a separate directory")]
     BrickOverlaps {
         /// `node:/path`.
         brick: String,
@@ -136,7 +136,7 @@ pub enum Refusal {
     #[error(transparent)]
     Option(#[from] BadOption),
     /// A bad node name.
-    #[error("'{0}' cannot name a node: give 1 to 253 letters, digits, '.', '_' or '-'")]
+    #[error("'{0}' is not a valid node name: give 1 to 253 letters, digits, '.', '_' or '-'")]
     BadNodeName(String),
     /// A node name that is taken.
     #[error("another node is called '{0}' already")]
@@ -174,13 +174,13 @@ pub enum Refusal {
         brick: BrickId,
     },
     /// Another disk for the only copy.
-    #[error("volume '{0}' has one copy of everything: there is nothing to fill another brick from")]
+    #[error("volume '{0}' is not replicated: there is no replica to fill another brick from")]
     OneCopy(String),
     /// More sets than a command may have.
     #[error("a command changes at most {SETS_PER_COMMAND_MAX} sets: send several")]
     TooManySets,
     /// Too many volumes.
-    #[error("this cluster has {VOLUMES_MAX} volumes, the most that there can be: delete one first")]
+    #[error("this cluster has {VOLUMES_MAX} volumes, which is the limit: delete one first")]
     TooManyVolumes,
     /// A command of a newer version than all nodes support.
     #[error(
@@ -193,7 +193,7 @@ pub enum Refusal {
         version: u32,
     },
     /// A raise of the version that would lower it.
-    #[error("the cluster is at version {0} already, and a version is never taken back")]
+    #[error("the cluster is at version {0} already, and a version cannot be lowered")]
     VersionNotHigher(u32),
     /// A raise of the version that a node cannot follow.
     #[error("node '{node}' supports cluster versions up to {supports}, not {wanted}: upgrade its brickd first")]
@@ -218,7 +218,7 @@ pub enum Refusal {
         version: u32,
     },
     /// Too many nodes.
-    #[error("this cluster has {NODES_MAX} nodes, the most that there can be")]
+    #[error("this cluster has {NODES_MAX} nodes, which is the limit")]
     TooManyNodes,
     /// A node that is a member already.
     #[error("node {0} is a member of this cluster already: remove it first with 'brickctl peer remove'")]
@@ -246,10 +246,10 @@ pub enum Refusal {
     #[error(transparent)]
     Address(#[from] BadAddress),
     /// A token that nobody made, or that is gone.
-    #[error("this join token is not known here or is over: make another one with 'brickctl peer token'")]
+    #[error("this join token is unknown or has expired: create a new one with 'brickctl peer token'")]
     UnknownToken,
     /// A token that is too old.
-    #[error("this join token is over: make another one with 'brickctl peer token'")]
+    #[error("this join token has expired: create a new one with 'brickctl peer token'")]
     TokenEnded,
     /// A token that another node used.
     #[error("this join token was used already: every node needs one of its own, from 'brickctl peer token'")]
@@ -258,22 +258,22 @@ pub enum Refusal {
     #[error("this join token exists already: try again")]
     TokenExists,
     /// Too many open tokens.
-    #[error("{TOKENS_MAX} join tokens are open, the most that there can be: use them or wait until they are over")]
+    #[error("{TOKENS_MAX} join tokens are open, which is the limit: use them or wait until they expire")]
     TooManyTokens,
     /// An end that has passed or is too far away.
-    #[error("the end of a {0} must lie ahead, and not further than is allowed")]
+    #[error("the expiry of a {0} must be in the future and within the allowed lifetime")]
     BadEnd(&'static str),
     /// A serial number that a certificate has or had.
     #[error("the certificate number {0} is in use or revoked already: try again")]
     SerialUsed(CertSerial),
     /// Too many revoked certificates.
-    #[error("{REVOKED_MAX} revoked certificates have not ended yet, the most that are kept: wait until some have")]
+    #[error("{REVOKED_MAX} revoked certificates have not expired yet, which is the limit: wait until some have")]
     TooManyRevoked,
     /// A text about who did it that does not fit.
-    #[error("the name of who made a token is at most 256 bytes without control characters")]
+    #[error("the name of a token's creator is at most 256 bytes without control characters")]
     BadMaker,
     /// A name that cannot be a client's.
-    #[error("'{0}' cannot name a client: give 1 to 253 letters, digits, '.', '_' or '-'")]
+    #[error("'{0}' is not a valid client name: give 1 to 253 letters, digits, '.', '_' or '-'")]
     BadClientName(String),
     /// The name is taken.
     #[error("there is a client '{0}' already: choose another name, or remove it with 'brickctl client remove {0}'")]
@@ -282,19 +282,19 @@ pub enum Refusal {
     #[error("there is no client '{0}': 'brickctl client list' shows the clients")]
     NoSuchClient(String),
     /// Too many clients.
-    #[error("this cluster has {CLIENTS_MAX} clients, the most that there can be: remove one first")]
+    #[error("this cluster has {CLIENTS_MAX} clients, which is the limit: remove one first")]
     TooManyClients,
     /// A client that was removed.
-    #[error("this client is not known here, or was removed: an operator adds it with 'brickctl client add'")]
+    #[error("this client is unknown or was removed: add it with 'brickctl client add'")]
     ClientGone,
     /// More certificates than a client needs.
-    #[error("this client has {CLIENT_CERTIFICATES_MAX} certificates that have not ended, the most that it may have")]
+    #[error("this client has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit")]
     TooManyCertificates,
     /// A client that administrates and mounts.
-    #[error("a client that administrates mounts nothing: leave out volume, directory, --ro and --squash-root")]
+    #[error("an administrator cannot mount: leave out --volume, --subdir, --ro and --squash-root")]
     AdminMountsNothing,
     /// A directory without the volume that it is in.
-    #[error("a client's directory needs the volume that it is in: name one")]
+    #[error("--subdir needs --volume")]
     SubdirWithoutVolume,
     /// A directory that is no path.
     #[error("the directory '{0}' must be absolute, without '.', '..' or empty components, and not '/'")]

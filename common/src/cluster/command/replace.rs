@@ -138,8 +138,8 @@ mod tests {
         let stopped = apply(&state, &Command::StopVolume { name: "v".into() }).unwrap();
         assert!(refused(&stopped, &replace(1, brick(3, 3))).contains("not started"));
         let one = self::state(1);
-        assert!(refused(&one, &replace(1, brick(3, 3))).contains("one copy"));
-        assert!(refused(&one, &Command::RenewBrick(at(1))).contains("one copy"));
+        assert!(refused(&one, &replace(1, brick(3, 3))).contains("not replicated"));
+        assert!(refused(&one, &Command::RenewBrick(at(1))).contains("not replicated"));
         let old = ClusterState { cluster_version: 3, ..state };
         assert!(refused(&old, &Command::RenewBrick(at(1))).contains("cluster version"));
     }

@@ -175,7 +175,7 @@ fn two_bricks_of_a_set_are_on_two_nodes_also_with_force() {
     let refusal = apply(&two_nodes(), &Command::CreateVolume(swapped)).unwrap_err();
     let first = "node-1:/c/0".to_owned();
     assert_eq!(refusal, Refusal::SameNode { set: 0, first, second: "node-1:/c/2".to_owned(), replica: 2 });
-    assert!(refusal.to_string().contains("each 2 bricks in a row"), "{refusal}");
+    assert!(refusal.to_string().contains("every 2 consecutive bricks"), "{refusal}");
 }
 
 #[test] // PROTOCOL 23
