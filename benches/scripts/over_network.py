@@ -1,0 +1,248 @@
+#!/usr/bin/env python3
+"""Compare BrickFS with other file systems, with each server and the client on a separate host.
+
+Run as root from the project's root after `make release`. The hosts are network namespaces that the script creates
+and removes; no packet leaves them. With --rtt-us 0 they share a bridge, otherwise delay_router.c connects them.
+Each server has one brick, and every system uses its default settings, so only BrickFS encrypts its traffic.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness import HERE, Rates, add_common_arguments, eventually, require, run_fsbench, sh
+
+MOUNT = Path("/mnt/bench-net")
+SWITCH = 0
+
+
+def namespace(host: int) -> str:
+    return f"bench-{os.getpid()}-{host}"
+
+
+def ip(host: int) -> str:
+    return f"10.77.0.{host}"
+
+
+def on(host: int) -> str:
+    """The prefix that runs a command on a host."""
+    return f"nsenter --net=/run/netns/{namespace(host)}"
+
+
+@dataclass
+class Lab:
+    """The hosts and settings of a run. Servers are numbered from 1, and the client follows them."""
+
+    servers: range
+    replica: int
+    stripe: int
+    rtt_us: int
+    work: Path
+    programs: Path
+
+    @property
+    def client(self) -> int:
+        return self.servers.stop
+
+    def daemon(self, command: str) -> int:
+        """Start a background process and return its PID. `network` kills it at the end."""
+        with (self.work / "daemons.log").open("a") as log:
+            return subprocess.Popen(f"exec {command}", shell=True, stdout=log, stderr=log, start_new_session=True).pid
+
+
+def remove_host(host: int) -> None:
+    for pid in sh(f"ip netns pids {namespace(host)}", check=False).stdout.split():
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGKILL)
+    eventually(f'test -z "$(ip netns pids {namespace(host)})"')
+    sh(f"ip netns del {namespace(host)}")
+
+
+@contextlib.contextmanager
+def network(lab: Lab) -> Iterator[None]:
+    """Create the hosts and the work directory; on exit, kill every process on the hosts and remove everything."""
+    hosts = [*lab.servers, lab.client]
+    if lab.work.exists():
+        sys.exit(f"{lab.work} exists: remove it, or give another --work")
+    with contextlib.ExitStack() as cleanup:
+        lab.work.mkdir(parents=True)
+        cleanup.callback(shutil.rmtree, lab.work, ignore_errors=True)
+        for host in [SWITCH, *hosts]:
+            sh(f"ip netns add {namespace(host)}")
+            cleanup.callback(remove_host, host)
+            sh(f"ip -n {namespace(host)} link set lo up")
+        if lab.rtt_us:
+            program = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/delay_router"
+            subprocess.run(["cc", "-O2", "-o", program, HERE / "delay_router.c"], check=True)
+            router = subprocess.Popen([program, str(lab.rtt_us // 2), *map(namespace, hosts)], stdout=subprocess.PIPE)
+            cleanup.callback(router.wait)
+            cleanup.callback(router.kill)
+            if not router.stdout or router.stdout.readline() != b"ready\n":
+                sys.exit("delay_router did not start: it needs /dev/net/tun")
+        else:
+            add = f"ip -n {namespace(SWITCH)} link add"
+            sh(f"{add} switch up type bridge")
+            for host in hosts:
+                sh(f"{add} port{host} up master switch type veth peer name net0 netns {namespace(host)}")
+        for host in hosts:
+            sh(f"ip -n {namespace(host)} addr add {ip(host)}/24 dev net0")
+            sh(f"ip -n {namespace(host)} link set net0 txqueuelen 10000 up")
+        MOUNT.mkdir(exist_ok=True)
+        cleanup.callback(sh, f"umount {MOUNT} || umount -l {MOUNT}", check=False)
+        yield
+
+
+# Each of the following functions starts one system and returns the command that mounts it on the client.
+
+
+def gluster(lab: Lab) -> str:
+    require("glusterd", "glusterfs-server and glusterfs-client")
+    private = " && ".join(f"mount -t tmpfs none {path}" for path in ["/run", "/var/lib/glusterd", "/var/log/glusterfs"])
+    pids = [lab.daemon(f"{on(s)} unshare -m sh -c '{private} && exec glusterd -N'") for s in lab.servers]
+    # Until then the process may still be in this host's namespaces, where the CLI would find this host's glusterd.
+    eventually(f"grep -qx glusterd /proc/{pids[0]}/comm")
+    cli = f"nsenter -t {pids[0]} -m -n gluster --mode=script"
+    for s in lab.servers[1:]:
+        eventually(f"{cli} peer probe {ip(s)}")
+    replica = f"replica {lab.replica}" if lab.replica > 1 else ""  # GlusterFS 10 has no stripes, so it distributes.
+    bricks = " ".join(f"{ip(s)}:{lab.work}/b{s}" for s in lab.servers)
+    eventually(f"{cli} volume create bench {replica} {bricks} force")
+    sh(f"{cli} volume start bench")
+    time.sleep(3)
+    return f"{on(lab.client)} mount -t glusterfs {ip(1)}:/bench {MOUNT}"
+
+
+def moosefs(lab: Lab) -> str:
+    require("mfsmaster", "moosefs-master, moosefs-chunkserver and moosefs-client")
+
+    def configure(name: str, **settings: str) -> Path:
+        (lab.work / name).mkdir()
+        settings |= {"DATA_PATH": f"{lab.work}/{name}", "WORKING_USER": "root", "WORKING_GROUP": "root"}
+        path = lab.work / f"{name}.cfg"
+        path.write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
+        return path
+
+    master = configure("master", EXPORTS_FILENAME=f"{lab.work}/exports")
+    (lab.work / "exports").write_text("* / rw,alldirs,admin,maproot=0:0\n")
+    (lab.work / "master/metadata.mfs").write_text("MFSM NEW")
+    lab.daemon(f"{on(1)} mfsmaster -f -c {master}")
+    time.sleep(1)
+    for s in lab.servers:
+        (lab.work / f"b{s}").mkdir()
+        (lab.work / f"disks{s}").write_text(f"{lab.work}/b{s}\n")
+        config = configure(f"chunks{s}", MASTER_HOST=ip(1), HDD_CONF_FILENAME=f"{lab.work}/disks{s}")
+        lab.daemon(f"{on(s)} mfschunkserver -f -c {config}")
+    time.sleep(8)
+    mount = f"{on(lab.client)} mfsmount {MOUNT} -H {ip(1)}"
+    sh(f"{mount} && {on(lab.client)} mfssetgoal {lab.replica} {MOUNT} && umount {MOUNT}")
+    return mount
+
+
+def seaweedfs(lab: Lab) -> str:
+    """Its single filer stores the namespace without replication."""
+    require("weed", "seaweedfs from conda-forge")
+    work = lab.work
+    sh(f"mkdir {work}/master {work}/filer")
+    lab.daemon(
+        f"{on(1)} weed master -ip {ip(1)} -mdir {work}/master -defaultReplication 00{lab.replica - 1} "
+        "-volumeSizeLimitMB 1024 -telemetry=false"
+    )
+    for s in lab.servers:
+        (work / f"b{s}").mkdir()
+        lab.daemon(f"{on(s)} weed volume -ip {ip(s)} -dir {work}/b{s} -max 32 -mserver {ip(1)}:9333")
+    lab.daemon(f"{on(1)} weed filer -ip {ip(1)} -master {ip(1)}:9333 -defaultStoreDir {work}/filer")
+    time.sleep(25)
+    return (
+        f"rm -rf {work}/cache; mkdir {work}/cache; "
+        f"setsid -f {on(lab.client)} weed mount -filer {ip(1)}:8888 -dir {MOUNT} -cacheDir {work}/cache "
+        f"</dev/null >>{work}/daemons.log 2>&1; timeout 30 sh -c 'until mountpoint -q {MOUNT}; do sleep 0.2; done'"
+    )
+
+
+def brickfs(lab: Lab) -> str:
+    work = lab.work
+
+    def ctl(server: int) -> str:
+        return f"{on(server)} {lab.programs}/brickctl --socket {work}/s{server}.sock"
+
+    for s in lab.servers:
+        lab.daemon(
+            f"{on(s)} {lab.programs}/brickd --state {work}/state{s} --socket {work}/s{s}.sock --node-name s{s} "
+            f"--advertise {ip(s)}:24180"
+        )
+    for s in lab.servers:
+        eventually(f"{ctl(s)} volume list")
+    for s in lab.servers[1:]:
+        token = json.loads(sh(f"{ctl(1)} peer token -o json").stdout)["token"]
+        sh(f"{ctl(s)} peer join {ip(1)} --token {token}")
+    bricks = " ".join(f"s{s}:{work}/b{s}" for s in lab.servers)
+    eventually(f"{ctl(1)} volume create bench --replica {lab.replica} --stripe {lab.stripe} --force {bricks}")
+    sh(f"{ctl(1)} volume start bench && {ctl(1)} client add bench --volume bench --out {work}/bundle")
+    eventually(f"{ctl(1)} volume status bench --check")
+    return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle"
+
+
+SYSTEMS: dict[str, Callable[[Lab], str]] = {start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs)}
+
+
+def measure(lab: Lab, system: str, scale: float, only: str | None) -> Rates:
+    with network(lab):
+        ping = sh(f"{on(lab.client)} ping -q -c 50 -i 0.01 {ip(1)}").stdout
+        print(f"{system}: round trip {ping.rpartition(' = ')[2].split('/')[1]} ms", flush=True)
+        mount = SYSTEMS[system](lab)
+        eventually(mount)
+        return run_fsbench(system, MOUNT, f"umount {MOUNT}; {mount}", scale, only)
+
+
+def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, Rates]:
+    """Print and return each case's medians, with BrickFS as a multiple of GlusterFS and of the best other system."""
+    print(f"{'case':20s}{''.join(f'{s:>12s}' for s in systems)}{'x gluster':>12s}{'x best peer':>12s}")
+    rows = {}
+    for case in rounds[0][systems[0]]:
+        row = rows[case] = {s: statistics.median(rates[s].get(case, 0) for rates in rounds) for s in systems}
+        line = f"{case:20s}{''.join(f'{row[s]:12.0f}' for s in systems)}"
+        if row.get("gluster") and "brickfs" in row:
+            row["ratio"] = row["brickfs"] / row["gluster"]
+            row["ratio_to_best"] = row["brickfs"] / max(row[s] for s in systems if s != "brickfs")
+            line += f"{row['ratio']:12.2f}{row['ratio_to_best']:12.2f}"
+        print(line)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--servers", type=int, default=3)
+    parser.add_argument("--replica", type=int, default=3)
+    parser.add_argument("--stripe", type=int, default=1)
+    parser.add_argument("--rtt-us", type=int, default=500, help="added round-trip time in microseconds")
+    parser.add_argument("--systems", default="gluster,moosefs,brickfs", help=f"any of {', '.join(SYSTEMS)}")
+    add_common_arguments(parser, rounds=1, scale=0.25, work="/dev/shm/brickfs-net")
+    args = parser.parse_args()
+    systems = args.systems.split(",")
+    if unknown := set(systems) - set(SYSTEMS):
+        sys.exit(f"unknown system {', '.join(sorted(unknown))}: choose from {', '.join(SYSTEMS)}")
+    for program, package in [("ip", "iproute2"), ("ping", "iputils-ping"), ("fio", "fio")]:
+        require(program, package)
+
+    lab = Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin)
+    rounds = [{system: measure(lab, system, args.scale, args.only) for system in systems} for _ in range(args.rounds)]
+    shape = f"{args.servers} servers, replica {args.replica}, stripe {args.stripe}"
+    print(f"\n{shape}, {args.rtt_us} us added, medians of {args.rounds}")
+    rows = summarise(systems, rounds)
+    if args.json:
+        args.json.write_text(json.dumps({"settings": vars(args), "rows": rows}, indent=1, default=str))
+
+
+if __name__ == "__main__":
+    main()
