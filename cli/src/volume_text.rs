@@ -91,7 +91,7 @@ fn describe_sets(sets: &[SetReport]) -> String {
     }));
     let mut text = table(&rows);
     for set in sets {
-        let held = "is held: the set accepts no changes until it is back or another brick has caught up";
+        let held = "is held (no changes are accepted until it is back or another brick has caught up)";
         for (left, what) in [(&set.held, held), (&set.catching_up, "is catching up"), (&set.out, "is out")] {
             left.iter().for_each(|left| text.push_str(&describe_left(set, left, what)));
         }
@@ -168,7 +168,7 @@ mod tests {
         let mut set = SetReport { held: vec![held], ..set };
         set.advise("vol");
         let text = describe_sets(&[set]);
-        assert!(text.contains("0 of 2") && text.contains("n1:/b is held: the set accepts no changes"), "{text}");
+        assert!(text.contains("0 of 2") && text.contains("n1:/b is held (no changes are accepted"), "{text}");
         assert!(text.contains("'brickctl volume reset-set vol 1 --from NODE:/PATH --accept-loss'"), "{text}");
     }
 

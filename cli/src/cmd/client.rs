@@ -134,7 +134,7 @@ fn install(global: &Global, from: &Path, config: &Path) -> anyhow::Result<()> {
     print_done(
         global,
         &format!(
-            "Installed as {}; {} is no longer needed. Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
+            "Installed as {} (from {}). Delete all other copies. Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
             file.display(),
             from.display()
         ),
