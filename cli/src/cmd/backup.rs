@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(read_text(&path, 3).unwrap(), "two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, FILE_MODE);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing temporary stays");
-        assert!(read_text(&path, 2).unwrap_err().to_string().contains("more than 2 bytes"));
+        assert!(read_text(&path, 2).unwrap_err().to_string().contains("larger than 2 bytes"));
         assert!(check_target(dir.path()).is_err() && check_target(Path::new("/dev/null")).is_err());
         check_target(&path).unwrap();
         check_target(&dir.path().join("new")).unwrap();

@@ -278,7 +278,7 @@ mod tests {
             );
         }
         let line = choose(&all, &typed(&["a"]), "else").unwrap_err().to_string();
-        assert!(line.starts_with("clients all, all-too may both"), "{line}");
+        assert!(line.starts_with("clients all, all-too can both"), "{line}");
         assert_eq!(choose(&all[1..3], &typed(&["a"]), "vol").unwrap().len(), 1);
     }
 

@@ -174,7 +174,7 @@ async fn only_a_node_may_answer_and_where_one_is_expected_only_that() {
     let listener = listen(&node).await;
     let refused = talk(&listener, ClientTls::member(&client, Some(NodeId([3; 16]))).unwrap()).await.unwrap_err();
     let (is, wanted) = (NodeId([1; 16]), NodeId([3; 16]));
-    assert_eq!(refused, format!("the node {is} answers where {wanted} was expected"));
+    assert_eq!(refused, format!("node {is} answered instead of {wanted}"));
 }
 
 #[tokio::test]
