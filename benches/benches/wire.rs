@@ -47,6 +47,7 @@ fn reply(answer: Answer) -> FopReply {
         go_to: None,
         loss: 0,
         others: 0,
+        homes: [None; 2],
     }
 }
 

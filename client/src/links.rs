@@ -14,6 +14,7 @@ use crate::numbers::LINKS_MAX;
 use crate::pending::PendingCall;
 use crate::placing::{Lead, choose_beside, choose_leads, nodes_of};
 use crate::session;
+use crate::shared::relocate;
 use crate::shared::{Client, OnLocksLost, Shared, Switch, choose_stand_in};
 use crate::volume::{Caller, ConnectError, ConnectOptions, Done, Polled, Target};
 use brickfs_common::attr::StatFs;
@@ -190,6 +191,15 @@ impl Links {
         Switch { leads, beside, stand_in }.make(&all, told);
     }
 
+    /// Objects have got these homes. With `is_awaited` their new homes have said so, and wait for this client.
+    pub fn relocate(&self, objects: &[ObjectRef], is_awaited: bool) {
+        let following = self.lock_following();
+        if !following.is_shut_down {
+            let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
+            relocate(&all, &self.client.told, objects, is_awaited);
+        }
+    }
+
     /// Follows where another session is to take all reads, or none any more.
     pub fn look_at_stand_in(self: &Arc<Self>, now: Instant) {
         let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
@@ -280,6 +290,7 @@ impl Links {
         // Given back only where the set has moved since it was looked at, or a node stands in.
         while let Some(back) = self.at(place).shared.submit_to(set, caller, fop, done) {
             (fop, done) = back;
+            let set = self.client.told.route(set, &mut fop);
             place = self.client.told.place(set).session_of(&fop);
         }
     }

@@ -30,6 +30,11 @@ pub type HeldFile = (ObjectRef, FileLocks<u64>);
 type Key = (Gfid, u64);
 
 impl LockCall {
+    /// The file has got another home.
+    pub fn set_home(&mut self, home: SetId) {
+        self.object.home = home;
+    }
+
     /// The call of an operation on locks.
     pub fn of(fop: &Fop) -> Option<LockCall> {
         match *fop {
@@ -180,6 +185,13 @@ impl HeldLocks {
         let given_up: Vec<_> = self.weakening.extract_if(.., |call| is_of(call.object.home)).collect();
         given_up.iter().for_each(|call| self.weaken(call));
         self.files.extract_if(|_, (object, _)| is_of(object.home)).map(|(_, file)| file).collect()
+    }
+
+    /// Takes the locks of a file that has got another home, as `take_of` does for a set.
+    pub fn take_file(&mut self, gfid: &Gfid) -> Option<HeldFile> {
+        let given_up: Vec<_> = self.weakening.extract_if(.., |call| call.object.gfid == *gfid).collect();
+        given_up.iter().for_each(|call| self.weaken(call));
+        self.files.remove(gfid)
     }
 
     /// Adds what another node was told of before.

@@ -43,6 +43,8 @@ impl OpenEffect {
 pub struct Opens {
     counts: HashMap<Gfid, (ObjectRef, u32)>,
     abandoned: HashMap<u64, OpenEffect>,
+    /// Files whose new home waits for the next greeting, whether they are still open or not.
+    arrived: HashMap<Gfid, ObjectRef>,
 }
 
 impl Opens {
@@ -107,6 +109,21 @@ impl Opens {
         self.counts.extract_if(|_, (object, _)| is_of(object.home)).map(|(_, open)| open).collect()
     }
 
+    /// The home under which an open object is counted.
+    pub fn home_of(&self, gfid: &Gfid) -> Option<SetId> {
+        self.counts.get(gfid).map(|(object, _)| object.home)
+    }
+
+    /// Takes the opens of an object that has got another home. Returns their number.
+    pub fn take(&mut self, gfid: &Gfid) -> u32 {
+        self.counts.remove(gfid).map_or(0, |(_, count)| count)
+    }
+
+    /// The next greeting names this object, with a count of 0 if it is not open.
+    pub fn acknowledge(&mut self, object: ObjectRef) {
+        self.arrived.insert(object.gfid, object);
+    }
+
     /// Adds what another node was told of before.
     pub fn add(&mut self, object: ObjectRef, count: u32) {
         self.counts.entry(object.gfid).or_insert((object, 0)).1 += count;
@@ -115,7 +132,8 @@ impl Opens {
     /// What a greeting announces. It tells the server of no call that was given up.
     pub fn announce(&mut self) -> Vec<(ObjectRef, u32)> {
         self.abandoned.clear();
-        self.counts.values().copied().collect()
+        let closed = self.arrived.drain().filter(|(gfid, _)| !self.counts.contains_key(gfid));
+        self.counts.values().copied().chain(closed.map(|(_, object)| (object, 0))).collect()
     }
 }
 

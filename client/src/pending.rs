@@ -4,6 +4,7 @@ use crate::locks::LockCall;
 use crate::numbers::Row;
 use crate::opens::OpenEffect;
 use brickfs_common::fop::{FopReply, ObjectRef};
+use brickfs_common::ids::Gfid;
 use brickfs_common::ids::SetId;
 use brickfs_proto::convert::fops::ClientMessage;
 use brickfs_proto::v1::{self, Op};
@@ -31,6 +32,17 @@ pub struct PendingCall {
     pub lock: Option<Box<LockCall>>,
     /// How often it was sent on to another set.
     pub hops: u8,
+}
+
+impl PendingCall {
+    /// The first object of the call has got another home.
+    pub fn set_home(&mut self, home: SetId) {
+        self.call.home = home.0.into();
+        if let OpenEffect::Opens(object) | OpenEffect::Releases(object) = &mut self.open_effect {
+            object.home = home;
+        }
+        self.lock.iter_mut().for_each(|call| call.set_home(home));
+    }
 }
 
 /// All calls without an answer, by request number.
@@ -154,6 +166,19 @@ impl PendingTable {
         self.take_where(|pending| {
             matches!(ClientMessage::try_from(pending.call.clone()), Ok(ClientMessage::Call(_, fop)) if fop.only_reads())
         })
+    }
+
+    /// Takes the calls on a file that change nothing, and so may run twice.
+    pub fn take_unchanging_on(&mut self, gfid: &Gfid) -> Vec<PendingCall> {
+        self.take_where(|pending| {
+            pending.call.gfid == gfid.0[..]
+                && matches!(ClientMessage::try_from(pending.call.clone()), Ok(ClientMessage::Call(_, fop)) if !fop.is_mutation())
+        })
+    }
+
+    /// Whether a call waits that may open a file.
+    pub fn may_open(&self) -> bool {
+        self.all().any(|pending| !matches!(pending.open_effect, OpenEffect::None | OpenEffect::Releases(_)))
     }
 
     fn all(&self) -> impl Iterator<Item = &PendingCall> {

@@ -56,7 +56,8 @@ fn primary_node(set: &SetMap) -> Option<NodeId> {
 /// went before.
 pub(crate) fn choose_leads(map: &VolumeMap, nodes: &[Option<NodeId>], before: &[Lead]) -> Vec<Lead> {
     let lead = |(at, set): (usize, &SetMap)| {
-        let node = primary_node(set);
+        // Any node can say where the objects of a removed set have gone.
+        let node = primary_node(set).or_else(|| map.live_sets().find_map(primary_node));
         let place = nodes.iter().position(|known| known.is_some() && *known == node);
         let place = place.unwrap_or_else(|| before.get(at).copied().unwrap_or_default().place);
         Lead { place, is_alone: set.members.len() <= 1, epoch: set.epoch }

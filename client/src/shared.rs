@@ -7,6 +7,7 @@ mod answers;
 mod care;
 mod elsewhere;
 mod greeting;
+mod homes;
 mod moves;
 mod rings;
 #[cfg(test)]
@@ -42,6 +43,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use wheel::Wheel;
 
+pub(crate) use homes::relocate;
 pub(crate) use moves::Switch;
 pub(crate) use rings::Rings;
 pub(crate) use stand_in::choose_stand_in;
@@ -246,8 +248,9 @@ impl Shared {
     /// Numbers, keeps and sends a call to a set. Gives it back if that set's primary is another session's.
     ///
     /// The order of numbers is the order on the stream for calls on one object, see `outgoing`.
-    pub(crate) fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) -> Option<(Fop, Done)> {
+    pub(crate) fn submit_to(&self, set: SetId, caller: Caller, mut fop: Fop, done: Done) -> Option<(Fop, Done)> {
         let state = self.lock();
+        let set = self.told.route(set, &mut fop);
         // With the lock held: a call that is here when the set moves moves with it.
         let placed = self.told.place(set);
         if placed.session_of(&fop) != self.place {

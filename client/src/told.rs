@@ -6,8 +6,10 @@ use crate::placing::{Lead, choose_set};
 use crate::security::tls::Credentials;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Fop, ObjectRef, VolumeNews};
+use brickfs_common::ids::Gfid;
 use brickfs_common::ids::{NodeId, SetId};
 use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -41,6 +43,8 @@ struct Known {
     /// On a machine that is no node.
     credentials: Option<Arc<Credentials>>,
     root: Option<ObjectRef>,
+    /// The homes of objects that were found to have moved. Callers go on naming them by the homes that they know.
+    homes: HashMap<Gfid, SetId>,
 }
 
 /// What a call to a set is sent with, and how.
@@ -159,6 +163,35 @@ impl Told {
         (set, known.lead(set))
     }
 
+    /// Names the objects of an operation by their present homes. Returns the set that it goes to instead of `set`.
+    pub fn route(&self, set: SetId, fop: &mut Fop) -> SetId {
+        let known = self.read();
+        if known.homes.is_empty() {
+            return set;
+        }
+        for object in fop.objects_mut().into_iter().flatten() {
+            object.home = known.homes.get(&object.gfid).copied().unwrap_or(object.home);
+        }
+        fop.objects()[0].filter(|it| fop.goes_to_home() && known.homes.contains_key(&it.gfid)).map_or(set, |it| it.home)
+    }
+
+    /// Remembers the home of an object that has moved. Returns how many are remembered.
+    pub fn set_home(&self, object: ObjectRef) -> usize {
+        let mut known = self.write();
+        known.homes.insert(object.gfid, object.home);
+        known.homes.len()
+    }
+
+    /// The home that is remembered for an object.
+    pub fn home(&self, gfid: &Gfid) -> Option<SetId> {
+        self.read().homes.get(gfid).copied()
+    }
+
+    /// Forgets the homes of all objects but these.
+    pub fn keep_homes(&self, is_kept: impl Fn(&Gfid) -> bool) {
+        self.write().homes.retain(|gfid, _| is_kept(gfid));
+    }
+
     /// The epochs of all sets.
     pub fn epochs(&self) -> Vec<u64> {
         self.read().map.as_ref().map_or_else(Vec::new, |map| map.sets.iter().map(|set| set.epoch).collect())
@@ -228,7 +261,13 @@ mod tests {
 
     fn news(applied: u64, address: &str) -> VolumeNews {
         let map_json = Bytes::from(serde_json::to_vec(&map_of(&[&[1]])).unwrap());
-        VolumeNews { applied, map_json, nodes: vec![(NODE, vec![address.to_owned()])], stands_in: false }
+        VolumeNews {
+            applied,
+            map_json,
+            nodes: vec![(NODE, vec![address.to_owned()])],
+            stands_in: false,
+            arrivals: Vec::new(),
+        }
     }
 
     #[test]

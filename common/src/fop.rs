@@ -322,6 +322,46 @@ impl Fop {
         }
     }
 
+    /// The objects that the operation names, in the order of `objects_mut`.
+    pub fn objects(&self) -> [Option<ObjectRef>; 2] {
+        match *self {
+            Fop::Lookup { parent, .. } | Fop::LookupOpen { parent, .. } | Fop::Make { parent, .. } => {
+                [Some(parent), None]
+            }
+            Fop::Unlink { parent, .. } | Fop::Rmdir { parent, .. } | Fop::ReadDir { directory: parent, .. } => {
+                [Some(parent), None]
+            }
+            Fop::Rename { parent: first, new_parent: second, .. }
+            | Fop::Link { object: first, new_parent: second, .. }
+            | Fop::CopyRange { object: first, source: second, .. } => [Some(first), Some(second)],
+            Fop::GetAttr { object }
+            | Fop::SetAttr { object, .. }
+            | Fop::ReadLink { object }
+            | Fop::Open { object, .. }
+            | Fop::Release { object }
+            | Fop::Read { object, .. }
+            | Fop::Write { object, .. }
+            | Fop::Fallocate { object, .. }
+            | Fop::Seek { object, .. }
+            | Fop::Fsync { object, .. }
+            | Fop::SetXattr { object, .. }
+            | Fop::GetXattr { object, .. }
+            | Fop::ListXattr { object }
+            | Fop::RemoveXattr { object, .. }
+            | Fop::Lock { object, .. }
+            | Fop::TestLock { object, .. }
+            | Fop::CancelLock { object, .. } => [Some(object), None],
+            Fop::StatFs | Fop::Renew => [None, None],
+        }
+    }
+
+    /// Whether the operation is sent to the home of its first object, and not to a set that a name or a listing selects.
+    pub fn goes_to_home(&self) -> bool {
+        let is_by_name = matches!(self, Fop::Lookup { .. } | Fop::LookupOpen { .. } | Fop::Make { .. })
+            || matches!(self, Fop::Unlink { .. } | Fop::Rmdir { .. } | Fop::Rename { .. });
+        !is_by_name && !matches!(self, Fop::ReadDir { .. } | Fop::StatFs | Fop::Renew)
+    }
+
     /// Whether an object is open for the client after it.
     pub fn opens(&self) -> bool {
         let makes_open = matches!(self, Fop::Make { making: Making::File { open: true, .. }, .. });
@@ -402,6 +442,8 @@ pub struct FopReply {
     pub opened: bool,
     /// The operation did not run, for another set is the one to run it: it is to be sent there.
     pub go_to: Option<SetId>,
+    /// With `go_to`: the new homes of the operation's objects, as `Fop::objects` orders them, where they have moved.
+    pub homes: [Option<SetId>; 2],
     /// Which loss of power the state of the set comes from; 0: none. Another number than with an earlier reply of this set:
     /// what was changed before and not flushed may be gone.
     pub loss: u64,
@@ -447,6 +489,7 @@ impl FopReply {
             descriptor: None,
             opened: false,
             go_to: None,
+            homes: [None; 2],
             loss: 0,
             others: 0,
         }
@@ -533,6 +576,9 @@ pub struct VolumeNews {
     /// The node that tells this has lost the only voter of the cluster, and offers to answer reads from its own copies
     /// without a lease (PROTOCOL 24).
     pub stands_in: bool,
+    /// Files that this client has open and that have moved to a set of this node, with their new homes. Nobody can use
+    /// them until the client has announced them in a handshake, with a count of 0 if it has closed them.
+    pub arrivals: Vec<ObjectRef>,
 }
 
 /// The protocol version of this build.
@@ -543,6 +589,8 @@ pub const FEATURE_LENT_DATA: u64 = 1;
 pub const FEATURE_STAND_IN: u64 = 2;
 /// Feature of a client: the memory that it is lent may have rings for calls and replies behind the data.
 pub const FEATURE_RINGS: u64 = 4;
+/// Feature of a client: it follows layout changes and objects that move.
+pub const FEATURE_ELASTIC: u64 = 8;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Largest file that comes with the answer to its open, in bytes: sending so much in vain costs about one round trip.

@@ -1,5 +1,6 @@
 //! What the file system needs of a volume. The real one is `Volume`; tests answer by hand.
 
+use super::dir_stream::Sources;
 use brickfs_client::volume::{Caller, Done, Volume};
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::SetId;
@@ -28,6 +29,10 @@ pub trait Backend: Send + Sync {
     fn reaches_all_sets(&self) -> bool;
     /// Number of sets.
     fn set_count(&self) -> usize;
+    /// What a directory listing has to ask now.
+    fn sources(&self) -> Sources {
+        Sources::fixed(self.set_count())
+    }
     /// Counts the sessions.
     fn session(&self) -> u64;
     /// The session, if there is one and the client's lease is good for a while yet.
@@ -75,6 +80,11 @@ impl Backend for Volume {
 
     fn set_count(&self) -> usize {
         self.map().sets.len()
+    }
+
+    fn sources(&self) -> Sources {
+        let map = self.map();
+        Sources { count: map.sets.len(), generation: map.layout.generation, is_moving: map.is_moving() }
     }
 
     fn session(&self) -> u64 {

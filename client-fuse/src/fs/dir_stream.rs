@@ -1,6 +1,7 @@
 //! A directory being read: the sorted streams of all sets merged by (cookie, name). Offsets given to the
 //! kernel are cookies with an ordinal among equal ones, so that reading goes on anywhere after a restart.
 
+use super::dir_window::Window;
 use crate::tables::Asked;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::DirEntry;
@@ -22,8 +23,29 @@ struct Source {
     is_at_end: bool,
 }
 
+/// The sets that a listing has to ask, as one generation of the layout has them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sources {
+    /// How many there are.
+    pub count: usize,
+    /// Pages of different generations are never merged.
+    pub generation: u64,
+    /// Entries may be moving from one set to another, see `dir_window`.
+    pub is_moving: bool,
+}
+
+impl Sources {
+    /// The sets of a volume that has never been resized.
+    pub fn fixed(count: usize) -> Sources {
+        Sources { count, generation: 1, is_moving: false }
+    }
+}
+
 /// The merged stream of one open directory.
 pub struct DirStream {
+    asks: Sources,
+    /// The pages that are being collected while entries move.
+    window: Window,
     sources: Vec<Source>,
     /// Offset of the last entry given out.
     position: u64,
@@ -61,15 +83,35 @@ impl DirStream {
     /// A stream at the start.
     pub fn new(set_count: usize) -> DirStream {
         let sources = (0..set_count).map(|_| Source::default()).collect();
-        DirStream { sources, position: DOT_DOT, group: 0, ordinal: 0, error: None }
+        DirStream {
+            asks: Sources::fixed(set_count),
+            window: Window::default(),
+            sources,
+            position: DOT_DOT,
+            group: 0,
+            ordinal: 0,
+            error: None,
+        }
     }
 
     /// Goes on after `offset`.
     pub fn seek(&mut self, offset: u64) {
         let (is_rewound, offset) = (offset == 0, offset.max(DOT_DOT));
-        if offset == self.position && !is_rewound {
-            return;
+        if offset != self.position || is_rewound {
+            self.restart(offset);
         }
+    }
+
+    /// Drops the pages of an earlier generation, and goes on from the same position. No page may be on its way.
+    pub fn follow(&mut self, asks: Sources) {
+        if std::mem::replace(&mut self.asks, asks) != asks {
+            self.sources.resize_with(asks.count, Source::default);
+            self.restart(self.position);
+        }
+    }
+
+    fn restart(&mut self, offset: u64) {
+        self.window = Window::default();
         let before = (offset >> COOKIE_ORDINAL_BITS << COOKIE_ORDINAL_BITS).saturating_sub(1);
         for source in &mut self.sources {
             *source = Source { last_cookie: before, ..Source::default() };
@@ -82,6 +124,10 @@ impl DirStream {
     pub fn page(&mut self, set: usize, asked: Asked, page: Result<(Vec<DirEntry>, bool), Errno>) {
         let source = &mut self.sources[set];
         match page {
+            Ok((entries, end)) if self.asks.is_moving => {
+                source.asked = self.window.is_first_round(self.asks.count).then_some(asked).or(source.asked);
+                self.window.add(set, entries, end);
+            }
             Ok((entries, end)) => {
                 source.asked = Some(asked);
                 source.last_cookie = entries.last().map_or(source.last_cookie, |entry| entry.cookie);
@@ -99,7 +145,17 @@ impl DirStream {
                 return Next::Failed(errno);
             }
             let is_dry = |source: &Source| source.entries.is_empty() && !source.is_at_end;
-            if self.sources.iter().any(is_dry) {
+            if self.asks.is_moving && self.sources.iter().all(is_dry) {
+                let Some((entries, last_cookie)) = self.window.close(self.asks.count) else {
+                    return Next::Ask(self.sources.iter().map(|source| source.last_cookie).enumerate().collect());
+                };
+                for source in &mut self.sources {
+                    (source.last_cookie, source.is_at_end) = (last_cookie.unwrap_or(u64::MAX), last_cookie.is_none());
+                }
+                entries.into_iter().for_each(|(set, entry)| self.sources[set].entries.push_back(entry));
+                continue;
+            }
+            if !self.asks.is_moving && self.sources.iter().any(is_dry) {
                 let dry = (0..self.sources.len()).filter(|i| is_dry(&self.sources[*i]));
                 return Next::Ask(dry.map(|i| (i, self.sources[i].last_cookie)).collect());
             }

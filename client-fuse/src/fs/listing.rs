@@ -92,6 +92,7 @@ impl Fs {
             return;
         }
         let Some(mut filling) = dir_now.filling.take() else { return };
+        dir_now.stream.follow(self.backend.sources());
         let asks = match self.fill_from(dir_now, &mut filling) {
             Ok(asks) if !asks.is_empty() => asks,
             outcome => {

@@ -12,6 +12,7 @@ mod contents;
 mod data;
 mod dir_stream;
 mod dir_sync;
+mod dir_window;
 mod files;
 mod invalidations;
 mod listing;

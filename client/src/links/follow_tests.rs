@@ -159,7 +159,13 @@ struct Rig {
 }
 
 fn news(applied: u64, map: &VolumeMap, nodes: &[(NodeId, Vec<String>)]) -> VolumeNews {
-    VolumeNews { applied, map_json: serde_json::to_vec(map).unwrap().into(), nodes: nodes.to_vec(), stands_in: false }
+    VolumeNews {
+        applied,
+        map_json: serde_json::to_vec(map).unwrap().into(),
+        nodes: nodes.to_vec(),
+        stands_in: false,
+        arrivals: Vec::new(),
+    }
 }
 
 fn serve_socket(servers: &Runtime, path: &Path, node: FakeNode) {

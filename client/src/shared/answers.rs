@@ -13,6 +13,9 @@ use std::sync::{Arc, MutexGuard};
 impl Shared {
     /// Hands a reply to who waits for it.
     pub(crate) fn finish(self: &Arc<Self>, reply: FopReply) {
+        if reply.homes != [None; 2] {
+            self.follow_objects(&reply);
+        }
         let mut state = self.lock();
         if state.is_to_greet {
             return; // what was asked is asked again, at the primary of its set
@@ -28,7 +31,9 @@ impl Shared {
     }
 
     fn hand_out(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut reply: FopReply) {
-        if reply.result == Err(Errno::EHOSTDOWN)
+        // The map with a new set is on its way.
+        let is_early = reply.go_to.is_some_and(|set| self.told.place(set).epoch == 0);
+        if (is_early || reply.result == Err(Errno::EHOSTDOWN))
             && let Some(pending) = state.pending.get_mut(reply.request)
         {
             let since = pending.since;
@@ -65,7 +70,7 @@ impl Shared {
                     self.told.note_loss(SetId(pending.call.set as u16), reply.loss);
                 }
                 state.opens.answered(pending.open_effect, &reply);
-                let to_ask = pending.lock.map_or(Vec::new(), |call| state.locks.answered(&call, &reply));
+                let to_ask = pending.lock.as_ref().map_or(Vec::new(), |call| state.locks.answered(call, &reply));
                 if let OpenEffect::Releases(object) = pending.open_effect
                     && !state.opens.is_open(&object.gfid)
                 {
@@ -76,6 +81,7 @@ impl Shared {
                     self.quiet.notify_one();
                 }
                 self.ask_for_locks(state, to_ask);
+                self.note_opened(&pending, &reply);
                 if reply.descriptor.is_some() && !self.told.lead(SetId(pending.call.set as u16)).is_alone {
                     reply.descriptor = None; // it was asked for before the set had others, see `placing::Lead`
                 }

@@ -83,7 +83,8 @@ impl Shared {
         let State { later, pending, outgoing, .. } = &mut *state;
         for request in std::mem::take(later) {
             if let Some(PendingCall { call, .. }) = pending.get_mut(request) {
-                call.epoch = self.told.place(SetId(call.set as u16)).epoch;
+                let Placed { generation, epoch, .. } = self.told.place(SetId(call.set as u16));
+                (call.generation, call.epoch) = (generation, epoch);
                 outgoing.push_again(call.clone());
             }
         }

@@ -6,7 +6,8 @@ use crate::volume::ConnectError;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
+    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews,
+    Welcome,
 };
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1;
@@ -47,7 +48,7 @@ impl Shared {
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_LENT_DATA | FEATURE_RINGS | stand_in,
+            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | stand_in,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),
@@ -122,6 +123,9 @@ impl Shared {
         if is_new && let Some(siblings) = self.siblings() {
             siblings.follow();
         }
+        if let Some(siblings) = self.siblings().filter(|_| !news.arrivals.is_empty()) {
+            siblings.relocate(&news.arrivals, true);
+        }
         Ok(())
     }
 
@@ -137,7 +141,8 @@ impl Shared {
             let epoch_of = |set: SetId| epochs.get(usize::from(set.0)).copied().unwrap_or(0);
             self.told.note_asked_again();
             let State { pending, outgoing, trouble, later, .. } = &mut *state;
-            outgoing.open(pending.resend(epoch_of).cloned());
+            let generation = self.told.place(SetId(0)).generation;
+            outgoing.open(pending.resend(epoch_of).map(|call| v1::Call { generation, ..call.clone() }));
             trouble.clear();
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);

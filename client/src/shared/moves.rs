@@ -67,17 +67,22 @@ impl Switch {
                 reads.into_iter().for_each(|call| states[place].add_call(call));
             }
         }
-        let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_to_greet())).collect();
-        drop(states);
-        for (place, serving) in to_end {
-            // Its stream ends, and who drives it or its own thread greets.
-            if let Some(serving) = serving {
-                serving.abort();
-            }
-            all[place].wake_stream();
-            all[place].wheel_left.notify_one();
-            all[place].quiet.notify_one(); // it may wait for nothing any more
+        greet_anew(all, states, concerned);
+    }
+}
+
+/// Ends these sessions, so that their nodes are told again what is open and locked.
+pub(super) fn greet_anew(all: &[&Shared], mut states: Vec<MutexGuard<'_, State>>, concerned: BTreeSet<usize>) {
+    let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_to_greet())).collect();
+    drop(states);
+    for (place, serving) in to_end {
+        // Its stream ends, and who drives it or its own thread greets.
+        if let Some(serving) = serving {
+            serving.abort();
         }
+        all[place].wake_stream();
+        all[place].wheel_left.notify_one();
+        all[place].quiet.notify_one(); // it may wait for nothing any more
     }
 }
 
@@ -136,7 +141,7 @@ impl State {
         Moved { calls, opens: self.opens.take_of(&is_moved), locks, expired }
     }
 
-    fn add_call(&mut self, pending: PendingCall) {
+    pub(super) fn add_call(&mut self, pending: PendingCall) {
         if let Some(call) = &pending.lock {
             self.locks.comes(call);
         }

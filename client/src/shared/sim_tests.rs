@@ -134,7 +134,8 @@ impl Sim {
         self.told = version;
         let map = &self.maps[version];
         let map_json = serde_json::to_vec(map).unwrap().into();
-        let news = VolumeNews { applied: version as u64, map_json, nodes: Vec::new(), stands_in: false };
+        let news =
+            VolumeNews { applied: version as u64, map_json, nodes: Vec::new(), stands_in: false, arrivals: Vec::new() };
         self.client.told.take_over(&news).unwrap();
         let nodes: Vec<_> = (0..NODES).map(|place| Some(node_id(place))).collect();
         let leads = choose_leads(map, &nodes, &self.client.told.leads()).into();

@@ -52,7 +52,13 @@ impl Rig {
         let map_json = serde_json::to_vec(&self.map).unwrap().into();
         self.client
             .told
-            .take_over(&VolumeNews { applied: self.applied, map_json, nodes: Vec::new(), stands_in: false })
+            .take_over(&VolumeNews {
+                applied: self.applied,
+                map_json,
+                nodes: Vec::new(),
+                stands_in: false,
+                arrivals: Vec::new(),
+            })
             .unwrap();
         let nodes = [Some(node(1)), Some(node(2))];
         let leads = choose_leads(&self.map, &nodes, &self.client.told.leads()).into();
@@ -65,7 +71,9 @@ impl Rig {
     /// Node 2 offers to stand in, by this map.
     fn offer(&mut self, map: &VolumeMap) {
         let map_json = serde_json::to_vec(map).unwrap().into();
-        self.sessions[1].hear(&VolumeNews { applied: 0, map_json, nodes: Vec::new(), stands_in: true }).unwrap();
+        self.sessions[1]
+            .hear(&VolumeNews { applied: 0, map_json, nodes: Vec::new(), stands_in: true, arrivals: Vec::new() })
+            .unwrap();
         self.tell();
     }
 

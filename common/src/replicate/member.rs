@@ -225,6 +225,12 @@ impl Member {
         }
     }
 
+    /// The free bytes of the fullest other member, as last reported to this primary. `u64::MAX` if there is none.
+    pub fn least_free_of_others(&self) -> u64 {
+        let members = self.primary.iter().flat_map(|primary| primary.space(&self.base, FreeSpace::UNKNOWN));
+        members.map(|(_, free)| free.bytes).min().unwrap_or(u64::MAX)
+    }
+
     /// What is to be decided about space (PROTOCOL 22), before an effect that takes some. A member that has to leave is
     /// asked to.
     pub fn decide_space(&mut self, own: FreeSpace, (bytes, inodes): (u64, u64)) -> SpaceDecision {

@@ -24,6 +24,7 @@ impl From<ServerMessage> for v1::Reply {
                     nodes: w.news.nodes.into_iter().map(addresses_to_wire).collect(),
                     applied: w.news.applied,
                     stands_in: w.news.stands_in,
+                    arrivals: w.news.arrivals.into_iter().map(arrival_to_wire).collect(),
                     identity_path: w.identity_path,
                     root: w.root.map(|root| Bytes::copy_from_slice(&root.gfid.0)).unwrap_or_default(),
                     root_home: w.root.map_or(0, |root| u32::from(root.home.0)),
@@ -70,7 +71,9 @@ impl From<FopReply> for v1::Reply {
             descriptor: 0,
             files_void: false,
             opened: r.opened,
-            go_to: r.go_to.map_or(0, |set| u32::from(set.0) + 1),
+            go_to: set_to_wire(r.go_to),
+            new_home: set_to_wire(r.homes[0]),
+            new_home2: set_to_wire(r.homes[1]),
             loss: r.loss,
             others: r.others,
             lent_length: 0,
@@ -83,12 +86,28 @@ impl From<FopReply> for v1::Reply {
 
 fn news_to_wire(news: VolumeNews) -> v1::VolumeNews {
     let nodes = news.nodes.into_iter().map(addresses_to_wire).collect();
-    v1::VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in }
+    let arrivals = news.arrivals.into_iter().map(arrival_to_wire).collect();
+    v1::VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in, arrivals }
 }
 
 fn read_news(news: v1::VolumeNews) -> VolumeNews {
     let nodes = news.nodes.into_iter().filter_map(read_addresses).collect();
-    VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in }
+    let read = |it: &v1::OpenObject| Some(ObjectRef { gfid: gfid(&it.gfid).ok()?, home: set_id(it.home).ok()? });
+    let arrivals = news.arrivals.iter().filter_map(read).collect();
+    VolumeNews { applied: news.applied, map_json: news.map_json, nodes, stands_in: news.stands_in, arrivals }
+}
+
+fn arrival_to_wire(object: ObjectRef) -> v1::OpenObject {
+    v1::OpenObject { gfid: Bytes::copy_from_slice(&object.gfid.0), home: object.home.0.into(), count: 0 }
+}
+
+/// The set's number plus one; 0 for none.
+fn set_to_wire(set: Option<SetId>) -> u32 {
+    set.map_or(0, |set| u32::from(set.0) + 1)
+}
+
+fn read_set(wire: u32) -> Option<SetId> {
+    wire.checked_sub(1).and_then(|set| u16::try_from(set).ok()).map(SetId)
 }
 
 fn addresses_to_wire((node, addresses): (NodeId, Vec<String>)) -> v1::NodeAddresses {
@@ -145,6 +164,7 @@ impl TryFrom<v1::Reply> for ServerMessage {
                     map_json: w.map_json,
                     nodes: w.nodes,
                     stands_in: w.stands_in,
+                    arrivals: w.arrivals,
                 }),
                 identity_path: w.identity_path,
                 root,
@@ -192,7 +212,8 @@ fn read_reply(r: v1::Reply) -> Result<FopReply, Errno> {
         new_parent: r.new_parent.map(Attr::try_from).transpose()?,
         descriptor: None,
         opened: r.opened,
-        go_to: r.go_to.checked_sub(1).and_then(|set| u16::try_from(set).ok()).map(SetId),
+        go_to: read_set(r.go_to),
+        homes: [r.new_home, r.new_home2].map(read_set),
         loss: r.loss,
         others: r.others,
     })

@@ -10,6 +10,7 @@ use crate::security::grants::Grant;
 use aes::Aes128;
 use aes::cipher::{BlockDecrypt as _, BlockEncrypt as _, KeyInit as _};
 use brickfs_common::errno::Errno;
+use brickfs_common::fop::VolumeNews;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
 use sha2::{Digest as _, Sha256};
@@ -97,6 +98,11 @@ impl Access {
                 *gfid = cipher.encipher(*gfid);
             }
         }
+    }
+
+    /// Names the objects in the volume's news as this client knows them.
+    pub fn show_news(&self, news: &mut VolumeNews) {
+        news.arrivals.iter_mut().for_each(|object| *object = self.show_object(*object));
     }
 
     /// An object as it is told.

@@ -6,6 +6,7 @@
 //! `Commit` together with the change itself on the coordinator's set, a `Finish` on the others, and, once
 //! all of it is on the disks, a `Release` there and a `Forget` here (PROTOCOL 8).
 
+use crate::brick::handover::{HandoverStep, Role};
 use crate::brick::meta::Position;
 use crate::brick::store::TouchedAt;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -124,6 +125,8 @@ pub enum Item {
     Move { gfid: [u8; 16], from: Place, to: Place },
     /// A directory takes no new entry, and afterwards is removed here.
     Close { gfid: [u8; 16] },
+    /// An object gets another home.
+    Handover { gfid: [u8; 16], role: Role },
 }
 
 /// One participant of a transaction: a set and what it has to do.
@@ -213,6 +216,8 @@ pub enum Step {
     TouchFrom { gfid: [u8; 16], set: SetId, touch: TouchedAt, subdirs: Option<u32> },
     /// Changes nothing: what a member of a replica set has to know of its log after a restart.
     Note(Note),
+    /// A part of giving an object another home.
+    Handover(HandoverStep),
 }
 
 /// What the log of a member says beside its effects.
@@ -351,6 +356,7 @@ impl std::fmt::Display for Step {
             Step::DeleteOrphan { gfid } => ("delete orphan", *gfid),
             Step::TouchFrom { gfid, .. } => ("touch directory from elsewhere", *gfid),
             Step::Note(_) => ("note", [0; 16]),
+            Step::Handover(step) => ("hand over", step.gfid().0),
         };
         write!(f, "{what} {}", Gfid(id))
     }

@@ -52,7 +52,8 @@ impl BrickIdentity {
     /// Whether both are of one brick, whatever disk it has or had. Volumes may have had another name.
     pub fn is_of_brick(&self, other: &BrickIdentity) -> bool {
         let (incarnation, volume_name) = (self.incarnation, self.volume_name.clone());
-        *self == BrickIdentity { incarnation, volume_name, ..other.clone() }
+        // The root directory gets another home when its set is removed.
+        *self == BrickIdentity { incarnation, volume_name, is_root_home: self.is_root_home, ..other.clone() }
     }
 }
 
@@ -60,8 +61,43 @@ impl BrickIdentity {
 struct FormatFile {
     version: u32,
     features: Vec<String>,
+    /// The newest layout that the brick was served under, once the volume has been resized.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    layout: Option<NotedLayout>,
     #[serde(flatten)]
     identity: BrickIdentity,
+}
+
+/// The feature of a brick whose log and records may have handovers in them.
+const ELASTIC: &str = "elastic";
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct NotedLayout {
+    generation: u64,
+    /// Of the slots' owners and the removed sets. Maps with one digest find the same files.
+    digest: u32,
+}
+
+/// Marks the brick of a resized volume, so that releases which cannot read its log refuse it. Refuses a map from before
+/// a layout change, such as that of an old backup, under which files would be missing.
+pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
+    let dot = brick_dir.join(DOT_DIR);
+    let mut file: FormatFile = serde_json::from_slice(&std::fs::read(dot.join("format"))?)?;
+    let retired: Vec<SetId> = map.sets.iter().filter(|set| set.is_retired()).map(|set| set.id).collect();
+    let digest = crc32c::crc32c(&postcard::to_allocvec(&(&map.layout.runs, retired, map.has_moves()))?);
+    let layout = NotedLayout { generation: map.layout.generation, digest };
+    match file.layout {
+        Some(noted) if noted.digest == digest => return Ok(()),
+        Some(noted) if noted.generation > layout.generation => bail!(
+            "{} was in use after an add-brick, rebalance or remove-brick that this cluster state does not have: restore a newer backup",
+            brick_dir.display()
+        ),
+        None if map.elastic.is_none() => return Ok(()),
+        Some(_) | None => {}
+    }
+    (file.features, file.layout) = (vec![ELASTIC.to_owned()], Some(layout));
+    write_file(&dot, &file)?;
+    Ok(std::fs::File::open(&dot)?.sync_all()?)
 }
 
 /// Makes `brick_dir`, an empty directory, a brick.
@@ -114,10 +150,16 @@ pub fn mark_root(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) ->
 
 /// Writes whose brick it is, whole or not at all.
 pub fn write_format(dot: &Path, identity: &BrickIdentity) -> anyhow::Result<()> {
-    let file = FormatFile { version: FORMAT_VERSION, features: Vec::new(), identity: identity.clone() };
+    write_file(
+        dot,
+        &FormatFile { version: FORMAT_VERSION, features: Vec::new(), layout: None, identity: identity.clone() },
+    )
+}
+
+fn write_file(dot: &Path, file: &FormatFile) -> anyhow::Result<()> {
     let tmp = dot.join("format.tmp");
     let mut out = std::fs::File::create(&tmp)?;
-    out.write_all(&serde_json::to_vec_pretty(&file)?)?;
+    out.write_all(&serde_json::to_vec_pretty(file)?)?;
     out.sync_all()?;
     std::fs::rename(&tmp, dot.join("format"))?;
     Ok(())
@@ -154,7 +196,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
         bail!("{} has format version {version}, this brickd reads version {FORMAT_VERSION}", brick_dir.display());
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
-    if let Some(feature) = file.features.first() {
+    if let Some(feature) = file.features.iter().find(|feature| *feature != ELASTIC) {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }
     Ok(file.identity)

@@ -61,6 +61,7 @@ fn key(item: &Item) -> Key<'_> {
     match item {
         Item::Name { place, .. } => Key::Name(place),
         Item::Drop { gfid, .. } | Item::Move { gfid, .. } | Item::Close { gfid } => Key::Object(gfid),
+        Item::Handover { gfid, .. } => Key::Object(gfid),
     }
 }
 
@@ -108,10 +109,24 @@ impl Held {
     pub fn mover(&self, gfid: &Gfid, place: &Place) -> Option<TxId> {
         let concerns = |item: &Item| match item {
             Item::Move { gfid: moved, from, to } => *moved == gfid.0 && (from == place || to == place),
-            _ => false,
+            _ => item.arrival().is_some_and(|(comes, arrival)| comes == *gfid && arrival.places.contains(place)),
         };
         let tx = self.object_holder(gfid)?;
         self.txs.get(&tx).is_some_and(|holding| holding.items.iter().any(concerns)).then_some(tx)
+    }
+
+    /// Whether a transaction that is not finished here will make this set the home of an object.
+    pub fn brings(&self, gfid: &Gfid) -> bool {
+        self.items_on(gfid).any(|item| item.arrival().is_some())
+    }
+
+    /// Whether this set takes part in a handover of an object that is not finished here.
+    pub fn hands_over(&self, gfid: &Gfid) -> bool {
+        self.items_on(gfid).any(|item| matches!(item, Item::Handover { .. }))
+    }
+
+    fn items_on(&self, gfid: &Gfid) -> impl Iterator<Item = &Item> {
+        self.object_holder(gfid).and_then(|tx| self.txs.get(&tx)).into_iter().flat_map(|holding| &holding.items)
     }
 
     /// The transaction that will take a name from a file. An unlink may have been first: the file must not get the name
@@ -129,6 +144,9 @@ impl Held {
             Item::Move { from, to, .. } => from.parent == dir.0 || to.parent == dir.0,
             Item::Drop { place, .. } => place.parent == dir.0,
             Item::Name { .. } | Item::Close { .. } => false,
+            Item::Handover { .. } => {
+                item.arrival().is_some_and(|(_, it)| it.places.iter().any(|at| at.parent == dir.0))
+            }
         };
         let is_moving = |holding: &Holding| !holding.is_finished && holding.items.iter().any(concerns);
         let mut txs: Vec<_> = self.names.iter().filter(|(place, _)| place.parent == dir.0).map(|(_, tx)| *tx).collect();
@@ -148,6 +166,7 @@ impl Held {
             Item::Drop { gfid: other, .. } | Item::Move { gfid: other, .. } | Item::Close { gfid: other } => {
                 *other == gfid.0
             }
+            Item::Handover { gfid: other, .. } => *other == gfid.0,
         };
         self.txs.values().any(|holding| holding.items.iter().any(is_it))
     }
@@ -215,7 +234,7 @@ impl Held {
         let took_it = |item: &Item| match item {
             Item::Drop { gfid: of, place: from } | Item::Move { gfid: of, from, .. } => *of == gfid.0 && from == place,
             Item::Close { gfid: of } => *of == gfid.0,
-            Item::Name { .. } => false,
+            Item::Name { .. } | Item::Handover { .. } => false,
         };
         self.txs.values().any(|holding| holding.is_finished && holding.items.iter().any(took_it))
     }

@@ -3,6 +3,7 @@
 //! Locks: `Host::volumes` guards the table, each volume has its own lock; the table's is taken first and
 //! never while a volume's is held. `Host::nodes` is taken last.
 
+use crate::brick::format::note_layout;
 use crate::brick::open::{Ways, open_volume};
 use crate::brick::replica::MemberMessage;
 use crate::brick::slots::tell_map;
@@ -12,12 +13,15 @@ use crate::brick::visitors::OPENS_MAX;
 use crate::brick::volume::clients::CLIENT_LEASE;
 use crate::brick::volume::compare::{Answer, Question};
 use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::elastic::locate::Address;
+use crate::brick::volume::elastic::{driver, holders};
 use crate::brick::volume::stand_in::{call_in_scope, in_scope};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    CallHeader, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, OwnedLock, PROTOCOL_VERSION, VolumeNews, Welcome,
+    CallHeader, FEATURE_ELASTIC, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, OwnedLock, PROTOCOL_VERSION,
+    VolumeNews, Welcome,
 };
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
@@ -53,7 +57,9 @@ pub struct Host {
     /// See `note_voter_lost`.
     is_voter_lost: AtomicBool,
     /// Dropping them ends the ticking threads.
-    _tickers: [mpsc::Sender<()>; 6],
+    _tickers: [mpsc::Sender<()>; 5],
+    /// The same for the threads that open bricks and resize volumes. A message makes them tick at once.
+    followers: [mpsc::Sender<()>; 2],
 }
 
 /// A volume, and what has changed about it.
@@ -110,11 +116,15 @@ impl SessionHandle {
     }
 
     fn call(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        let address = Address::of(self.client, header, &fop);
         call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
+            .with_new_homes(&self.volume, address)
     }
 
     fn refuse(&self, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
+        let address = Address::of(self.client, header, &fop);
         call_in_scope(self.needs_no_lease(&fop), || self.volume.refuse(self.client, self.session, header, fop, refusal))
+            .with_new_homes(&self.volume, address)
     }
 
     /// What has changed since the greeting, and then each time that something has.
@@ -146,6 +156,38 @@ fn note_client(state: &mut State<PosixStore>, hello: &Hello) {
     }
 }
 
+/// Whether a client is of a release that cannot follow a layout change.
+fn is_too_old(hello: &Hello) -> bool {
+    hello.features & FEATURE_ELASTIC == 0
+}
+
+/// Starts a client's session with the open files and locks that it announces.
+fn take_announced(state: &mut State<PosixStore>, hello: &Hello, owner: Option<NodeId>) {
+    // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
+    let epochs = match hello.epochs.is_empty() {
+        true => state.map.sets.iter().map(|set| set.epoch).collect(),
+        false => hello.epochs.clone(),
+    };
+    let opens = hello.open_objects.iter().filter(|(_, count)| *count > 0);
+    let closed = state.clients.announce(hello.client, opens.map(|(it, count)| (it.gfid, (it.home, *count))).collect());
+    let client = state.clients.client(hello.client);
+    (client.session, client.owner, client.is_too_old) = (hello.session, owner, is_too_old(hello));
+    client.epochs.clone_from(&epochs);
+    client.seen(hello.lowest_unanswered);
+    let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
+    let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
+    state.locks.announce(hello.client, &locks);
+    holders::note_announced(state, hello.client, &hello.open_objects);
+    if state.has_begun_to_lead_since(&epochs) {
+        // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
+        state.clients.expect_again(hello.client);
+    }
+    state.look_at_grace();
+    for (gfid, home) in closed {
+        state.delete_if_orphan(ObjectRef { gfid, home });
+    }
+}
+
 impl Host {
     /// A host without volumes. Clears the umask. `identity_path` is the file with the node's key and certificate,
     /// `ways` lead to other nodes.
@@ -157,10 +199,13 @@ impl Host {
         let (flush_ticker, flush_ticks) = mpsc::channel::<()>();
         let (open_ticker, open_ticks) = mpsc::channel::<()>();
         let (settle_ticker, settle_ticks) = mpsc::channel::<()>();
-        let _tickers = [settle_ticker, ticker, barrier_ticker, member_ticker, flush_ticker, open_ticker];
+        let _tickers = [settle_ticker, ticker, barrier_ticker, member_ticker, flush_ticker];
+        let (resize_ticker, resize_ticks) = mpsc::channel::<()>();
+        let followers = [open_ticker, resize_ticker];
         let (nodes, volumes) = (Mutex::default(), Mutex::new(HashMap::new()));
         let is_voter_lost = AtomicBool::new(false);
-        let host = Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, is_voter_lost, _tickers });
+        let host =
+            Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, is_voter_lost, _tickers, followers });
         let tick = |volume: &Arc<Volume<PosixStore>>| {
             volume.tick();
             forget_ended(volume);
@@ -189,6 +234,9 @@ impl Host {
             this.upgrade().into_iter().for_each(|host| host.open_missing(volume, is_late));
         };
         start_ticking("brick-open", &host, (open_ticks, TICK), open);
+        let this = Arc::downgrade(&host);
+        let resize = move |volume: &Arc<Volume<PosixStore>>| this.upgrade().iter().for_each(|host| host.resize(volume));
+        start_ticking("brick-resize", &host, (resize_ticks, MEMBER_TICK), resize);
         host
     }
 
@@ -216,6 +264,18 @@ impl Host {
             let id = volume.lock().map.id;
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
+    }
+
+    fn resize(&self, volume: &Arc<Volume<PosixStore>>) {
+        if driver::tick(volume, &self.ways.resize) {
+            let id = volume.lock().map.id;
+            lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
+        }
+    }
+
+    /// A volume that is served, for questions to all its sets.
+    pub(super) fn volume(&self, id: VolumeId) -> Option<Arc<Volume<PosixStore>>> {
+        lock(&self.volumes).get(&id).map(|served| served.volume.clone())
     }
 
     /// Whether a volume is read here without a lease.
@@ -287,7 +347,12 @@ impl Host {
             volume.note_map(&map);
             volume.close_former(&map, self.node);
             volume.note_resets(&map);
+            let is_elastic = map.elastic.is_some();
+            if is_elastic {
+                note_layouts(&volume, &map);
+            }
             volume.on_map(applied, map);
+            self.followers.iter().filter(|_| is_elastic).for_each(|follower| follower.send(()).unwrap_or_default());
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
     }
@@ -387,6 +452,12 @@ impl Host {
         if hello.session <= known {
             return Err(format!("session {} of this client was superseded by session {known}", hello.session));
         }
+        if is_too_old(hello) && state.map.elastic.is_some() {
+            return Err(format!(
+                "volume '{}' has been resized, which this brickfs is too old for: upgrade it",
+                state.map.name
+            ));
+        }
         state.clients.check_owner(&hello.client, owner)?;
         let is_known = state.clients.has_lease(&hello.client);
         let news = self.news_of(&state.map, volume.stands_in())?;
@@ -421,36 +492,18 @@ impl Host {
         if !is_known {
             note_client(&mut state, hello);
         }
-        // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
-        let epochs = match hello.epochs.is_empty() {
-            true => state.map.sets.iter().map(|set| set.epoch).collect(),
-            false => hello.epochs.clone(),
-        };
-        let opens = hello.open_objects.iter().map(|(object, count)| (object.gfid, (object.home, *count))).collect();
-        let closed = state.clients.announce(hello.client, opens);
-        let client = state.clients.client(hello.client);
-        (client.session, client.owner) = (hello.session, owner);
-        client.epochs.clone_from(&epochs);
-        client.seen(hello.lowest_unanswered);
-        let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
-        let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
-        state.locks.announce(hello.client, &locks);
-        if state.has_begun_to_lead_since(&epochs) {
-            // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
-            state.clients.expect_again(hello.client);
-        }
-        state.look_at_grace();
-        for (gfid, home) in closed {
-            state.delete_if_orphan(ObjectRef { gfid, home });
-        }
+        take_announced(&mut state, hello, owner);
+        welcome.news.arrivals = holders::arrivals_for(&mut state, hello.client);
         drop(state);
         Ok((welcome, SessionHandle::new(volume, hello, changes)))
     }
 
     /// What a session's client has to know of its volume now.
     pub fn news(&self, session: &SessionHandle) -> Result<VolumeNews, String> {
-        let map = session.volume.lock().map.clone();
-        self.news_of(&map, session.volume.stands_in())
+        let mut state = session.volume.lock();
+        let (map, arrivals) = (state.map.clone(), holders::arrivals_for(&mut state, session.client));
+        drop(state);
+        Ok(VolumeNews { arrivals, ..self.news_of(&map, session.volume.stands_in())? })
     }
 
     fn news_of(&self, map: &VolumeMap, stands_in: bool) -> Result<VolumeNews, String> {
@@ -464,6 +517,7 @@ impl Host {
             map_json,
             nodes: having.into_iter().map(addresses).collect(),
             stands_in,
+            arrivals: Vec::new(),
         })
     }
 
@@ -511,6 +565,16 @@ impl Host {
     }
 }
 
+/// Marks the open bricks before they act on a map. May wait for their disks.
+fn note_layouts(volume: &Volume<PosixStore>, map: &VolumeMap) {
+    let paths: Vec<_> = volume.lock().bricks().map(|engine| engine.store.path.clone()).collect();
+    for path in paths {
+        if let Err(error) = note_layout(&path, map) {
+            tracing::warn!(brick = %path.display(), "cannot note the layout, so an outdated backup would go unnoticed: {error:#}");
+        }
+    }
+}
+
 /// Clients that are gone are no more waited for after a restart.
 fn forget_ended(volume: &Volume<PosixStore>) {
     let mut state = volume.lock();
@@ -543,7 +607,7 @@ fn tick_until_dropped(
     (ticks, pause): &(mpsc::Receiver<()>, Duration),
     tick: impl Fn(&Arc<Volume<PosixStore>>),
 ) {
-    while let Err(mpsc::RecvTimeoutError::Timeout) = ticks.recv_timeout(*pause) {
+    while let Ok(()) | Err(mpsc::RecvTimeoutError::Timeout) = ticks.recv_timeout(*pause) {
         let Some(host) = host.upgrade() else { return };
         let volumes: Vec<_> = lock(&host.volumes).values().map(|served| served.volume.clone()).collect();
         drop(host);

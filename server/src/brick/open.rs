@@ -24,6 +24,7 @@ use crate::brick::volume::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume, World};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
@@ -48,6 +49,8 @@ pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Re
 pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
 /// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
 pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
+/// Proposes a step of a layout change or a run, and waits for the outcome. True if it was applied.
+pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> bool + Send + Sync>;
 
 /// The ways from the bricks of this node to others.
 #[derive(Clone)]
@@ -58,6 +61,8 @@ pub struct Ways {
     pub tell: TellMember,
     /// To the manager.
     pub manager: AskManager,
+    /// To the manager, for layout changes and runs.
+    pub resize: AskResize,
     /// Where this node notes what it knows of its bricks (`notes`).
     pub notes: PathBuf,
 }
@@ -222,6 +227,7 @@ pub(super) fn open_set(
         bail!(reason);
     }
     find_brick(map, set, member, now())?;
+    crate::brick::format::note_layout(path, map)?;
     let (log, mut effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let mut store = PosixStore::open(path, set.id, log).map_err(open_error)?;

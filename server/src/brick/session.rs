@@ -325,6 +325,7 @@ impl FopsService {
         };
         let (mut welcome, session) = self.host.hello(hello, Some(visitor.id))?;
         welcome.root = root.map(|root| access.show_object(root));
+        access.show_news(&mut welcome.news);
         Ok((welcome, session))
     }
 
@@ -369,7 +370,10 @@ impl FopsService {
                         continue;
                     }
                     match self.host.news(session) {
-                        Ok(news) => replies.send(ServerMessage::News(news), None).await?,
+                        Ok(mut news) => {
+                            replies.access.iter().for_each(|access| access.show_news(&mut news));
+                            replies.send(ServerMessage::News(news), None).await?;
+                        }
                         Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
                     }
                     changed.set(next_change(changes));

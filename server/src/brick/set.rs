@@ -9,7 +9,9 @@ use crate::brick::replica::Replica;
 use crate::brick::replica::keys::keys_of;
 use crate::brick::replica::overwrites::{Overwriting, overwritten};
 use crate::brick::store::BrickStore;
+use crate::brick::transit::Transit;
 use crate::brick::volume::outbox::{Doubt, Undecided};
+use crate::brick::volume::restore_transit;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
@@ -129,6 +131,8 @@ pub struct SetEngine<S> {
     pub cut_write: Option<(Gfid, u64, u32)>,
     /// The loss of power that the state of this set comes from, as its brick says; 0: none.
     pub loss: u64,
+    /// Objects on their way to or from other sets.
+    pub transit: Transit,
     position: Position,
 }
 
@@ -157,6 +161,7 @@ impl<S: BrickStore> SetEngine<S> {
             replica: None,
             cut_write: None,
             loss: 0,
+            transit: Transit::default(),
             position,
         };
         engine.read_transactions()?;
@@ -182,6 +187,7 @@ impl<S: BrickStore> SetEngine<S> {
             })
             .collect();
         self.held = held;
+        restore_transit(self);
         self.undecided.clear();
         self.touches.clear();
         self.untold.clear();
@@ -195,6 +201,11 @@ impl<S: BrickStore> SetEngine<S> {
     pub fn told_loss(&self) -> u64 {
         let reset = self.replica.as_ref().and_then(|replica| replica.member.map().last_reset);
         self.loss.wrapping_add(reset.map_or(0, |reset| reset.epoch))
+    }
+
+    /// The available bytes of the fullest other replica, as last reported. `u64::MAX` if there is none.
+    pub fn least_free_of_others(&self) -> u64 {
+        self.replica.as_ref().map_or(u64::MAX, |replica| replica.member.least_free_of_others())
     }
 
     /// Whether operations are decided here.
@@ -259,6 +270,7 @@ impl<S: BrickStore> SetEngine<S> {
         let position = Position { seq: self.position.seq + 1, ..self.position };
         let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
         let mut effect = Effect { position, time, client, request, steps, outcome };
+        self.transit.admit(self.id, &effect)?;
         if self.replica.is_some() && asker.is_some() {
             self.check_overwrites(&effect)?;
         }

@@ -22,7 +22,7 @@ use brickfs_common::membership::transition::SetChange;
 use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
-const TO_OPEN: &str = "it is about to be opened";
+pub const TO_OPEN: &str = "it is about to be opened";
 
 /// Of a slot whose brick was open.
 const WIPED: &str = "its directory was emptied while it was being served";
@@ -48,18 +48,21 @@ fn is_wiped(engine: &mut SetEngine<PosixStore>) -> bool {
 }
 
 impl Volume<PosixStore> {
-    /// Closes bricks of sets with several members that this map does not name here. Before the map is taken over.
+    /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.
     pub fn close_former(&self, map: &VolumeMap, node: NodeId) {
         let mut state = self.lock();
         let mut closed = Vec::new();
-        for set in map.sets.iter().filter(|set| set.members.len() > 1) {
+        for set in &map.sets[state.sets.len().min(map.sets.len())..] {
+            state.sets.push(named(set, node).map_or(Slot::Elsewhere, |_| Slot::Failed(TO_OPEN.to_owned())));
+        }
+        for set in map.sets.iter().filter(|set| set.members.len() != 1) {
             let known = state.map.sets.get(usize::from(set.id.0));
             // Since a restore: now it is known who is in sync.
             let has_waited = set.recalled.is_none() && known.is_some_and(|known| known.recalled.is_some());
             let Some(slot) = state.sets.get_mut(usize::from(set.id.0)) else { continue };
             let wanted = named(set, node);
             let next = match (&*slot, wanted) {
-                (Slot::Open(_), wanted) if opened(slot) == wanted => continue,
+                (Slot::Open(_), Some(_)) if opened(slot) == wanted => continue,
                 (Slot::Elsewhere, None) => continue,
                 (Slot::Failed(_), Some(_)) if !has_waited => continue,
                 (_, Some(_)) => Slot::Failed(TO_OPEN.to_owned()),
@@ -101,8 +104,11 @@ impl Volume<PosixStore> {
             if state.is_stopped {
                 return false;
             }
-            let with_copies = state.map.sets.iter().zip(&state.sets).filter(|(set, _)| set.members.len() > 1);
-            let sets: Vec<SetId> = with_copies.filter(|(_, slot)| missing(slot)).map(|(set, _)| set.id).collect();
+            // A single brick is opened here only when it is added. Later it needs the recovery of a start.
+            let is_new = |slot: &Slot<PosixStore>| matches!(slot, Slot::Failed(why) if why == TO_OPEN);
+            let all = state.map.sets.iter().zip(&state.sets);
+            let eligible = all.filter(|(set, slot)| set.members.len() > 1 || is_new(slot));
+            let sets: Vec<SetId> = eligible.filter(|(_, slot)| missing(slot)).map(|(set, _)| set.id).collect();
             (state.applied, state.map.clone(), sets)
         };
         let mut has_opened = false;
@@ -128,7 +134,7 @@ impl Volume<PosixStore> {
                 if let Err(error) = leased.iter().try_for_each(|client| engine.store.note_client(client)) {
                     tracing::warn!(set = %set.id, "a restart may not wait for this brick's clients to reclaim their locks: {error}");
                 }
-                *slot = Slot::Open(Box::new(engine));
+                state.put_brick(engine);
                 effects.iter().for_each(|effect| state.clients.remember(set.id, effect));
                 tracing::info!(volume = %map.name, set = %set.id, "the brick is served");
                 true

@@ -5,6 +5,7 @@ use crate::brick::replica::SetAsk;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::reach::DEAF_AFTER;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
+use brickfs_common::cluster::command::{Resize, ResizeAction};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::membership::set::LeaveReason;
@@ -64,6 +65,13 @@ impl Node {
             node.run_ask(&ask).await;
             node.asks.end(&ask);
         }));
+    }
+
+    /// Proposes a step of a layout change or a run, and blocks until the outcome is known. True if it was applied.
+    pub fn propose_resize(self: &Arc<Self>, volume: VolumeId, action: ResizeAction) -> bool {
+        let (node, command) = (self.clone(), Command::Resize(Resize { volume, action, now_ms: now_ms() }));
+        let task = self.peers.runtime().spawn(async move { node.run(rand::random(), command).await });
+        matches!(futures::executor::block_on(task), Ok(Ok(outcome)) if outcome.refusal.is_none())
     }
 
     /// Whether the ask is for the removal of a member that was silent while nothing was heard here.

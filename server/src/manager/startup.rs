@@ -10,7 +10,7 @@
 //!
 //! Each arrow is durable before the next one, and each start goes on where the last one ended.
 
-use crate::brick::open::{AskManager, Ways};
+use crate::brick::open::{AskManager, AskResize, Ways};
 use crate::brick::replica::SetAsk;
 use crate::config::Config;
 use crate::manager::cluster_db::ClusterDb;
@@ -260,7 +260,13 @@ impl Opened {
         let peers = &self.node.peers;
         let ask = peers.ask_sets(runtime.clone(), activity.clone());
         let tell = peers.tell_members(runtime.clone(), activity.clone());
-        Ways { ask, tell, manager: self.ask_manager(), notes: self.node.state_dir.join("bricks") }
+        Ways {
+            ask,
+            tell,
+            manager: self.ask_manager(),
+            resize: self.ask_resize(),
+            notes: self.node.state_dir.join("bricks"),
+        }
     }
 
     /// The way of a member's asks to the cluster.
@@ -271,6 +277,12 @@ impl Opened {
                 node.ask_for_set(volume, set, epoch, change);
             }
         })
+    }
+
+    /// The way of a set's acknowledgements and reports to the cluster.
+    fn ask_resize(&self) -> AskResize {
+        let node = Arc::downgrade(&self.node);
+        Arc::new(move |volume, action| node.upgrade().is_some_and(|node| node.propose_resize(volume, action)))
     }
 
     /// The file with the node's key and certificate.

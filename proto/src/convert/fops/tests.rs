@@ -51,7 +51,8 @@ fn the_first_message_of_a_session_keeps_its_golden_bytes() {
 #[test]
 fn what_a_server_answers_to_it_keeps_its_golden_bytes() {
     let nodes = vec![(NodeId([4; 16]), vec!["a:1".to_owned(), "b:2".to_owned()])];
-    let news = VolumeNews { applied: 5, map_json: Bytes::from_static(b"{}"), nodes, stands_in: false };
+    let news =
+        VolumeNews { applied: 5, map_json: Bytes::from_static(b"{}"), nodes, stands_in: false, arrivals: Vec::new() };
     let welcome = Welcome {
         protocol: 1,
         features: 0,

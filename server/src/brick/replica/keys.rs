@@ -13,6 +13,7 @@
 //! member by itself.
 
 use crate::brick::effect::{Effect, Item, Old, Place, Rest, Step};
+use crate::brick::handover::HandoverStep;
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::replicate::key::{Key, SHAPE_OF_TREE, TO_END};
@@ -59,6 +60,7 @@ pub fn stands_on(effect: &Effect) -> Vec<Key> {
             Step::Prepare { items, .. } => items.iter().for_each(|item| match item {
                 Item::Name { place, .. } => keys.entry(place),
                 Item::Drop { gfid, .. } | Item::Move { gfid, .. } | Item::Close { gfid } => keys.object(gfid),
+                Item::Handover { gfid, .. } => keys.object(gfid),
             }),
             _ => {}
         }
@@ -192,10 +194,19 @@ impl Keys {
             Step::TouchFrom { gfid, subdirs: Some(_), .. } => self.object(gfid),
             Step::TouchFrom { gfid, .. } => self.touch(gfid),
             Step::Note(_) => {}
+            Step::Handover(step) => self.add_handover(step),
             Step::Release { tx, parked, .. } => {
                 self.add(tx_key(tx));
                 parked.iter().for_each(|(_, gfid, rest)| self.loser(gfid, rest.unwrap_or(Rest::Gone)));
             }
+        }
+    }
+
+    fn add_handover(&mut self, step: &HandoverStep) {
+        let replaces_data = matches!(step, HandoverStep::Stage { .. } | HandoverStep::Depart { .. });
+        self.loser(&step.gfid().0, if replaces_data { Rest::Gone } else { Rest::Linked });
+        if let HandoverStep::Arrive { places, .. } | HandoverStep::Depart { places, .. } = step {
+            places.iter().for_each(|place| self.name(place));
         }
     }
 
@@ -222,6 +233,8 @@ impl Keys {
                 self.object(gfid);
             }
             Item::Close { gfid } => self.loser(gfid, Rest::Gone),
+            // It has steps of its own.
+            Item::Handover { .. } => {}
         }
     }
 }

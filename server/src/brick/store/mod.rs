@@ -8,6 +8,7 @@ pub mod model;
 pub mod posix;
 
 use crate::brick::effect::{Claim, Commitment, Effect, Item, Stamp, Step};
+use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{Meta, Position};
 use crate::brick::replica::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
@@ -143,6 +144,15 @@ pub trait BrickStore: Send + 'static {
     /// What another set says of a directory that is homed here: when its entries there changed last,
     /// and how many subdirectories of it are homed there now (PROTOCOL 28). Says nothing new: no change.
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno>;
+
+    /// Everything about an object except its names and its data.
+    fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno>;
+    /// Reads the data of a file, with its holes.
+    fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno>;
+    /// Writes the data of a logged `Step::Write`.
+    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno>;
+    /// The names in a directory for which claims are kept.
+    fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno>;
 
     /// What transactions hold here.
     fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno>;

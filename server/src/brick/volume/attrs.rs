@@ -95,8 +95,11 @@ impl<S: BrickStore> State<S> {
     /// An object's attributes at its home: ESTALE if it is another set's by now.
     pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Errno> {
         let attr = self.set(object.home)?.store.attr(&object.gfid)?;
-        let is_copy = attr.kind == Kind::Directory && attr.home != object.home;
-        if is_copy && object.gfid != Gfid::ROOT { Err(Errno::ESTALE) } else { Ok(attr) }
+        let is_copy = match object.gfid {
+            Gfid::ROOT => self.map.has_moves() && object.home != self.map.root_home,
+            _ => attr.kind == Kind::Directory && attr.home != object.home,
+        };
+        if is_copy { Err(Errno::ESTALE) } else { Ok(attr) }
     }
 
     /// Changes attributes of an object that is `before` now.

@@ -49,6 +49,8 @@ pub struct Client {
     pub epochs: Vec<u64>,
     /// Results of mutations that the client has not acknowledged.
     pub results: BTreeMap<u64, Kept>,
+    /// It is of a release that cannot follow a layout change.
+    pub is_too_old: bool,
     /// It is known by results alone that were kept or copied: it may be long gone, and is not waited for.
     is_hearsay: bool,
 }
@@ -203,6 +205,14 @@ impl Clients {
     /// Which objects are open now.
     pub fn opens(&self) -> OpenObjects {
         OpenObjects { counts: self.open_counts.clone(), is_grace: self.is_grace() }
+    }
+
+    /// The clients that have an object open.
+    pub fn holders_of(&self, gfid: &Gfid) -> Vec<ClientId> {
+        let holders = self.by_id.iter().filter(|(_, client)| client.opens.contains_key(gfid));
+        let mut holders: Vec<ClientId> = holders.map(|(id, _)| *id).collect();
+        holders.sort_unstable();
+        holders
     }
 
     /// Whether clients may still announce themselves.

@@ -62,6 +62,9 @@ impl State<PosixStore> {
     pub(super) fn open_found(&mut self, ask: &Ask, found: FopReply, wants_content: bool) -> FopReply {
         let file = found.attr.as_ref().filter(|attr| attr.kind == Kind::File);
         let Some(object) = file.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }) else { return found };
+        if self.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+            return found;
+        }
         // A small file's bytes may go by a ring, which a descriptor cannot.
         let is_sent_whole = wants_content && file.is_some_and(|attr| self.may_send_whole(ask, attr));
         let descriptor = if is_sent_whole { None } else { self.descriptor(object) };

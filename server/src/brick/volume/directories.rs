@@ -4,6 +4,7 @@
 use super::transaction::ATTEMPTS_MAX;
 use super::{PeerCall, PeerReply, State, Volume};
 use crate::brick::effect::{Effect, Place, Step};
+use crate::brick::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Touch};
 use crate::brick::store::{BrickStore, TouchedAt};
 use brickfs_common::attr::Attr;
@@ -152,8 +153,11 @@ impl<S: BrickStore> SetEngine<S> {
     pub(super) fn note_touches(&mut self, effect: &Effect, is_late: bool) {
         for (dir, _) in touched(effect) {
             let touch = self.touches.entry(dir).or_insert(Touch { is_late: true, ..Touch::default() });
-            touch.is_late &= is_late;
-            touch.time = touch.time.max(effect.time);
+            // A handover changes a count of subdirectories and no time.
+            if !effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
+                touch.is_late &= is_late;
+                touch.time = touch.time.max(effect.time);
+            }
             touch.changes += 1;
         }
     }
@@ -179,6 +183,7 @@ impl<S: BrickStore> SetEngine<S> {
 pub(super) fn touched(effect: &Effect) -> impl Iterator<Item = (Gfid, Option<u32>)> + '_ {
     effect.steps.iter().filter_map(|step| match step {
         Step::TouchDir { gfid, subdirs } => Some((Gfid(*gfid), *subdirs)),
+        Step::Handover(HandoverStep::Restore { gfid, subdirs: subdirs @ Some(_), .. }) => Some((*gfid, *subdirs)),
         _ => None,
     })
 }

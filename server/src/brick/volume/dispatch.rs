@@ -1,6 +1,7 @@
 //! From a client's call to the operation: who asks, whether it ran before, what can run at once.
 
 use super::data::Reply;
+use super::elastic::locate::{self, Address};
 use super::ranges::Span;
 use super::stand_in::is_without_lease;
 use super::turns::Called;
@@ -39,6 +40,26 @@ impl Outcome {
             Outcome::Waiting(reply) => Outcome::Waiting(Box::pin(async move { FopReply { loss, ..reply.await } })),
             Outcome::SessionOver => Outcome::SessionOver,
         }
+    }
+}
+
+impl Outcome {
+    /// The same, unless it is ESTALE because an object has got another home. Then the reply says which.
+    pub fn with_new_homes(self, volume: &Arc<Volume<PosixStore>>, address: Address) -> Outcome {
+        let reply: BoxFuture<FopReply> = match self {
+            Outcome::Reply(reply) if locate::needs_explaining(volume, &reply) => Box::pin(std::future::ready(reply)),
+            Outcome::Waiting(reply) => reply,
+            outcome => return outcome,
+        };
+        let volume = volume.clone();
+        Outcome::Waiting(Box::pin(async move {
+            match reply.await {
+                reply if locate::needs_explaining(&volume, &reply) => {
+                    Box::pin(locate::explain(&volume, address, reply)).await
+                }
+                reply => reply,
+            }
+        }))
     }
 }
 
@@ -266,7 +287,7 @@ impl<S: BrickStore> Volume<S> {
     /// first try, who knows an old layout or epoch is sent back (PROTOCOL 10, 13; R2).
     pub(super) fn admit(&self, client: ClientId, session: u64, header: &CallHeader, fop: &Fop) -> Admission {
         let mut state = self.lock();
-        let generation = state.map.layout.generation;
+        let (generation, is_elastic) = (state.map.layout.generation, state.map.elastic.is_some());
         let epoch = state.map.sets.get(usize::from(header.set)).map(|set| set.epoch);
         let is_alone = !state.is_replicated(SetId(header.set));
         if state.is_stopped {
@@ -274,6 +295,7 @@ impl<S: BrickStore> Volume<S> {
         }
         // What it had is others' by now: nothing of this session may land any more (PROTOCOL 16).
         let known = state.clients.by_id.get_mut(&client).filter(|known| known.session > 0);
+        let known = known.filter(|known| !(known.is_too_old && is_elastic));
         let Some(known) = known else { return Admission::SessionOver };
         // What waits for a lock is not counted among what is unanswered.
         if known.session > session || (fop.is_mutation() && header.request < known.lowest_unanswered) {
@@ -283,7 +305,8 @@ impl<S: BrickStore> Volume<S> {
         known.seen(header.lowest_unanswered);
         if !fop.is_mutation() {
             let is_refused = state.read_only && matches!(fop, Fop::Open { writes: true, .. });
-            return if is_refused { Admission::Failed(Errno::EROFS) } else { Admission::Run };
+            let admitted = if is_refused { Err(Errno::EROFS) } else { locate::admit(&mut state, header, fop) };
+            return admitted.map_or_else(Admission::Failed, |()| Admission::Run);
         }
         if let Some(outcome) = known.results.get(&header.request).map(|kept| kept.outcome.clone()) {
             let opens = matches!(fop, Fop::Make { making: Making::File { open: true, .. }, .. } | Fop::Open { .. });
@@ -298,11 +321,15 @@ impl<S: BrickStore> Volume<S> {
             waiters.push(sender);
             return Admission::Join(receiver);
         }
+        if let Err(errno) = locate::admit(&mut state, header, fop) {
+            return Admission::Failed(errno);
+        }
         match epoch {
             None => Admission::Failed(Errno::EINVAL),
             // Of several members, who leads has judged the epoch (`turns`).
             Some(epoch) if is_alone && header.epoch < epoch => Admission::Failed(Errno::ESTALE),
-            Some(_) if header.generation != generation => Admission::Failed(Errno::ESTALE),
+            // Where the layout changes, each set checks by itself that a name is its own.
+            Some(_) if header.generation < generation && !is_elastic => Admission::Failed(Errno::ESTALE),
             Some(_) if state.read_only => Admission::Failed(Errno::EROFS),
             Some(_) => Admission::Run,
         }

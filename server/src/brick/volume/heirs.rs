@@ -11,6 +11,7 @@
 use super::peer::describe_copy;
 use super::{PeerCall, PeerReply, Ran, State, Volume};
 use crate::brick::effect::{CopyOf, Effect, Outcome, Step};
+use crate::brick::handover::HandoverStep;
 use crate::brick::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
@@ -122,6 +123,11 @@ impl<S: BrickStore> SetEngine<S> {
             // One that is on its way here may have been described before the change.
             self.closings += 1;
             return Ok(PeerReply::Done);
+        }
+        if gfid == Gfid::ROOT && self.transit.has_moves() && self.store.meta(&gfid)?.home != copy.home {
+            // The position of this copy is that of an earlier home of the root.
+            let redirect = Step::Handover(HandoverStep::Redirect { gfid, home: copy.home });
+            self.commit(None, time, vec![redirect], Default::default())?;
         }
         let meta = self.store.meta(&gfid)?;
         // A message that was late: what it says may have changed since.

@@ -1,6 +1,7 @@
 //! Another name for a file: one effect at its home, with a claim where the new name's dentry set is
 //! another one (N3, N5; PROTOCOL 5, 6).
 
+use super::elastic::owner::owner_of;
 use super::names::Seen;
 use super::rename::name_item;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
@@ -56,7 +57,7 @@ impl<S: BrickStore> Volume<S> {
         new_parent: ObjectRef,
         new_name: &Name,
     ) -> Result<(), NotPrepared> {
-        let dentry_set = self.lock().dentry_set(&new_parent.gfid, new_name);
+        let dentry_set = owner_of(self, new_parent.gfid, new_name).await?;
         let claim = Claim { gfid: object.gfid.0, home: object.home };
         let new = (dentry_set != object.home).then_some(claim);
         let item = name_item(Place::new(new_parent.gfid, new_name), new);

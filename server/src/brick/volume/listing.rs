@@ -139,9 +139,16 @@ impl<S: BrickStore> Volume<S> {
 }
 
 impl<S: BrickStore> State<S> {
+    /// Drops the cached listings that lack an object which has arrived from another set.
+    pub(super) fn forget_grown(&mut self, set: SetId) {
+        let grown = self.set(set).map(|engine| std::mem::take(&mut engine.transit.grown)).unwrap_or_default();
+        grown.into_iter().for_each(|dir| self.snapshots.remove(&(set, dir)));
+    }
+
     /// A first page (`after` 0) reads the directory; later pages go on in what that found.
     fn sorted_names(&mut self, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Errno> {
         let key = (set, directory);
+        self.forget_grown(set);
         if after != 0
             && let Some((read_at, names)) = self.snapshots.cache.get(&key)
             && read_at.elapsed() < SNAPSHOT_AGE

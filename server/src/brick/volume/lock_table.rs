@@ -128,6 +128,12 @@ impl LockTable {
         self.look_again(gfid);
     }
 
+    /// The file is about to get another home. Clients that wait for its locks have to ask again.
+    pub fn turn_away(&mut self, gfid: Gfid) {
+        self.end_waiting(gfid, |_| Some(Errno::EHOSTDOWN));
+        self.look_again(gfid);
+    }
+
     /// All that a client has is what it says it has; what it waited for is asked again.
     pub fn announce(&mut self, client: ClientId, locks: &[OwnedLock]) {
         let mut touched = self.take_of(client, |_| true);

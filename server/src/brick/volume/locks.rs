@@ -71,6 +71,9 @@ impl<S: BrickStore + Send + 'static> Volume<S> {
 impl<S: BrickStore> State<S> {
     fn ask_for_lock(&mut self, request: u64, asking: Asking) -> Asked {
         let Asking { object, owner, range, kind, pid, waits } = asking;
+        if self.map.has_moves() && self.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+            return Asked::Now(Err(Errno::EHOSTDOWN));
+        }
         let Some(kind) = kind else {
             return Asked::Now(self.locks.unlock(object.gfid, owner, range));
         };

@@ -1,7 +1,10 @@
 //! Making objects: files, directories, symbolic links, records. One effect on the dentry set, which is the
 //! new object's home (N5; PROTOCOL 27).
 
+use super::elastic::overflow;
+use super::elastic::owner::owner_of;
 use super::names::{Found, Seen};
+use super::transaction::ATTEMPTS_MAX;
 use super::{Ask, Ran, State, Volume, done, known};
 use crate::brick::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::Look;
@@ -16,14 +19,14 @@ use brickfs_common::name::Name;
 /// A setgid directory hands its group on.
 const SETGID: u32 = 0o2000;
 /// What a new object is thought to take of its brick, in bytes.
-const OBJECT_BYTES: u64 = 4096;
+pub(super) const OBJECT_BYTES: u64 = 4096;
 
 /// What is to be made.
-struct Order<'a> {
-    ask: &'a Ask,
-    parent: ObjectRef,
-    name: &'a Name,
-    making: &'a Making,
+pub(super) struct Order<'a> {
+    pub ask: &'a Ask,
+    pub parent: ObjectRef,
+    pub name: &'a Name,
+    pub making: &'a Making,
     perm: u32,
     umask: u32,
 }
@@ -47,15 +50,21 @@ impl<S: BrickStore> Volume<S> {
         if parent.gfid == Gfid::ROOT && name.is_reserved_in_root() {
             return Err(Errno::EPERM.into());
         }
-        let set = self.lock().dentry_set(&parent.gfid, name);
-        if self.check_asked(&ask, set).is_err() {
-            // Sent on by the dentry set, because the object that bears the name is here.
-            return match self.see(parent.gfid, name, true).await? {
-                Seen::Found(found) => self.make_existing(&ask, parent, &found, &making).await,
-                Seen::Absent(_) => Err(super::Stop::GoTo(set)),
-            };
-        }
+        let set = owner_of(self, parent.gfid, name).await?;
         let order = Order { ask: &ask, parent, name, making: &making, perm, umask };
+        let is_file = matches!(making, Making::File { .. });
+        let is_asked = self.check_asked(&ask, set).is_ok();
+        let home = match (is_asked, is_file) {
+            (true, true) => overflow::choose(self, set).await?,
+            (false, true) => {
+                let state = self.lock();
+                (state.overflow.is_full(set) && overflow::takes_files(&state.map, ask.set)).then_some(ask.set)
+            }
+            (_, false) => None,
+        };
+        if !is_asked || home.is_some() {
+            return Box::pin(self.make_elsewhere(&order, set, home.filter(|home| *home != set))).await;
+        }
         let mut denied = None;
         loop {
             self.ensure_dir(set, parent).await?;
@@ -71,6 +80,22 @@ impl<S: BrickStore> Volume<S> {
                 },
             }
         }
+    }
+
+    /// A make that is not done on the dentry set `owner`. That has sent it on because the object that bears the name is
+    /// here, or because it is nearly full and `home` takes its new files. Or the client has used another layout.
+    async fn make_elsewhere(&self, order: &Order<'_>, owner: SetId, home: Option<SetId>) -> Ran {
+        for attempt in 0..ATTEMPTS_MAX {
+            if let Seen::Found(found) = self.see(order.parent.gfid, order.name, true).await? {
+                return self.make_existing(order.ask, order.parent, &found, order.making).await;
+            }
+            let Some(home) = home else { return Err(super::Stop::GoTo(owner)) };
+            self.check_asked(order.ask, home)?;
+            if let Some(reply) = overflow::make(self, order, (owner, home), attempt).await? {
+                return Ok(reply);
+            }
+        }
+        Err(Errno::EHOSTDOWN.into())
     }
 
     /// O_CREAT of a name that exists. The caller's kernel takes the file for new and has checked no permission: so it is
@@ -103,6 +128,9 @@ impl<S: BrickStore> State<S> {
         let (parent, name) = (order.parent.gfid, order.name);
         let mut steps = Vec::with_capacity(3);
         let engine = self.settled(set)?;
+        if engine.transit.map.is_some() {
+            engine.transit.check_owner(set, &Place::new(parent, name))?;
+        }
         if engine.takes_entries(&parent)? != Ok(true) {
             // It was closed while the set's word that it is there waited for other members (PROTOCOL 9).
             return Ok(Attempt::InTheWay);
@@ -132,7 +160,7 @@ impl<S: BrickStore> State<S> {
 
     /// Decides a new object: what it inherits is computed here from the directory as this set has it,
     /// never by the client (PROTOCOL 27).
-    fn choose_object(&mut self, set: SetId, order: &Order<'_>) -> Result<NewObject, Errno> {
+    pub(super) fn choose_object(&mut self, set: SetId, order: &Order<'_>) -> Result<NewObject, Errno> {
         let engine = self.set(set)?;
         let parent_attr = engine.store.attr(&order.parent.gfid)?;
         let default_acl = engine.store.default_acl(&order.parent.gfid)?;
@@ -168,6 +196,9 @@ impl<S: BrickStore> State<S> {
     /// Opens a file for the client; with `truncate` cuts it to nothing first.
     pub(super) fn open_existing(&mut self, ask: &Ask, object: ObjectRef, truncate: bool) -> Result<FopReply, Errno> {
         let asker = ask.asker;
+        if self.set(object.home)?.transit.is_sealed(&object.gfid) {
+            return Err(Errno::EHOSTDOWN);
+        }
         if truncate {
             let time = self.now();
             let before = self.set(object.home)?.store.attr(&object.gfid)?;

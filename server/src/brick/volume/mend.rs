@@ -81,9 +81,14 @@ impl<S: BrickStore> Volume<S> {
     /// Looks through the bricks of this node, until there is nothing to mend.
     pub async fn mend(&self) -> Mended {
         self.wait_until_settled().await;
-        let mut total = 0;
         // One that is not led here any more is not done.
         let sets: Vec<SetId> = self.lock().open_sets().map(|engine| engine.id).collect();
+        self.mend_sets(sets).await
+    }
+
+    /// Runs the recovery scan on these sets.
+    pub(super) async fn mend_sets(&self, sets: Vec<SetId>) -> Mended {
+        let mut total = 0;
         for number in 0..PASSES_MAX {
             // What transactions parked is given back or let go first.
             for _ in 0..3 {
@@ -166,7 +171,7 @@ impl<S: BrickStore> Volume<S> {
         let all: Vec<SetId> = self.lock().set_ids().collect();
         for other in all {
             if let PeerReply::Attr(Some(attr)) = self.peer(other, PeerCall::GetAttr { gfid: dir }).await?
-                && attr.home == other
+                && (attr.home == other || self.lock().map.is_moving())
             {
                 return Ok(0);
             }
@@ -234,6 +239,8 @@ impl<S: BrickStore> Volume<S> {
                 PeerReply::Attr(Some(attr)) if attr.home == home => {
                     self.ask_what_is_inherited(set, ObjectRef { gfid: dir, home }).await?;
                 }
+                // It has got another home since this copy was looked at.
+                PeerReply::Attr(Some(_)) if self.lock().map.has_moves() => return Ok(pass.leave()),
                 // A handle on the way to it may be stale until all names have been looked at once.
                 PeerReply::Attr(_) if !pass.again => return Ok(0),
                 PeerReply::Attr(_) => return self.mend_dead_copy(set, dir, pass).await,

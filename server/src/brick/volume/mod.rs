@@ -17,6 +17,7 @@ pub mod compare;
 mod data;
 mod directories;
 pub mod dispatch;
+pub mod elastic;
 mod flushing;
 mod heirs;
 mod link;
@@ -54,6 +55,7 @@ mod write_over;
 
 use crate::brick::effect::{Effect, Outcome, Step};
 use crate::brick::set::{Asker, SetEngine};
+use crate::brick::slots::TO_OPEN;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
@@ -62,6 +64,8 @@ use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 use clients::Clients;
+pub use elastic::departure::restore as restore_transit;
+use elastic::overflow::Overflow;
 use listing::Snapshots;
 use lock_table::LockTable;
 pub use peer_call::{PeerCall, PeerReply};
@@ -171,6 +175,7 @@ pub struct State<S> {
     last_time: Timestamp,
     snapshots: Snapshots,
     room: Room,
+    overflow: Overflow,
     writeback: Writeback,
     read_only: bool,
     reserve_percent: u8,
@@ -193,6 +198,8 @@ pub struct Volume<S: BrickStore> {
     drive: OnceLock<Drive<S>>,
     /// See `stand_in`.
     stands_in: AtomicBool,
+    /// The threads that work on a layout change or a run.
+    jobs: elastic::driver::Jobs,
     me: Weak<Volume<S>>,
 }
 
@@ -230,6 +237,7 @@ impl<S: BrickStore> Volume<S> {
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
             room: Room::default(),
+            overflow: Overflow::default(),
             writeback: Writeback::default(),
             read_only: false,
             reserve_percent: 1,
@@ -239,7 +247,16 @@ impl<S: BrickStore> Volume<S> {
         state.read_options();
         state.hold_again();
         let (state, drive, stands_in) = (Mutex::new(state), OnceLock::new(), AtomicBool::new(false));
-        Arc::new_cyclic(|me| Volume { state, world, has_replicas, losses, drive, stands_in, me: me.clone() })
+        Arc::new_cyclic(|me| Volume {
+            state,
+            world,
+            has_replicas,
+            losses,
+            drive,
+            stands_in,
+            jobs: Default::default(),
+            me: me.clone(),
+        })
     }
 
     /// The volume's state. A panic in an operation has been reported; the log makes the bricks whole at
@@ -254,7 +271,19 @@ impl<S: BrickStore> Volume<S> {
 
     /// Attributes of an object, as its home knows them; `None` if it is gone.
     async fn sure_attr_of(&self, object: ObjectRef) -> Result<Option<Attr>, Errno> {
-        match self.peer(object.home, PeerCall::GetAttr { gfid: object.gfid }).await? {
+        let attr = self.attr_on(object.home, object.gfid).await?;
+        let is_home = attr.as_ref().is_some_and(|attr| attr.home == object.home || object.gfid == Gfid::ROOT);
+        if is_home || !self.lock().map.has_moves() {
+            return Ok(attr);
+        }
+        match Box::pin(elastic::locate::find(self, object.gfid, None)).await? {
+            Some(home) => self.attr_on(home, object.gfid).await,
+            None => Ok(None),
+        }
+    }
+
+    async fn attr_on(&self, set: SetId, gfid: Gfid) -> Result<Option<Attr>, Errno> {
+        match self.peer(set, PeerCall::GetAttr { gfid }).await? {
             PeerReply::Attr(attr) => Ok(attr.map(|attr| *attr)),
             _ => Err(Errno::EPROTO),
         }
@@ -341,11 +370,31 @@ impl<S: BrickStore> Volume<S> {
 impl<S: BrickStore> State<S> {
     /// Takes over a changed map: options may have changed.
     pub fn update_map(&mut self, map: VolumeMap) {
+        while self.sets.len() < map.sets.len() {
+            self.sets.push(Slot::Elsewhere);
+        }
         self.map = Arc::new(map);
         self.read_options();
     }
 
+    /// Serves the brick of a set that was opened after the volume.
+    pub fn put_brick(&mut self, engine: SetEngine<S>) {
+        let (at, mut devices) = (usize::from(engine.id.0), self.devices.to_vec());
+        devices.resize(self.sets.len(), None);
+        devices[at] = engine.replica.is_none().then(|| engine.store.device());
+        self.devices = devices.into();
+        self.sets[at] = Slot::Open(Box::new(engine));
+        self.show_map();
+    }
+
+    /// Once the volume has been resized, the sets judge calls by its map.
+    fn show_map(&mut self) {
+        let map = self.map.elastic.is_some().then(|| self.map.clone());
+        self.bricks().for_each(|engine| engine.transit.map.clone_from(&map));
+    }
+
     fn read_options(&mut self) {
+        self.show_map();
         self.read_only = volume_spec::is_read_only(&self.map.options);
         self.reserve_percent = volume_spec::reserve_percent(&self.map.options);
         self.atime = volume_spec::atime_of(&self.map.options);
@@ -380,6 +429,7 @@ impl<S: BrickStore> State<S> {
             Some(Slot::Open(_)) => Err(Errno::EHOSTDOWN),
             // It will be opened, or another member will lead.
             Some(Slot::Failed(_) | Slot::Elsewhere) if has_others => Err(Errno::EHOSTDOWN),
+            Some(Slot::Failed(why)) if why == TO_OPEN => Err(Errno::EHOSTDOWN),
             Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO),
             None => Err(Errno::ESTALE),
         }
@@ -398,9 +448,10 @@ impl<S: BrickStore> State<S> {
         })
     }
 
-    /// The numbers of all sets of the volume.
+    /// The numbers of all sets of the volume that have not been removed.
     fn set_ids(&self) -> impl Iterator<Item = SetId> + use<S> {
-        (0..self.sets.len() as u16).map(SetId)
+        let map = self.map.clone();
+        (0..map.sets.len() as u16).map(SetId).filter(move |set| !map.is_retired(*set))
     }
 
     /// The time of a decision: the clock, never before an earlier decision's.

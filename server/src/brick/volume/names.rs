@@ -1,5 +1,6 @@
 //! Names: what one leads to, and lookup (N5; PROTOCOL 6).
 
+use super::elastic::owner::owner_of;
 use super::peer_call::TxState;
 use super::stand_in::is_without_lease;
 use super::transaction::ATTEMPTS_MAX;
@@ -53,7 +54,7 @@ impl<S: BrickStore> Volume<S> {
         }
         let (mut last, mut denied) = (None, Err(Errno::EHOSTDOWN));
         for _ in 0..ATTEMPTS_MAX {
-            let set = self.lock().dentry_set(&parent, name);
+            let set = owner_of(self, parent, name).await?;
             let (old, name_changes) = match self.is_here(set) {
                 true => self.see_here(set, parent, name, waits).await?,
                 false => self.see_elsewhere(set, parent, name).await?,
@@ -83,6 +84,9 @@ impl<S: BrickStore> Volume<S> {
             let (look, name_changes) = {
                 let mut state = self.lock();
                 let engine = state.settled(set)?;
+                if engine.transit.map.is_some() {
+                    engine.transit.check_owner(set, &Place::new(parent, name))?;
+                }
                 let look = match below {
                     true => engine.look_below(&parent, name.as_bytes())?,
                     false => engine.look(&parent, name.as_bytes())?,
@@ -219,6 +223,10 @@ impl<S: BrickStore> Volume<S> {
     pub fn place(&self, header: &mut CallHeader, parent: &Gfid, name: &Name) -> Option<SetId> {
         let mut state = self.lock();
         let (set, asked) = (state.dentry_set(parent, name), SetId(header.set));
+        if asked != set && state.overflow.is_full(set) {
+            // The dentry set has sent it here, or would.
+            return None;
+        }
         if asked != set
             && matches!(state.set(asked).and_then(|engine| engine.native(parent, name.as_bytes())), Ok(Some(_)))
         {

@@ -202,12 +202,13 @@ pub(super) fn may_pass(error: Errno) -> bool {
 }
 
 impl<S: BrickStore> State<S> {
-    /// A set of this node that may answer for names: EHOSTDOWN while it may have lost what others decided.
+    /// A set of this node that may answer for names: EHOSTDOWN while it may have lost what others decided, and
+    /// during the freeze of a layout change.
     pub(super) fn settled(&mut self, set: SetId) -> Result<&mut SetEngine<S>, Errno> {
         let engine = self.set(set)?;
         match engine.doubt.stage {
-            Certainty::Settled => Ok(engine),
-            Certainty::Naming | Certainty::Asking => Err(Errno::EHOSTDOWN),
+            Certainty::Settled if !engine.transit.is_frozen() => Ok(engine),
+            Certainty::Settled | Certainty::Naming | Certainty::Asking => Err(Errno::EHOSTDOWN),
         }
     }
 }
@@ -217,6 +218,11 @@ impl<S: BrickStore> SetEngine<S> {
     pub fn note_lost_power(&mut self) {
         self.in_doubt = true;
         self.doubt.stage = Certainty::Asking;
+    }
+
+    /// Whether it knows everything that other sets decided.
+    pub(super) fn is_settled(&self) -> bool {
+        self.doubt.stage == Certainty::Settled
     }
 
     /// Whether it has still to hear what others decided.
@@ -290,10 +296,10 @@ impl<S: BrickStore> SetEngine<S> {
             PeerCall::Release { .. } => Certainty::Naming,
             PeerCall::Await { .. } | PeerCall::Finish { .. } => Certainty::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Certainty::Asking,
-            PeerCall::UnlockRenames { .. } => Certainty::Asking,
+            PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) => Certainty::Asking,
         };
         let is_reached = match self.doubt.stage {
-            Certainty::Settled => true,
+            Certainty::Settled => needed != Certainty::Settled || !self.transit.is_frozen(),
             Certainty::Naming => needed != Certainty::Settled,
             Certainty::Asking => needed == Certainty::Asking,
         };
@@ -327,7 +333,7 @@ impl<S: BrickStore> SetEngine<S> {
         let mut told = BTreeMap::new();
         // Its record of what is flushed is on its disk, or it has been let go.
         let open = self.committed.range(after..).filter(|(_, c)| matches!(c.stage, Stage::Finishing | Stage::Finished));
-        for (tx, committed) in open.filter(|(tx, _)| **tx != after) {
+        for (tx, committed) in open.filter(|(tx, _)| **tx != after && !self.transit.withheld.contains_key(tx)) {
             let part = committed.commitment.participants.iter().find(|(set, _)| *set == by);
             if let Some((_, items)) = part {
                 told.insert(*tx, Some(items.clone()));
@@ -371,7 +377,7 @@ impl<S: BrickStore> SetEngine<S> {
                 Item::Name { place, old: Old::Native(gfid, kind), .. } if *kind != Kind::Directory => (gfid, place),
                 Item::Drop { place, gfid } | Item::Move { gfid, from: place, .. } => (gfid, place),
                 Item::Close { .. } if !self.can_be_done(item)? => return Ok(false),
-                Item::Name { .. } | Item::Close { .. } => continue,
+                Item::Name { .. } | Item::Close { .. } | Item::Handover { .. } => continue,
             };
             if !self.store.bears(&Gfid(*gfid), &place.parent(), &place.name)? {
                 return Ok(false);
@@ -414,7 +420,7 @@ impl<S: BrickStore> SetEngine<S> {
                 let there = self.native(&to.parent(), &to.name)?;
                 Ok(self.store.has_dir(&to.parent())? && there.is_none_or(|meta| meta.gfid.0 == *gfid))
             }
-            Item::Name { .. } | Item::Drop { .. } => Ok(true),
+            Item::Name { .. } | Item::Drop { .. } | Item::Handover { .. } => Ok(true),
         }
     }
 

@@ -3,13 +3,16 @@
 //! node is asked through `World::send`. A set that is asked never asks a third one.
 
 use super::Volume;
+use super::elastic::{Site, calls, retired};
 use super::peer_call::{Described, PeerCall, PeerReply, TxState};
 use super::stand_in::is_without_lease;
 use crate::brick::effect::{CopyOf, Item, Old, Place, Step};
+use crate::brick::handover::Role;
 use crate::brick::held::HELD_MAX;
-use crate::brick::meta::Meta;
+use crate::brick::meta::{Meta, Position};
 use crate::brick::set::{Look, SetEngine};
 use crate::brick::store::BrickStore;
+use crate::brick::transit::Withheld;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
@@ -37,7 +40,11 @@ impl<S: BrickStore> Volume<S> {
         if self.leads_only(to) && !is_passed_on {
             return self.answer_here(to, &call).await;
         }
-        if self.is_here(to) { self.serve_here(to, call).await } else { self.world.send(to, call).await }
+        if self.is_here(to) {
+            return self.serve_here(to, call).await;
+        }
+        let map = self.lock().map.clone();
+        if map.is_retired(to) { retired::answer(&map, &call) } else { self.world.send(to, call).await }
     }
 
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
@@ -75,6 +82,9 @@ impl<S: BrickStore> Volume<S> {
 
     /// What a set of this node says now; it may still be lost.
     pub(super) async fn answer_here(&self, to: SetId, call: &PeerCall) -> Result<PeerReply, Errno> {
+        if let PeerCall::Elastic(call) = call {
+            return calls::serve(Site { volume: self, set: to }, call).map(|reply| PeerReply::Elastic(Box::new(reply)));
+        }
         loop {
             let answer = {
                 let mut state = self.lock();
@@ -90,6 +100,7 @@ impl<S: BrickStore> Volume<S> {
             match answer {
                 Answer::Now(result) => {
                     if matches!(call, PeerCall::Finish { .. } | PeerCall::MakeLostAndFound { .. }) {
+                        self.lock().forget_grown(to);
                         self.tell_touches_later(to);
                     }
                     return result;
@@ -144,7 +155,7 @@ impl Context {
 }
 
 fn serve<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &PeerCall) -> Answer {
-    if let Err(error) = set.may_answer(call) {
+    if let Err(error) = set.may_answer(call).and_then(|()| super::elastic::gate::check(set, call)) {
         return Answer::Now(Err(error));
     }
     match call {
@@ -246,8 +257,10 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
         }
         PeerCall::Release { tx } => set.release_part(context, tx).map(|()| PeerReply::DoneIn { life: set.life }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
-        PeerCall::Barrier => Err(Errno::EPROTO),
+        PeerCall::Barrier | PeerCall::Elastic(_) => Err(Errno::EPROTO),
+        PeerCall::Ask { tx } if set.transit.withheld.get(tx) == Some(&Withheld::Recovered) => Err(Errno::EHOSTDOWN),
         PeerCall::Ask { tx } => Ok(PeerReply::Tx(match tx {
+            tx if set.transit.withheld.contains_key(tx) => TxState::Undecided,
             tx if set.committed.contains_key(tx) => TxState::Committed,
             tx if set.is_undecided(tx) => TxState::Undecided,
             _ => TxState::Unknown,
@@ -285,12 +298,7 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
         }
         PeerCall::Inherit { copy } => set.inherit(context.now, copy),
         PeerCall::Follow { dir, to, position } => {
-            // What has lost the name and does not know yet is in the way: then the copy stays.
-            let is_free = set.native(&to.parent(), &to.name)?.is_none();
-            if is_free && set.store.has_dir(dir)? && set.store.has_dir(&to.parent())? {
-                let step = Step::Follow { gfid: dir.0, to: to.clone(), position: *position };
-                set.commit(None, context.now, vec![step], Default::default())?;
-            }
+            set.follow(context.now, dir, to, *position)?;
             Ok(PeerReply::Done)
         }
         PeerCall::UnlockRenames { tx } => set.finish_part(context, tx, false, &[]).map(|()| PeerReply::Done),
@@ -303,6 +311,17 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
 }
 
 impl<S: BrickStore> SetEngine<S> {
+    /// Moves this set's copy of a directory to where its home has it.
+    pub(super) fn follow(&mut self, now: Timestamp, dir: &Gfid, to: &Place, position: Position) -> Result<(), Errno> {
+        // What has lost the name and does not know yet is in the way: then the copy stays.
+        let is_free = self.native(&to.parent(), &to.name)?.is_none();
+        if is_free && self.store.has_dir(dir)? && self.store.has_dir(&to.parent())? {
+            let step = Step::Follow { gfid: dir.0, to: to.clone(), position };
+            self.commit(None, now, vec![step], Default::default())?;
+        }
+        Ok(())
+    }
+
     /// Another transaction because of which these items cannot be prepared now.
     fn in_the_way(&mut self, tx: &TxId, items: &[Item]) -> Option<TxId> {
         let mut others = Vec::new();
@@ -317,6 +336,7 @@ impl<S: BrickStore> SetEngine<S> {
                     others.extend(self.closer_of(&to.parent()));
                 }
                 Item::Drop { place, .. } => others.extend(self.closer_of(&place.parent())),
+                Item::Handover { .. } => {}
             }
         }
         self.held.blocker(tx, items).or(others.into_iter().find(|other| other != tx))
@@ -395,6 +415,8 @@ fn confirm<S: BrickStore>(set: &mut SetEngine<S>, gfid: &Gfid, place: &Place) ->
             set.store.report_damage(format!("{path}: object {gfid} has no handle"));
             Err(Errno::EIO)
         }
+        // The copy of a directory that has another home by now.
+        Ok(attr) if attr.home != set.id && set.transit.has_moves() => Ok(PeerReply::Attr(None)),
         other => Ok(PeerReply::Attr(Some(Box::new(other?)))),
     }
 }
@@ -430,7 +452,7 @@ pub(super) fn describe_copy<S: BrickStore>(set: &mut SetEngine<S>, dir: &Gfid, m
     })
 }
 
-fn prepare<S: BrickStore>(
+pub(super) fn prepare<S: BrickStore>(
     set: &mut SetEngine<S>,
     context: &Context,
     tx: TxId,
@@ -448,6 +470,7 @@ fn prepare<S: BrickStore>(
     for item in items {
         match item {
             Item::Name { place, new, .. } => {
+                set.transit.check_owner(set.id, place)?;
                 let old = old_of(set.look_below(&place.parent(), &place.name)?);
                 olds.push(old);
                 held.push(Item::Name { place: place.clone(), new: *new, old });
@@ -481,7 +504,12 @@ fn prepare<S: BrickStore>(
                     Ok(false) | Err(_) => return Ok(PeerReply::Busy),
                 }
             }
-            Item::Drop { .. } => held.push(item.clone()),
+            Item::Handover { gfid, role: Role::Redirect(_) } => {
+                // A copy that is on its way here names the old home.
+                set.closings += 1;
+                held.extend(set.store.has_dir(&Gfid(*gfid))?.then(|| item.clone()));
+            }
+            Item::Drop { .. } | Item::Handover { .. } => held.push(item.clone()),
         }
     }
     let is_held = !held.is_empty();

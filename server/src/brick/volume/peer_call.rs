@@ -1,6 +1,7 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
+use super::elastic::calls::{Call, Reply};
 use crate::brick::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::meta::Position;
 use crate::brick::store::TouchedAt;
@@ -57,6 +58,8 @@ pub enum PeerCall {
     /// Makes `lost+found`, unless its name has something. A claim of it may have been denied, as of
     /// `SetEngine::name_changes`.
     MakeLostAndFound { denied: Option<(Claim, u64)> },
+    /// A part of add-brick, rebalance or remove-brick.
+    Elastic(Box<Call>),
 }
 
 impl PeerCall {
@@ -71,7 +74,13 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
+            PeerCall::Elastic(_) => false,
         }
+    }
+
+    /// Whether its answer waits for the disk for long.
+    pub fn is_slow(&self) -> bool {
+        matches!(self, PeerCall::Barrier) || matches!(self, PeerCall::Elastic(call) if call.is_slow())
     }
 }
 
@@ -123,4 +132,6 @@ pub enum PeerReply {
     Outbox { told: Vec<(TxId, Option<Vec<Item>>)>, is_end: bool },
     /// To `MakeLostAndFound`.
     Made { gfid: Gfid },
+    /// To `Elastic`.
+    Elastic(Box<Reply>),
 }

@@ -1,6 +1,7 @@
 //! The start of a volume, and what goes on in the background: transactions that a crash cut are finished
 //! or undone before anybody is served; barriers let go what other disks were waited for (PROTOCOL 5, 8).
 
+use super::elastic::{Site, departure};
 use super::peer_call::TxState;
 use super::{PeerCall, PeerReply, State, Volume};
 use crate::brick::effect::{Effect, Item, Outcome, Step};
@@ -48,6 +49,12 @@ impl<S: BrickStore> Volume<S> {
     /// answer, an abort or a finish may have been lost on its way. Programs wait for these, so they have a turn every
     /// second, however long barriers take.
     pub async fn settle_unfinished(&self) {
+        let sets: Vec<SetId> = self.lock().open_sets().map(|engine| engine.id).collect();
+        for set in sets {
+            if let Err(error) = departure::resume(Site { volume: self, set }).await {
+                tracing::info!(%set, "moves that were interrupted cannot be completed yet: {error}");
+            }
+        }
         self.settle_held(false).await;
         let committed = self.lock().finishing();
         for (set, tx) in committed {
@@ -420,7 +427,10 @@ impl<S: BrickStore> State<S> {
 
 impl<S: BrickStore> crate::brick::set::SetEngine<S> {
     /// Deletes an object without a name.
-    fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Errno> {
+    pub(super) fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Errno> {
+        if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {
+            return Ok(());
+        }
         if self.replica.is_none() {
             return self.store.delete_orphan(gfid);
         }

@@ -1,6 +1,7 @@
 //! Taking names away: unlink, one effect at the file's home; rmdir, a transaction with every set that has
 //! a copy of the directory (N3; PROTOCOL 6, 9).
 
+use super::elastic::owner::owner_of;
 use super::names::Found;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{Ask, PeerCall, Ran, Stop, Volume, known};
@@ -107,10 +108,11 @@ impl<S: BrickStore> Volume<S> {
         found: &Found,
     ) -> Result<(), NotPrepared> {
         let dir = found.object;
-        let dentry_set = self.lock().dentry_set(&parent.gfid, name);
+        let dentry_set = owner_of(self, parent.gfid, name).await?;
         let item = super::rename::name_item(Place::new(parent.gfid, name), None);
         match self.hold_names(tx, vec![(dentry_set, item)]).await?[0] {
-            Old::Native(gfid, _) | Old::Claim(Claim { gfid, .. }) if gfid == dir.gfid.0 => {}
+            Old::Native(gfid, _) if gfid == dir.gfid.0 && dentry_set == dir.home => {}
+            Old::Claim(claim) if claim == (Claim { gfid: dir.gfid.0, home: dir.home }) => {}
             // The name has changed since it was looked up.
             _ => return Err(NotPrepared::Busy(dentry_set, Vec::new())),
         }

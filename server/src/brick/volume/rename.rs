@@ -3,6 +3,8 @@
 //! The coordinator is the home of the object that moves; in an exchange that of the lower gfid, so that
 //! two opposite exchanges agree on who decides.
 
+use super::elastic::calls::Call;
+use super::elastic::owner::owner_of;
 use super::names::{Found, Seen};
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{Ask, PeerCall, PeerReply, Ran, Stop, Volume, known};
@@ -88,8 +90,8 @@ impl<S: BrickStore> Volume<S> {
             let source = self.find(parent, name).await?;
             let mut it = Move {
                 ask: &ask,
-                old: self.side(parent, name),
-                new: self.side(new_parent, new_name),
+                old: self.side(parent, name).await?,
+                new: self.side(new_parent, new_name).await?,
                 flags,
                 source,
                 target: None,
@@ -108,9 +110,9 @@ impl<S: BrickStore> Volume<S> {
         Err(Errno::EHOSTDOWN.into())
     }
 
-    fn side<'a>(&self, parent: ObjectRef, name: &'a Name) -> Side<'a> {
-        let dentry_set = self.lock().dentry_set(&parent.gfid, name);
-        Side { parent, name, place: Place::new(parent.gfid, name), dentry_set }
+    async fn side<'a>(&self, parent: ObjectRef, name: &'a Name) -> Result<Side<'a>, Errno> {
+        let dentry_set = owner_of(self, parent.gfid, name).await?;
+        Ok(Side { parent, name, place: Place::new(parent.gfid, name), dentry_set })
     }
 
     /// One attempt; `None`: others were in the way and are done now.
@@ -215,7 +217,12 @@ impl<S: BrickStore> Volume<S> {
             if has_copy {
                 self.ensure_dir(set, at.parent).await?;
             }
-            let follow = PeerCall::Follow { dir: dir.gfid, to: to.clone(), position: at.copy.position };
+            let (home, dir, to, position) = (dir.home, dir.gfid, to.clone(), at.copy.position);
+            let has_moves = self.lock().map.has_moves();
+            let follow = match has_moves {
+                true => PeerCall::Elastic(Box::new(Call::Follow { home, dir, to, position })),
+                false => PeerCall::Follow { dir, to, position },
+            };
             self.peer(set, follow).await?;
         }
         Ok(())

@@ -103,7 +103,7 @@ fn changed_claims<S: BrickStore>(store: &mut S, set: SetId, commitment: &Commitm
     let former = all().find_map(|(home, item)| match item {
         Item::Drop { gfid, .. } | Item::Close { gfid } => Some((Claim { gfid: *gfid, home }, None)),
         Item::Move { gfid, to, .. } => Some((Claim { gfid: *gfid, home }, Some(to))),
-        Item::Name { .. } => None,
+        Item::Name { .. } | Item::Handover { .. } => None,
     });
     let Some((claim, exchanged)) = former else { return Vec::new() };
     let made = exchanged.map(|place| Item::Name { place: place.clone(), new: Some(claim), old: Old::Absent });
@@ -219,8 +219,9 @@ fn is_applied<S: BrickStore>(store: &mut S, effect: &Effect) -> Option<bool> {
         Step::Finish { is_committed: true, items, .. } => items.iter().find_map(moved_object),
         step => step.changed_object(),
     });
-    // What is gone by now cannot be asked.
-    Some(store.meta(&changed?).ok()?.position >= effect.position)
+    // What is gone by now cannot be asked, nor a directory that has got another home: that has reset its position.
+    let position = store.meta(&changed?).ok()?.position;
+    (position != Position::default() || changed == Some(Gfid::ROOT)).then_some(position >= effect.position)
 }
 
 fn finished_items(step: &Step) -> &[Item] {

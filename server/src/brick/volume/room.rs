@@ -36,10 +36,13 @@ impl Figures {
     }
 }
 
+/// A file system without a size counts as empty.
+pub(super) fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
+    (u128::from(available_bytes) * 100).checked_div(u128::from(total_bytes)).map_or(100, |percent| percent as u64)
+}
+
 impl<S: BrickStore> State<S> {
-    /// Refuses what needs room where less than the reserve would be left.
-    pub(super) fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
-        let reserve_percent = self.reserve_percent;
+    fn figures(&mut self, set: SetId) -> Result<&mut Figures, Errno> {
         let engine = self.set(set)?;
         let device = engine.store.device();
         let is_fresh = self.room.0.get(&device).is_some_and(Figures::is_fresh);
@@ -47,7 +50,20 @@ impl<S: BrickStore> State<S> {
             let space = self.set(set)?.store.space()?;
             self.room.0.insert(device, Figures { at: Instant::now(), written: 0, space });
         }
-        let figures = self.room.0.get_mut(&device).ok_or(Errno::EIO)?;
+        self.room.0.get_mut(&device).ok_or(Errno::EIO)
+    }
+
+    /// The share of free space on the fullest replica of a set, in percent of this brick's size.
+    pub(super) fn free_percent(&mut self, set: SetId) -> Result<u64, Errno> {
+        let of_others = self.set(set)?.least_free_of_others();
+        let Space { total_bytes, available_bytes, .. } = self.figures(set)?.space;
+        Ok(percent_of(available_bytes.min(of_others), total_bytes))
+    }
+
+    /// Refuses what needs room where less than the reserve would be left.
+    pub(super) fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
+        let reserve_percent = self.reserve_percent;
+        let figures = self.figures(set)?;
         if !figures.takes(bytes, reserve_percent) {
             return Err(Errno::ENOSPC);
         }

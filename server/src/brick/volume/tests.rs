@@ -65,6 +65,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         }),
         tell: Arc::new(|_: NodeId, _: MemberMessage| {}),
         manager: Arc::new(move |ask: SetAsk| asked.lock().unwrap().push(ask)),
+        resize: Arc::new(|_, _| false),
         notes: notes.to_owned(),
     }
 }

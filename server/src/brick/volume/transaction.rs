@@ -12,6 +12,7 @@
 //! which serves the same end: no circle of waits. An object or a directory that is held later on is never
 //! waited for with anything in hand.
 
+use super::elastic::arrival;
 use super::peer::Context;
 use super::{PeerCall, PeerReply, State, Volume};
 use crate::brick::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
@@ -182,7 +183,8 @@ impl<S: BrickStore> Volume<S> {
         let participants = {
             let mut state = self.lock();
             let Ok(engine) = state.set(set) else { return };
-            let Some(committed) = engine.committed.get_mut(&tx) else { return };
+            let is_withheld = engine.transit.withheld.contains_key(&tx);
+            let Some(committed) = engine.committed.get_mut(&tx).filter(|_| !is_withheld) else { return };
             // One at a time: an order that comes late must not be carried out over what came later.
             if committed.stage != Stage::Finishing || std::mem::replace(&mut committed.is_busy, true) {
                 return;
@@ -327,11 +329,22 @@ impl<S: BrickStore> SetEngine<S> {
     ) -> Result<(), Errno> {
         if is_committed {
             self.hold_lost_parts(context, tx, items)?;
+        } else if self.is_final(tx) {
+            return self.release_part(context, tx);
         }
         if is_committed || !self.held.call_off(tx) {
             return self.decide_part(context, tx, is_committed, items);
         }
         self.undo_called_off(context)
+    }
+
+    /// Whether a transaction that is done here stays done, although its coordinator does not know it: a handover, after
+    /// which the object may have been written, or anything that a set decided before it was removed.
+    fn is_final(&self, tx: &TxId) -> bool {
+        self.held.get(tx).filter(|holding| holding.is_finished).is_some_and(|holding| {
+            holding.items.iter().any(|item| matches!(item, Item::Handover { .. }))
+                || self.transit.map.as_ref().is_some_and(|map| map.is_retired(holding.coordinator))
+        })
     }
 
     /// A coordinator that lost power tells them off in any order, and each gives back what the one before it had made: the
@@ -352,6 +365,7 @@ impl<S: BrickStore> SetEngine<S> {
         };
         if !is_committed && parts == 0 {
             self.held.release(tx);
+            arrival::note_decided(self, &items, false);
             return Ok(());
         }
         if self.in_doubt && parts == 0 {
@@ -373,7 +387,8 @@ impl<S: BrickStore> SetEngine<S> {
             }
         }
         tracing::debug!(set = %self.id, %tx, is_committed, ?items, "a transaction is decided");
-        let mut steps = Vec::new();
+        let mut steps = if is_committed { arrival::steps_to_finish(self, &items)? } else { Vec::new() };
+        let handovers: Vec<Item> = items.iter().filter(|item| matches!(item, Item::Handover { .. })).cloned().collect();
         if !late.is_empty() {
             steps.push(Step::Release { tx: *tx, parts: 0, parked: late });
         }
@@ -382,6 +397,7 @@ impl<S: BrickStore> SetEngine<S> {
         self.name_changes += 1;
         let effect = self.commit(None, context.now, steps, Default::default())?;
         self.note_touches(&effect, false);
+        arrival::note_decided(self, &handovers, is_committed);
         match coordinator {
             Some(_) if is_parked => self.held.finish(tx),
             _ => drop(self.held.release(tx)),
@@ -460,7 +476,7 @@ impl<S: BrickStore> SetEngine<S> {
                 let is_dir = i32::from(self.store.meta(&Gfid(*gfid))?.kind == Kind::Directory);
                 changes.extend([(from.parent(), -is_dir), (to.parent(), is_dir)]);
             }
-            Item::Move { .. } => {}
+            Item::Move { .. } | Item::Handover { .. } => {}
             Item::Close { gfid } => {
                 let gfid = Gfid(*gfid);
                 let is_home = self.store.has_dir(&gfid)? && self.store.meta(&gfid)?.home == self.id;
@@ -498,7 +514,7 @@ impl<S: BrickStore> SetEngine<S> {
     /// Whether something else is where an item would give back what it took.
     fn is_taken(&mut self, item: &Item) -> Result<bool, Errno> {
         let (own, place) = match item {
-            Item::Name { old: Old::Absent, .. } => return Ok(false),
+            Item::Name { old: Old::Absent, .. } | Item::Handover { .. } => return Ok(false),
             Item::Name { old, new, place } => {
                 let own = if let Old::Native(gfid, _) = old { Some(*gfid) } else { None };
                 let is_later = |claim| Some(claim) != *new && *old != Old::Claim(claim);

@@ -96,10 +96,10 @@ impl Answering {
             return self.send(encode(number, Err(Errno::EPROTO))).await;
         };
         let (host, sender) = (self.host.clone(), self.sender.clone());
-        if let PeerCall::Barrier = call {
+        if call.is_slow() {
             // It sleeps on the disk, and this thread serves files.
             tokio::task::spawn_blocking(move || {
-                let reply = block_on(host.serve_peer(volume, set, PeerCall::Barrier));
+                let reply = block_on(host.serve_peer(volume, set, call));
                 sender.blocking_send(encode(number, reply)).ok();
             });
             return;

@@ -47,6 +47,7 @@ impl ModelStore {
             Step::DeleteOrphan { gfid } => self.delete_orphan(&Gfid(*gfid)),
             Step::TouchFrom { gfid, set, touch, subdirs } => self.touch_from(&Gfid(*gfid), *set, *touch, *subdirs),
             Step::Note(_) => Ok(()),
+            Step::Handover(step) => self.apply_handover(step, at),
         }
     }
 
@@ -98,7 +99,7 @@ impl ModelStore {
     }
 
     /// The committing call of a new name of a file: a hard link of its handle.
-    fn link_handle(&mut self, place: &Place, gfid: Gfid) -> Result<(), Errno> {
+    pub(super) fn link_handle(&mut self, place: &Place, gfid: Gfid) -> Result<(), Errno> {
         self.dir(&place.parent())?;
         let spot = spot(place);
         let link = |store: &mut ModelStore| {

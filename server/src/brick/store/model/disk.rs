@@ -36,6 +36,8 @@ pub struct Fs {
     /// In `tmp`: the next handles of directories that are being moved.
     pub next_handles: BTreeMap<Gfid, Spot>,
     pub orphans: BTreeSet<Gfid>,
+    /// The contents of files that have any.
+    pub data: BTreeMap<Gfid, Vec<u8>>,
     pub claims: BTreeMap<Spot, Claim>,
     pub pending: BTreeMap<(TxId, u16), (SetId, Vec<Item>, Position)>,
     /// Transactions whose first pending part has the mark that all is done.

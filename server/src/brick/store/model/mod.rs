@@ -8,11 +8,13 @@
 mod apply;
 mod calls;
 pub mod disk;
+mod handover;
 mod redo;
 mod transactions;
 
 use super::{BrickStore, DEPTH_MAX, PendingPart, Space, TouchedAt};
 use crate::brick::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
+use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{HAS_DEFAULT_ACL, Meta};
 use crate::brick::replica::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
@@ -29,6 +31,8 @@ pub const LIMBO: Gfid = Gfid([0xff; 16]);
 pub struct ModelStore {
     pub set: SetId,
     pub damage: Vec<String>,
+    /// The disk lost power before this process opened it.
+    pub lost_power: bool,
     device: u64,
     disks: SharedDisks,
     process: Arc<Process>,
@@ -48,7 +52,17 @@ impl ModelStore {
         };
         let dirs = keeps_dirs.then(BTreeSet::new);
         let (parked_links, parked_dirs) = (BTreeMap::new(), BTreeSet::new());
-        let mut store = ModelStore { set, damage: Vec::new(), device, disks, process, dirs, parked_links, parked_dirs };
+        let mut store = ModelStore {
+            set,
+            damage: Vec::new(),
+            lost_power: false,
+            device,
+            disks,
+            process,
+            dirs,
+            parked_links,
+            parked_dirs,
+        };
         for gfid in parked {
             if store.fs(|fs| fs.inodes.get(&gfid).is_some_and(|inode| inode.meta.kind != Kind::Directory)) {
                 *store.parked_links.entry(gfid).or_insert(0) += 1;
@@ -342,6 +356,22 @@ impl BrickStore for ModelStore {
 
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno> {
         self.take_touch(gfid, set, touch, subdirs)
+    }
+
+    fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
+        self.read_image(gfid)
+    }
+
+    fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
+        Ok(self.piece_reader(*gfid))
+    }
+
+    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        self.write_bytes(*gfid, offset, data)
+    }
+
+    fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        Ok(self.fs(|fs| fs.claims.keys().filter(|spot| spot.0 == *dir).map(|spot| spot.1.clone()).collect()))
     }
 
     fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {

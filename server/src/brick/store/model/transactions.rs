@@ -96,6 +96,7 @@ impl ModelStore {
             Item::Move { gfid, from, to } => self.move_name(Gfid(*gfid), from, to, None, how.at),
             Item::Close { gfid } if how.is_parked => self.park_dir(how, index, Gfid(*gfid)),
             Item::Close { gfid } => self.remove_dir(Gfid(*gfid)),
+            Item::Handover { .. } => Ok(()),
         }
     }
 
@@ -196,7 +197,7 @@ impl ModelStore {
             Item::Move { gfid, from, to } if self.bears(&Gfid(*gfid), &to.parent(), &to.name)? => {
                 self.move_name(Gfid(*gfid), to, from, None, how.at)
             }
-            Item::Move { .. } => Ok(()),
+            Item::Move { .. } | Item::Handover { .. } => Ok(()),
             Item::Close { gfid } => {
                 let Some((parent, name)) = self.dir_place(&Gfid(*gfid))? else { return Ok(()) };
                 if parent != LIMBO {

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::format::DOT_DIR;
+use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::replica::overwrites::Overwriting;
 use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
@@ -244,6 +245,26 @@ impl BrickStore for PosixStore {
 
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno> {
         self.take_touch(gfid, set, touch, subdirs)
+    }
+
+    fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
+        self.read_image(gfid)
+    }
+
+    fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
+        self.piece_reader(gfid)
+    }
+
+    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        self.write_data(gfid, offset, data)
+    }
+
+    fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        match open_dir(self.claims.as_fd(), dir.hex().as_bytes()) {
+            Ok(claims) => self.own_names(claims.as_fd()),
+            Err(Errno::ENOENT) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
     }
 
     fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {

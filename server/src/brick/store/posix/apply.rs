@@ -41,13 +41,19 @@ impl PosixStore {
     pub(super) fn apply_step(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
         match step {
             Step::Make { place, object } => self.make(place, object, at),
-            Step::Copy { place, copy } => self.make_copy(place, copy, at),
+            Step::Copy { place, copy } => {
+                self.keeping_mtimes(&[place.parent()], |store| store.make_copy(place, copy, at))
+            }
             Step::Link { gfid, place } => self.link(Gfid(*gfid), place, at),
             Step::Unlink { gfid, place, rest } => self.unlink(Gfid(*gfid), place, *rest, at),
             Step::RemoveDir { gfid } => self.remove_dir(Gfid(*gfid)),
             Step::Move { gfid, from, to, replaced } => self.move_name(Gfid(*gfid), from, to, *replaced, at),
             Step::Exchange { first, from, second, to } => self.exchange((Gfid(*first), from), (Gfid(*second), to), at),
-            Step::Follow { gfid, to, position } => self.follow(Gfid(*gfid), to, *position),
+            Step::Follow { gfid, to, position } => {
+                let from = self.dir_place(&Gfid(*gfid))?.map(|(parent, _)| parent);
+                let parents: Vec<Gfid> = from.into_iter().chain([to.parent()]).collect();
+                self.keeping_mtimes(&parents, |store| store.follow(Gfid(*gfid), to, *position))
+            }
             Step::Inherit { copy } => self.inherit(copy),
             Step::TouchDir { gfid, subdirs } => self.touch_dir(Gfid(*gfid), at, *subdirs),
             Step::SetAttr { .. } => self.set_attr(step, at),
@@ -64,6 +70,7 @@ impl PosixStore {
             Step::DeleteOrphan { gfid } => self.delete_orphan(&Gfid(*gfid)),
             Step::TouchFrom { gfid, set, touch, subdirs } => self.take_touch(&Gfid(*gfid), *set, *touch, *subdirs),
             Step::Note(_) => Ok(()),
+            Step::Handover(step) => self.apply_handover(step, at),
         }
     }
 

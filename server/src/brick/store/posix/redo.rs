@@ -31,7 +31,11 @@ impl PosixStore {
         }
         let is_cut = match effect.steps.iter().find_map(Step::changed_object) {
             Some(gfid) => self.is_before(&gfid, &at)?,
-            None => false,
+            // A file that is made on another set than its name's has the record of its transaction before it.
+            None => match &effect.steps[..] {
+                [Step::Commit { .. }, Step::Make { object, .. }, ..] => !self.is_made(&Gfid(object.gfid), &at)?,
+                _ => false,
+            },
         };
         if self.is_past(effect)? {
             return Ok(false);
@@ -64,6 +68,9 @@ impl PosixStore {
                 // A copy: its home has removed the directory, whatever became of the rest.
                 Step::RemoveDir { gfid } if self.is_empty_copy(&Gfid(*gfid))? => self.apply_step(step, &at)?,
                 Step::RemoveDir { gfid } if !is_cut && !self.has_dir(&Gfid(*gfid))? => self.forget_dir(&Gfid(*gfid))?,
+                Step::Handover(handover) if !handover.is_redone() => stands = false,
+                // After a loss of power the log may be older than the brick. The transaction's records say what is left.
+                Step::Handover(_) if !self.lost_power => self.apply_step(step, &at)?,
                 _ if is_cut => self.apply_step(step, &at)?,
                 _ => {}
             }

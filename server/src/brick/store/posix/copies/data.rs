@@ -144,7 +144,7 @@ fn keep_capability(file: &OwnedFd) -> Result<Option<Vec<u8>>, Errno> {
     Ok(capability)
 }
 
-fn write_all(file: &OwnedFd, mut offset: u64, mut bytes: &[u8]) -> Result<(), Errno> {
+pub(super) fn write_all(file: &OwnedFd, mut offset: u64, mut bytes: &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match rustix::io::pwrite(file, bytes, offset) {
             Ok(0) => return Err(Errno::EIO),

@@ -23,6 +23,7 @@ mod aside;
 mod data;
 mod digest;
 mod entry;
+mod handover;
 pub mod look;
 mod object;
 mod place;

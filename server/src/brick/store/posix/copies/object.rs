@@ -156,7 +156,7 @@ impl PosixStore {
         Ok(ObjectContent { object, tx })
     }
 
-    fn read_object(&mut self, gfid: &Gfid) -> Result<Option<ObjectState>, Errno> {
+    pub(super) fn read_object(&mut self, gfid: &Gfid) -> Result<Option<ObjectState>, Errno> {
         let Some((meta, at)) = self.record_here(gfid)? else { return Ok(None) };
         let stat = lstat(&at.path)?;
         let target = match meta.kind {
@@ -265,7 +265,7 @@ impl PosixStore {
 
     /// Owner and size first: a change of them drops capabilities, that of the owner setuid too. An access ACL and the permissions of the group are
     /// one thing to the kernel, so the permissions come behind it. Times last.
-    fn settle_attributes(&mut self, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
+    pub(super) fn settle_attributes(&mut self, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
         let gfid = &meta.gfid;
         let at = self.reach(gfid)?.ok_or(Errno::EIO)?;
         let path = &at.path[..];

@@ -75,7 +75,7 @@ impl History {
                     rest = Some(self.rest(rng, brick, &Gfid(*gfid)));
                     touches.push(self.touch(brick, place.parent, 0));
                 }
-                Item::Name { .. } => {}
+                Item::Name { .. } | Item::Handover { .. } => {}
                 Item::Drop { gfid, place } => {
                     rest = Some(self.rest(rng, brick, &Gfid(*gfid)));
                     touches.push(self.touch(brick, place.parent, 0));
@@ -113,7 +113,7 @@ impl History {
                 let is_here = brick.store.has_dir(&place.parent()).unwrap();
                 is_here && brick.store.entry(&place.parent(), &place.name).unwrap().is_none()
             }
-            Item::Close { .. } => true,
+            Item::Close { .. } | Item::Handover { .. } => true,
         }) && !items.iter().any(|item| matches!(item, Item::Move { .. }))
     }
 

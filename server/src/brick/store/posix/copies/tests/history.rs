@@ -97,7 +97,7 @@ impl History {
     pub(super) fn is_held(&self, gfid: &Gfid) -> bool {
         let holds = |item: &Item| match item {
             Item::Name { old: Old::Native(held, _), .. } => *held == gfid.0,
-            Item::Name { .. } => false,
+            Item::Name { .. } | Item::Handover { .. } => false,
             Item::Drop { gfid: held, .. } | Item::Move { gfid: held, .. } | Item::Close { gfid: held } => {
                 *held == gfid.0
             }
@@ -110,6 +110,7 @@ impl History {
             Item::Name { place: held, .. } | Item::Drop { place: held, .. } => held == place,
             Item::Move { from, to, .. } => from == place || to == place,
             Item::Close { gfid } => *gfid == place.parent,
+            Item::Handover { .. } => false,
         };
         self.held.iter().any(|held| held.items.iter().any(holds))
     }
@@ -276,6 +277,7 @@ impl History {
             Item::Name { place, .. } | Item::Drop { place, .. } => place.parent == dir.0,
             Item::Move { from, to, .. } => from.parent == dir.0 || to.parent == dir.0,
             Item::Close { gfid } => *gfid == dir.0,
+            Item::Handover { .. } => false,
         };
         names.into_iter().all(|name| self.native(brick, &Place { parent: dir.0, name }).is_none())
             && !self.held.iter().any(|held| held.items.iter().any(is_used))

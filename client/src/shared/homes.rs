@@ -1,0 +1,111 @@
+//! Follows objects that a rebalance or a remove-brick has given another home.
+//!
+//! The client learns of a move from the reply to a call, or from the new home itself if it has the file open. Opens and
+//! locks then go to the session of the new home, as they do after a failover (`moves`). Calls that change the object stay
+//! where they were sent: the old home either has their result or sends them on, so none of them runs twice.
+
+use super::moves::greet_anew;
+use super::{Shared, State};
+use crate::opens::OpenEffect;
+use crate::pending::PendingCall;
+use crate::told::Told;
+use brickfs_common::fop::{FopReply, ObjectRef};
+use brickfs_common::ids::{Gfid, SetId};
+use std::collections::BTreeSet;
+use std::sync::MutexGuard;
+
+/// With this many homes remembered, those of files that are not open are forgotten.
+const HOMES_MAX: usize = 1 << 18;
+
+/// Takes note of new homes in all sessions of a client. Locks come along only with `is_awaited`, or within one node.
+/// Otherwise the new home has stopped waiting for this client, and may have granted them to others.
+pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_awaited: bool) {
+    let mut states: Vec<MutexGuard<'_, State>> = all.iter().map(|shared| shared.lock()).collect();
+    let mut concerned = BTreeSet::new();
+    for object in objects.iter().filter(|object| told.place(object.home).epoch != 0) {
+        if told.set_home(*object) > HOMES_MAX {
+            told.keep_homes(|gfid| *gfid == object.gfid || states.iter().any(|state| state.opens.is_open(gfid)));
+        }
+        let to = told.lead(object.home).place;
+        for from in 0..states.len() {
+            let is_in_place = from == to && states[from].opens.home_of(&object.gfid) == Some(object.home);
+            if !is_in_place && states[from].opens.is_open(&object.gfid) {
+                carry_over(&mut states, (from, to), *object, is_awaited || from == to);
+                concerned.extend([from, to]);
+            }
+        }
+        if is_awaited {
+            states[to].opens.acknowledge(*object);
+            concerned.insert(to);
+        }
+    }
+    if is_awaited {
+        // The reply that opened the file at its old home may still be on its way. It must not be believed.
+        concerned.extend((0..states.len()).filter(|place| states[*place].pending.may_open()));
+    }
+    greet_anew(all, states, concerned);
+}
+
+fn carry_over(states: &mut [MutexGuard<'_, State>], (from, to): (usize, usize), object: ObjectRef, keeps_locks: bool) {
+    let source = &mut *states[from];
+    let calls = source.pending.take_unchanging_on(&object.gfid);
+    calls.iter().filter_map(|pending| pending.lock.as_ref()).for_each(|call| source.locks.leaves(call));
+    let (count, locks) = (source.opens.take(&object.gfid), source.locks.take_file(&object.gfid));
+    let target = &mut *states[to];
+    target.opens.add(object, count);
+    match locks {
+        Some((_, held)) if keeps_locks => target.locks.add((object, held)),
+        Some(_) => target.expired.push(object),
+        None => {}
+    }
+    for mut pending in calls {
+        pending.set_home(object.home);
+        pending.call.set = object.home.0.into();
+        target.add_call(pending);
+    }
+}
+
+impl Shared {
+    /// A reply has named new homes for the objects of its call. The call names them so from now on.
+    pub(super) fn follow_objects(&self, reply: &FopReply) {
+        let moved: Vec<ObjectRef> = {
+            let mut state = self.lock();
+            let is_to_greet = state.is_to_greet;
+            let Some(pending) = state.pending.get_mut(reply.request).filter(|_| !is_to_greet) else { return };
+            let gfids = [&pending.call.gfid, &pending.call.gfid2].map(|gfid| Gfid::from_slice(gfid));
+            let moved = |(gfid, home): (Option<Gfid>, Option<SetId>)| Some(ObjectRef { gfid: gfid?, home: home? });
+            gfids.into_iter().zip(reply.homes).filter_map(moved).collect()
+        };
+        self.siblings().iter().for_each(|siblings| siblings.relocate(&moved, false));
+        let mut state = self.lock();
+        // Otherwise the call is sent here again as it was, and answered in the same way.
+        let is_sent_on = !state.is_to_greet && reply.go_to.is_some_and(|set| self.told.place(set).epoch != 0);
+        if let Some(pending) = state.pending.get_mut(reply.request).filter(|_| is_sent_on) {
+            reply.homes[0].into_iter().for_each(|home| pending.set_home(home));
+            reply.homes[1].into_iter().for_each(|home| pending.call.home2 = home.0.into());
+        }
+    }
+
+    /// A call has been answered. If it opened a file, later calls have to find the session that counts the open.
+    pub(super) fn note_opened(&self, pending: &PendingCall, reply: &FopReply) {
+        let Some(attr) = reply.attr.as_ref().filter(|_| reply.result.is_ok()) else { return };
+        let object = ObjectRef { gfid: attr.gfid, home: attr.home };
+        let counted_at = match pending.open_effect {
+            OpenEffect::Opens(named) => named.home,
+            OpenEffect::Makes => attr.home,
+            OpenEffect::MayOpen if reply.opened => attr.home,
+            OpenEffect::MayOpen | OpenEffect::None | OpenEffect::Releases(_) => return,
+        };
+        let placed = self.told.place(object.home);
+        // The first generation has no moves.
+        if placed.generation <= 1 || placed.stand_in.is_some() {
+            return;
+        }
+        // A result that was kept at the old home has counted the open there.
+        let is_astray = counted_at != object.home || placed.lead.place != self.place;
+        let is_redirected = pending.hops > 0 && matches!(pending.open_effect, OpenEffect::Opens(_));
+        if is_astray || self.told.home(&object.gfid).map_or(is_redirected, |home| home != object.home) {
+            self.siblings().iter().for_each(|siblings| siblings.relocate(&[object], false));
+        }
+    }
+}

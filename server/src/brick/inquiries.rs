@@ -1,0 +1,40 @@
+//! The questions that add-brick, rebalance and remove-brick put to all sets of a started volume. They can be asked on
+//! any node, block until the answers are in, and change nothing. An error names the set that did not answer.
+
+use crate::brick::host::Host;
+use crate::brick::store::posix::PosixStore;
+use crate::brick::volume::Volume;
+use crate::brick::volume::elastic::inquiry::{self, Answered};
+use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{SetId, VolumeId};
+use brickfs_common::layout::generation::Layout;
+use futures::executor::block_on;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl Host {
+    fn started(&self, id: VolumeId) -> Answered<Arc<Volume<PosixStore>>> {
+        self.volume(id).ok_or((SetId(0), Errno::EHOSTDOWN))
+    }
+
+    /// The space and the mounts of every set.
+    pub fn set_facts(&self, id: VolumeId) -> Answered<BTreeMap<SetId, SetFacts>> {
+        block_on(inquiry::facts(&*self.started(id)?))
+    }
+
+    /// What every set would move under a layout: all that it has if it is `leaving`, and nothing if others are.
+    pub fn survey(
+        &self,
+        id: VolumeId,
+        layout: &Layout,
+        leaving: &BTreeSet<SetId>,
+    ) -> Answered<BTreeMap<SetId, Survey>> {
+        block_on(inquiry::survey(&*self.started(id)?, layout, leaving))
+    }
+
+    /// How many names the other sets know to lead to the `lost` ones, and the first of them.
+    pub fn names_on(&self, id: VolumeId, lost: &BTreeSet<SetId>) -> Answered<(u64, Vec<Skipped>)> {
+        block_on(inquiry::names_on(&*self.started(id)?, lost))
+    }
+}

@@ -1,0 +1,200 @@
+//! The objects of one set that are in transit to or from another set, and what that forbids. Does no I/O.
+//!
+//! ```text
+//! source:       watched ──▶ sealed ──▶ committed ──▶ (departed)
+//!               changes     calls      nobody may learn of the
+//!               are noted   wait       commit until it is flushed
+//!
+//! destination:  receiving ──▶ (held) ──▶ awaiting its holders ──▶ (in use)
+//! ```
+
+use crate::brick::effect::{Effect, Place, Step};
+use crate::brick::replica::keys::keys_of;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
+use brickfs_common::layout::slots::compute_slot;
+use brickfs_common::name::Name;
+use brickfs_common::replicate::key::{Key, TO_END};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The unit in which changes of a watched file are noted and copied again.
+pub const BLOCK_BYTES: u64 = 64 << 10;
+/// Most changed blocks that are noted for one file. Beyond it the whole file is copied again.
+const BLOCKS_MAX: usize = 1 << 20;
+
+/// The data of a file that changed since it was last copied.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub struct Dirty {
+    /// Everything from this offset on.
+    pub from: Option<u64>,
+    /// Numbers of blocks.
+    pub blocks: BTreeSet<u64>,
+}
+
+impl Dirty {
+    fn note(&mut self, start: u64, end: u64) {
+        let is_full = self.blocks.len() >= BLOCKS_MAX;
+        if end == TO_END || is_full {
+            let start = if is_full { 0 } else { start };
+            self.from = Some(self.from.map_or(start, |from| from.min(start)));
+        } else {
+            self.blocks.extend(start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES));
+        }
+    }
+
+    /// The changed ranges below `from` and below `size`, with neighbours joined.
+    pub fn ranges(&self, size: u64) -> Vec<(u64, u64)> {
+        let limit = self.from.map_or(size, |from| from.min(size));
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        for start in self.blocks.iter().map(|block| block * BLOCK_BYTES).take_while(|start| *start < limit) {
+            let end = (start + BLOCK_BYTES).min(limit);
+            match ranges.last_mut() {
+                Some(last) if last.1 == start => last.1 = end,
+                _ => ranges.push((start, end)),
+            }
+        }
+        ranges
+    }
+
+    /// How many bytes of a file of this size have to be copied at most.
+    pub fn bytes(&self, size: u64) -> u64 {
+        let tail = self.from.map_or(0, |from| size.saturating_sub(from));
+        (self.blocks.len() as u64 * BLOCK_BYTES).saturating_add(tail).min(size)
+    }
+}
+
+/// An object that is leaving.
+pub struct Leaving {
+    /// Its handover.
+    pub tx: TxId,
+    /// Calls and changes wait.
+    pub is_sealed: bool,
+    /// What has to be copied again.
+    pub dirty: Dirty,
+}
+
+/// Why the commit of a handover is not made known yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Withheld {
+    /// It is being flushed, and nobody has learned of it.
+    Flushing,
+    /// It was found on the brick. Others may have acted on it, and it may not be on the disk.
+    Recovered,
+}
+
+/// See the file's head. Every table is limited by the number of transactions that a set can take part in.
+#[derive(Default)]
+pub struct Transit {
+    /// The volume's map, once the volume has been resized.
+    pub map: Option<Arc<VolumeMap>>,
+    /// Objects that are leaving.
+    pub leaving: BTreeMap<Gfid, Leaving>,
+    /// Commits whose objects have not departed.
+    pub withheld: BTreeMap<TxId, Withheld>,
+    /// Files that are being received, with the latest round of copying. Data of an earlier round is refused.
+    pub receiving: BTreeMap<Gfid, u32>,
+    /// Files that have arrived, with the clients that have them open and have not announced that here.
+    pub awaited: BTreeMap<Gfid, BTreeSet<ClientId>>,
+    /// Clients have to be told of `awaited`.
+    pub has_news: bool,
+    /// Staged files of aborted handovers may be left.
+    pub has_garbage: bool,
+    /// Directories that have got an entry, whose cached listings are out of date.
+    pub grown: BTreeSet<Gfid>,
+}
+
+impl Transit {
+    /// Whether calls on an object have to wait.
+    pub fn is_sealed(&self, gfid: &Gfid) -> bool {
+        self.leaving.get(gfid).is_some_and(|leaving| leaving.is_sealed) || self.awaited.contains_key(gfid)
+    }
+
+    /// Whether the object may be in use at its new home already.
+    pub fn may_have_left(&self, gfid: &Gfid) -> bool {
+        self.leaving.get(gfid).is_some_and(|leaving| self.withheld.get(&leaving.tx) == Some(&Withheld::Recovered))
+    }
+
+    /// Whether name operations have to wait for a layout change.
+    pub fn is_frozen(&self) -> bool {
+        self.map.as_ref().is_some_and(|map| map.is_frozen())
+    }
+
+    /// Whether an object may have another home than it once had.
+    pub fn has_moves(&self) -> bool {
+        self.map.as_ref().is_some_and(|map| map.has_moves())
+    }
+
+    /// Whether `set` must not change the root directory's attributes, which are or are becoming another set's.
+    pub fn is_root_closed(&self, set: SetId) -> bool {
+        self.map.as_ref().is_some_and(|map| {
+            map.root_home != set || map.is_frozen() && map.layout_change().is_some_and(|it| it.root_home != set)
+        })
+    }
+
+    /// EHOSTDOWN unless `set` is the dentry set of the name. The caller has used an older or a newer layout.
+    pub fn check_owner(&self, set: SetId, place: &Place) -> Result<(), Errno> {
+        let Some(map) = &self.map else { return Ok(()) };
+        let slot = compute_slot(&place.parent(), &Name::new(place.name.clone())?);
+        if map.layout.set_of_slot(slot) == set { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    }
+
+    /// Sees every effect of `set` before it is logged. Refuses a change of a sealed object with EHOSTDOWN, and notes
+    /// the data that it changes in watched files.
+    pub fn admit(&mut self, set: SetId, effect: &Effect) -> Result<(), Errno> {
+        if self.map.is_none() || effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
+            return Ok(());
+        }
+        let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } if *gfid == Gfid::ROOT.0);
+        if effect.steps.iter().any(changes_root) && self.is_root_closed(set) {
+            return Err(Errno::EHOSTDOWN);
+        }
+        if self.leaving.is_empty() && self.awaited.is_empty() {
+            return Ok(());
+        }
+        for key in keys_of(effect) {
+            let (Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. }) = key else { continue };
+            if self.is_sealed(&gfid) {
+                return Err(Errno::EHOSTDOWN);
+            }
+            if let (Key::Data { start, end, .. }, Some(leaving)) = (key, self.leaving.get_mut(&gfid)) {
+                leaving.dirty.note(start, end);
+            }
+        }
+        Ok(())
+    }
+
+    /// A client has announced a file here, or its lease has ended.
+    pub fn stop_awaiting(&mut self, gfid: &Gfid, client: &ClientId) {
+        if self.awaited.get_mut(gfid).is_some_and(|clients| clients.remove(client) && clients.is_empty()) {
+            self.awaited.remove(gfid);
+        }
+    }
+
+    /// The holders of a file that has arrived have to announce it before it is used.
+    pub fn await_holders(&mut self, gfid: Gfid, holders: &[ClientId]) {
+        if !holders.is_empty() {
+            self.awaited.insert(gfid, holders.iter().copied().collect());
+            self.has_news = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_blocks_are_joined_and_end_where_the_file_was_truncated() {
+        let mut dirty = Dirty::default();
+        dirty.note(1, 2);
+        dirty.note(BLOCK_BYTES + 5, BLOCK_BYTES + 6);
+        dirty.note(4 * BLOCK_BYTES - 1, 4 * BLOCK_BYTES + 1);
+        assert_eq!(dirty.ranges(u64::MAX), [(0, 2 * BLOCK_BYTES), (3 * BLOCK_BYTES, 5 * BLOCK_BYTES)]);
+        dirty.note(3 * BLOCK_BYTES + 7, TO_END);
+        dirty.note(9 * BLOCK_BYTES, TO_END);
+        assert_eq!(dirty.ranges(u64::MAX), [(0, 2 * BLOCK_BYTES), (3 * BLOCK_BYTES, 3 * BLOCK_BYTES + 7)]);
+        assert_eq!(dirty.ranges(10), [(0, 10)]);
+    }
+}

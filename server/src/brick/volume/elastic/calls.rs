@@ -1,0 +1,120 @@
+//! What sets ask each other when a volume is resized. It travels as postcard, so the order of variants and fields is the
+//! format. A set that is asked never asks a third one.
+
+use super::{Site, arrival, inquiry, locate, overflow, owner, steps, sweep};
+use crate::brick::effect::{Item, Old, Place};
+use crate::brick::handover::{Image, Piece};
+use crate::brick::meta::Position;
+use crate::brick::store::BrickStore;
+use brickfs_common::attr::Kind;
+use brickfs_common::cluster::elastic::{SetFacts, Survey};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
+use brickfs_common::layout::generation::Layout;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+pub use super::walk::Cursor;
+
+/// A question or an order.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Call {
+    /// What the set has under a name that it may not own any more.
+    Former { place: Place },
+    /// The set's space and its node's mounts. `full` is a set that is sending its new files elsewhere.
+    Facts { full: Option<SetId> },
+    /// Whether the set is the home of an object that `client` is looking for.
+    Locate { gfid: Gfid, client: Option<ClientId> },
+    /// Starts receiving a file of `bytes` allocated bytes.
+    Stage { tx: TxId, from: SetId, gfid: Gfid, kind: Kind, target: Vec<u8>, bytes: u64 },
+    /// Changes the data of a staged file.
+    Edit { tx: TxId, gfid: Gfid, round: u32, edit: Edit },
+    /// Prepares a handover. The destination gets the object's image with it.
+    Hold { tx: TxId, from: SetId, items: Vec<Item>, image: Option<Image> },
+    /// Whether the set has prepared a handover.
+    Holds { tx: TxId },
+    /// Takes over the root directory's attributes during the freeze of `step`.
+    TakeRoot { step: u64, image: Image },
+    /// As `PeerCall::Follow`, unless the directory has left `home` since.
+    Follow { home: SetId, dir: Gfid, to: Place, position: Position },
+    /// What the set has of a directory whose home was lost.
+    Remains { dir: Gfid },
+    /// A page of what would move under a layout.
+    Survey { from: Cursor, layout: Layout, is_leaving: bool },
+    /// A page of the names that lead to these sets.
+    NamesOn { after: Option<Gfid>, sets: BTreeSet<SetId> },
+}
+
+/// A change of a staged file's data.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Edit {
+    /// Sets the size.
+    Truncate(u64),
+    /// Writes to a range that has no data yet.
+    Fill(Piece),
+    /// Replaces a range, holes included.
+    Replace(Piece),
+}
+
+/// Where an object is, as one set sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Presence {
+    /// The set is not its home, and has no part of it.
+    Absent,
+    /// The set is its home.
+    Home,
+    /// It is being handed over, or the client has to announce it first.
+    InTransit,
+    /// The set has a copy of the directory under a name.
+    Copy,
+}
+
+/// The answer to a `Call`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    /// Done.
+    Done,
+    /// Something else is using the object or its name.
+    Busy,
+    /// To `Former`.
+    Name(Old),
+    /// To `Facts`.
+    Facts(SetFacts),
+    /// To `Locate` and `Remains`.
+    Presence(Presence),
+    /// To `Hold`: what the names were, whether anything is held, and the set's life.
+    Held { olds: Vec<Old>, is_held: bool, life: u64 },
+    /// To `Holds`.
+    Holds(bool),
+    /// To `Survey`, with where the next page starts.
+    Survey(Survey, Option<Cursor>),
+    /// To `NamesOn`: how many there are, the paths of the first ones, and where the next page starts.
+    Names { count: u64, paths: Vec<String>, next: Option<Gfid> },
+}
+
+impl Call {
+    /// Whether the answer takes a walk over the brick, which must not run on the thread that serves clients.
+    pub fn is_slow(&self) -> bool {
+        matches!(self, Call::Survey { .. } | Call::NamesOn { .. })
+    }
+}
+
+/// Answers a call to a set that is led here.
+pub fn serve<S: BrickStore>(site: Site<'_, S>, call: &Call) -> Result<Reply, Errno> {
+    match call {
+        Call::Former { place } => owner::answer_former(site, place),
+        Call::Facts { full } => overflow::answer_facts(site, *full).map(Reply::Facts),
+        Call::Locate { gfid, client } => locate::answer(site, gfid, *client).map(Reply::Presence),
+        Call::Stage { tx, from, gfid, kind, target, bytes } => {
+            arrival::stage(site, (*tx, *from), (*gfid, *kind), target, *bytes)
+        }
+        Call::Edit { tx, gfid, round, edit } => arrival::edit(site, (*tx, *gfid), *round, edit),
+        Call::Hold { tx, from, items, image } => arrival::hold(site, (*tx, *from), items, image.as_ref()),
+        Call::Holds { tx } => site.with(|engine, _| Ok(Reply::Holds(engine.held.get(tx).is_some()))),
+        Call::TakeRoot { step, image } => steps::take_root(site, *step, image),
+        Call::Follow { home, dir, to, position } => arrival::follow(site, *home, (*dir, to), *position),
+        Call::Remains { dir } => sweep::answer_remains(site, dir).map(Reply::Presence),
+        Call::Survey { from, layout, is_leaving } => inquiry::survey_page(site, *from, layout, *is_leaving),
+        Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
+    }
+}

@@ -1,0 +1,33 @@
+//! Answers in place of a set that remove-brick has removed: it has nothing, and has done all that it was asked to.
+
+use crate::brick::effect::Item;
+use crate::brick::volume::peer_call::TxState;
+use crate::brick::volume::{PeerCall, PeerReply};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+
+/// The answer of a retired set.
+pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Errno> {
+    // Directories of a set that was given up get new homes during the layout change. Until then they are not gone.
+    let is_repairing = map.is_after_loss() && map.layout_change().is_some();
+    match call {
+        PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Describe { .. } if is_repairing => {
+            Err(Errno::EHOSTDOWN)
+        }
+        PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Confirm { .. } => Ok(PeerReply::Attr(None)),
+        PeerCall::Describe { .. } => Err(Errno::ENOENT),
+        PeerCall::HasDir { .. } => Ok(PeerReply::HasDir { has_it: false, closings: 0 }),
+        PeerCall::Prepare { items, .. } if items.iter().all(|item| matches!(item, Item::Close { .. })) => {
+            Ok(PeerReply::Prepared { olds: Vec::new(), is_held: false })
+        }
+        PeerCall::Finish { .. } | PeerCall::Release { .. } | PeerCall::Barrier => Ok(PeerReply::DoneIn { life: 0 }),
+        PeerCall::Ask { .. } => Ok(PeerReply::Tx(TxState::Unknown)),
+        PeerCall::Outbox { .. } => Ok(PeerReply::Outbox { told: Vec::new(), is_end: true }),
+        PeerCall::Await { .. } | PeerCall::DropClaim { .. } | PeerCall::UnlockRenames { .. } => Ok(PeerReply::Done),
+        PeerCall::Inherit { .. } | PeerCall::Follow { .. } => Ok(PeerReply::Done),
+        // Its slots and its root are about to get other owners.
+        PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Errno::EHOSTDOWN),
+        PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Errno::EHOSTDOWN),
+        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) => Err(Errno::EHOSTDOWN),
+    }
+}
