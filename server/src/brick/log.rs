@@ -20,7 +20,7 @@ const MAGIC: &[u8; 8] = b"BFSLOG01";
 /// Bytes before the first record of a segment.
 pub const HEADER_BYTES: u64 = 32;
 /// Longest record: an xattr of 64 KiB with names, with room.
-const RECORD_MAX_BYTES: u64 = 512 << 10;
+pub const RECORD_MAX_BYTES: u64 = 512 << 10;
 
 /// The open effect log of one brick.
 pub struct EffectLog {

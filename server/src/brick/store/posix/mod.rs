@@ -4,7 +4,7 @@
 //!   a directory's is a symlink `handles/aa/bb/<gfid>.d` with the text `<parent gfid>/<name>`;
 //! - `claims/<parent gfid>/<name>` is a symlink with the text `<gfid>@<home set>`;
 //! - `orphans/<gfid>` is the last link of a file that only open handles keep;
-//! - `pending/<tx>-<part>` and `commits/<tx>` are symlinks whose text is a record, see `records`;
+//! - `pending/<tx>-<part>` and `commits/<tx>` are transaction records, see `records` and `record_files`;
 //! - `parked/<tx>-<index>` is what a transaction took away and may have to give back;
 //! - `clients/<client id>` is a symlink for each client that may have something open;
 //! - `limbo/<gfid>` is the copy of a directory whose physical name another one needed;
@@ -27,6 +27,7 @@ mod mounted;
 mod moves;
 mod objects;
 mod ranges;
+mod record_files;
 mod records;
 mod redo;
 mod seen;

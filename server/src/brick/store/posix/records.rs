@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test] // symlink texts end at 4095 bytes
-    fn the_largest_transaction_of_the_largest_volume_fits() {
+    fn the_largest_rename_on_64_sets_fits_a_symlink() {
         let place = Place { parent: [0; 16], name: vec![0xff; 255] };
         let claim = Claim { gfid: [1; 16], home: SetId(u16::MAX) };
         let name =

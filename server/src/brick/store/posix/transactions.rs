@@ -3,6 +3,7 @@
 
 use super::apply::unless;
 use super::dirs::limbo_gfid;
+use super::record_files::read_record;
 use super::records::{claim_text, commit_text, pending_text, read_commit, read_pending};
 use super::{DOT_DIR, PosixStore, claim_path, errno, open_dir};
 use crate::brick::effect::{Claim, Commitment, Item, Old, Place, Rest, Stamp, Step};
@@ -49,7 +50,7 @@ impl PosixStore {
             },
             Step::Prepare { tx, part, coordinator, items } => {
                 let name = pending_name(tx, *part);
-                self.put_symlink(self.pending.as_fd(), name.as_bytes(), &pending_text(*coordinator, items, at.position))
+                self.put_record(self.pending.as_fd(), &name, &pending_text(*coordinator, items, at.position))
             }
             Step::Finish { tx, is_committed, items, rests, parts, is_parked } => {
                 let how = Finishing { tx, is_parked: *is_parked, at };
@@ -69,7 +70,7 @@ impl PosixStore {
                 self.drop_pending(tx, *parts)
             }
             Step::Commit { tx, commitment } => {
-                self.put_symlink(self.commits.as_fd(), tx.hex().as_bytes(), &commit_text(commitment))
+                self.put_record(self.commits.as_fd(), &tx.hex(), &commit_text(commitment))
             }
             Step::Flushed { tx } => {
                 let flushed = format!("{}{FLUSHED}", tx.hex());
@@ -295,7 +296,7 @@ impl PosixStore {
         unless(rustix::fs::unlinkat(&self.claims, name.as_str(), AtFlags::REMOVEDIR), Sys::NOENT)
     }
 
-    /// Reads the records of a directory of ours, symbolic links all. What is none is reported, and the rest counts.
+    /// Reads all records of one directory. A damaged entry is reported and skipped.
     fn read_links<T>(
         &mut self,
         (dir, what): (&str, &str),
@@ -304,10 +305,10 @@ impl PosixStore {
         let dir = open_dir(self.root.as_fd(), format!("{DOT_DIR}/{dir}").as_bytes())?;
         let mut records = Vec::new();
         for name in self.own_names(dir.as_fd())? {
-            let record = match rustix::fs::readlinkat(&dir, &name[..], Vec::new()) {
-                Ok(text) => read(&name, text.as_bytes()),
-                Err(Sys::INVAL) => None,
-                Err(error) => return Err(errno(error)),
+            let record = match read_record(dir.as_fd(), &name) {
+                Ok(text) => text.and_then(|text| read(&name, &text)),
+                Err(Errno::EINVAL) => None,
+                Err(error) => return Err(error),
             };
             match record {
                 Some(record) => records.push(record),

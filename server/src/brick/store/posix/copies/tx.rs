@@ -1,8 +1,8 @@
-//! What a brick keeps of a transaction: symlinks below `pending` and `commits`. What is parked belongs to its objects.
+//! What a brick keeps of a transaction: records below `pending` and `commits`. What is parked belongs to its objects.
 
 use super::PosixStore;
 use crate::brick::store::posix::apply::unless;
-use crate::brick::store::posix::errno;
+use crate::brick::store::posix::record_files::read_record;
 use crate::brick::store::posix::records::{read_commit, read_pending};
 use crate::brick::store::posix::transactions::{FINISHED, FLUSHED, pending_name};
 use brickfs_common::errno::Errno;
@@ -10,7 +10,7 @@ use brickfs_common::ids::{Gfid, TxId};
 use rustix::fs::AtFlags;
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 
 /// What is kept of a transaction, in the words of the symlinks that keep it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -22,27 +22,20 @@ pub struct TxState {
 }
 
 impl PosixStore {
-    fn read_own_link(&self, dir: &OwnedFd, name: &str) -> Result<Option<Vec<u8>>, Errno> {
-        match rustix::fs::readlinkat(dir, name, Vec::new()) {
-            Ok(text) => Ok(Some(text.into_bytes())),
-            Err(Sys::NOENT) => Ok(None),
-            Err(error) => Err(errno(error)),
-        }
-    }
-
     pub(super) fn read_tx(&self, gfid: &Gfid) -> Result<Option<TxState>, Errno> {
         let tx = TxId(gfid.0);
         let mut state = TxState::default();
-        if let Some(text) = self.read_own_link(&self.pending, &format!("{}{FINISHED}", pending_name(&tx, 0)))? {
+        if let Some(text) = read_record(self.pending.as_fd(), format!("{}{FINISHED}", pending_name(&tx, 0)).as_bytes())?
+        {
             (state.parts, state.is_finished) = (vec![text], true);
         }
         for part in state.parts.len() as u16..u16::MAX {
-            let Some(text) = self.read_own_link(&self.pending, &pending_name(&tx, part))? else { break };
+            let Some(text) = read_record(self.pending.as_fd(), pending_name(&tx, part).as_bytes())? else { break };
             state.parts.push(text);
         }
-        state.commit = self.read_own_link(&self.commits, &tx.hex())?;
+        state.commit = read_record(self.commits.as_fd(), tx.hex().as_bytes())?;
         if state.commit.is_none() {
-            state.commit = self.read_own_link(&self.commits, &format!("{}{FLUSHED}", tx.hex()))?;
+            state.commit = read_record(self.commits.as_fd(), format!("{}{FLUSHED}", tx.hex()).as_bytes())?;
             state.is_flushed = state.commit.is_some();
         }
         Ok((state != TxState::default()).then_some(state))
@@ -63,7 +56,7 @@ impl PosixStore {
         let (first, finished) = (pending_name(&tx, 0), format!("{}{FINISHED}", pending_name(&tx, 0)));
         for (part, text) in wanted.parts.iter().enumerate() {
             let name = if part == 0 && wanted.is_finished { finished.clone() } else { pending_name(&tx, part as u16) };
-            self.put_symlink(self.pending.as_fd(), name.as_bytes(), text)?;
+            self.put_record(self.pending.as_fd(), &name, text)?;
         }
         for part in (wanted.parts.len()..here.parts.len()).rev() {
             unless(rustix::fs::unlinkat(&self.pending, pending_name(&tx, part as u16), AtFlags::empty()), Sys::NOENT)?;
@@ -71,7 +64,7 @@ impl PosixStore {
         let (plain, flushed) = (tx.hex(), format!("{}{FLUSHED}", tx.hex()));
         if let Some(text) = &wanted.commit {
             let name = if wanted.is_flushed { &flushed } else { &plain };
-            self.put_symlink(self.commits.as_fd(), name.as_bytes(), text)?;
+            self.put_record(self.commits.as_fd(), name, text)?;
         }
         let is_kept = |flag: bool, some: bool| some && flag;
         let (parts, commit) = (!wanted.parts.is_empty(), wanted.commit.is_some());

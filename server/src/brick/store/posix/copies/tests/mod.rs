@@ -7,6 +7,7 @@ mod brick;
 mod compared;
 mod history;
 mod killed;
+mod long_records;
 mod units;
 
 use super::super::PosixStore;
