@@ -4,7 +4,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io;
 
-/// Open files asked for, for the caches of a `brickd` with 64 bricks: the most that the kernel allows without
+/// Open files asked for, for the caches of a `brickd` with 256 bricks: the most that the kernel allows without
 /// being told otherwise (`fs.nr_open`).
 const OPEN_FILES: u64 = 1 << 20;
 /// The kernel's table of descriptors is made for this many at once (8 bytes each); above it it doubles.

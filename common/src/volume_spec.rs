@@ -8,7 +8,9 @@ use std::ops::RangeInclusive;
 /// Longest volume name.
 pub const VOLUME_NAME_MAX_CHARS: usize = 64;
 /// Most bricks in a volume.
-pub const VOLUME_BRICKS_MAX: usize = 64;
+pub const VOLUME_BRICKS_MAX: usize = 256;
+/// Most bricks in a volume below cluster version 6.
+pub const VOLUME_BRICKS_MAX_V5: usize = 64;
 /// Most bricks in a replica set.
 pub const REPLICA_MAX: u16 = 5;
 /// The option that says by how few members a set acknowledges a change.

@@ -244,7 +244,7 @@ mod tests {
         check_options(dir, &options("")).unwrap();
         check_options(dir, &options("--nodes 9 --base-port 65527")).unwrap();
         let ports = ["--nodes 0", "--nodes 10", "--base-port 0", "--nodes 3 --base-port 65534"];
-        for bad in ports.into_iter().chain(["--bricks 0", "--bricks 65", "--volume a/b"]) {
+        for bad in ports.into_iter().chain(["--bricks 0", "--bricks 257", "--volume a/b"]) {
             let error = check_options(dir, &options(bad)).unwrap_err();
             assert!(error.is::<UsageError>(), "{bad}: {error}");
         }

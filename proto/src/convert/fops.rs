@@ -3,6 +3,7 @@
 use super::attr::{gfid, set_id};
 use crate::v1::{self, Op};
 use brickfs_common::attr::{Kind, SetAttr};
+use brickfs_common::cluster::elastic::SET_IDS_MAX;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
     CallHeader, Fop, FopReply, Hello, LOCKS_OF_CLIENT_MAX, Making, ObjectRef, OwnedLock, PIECE_BYTES, RenameFlags,
@@ -11,7 +12,6 @@ use brickfs_common::fop::{
 use brickfs_common::ids::{ClientId, ClusterId, Gfid, VolumeId};
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_common::name::{NAME_MAX, Name, TARGET_MAX};
-use brickfs_common::volume_spec::VOLUME_BRICKS_MAX;
 use bytes::Bytes;
 
 /// `flags` of OP_MAKE_FILE.
@@ -330,7 +330,7 @@ impl TryFrom<v1::Call> for ClientMessage {
 
 fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
     let is_too_much = h.open_objects.len() > OPEN_OBJECTS_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
-    if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len() > VOLUME_BRICKS_MAX || is_too_much {
+    if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len() > SET_IDS_MAX || is_too_much {
         return Err(Errno::EINVAL);
     }
     let cluster = match h.cluster.len() {

@@ -5,6 +5,7 @@
 //! keeps a create at one block less. Directories may have more behind it, see `Meta::spread`.
 
 use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::cluster::elastic::SET_IDS_MAX;
 use brickfs_common::ids::{Gfid, SetId};
 pub use brickfs_common::replicate::position::Position;
 
@@ -12,12 +13,20 @@ pub use brickfs_common::replicate::position::Position;
 pub const META_XATTR: &str = "trusted.brickfs.meta";
 /// Length of the record's fixed part in bytes.
 pub const META_LEN: usize = 64;
+/// Longest record of version 1. Nearly all records of version 2 are shorter too, so readers try a buffer of this size first.
+pub const META_LEN_USUAL: usize = META_LEN + PLAIN_SPREAD_MAX * SPREAD_LEN;
 /// Longest record: a directory with subdirectories on all sets of the largest volume.
 pub const META_LEN_MAX: usize = META_LEN + SPREAD_MAX * SPREAD_LEN;
-/// Most entries of `Meta::spread`: one for each other set of the largest volume.
-const SPREAD_MAX: usize = 64;
+/// Most entries of `Meta::spread`: one for each set that a volume can have had.
+const SPREAD_MAX: usize = SET_IDS_MAX;
+/// Most entries in a record of version 1.
+const PLAIN_SPREAD_MAX: usize = 64;
+/// Bytes of an entry in version 1, and at most in version 2.
 const SPREAD_LEN: usize = 8;
 const VERSION: u8 = 1;
+/// A record with more entries packs them as varints, usually two bytes each. On ext4 all extended attributes of a directory
+/// share one block, and 255 plain entries would take half of it from ACLs and users' attributes.
+const PACKED_VERSION: u8 = 2;
 const CRC_AT: usize = 60;
 
 /// `security.capability` is set.
@@ -63,7 +72,7 @@ pub enum MetaError {
     #[error("the record is damaged")]
     Damaged,
     /// Written by a later version.
-    #[error("the record has version {0}, this brickd reads version 1")]
+    #[error("the record has version {0}, this brickd reads versions 1 and 2")]
     Newer(u8),
 }
 
@@ -85,7 +94,7 @@ impl Meta {
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.spread.len() <= SPREAD_MAX, "a volume has at most {SPREAD_MAX} sets");
         let mut b = vec![0u8; META_LEN];
-        b[0] = VERSION;
+        b[0] = version_for(self.spread.len());
         b[1] = kind_code(self.kind);
         b[2..4].copy_from_slice(&self.flags.to_le_bytes());
         b[4..8].copy_from_slice(&self.project.to_le_bytes());
@@ -98,11 +107,7 @@ impl Meta {
         b[54..56].copy_from_slice(&(self.spread.len() as u16).to_le_bytes());
         let number = if self.kind == Kind::Directory { self.subdirs } else { self.rdev };
         b[56..60].copy_from_slice(&number.to_le_bytes());
-        for (set, count) in &self.spread {
-            b.extend_from_slice(&set.0.to_le_bytes());
-            b.extend_from_slice(&[0, 0]);
-            b.extend_from_slice(&count.to_le_bytes());
-        }
+        let mut b = append_spread(b, &self.spread);
         let crc = checksum(&b);
         b[CRC_AT..META_LEN].copy_from_slice(&crc.to_le_bytes());
         b
@@ -111,7 +116,7 @@ impl Meta {
     /// Reads a record.
     pub fn decode(b: &[u8]) -> Result<Meta, MetaError> {
         match b.first() {
-            Some(version) if *version > VERSION => return Err(MetaError::Newer(*version)),
+            Some(version) if *version > PACKED_VERSION => return Err(MetaError::Newer(*version)),
             Some(_) if b.len() >= META_LEN => {}
             _ => return Err(MetaError::Damaged),
         }
@@ -119,16 +124,12 @@ impl Meta {
         let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
         let u16_at = |i: usize| u16::from_le_bytes([b[i], b[i + 1]]);
         let spread_len = usize::from(u16_at(54));
-        if spread_len > SPREAD_MAX || b.len() != META_LEN + spread_len * SPREAD_LEN {
-            return Err(MetaError::Damaged);
-        }
-        if b[0] != VERSION || checksum(b) != u32_at(CRC_AT) {
+        if spread_len > SPREAD_MAX || b[0] != version_for(spread_len) || checksum(b) != u32_at(CRC_AT) {
             return Err(MetaError::Damaged);
         }
         let gfid = Gfid::from_slice(&b[8..24]).ok_or(MetaError::Damaged)?;
         let kind = Kind::from_mode(u32::from(b[1]) << 12).ok_or(MetaError::Damaged)?;
         let is_dir = kind == Kind::Directory;
-        let spread_at = |i: usize| (SetId(u16_at(i)), u32_at(i + 4));
         Ok(Meta {
             gfid,
             kind,
@@ -140,7 +141,7 @@ impl Meta {
             home: SetId(u16_at(52)),
             rdev: if is_dir { 0 } else { u32_at(56) },
             subdirs: if is_dir { u32_at(56) } else { 0 },
-            spread: (0..spread_len).map(|i| spread_at(META_LEN + i * SPREAD_LEN)).collect(),
+            spread: read_spread(&b[META_LEN..], spread_len).ok_or(MetaError::Damaged)?,
         })
     }
 
@@ -162,6 +163,42 @@ impl Meta {
     pub fn subdirs_everywhere(&self) -> u32 {
         self.spread.iter().fold(self.subdirs, |sum, (_, count)| sum.saturating_add(*count))
     }
+}
+
+fn version_for(spread_len: usize) -> u8 {
+    if spread_len > PLAIN_SPREAD_MAX { PACKED_VERSION } else { VERSION }
+}
+
+fn append_spread(mut b: Vec<u8>, spread: &[(SetId, u32)]) -> Vec<u8> {
+    let mut previous = 0;
+    for (SetId(set), count) in spread {
+        if spread.len() > PLAIN_SPREAD_MAX {
+            b = postcard::to_extend(&(set.wrapping_sub(previous), count), b).expect("a vector takes any two numbers");
+            previous = *set;
+        } else {
+            b.extend_from_slice(&set.to_le_bytes());
+            b.extend_from_slice(&[0, 0]);
+            b.extend_from_slice(&count.to_le_bytes());
+        }
+    }
+    b
+}
+
+/// Reads exactly `len` entries; `None` if the bytes hold more or fewer.
+fn read_spread(mut rest: &[u8], len: usize) -> Option<Vec<(SetId, u32)>> {
+    let (mut spread, mut set) = (Vec::with_capacity(len), 0u16);
+    for _ in 0..len {
+        if len > PLAIN_SPREAD_MAX {
+            let ((step, count), after): ((u16, u32), _) = postcard::take_from_bytes(rest).ok()?;
+            (set, rest) = (set.wrapping_add(step), after);
+            spread.push((SetId(set), count));
+        } else {
+            let (e, after) = rest.split_first_chunk::<SPREAD_LEN>()?;
+            rest = after;
+            spread.push((SetId(u16::from_le_bytes([e[0], e[1]])), u32::from_le_bytes([e[4], e[5], e[6], e[7]])));
+        }
+    }
+    rest.is_empty().then_some(spread)
 }
 
 /// Over everything but the checksum itself.
@@ -208,14 +245,29 @@ mod tests {
     }
 
     #[test]
+    fn more_than_64_spread_entries_are_packed() {
+        let dir = |sets: u16, count: u32| {
+            let spread = (1..=sets).map(|set| (SetId(set), count)).collect();
+            Meta { kind: Kind::Directory, rdev: 0, spread, ..example() }
+        };
+        for (sets, count, version, len) in [(64, 5, 1, 576), (65, 300, 2, 259), (255, 5, 2, 574), (1024, !0, 2, 6208)] {
+            let bytes = dir(sets, count).encode();
+            assert_eq!((bytes[0], bytes.len()), (version, len));
+            assert_eq!(Meta::decode(&bytes), Ok(dir(sets, count)));
+            assert_eq!(Meta::decode(&bytes[..len - 1]), Err(MetaError::Damaged));
+        }
+        assert_eq!(hex(&dir(65, 300).encode()[64..70]), "01ac0201ac02");
+    }
+
+    #[test]
     fn damage_and_newer_versions_are_told_apart() {
         let mut bytes = example().encode();
         bytes[30] ^= 1;
         assert_eq!(Meta::decode(&bytes), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(&bytes[..10]), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(b""), Err(MetaError::Damaged));
-        bytes[0] = 2;
-        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(2)));
+        bytes[0] = 3;
+        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(3)));
         let mut dir = Meta { kind: Kind::Directory, spread: vec![(SetId(1), 2)], ..example() }.encode();
         dir[70] ^= 1;
         assert_eq!(Meta::decode(&dir), Err(MetaError::Damaged));

@@ -136,7 +136,7 @@ fn volumes_that_cannot_be_are_refused() {
     case(MOUNT, |case| {
         let place = Place::new(case)?;
         let bricks: Vec<String> =
-            (1..=65).map(|number| brick_argument(&place.dir.join(format!("b{number}")))).collect();
+            (1..=257).map(|number| brick_argument(&place.dir.join(format!("b{number}")))).collect();
         let create = |options: &[&str], count: usize, code: i32, words: &[&str]| {
             let mut args = vec!["volume", "create"];
             args.extend(options);
@@ -148,7 +148,7 @@ fn volumes_that_cannot_be_are_refused() {
         create(&["v", "--replica", "2", "--stripe", "2"], 6, 1, &["multiple"])?;
         create(&["v", "--replica", "0"], 2, 1, &["--replica"])?;
         create(&["v", "--stripe", "0"], 2, 1, &["--stripe"])?;
-        create(&["v"], 65, 1, &["64"])?;
+        create(&["v"], 257, 1, &["256"])?;
         create(&[VOLUME], 2, 1, &["exists"])?;
         for name in ["a/b", "..", "", "a b", ".brickfs", "a\nb", "ä", &"x".repeat(65)] {
             create(&["--", name], 2, 1, &["volume"])?;
@@ -205,7 +205,7 @@ fn commands_without_a_server_or_a_playground_say_so() {
             ensure!(line.contains(&text), "{line}");
         }
         let start = ["--dir", &text, "playground", "start", "--no-mount"];
-        for (option, value) in [("--bricks", "0"), ("--bricks", "65"), ("--volume", "a/b"), ("--replica", "3")] {
+        for (option, value) in [("--bricks", "0"), ("--bricks", "257"), ("--volume", "a/b"), ("--replica", "3")] {
             let ran = brickctl(&[&start[..], &[option, value]].concat())?;
             let code = ran.code.context("killed")?;
             ensure!(code == 1 || code == 2, "{option} {value} ended with {code}");

@@ -418,7 +418,7 @@ fn make_install_places_everything_and_uninstall_takes_it_away() {
 }
 
 #[test]
-fn a_volume_has_up_to_64_bricks_and_brickd_listens_on_no_port() {
+fn a_playground_has_64_bricks_and_brickd_listens_on_no_port() {
     case(MOUNT, |case| {
         const BRICKS: usize = 64;
         let mut cluster = Cluster::playground(&case.in_memory()?.join("p"), BRICKS, &[])?;

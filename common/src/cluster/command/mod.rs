@@ -27,7 +27,9 @@ pub use volume::{CreateVolume, NewBrick, check_new_volume, check_nodes_of_sets};
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
-use crate::volume_spec::{MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS};
+use crate::volume_spec::{
+    MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
+};
 use serde::{Deserialize, Serialize};
 
 /// A change of the cluster state.
@@ -155,6 +157,7 @@ impl Command {
                 6
             }
             Command::AddClient(_) | Command::RenewClient(_) | Command::RemoveClient { .. } => 2,
+            Command::CreateVolume(create) if create.bricks.len() > VOLUME_BRICKS_MAX_V5 => 6,
             // What lies on several bricks, and so all that is said of sets.
             Command::CreateVolume(create) if create.replica > 1 => 3,
             Command::ChangeSet(ChangeSet { change: SetChange::Recall { .. }, .. }) => 5,

@@ -24,7 +24,7 @@ fn first_count(now: SystemTime) -> u64 {
 impl Changes {
     /// Counts of this many directories.
     pub fn new(capacity: NonZeroUsize) -> Changes {
-        Changes { counts: LruCache::new(capacity), highest: first_count(SystemTime::now()) }
+        Changes { counts: LruCache::sparse(capacity), highest: first_count(SystemTime::now()) }
     }
 
     /// The count of a directory.

@@ -44,7 +44,7 @@ impl DescriptorCache {
     /// A cache of `most` descriptors that shares a budget.
     pub fn new(most: NonZeroUsize, budget: &Arc<Budget>) -> DescriptorCache {
         budget.caches.fetch_add(1, Ordering::Relaxed);
-        DescriptorCache { kept: LruCache::new(most), budget: budget.clone() }
+        DescriptorCache { kept: LruCache::sparse(most), budget: budget.clone() }
     }
 
     /// The descriptor of an object, which counts as used.

@@ -4,7 +4,7 @@ use super::apply::unless;
 use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir};
 use crate::brick::effect::Place;
-use crate::brick::meta::{META_LEN_MAX, META_XATTR, Meta};
+use crate::brick::meta::{META_XATTR, Meta};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -135,9 +135,7 @@ impl PosixStore {
 }
 
 pub fn read_meta_of_dir(fd: BorrowedFd<'_>) -> Result<Meta, Errno> {
-    let mut bytes = [0u8; META_LEN_MAX];
-    let n = rustix::fs::fgetxattr(fd, META_XATTR, &mut bytes[..]).map_err(errno)?;
-    Meta::decode(&bytes[..n]).map_err(|_| Errno::EIO)
+    super::decode_xattr(|bytes| rustix::fs::fgetxattr(fd, META_XATTR, bytes)).map_err(errno)?.map_err(|_| Errno::EIO)
 }
 
 /// The parent gfid that stands for `.brickfs/limbo`.

@@ -40,7 +40,7 @@ use super::BrickStore;
 use crate::brick::effect::Stamp;
 use crate::brick::format::DOT_DIR;
 use crate::brick::log::EffectLog;
-use crate::brick::meta::{META_LEN_MAX, META_XATTR, Meta, MetaError};
+use crate::brick::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
 use brickfs_client::open_files;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -210,9 +210,9 @@ impl PosixStore {
             root: Arc::new(root),
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
-            metas: LruCache::new(META_CACHE),
+            metas: LruCache::sparse(META_CACHE),
             changes: Changes::new(META_CACHE),
-            touched: LruCache::new(DIR_CACHE),
+            touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),
             orphaned: HashSet::new(),
             made_buckets: HashSet::new(),
@@ -302,10 +302,9 @@ impl PosixStore {
 }
 
 /// An object's record from the xattr that `read` gives; `None` if there is no such object.
-fn read_meta(read: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Result<Option<Meta>, ReadError> {
-    let mut bytes = [0u8; META_LEN_MAX];
-    let problem = match read(&mut bytes) {
-        Ok(n) => match Meta::decode(&bytes[..n]) {
+fn read_meta(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> Result<Option<Meta>, ReadError> {
+    let problem = match decode_xattr(read) {
+        Ok(decoded) => match decoded {
             Ok(meta) => return Ok(Some(meta)),
             Err(error @ (MetaError::Damaged | MetaError::Newer(_))) => error.to_string(),
         },
@@ -315,6 +314,16 @@ fn read_meta(read: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Resul
         Err(error) => return Err(ReadError::Errno(errno(error))),
     };
     Err(ReadError::Damaged(problem))
+}
+
+/// Reads and decodes a record. The kernel allocates and clears a buffer as large as ours for each call, so only the rare
+/// long record gets a large one.
+fn decode_xattr(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Result<Meta, MetaError>> {
+    let decode = |buffer: &mut [u8]| read(buffer).map(|length| Meta::decode(&buffer[..length]));
+    match decode(&mut [0u8; META_LEN_USUAL]) {
+        Err(rustix::io::Errno::RANGE) => decode(&mut vec![0u8; META_LEN_MAX]),
+        decoded => decoded,
+    }
 }
 
 /// Why a record could not be read.

@@ -1,0 +1,109 @@
+//! A volume with the largest number of bricks. Their effect logs take 2 GiB of tmpfs.
+
+use anyhow::ensure;
+use brickfs_tests::at::At as _;
+use brickfs_tests::case::{case, say};
+use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::needs::{Need, is_soak};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const BRICKS: usize = 256;
+/// With so many names, the chance that a set gets none is below one in a billion.
+const DIRECTORIES_MAX: usize = 8_000;
+
+fn names_in(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let names: Result<Vec<_>, _> = fs::read_dir(dir).at(dir)?.map(|entry| entry.map(|it| it.file_name())).collect();
+    let names = names.at(dir)?;
+    let distinct: BTreeSet<String> = names.iter().map(|name| name.to_string_lossy().into_owned()).collect();
+    ensure!(distinct.len() == names.len(), "{} lists a name twice", dir.display());
+    Ok(distinct)
+}
+
+/// The directory lists exactly these subdirectories, and its link count includes those on all sets.
+fn check_directory(dir: &Path, expected: &BTreeSet<String>) -> anyhow::Result<()> {
+    ensure!(names_in(dir)? == *expected, "{} lists other names", dir.display());
+    eventually_ok("every set has reported its subdirectories", Duration::from_secs(20), || {
+        let links = fs::metadata(dir).at(dir)?.nlink();
+        ensure!(links == 2 + expected.len() as u64, "{links} links for {} subdirectories", expected.len());
+        Ok(())
+    })
+}
+
+/// Creates subdirectories of `top` until every set is the home of one.
+fn spread_directories(volume: &Copies, sets: usize, top: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let has_one = |set| fs::read_dir(volume.members(set)[0].1.join("top")).is_ok_and(|mut it| it.next().is_some());
+    let mut names = BTreeSet::new();
+    while !(0..sets).all(has_one) {
+        ensure!(names.len() < DIRECTORIES_MAX, "some set gets no directory");
+        for number in names.len()..names.len() + BRICKS {
+            let name = format!("d{number}");
+            fs::create_dir(top.join(&name)).at(top)?;
+            names.insert(name);
+        }
+    }
+    Ok(names)
+}
+
+/// Both operations are transactions in which every set takes part.
+fn remove_and_replace(top: &Path, names: &mut BTreeSet<String>) -> anyhow::Result<()> {
+    for number in 0..4 {
+        let [removed, moved, replaced] = [0, 4, 8].map(|first| format!("d{}", first + number));
+        fs::remove_dir(top.join(&removed)).at(top)?;
+        fs::write(top.join(&moved).join("file"), &replaced).at(top)?;
+        let refused = fs::remove_dir(top.join(&moved)).err().map(|error| error.kind());
+        ensure!(refused == Some(ErrorKind::DirectoryNotEmpty), "rmdir of {moved}: {refused:?}");
+        fs::rename(top.join(&moved), top.join(&replaced)).at(top)?;
+        names.retain(|name| *name != removed && *name != moved);
+    }
+    Ok(())
+}
+
+fn use_volume(dir: &Path, replica: usize) -> anyhow::Result<()> {
+    let (sets, began) = (BRICKS / replica, Instant::now());
+    let mut volume = Copies::start_in(dir.to_owned(), sets, replica)?;
+    let mount = volume.mount(1, "m")?;
+    let (top, renamed) = (mount.path().join("top"), mount.path().join("renamed"));
+    fs::create_dir(&top).at(&top)?;
+    let mut names = spread_directories(&volume, sets, &top)?;
+    check_directory(&top, &names)?;
+    remove_and_replace(&top, &mut names)?;
+    fs::rename(&top, &renamed).at(&top)?;
+    File::open(&renamed).and_then(|dir| dir.sync_all()).at(&renamed)?;
+    ensure!(rustix::fs::statvfs(mount.path())?.f_blocks > 0, "df reports no space");
+    mount.unmount()?;
+
+    for node in volume.nodes.numbers() {
+        volume.nodes.kill(node)?;
+    }
+    for node in volume.nodes.numbers() {
+        volume.nodes.launch(node)?;
+    }
+    volume.nodes.numbers().try_for_each(|node| volume.nodes.wait_ready(node))?;
+    volume.wait_whole(2)?;
+    let mount = volume.mount(2, "again")?;
+    let renamed = mount.path().join("renamed");
+    check_directory(&renamed, &names)?;
+    for name in ["d8", "d9", "d10", "d11"] {
+        ensure!(fs::read_to_string(renamed.join(name).join("file")).at(&renamed)? == name, "{name} has other data");
+    }
+    fs::remove_dir(renamed.join("d12")).at(&renamed)?;
+    let info = volume.nodes.json(3, &["volume", "info", VOLUME])?;
+    ensure!(info["bricks"].as_array().map(Vec::len) == Some(BRICKS), "{info:#}");
+    let pid = volume.nodes.process(2)?.pid();
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.count();
+    say(&format!("{sets} sets: {:.1?}; one of three nodes has {memory} and {descriptors} open files", began.elapsed()));
+    mount.unmount()
+}
+
+#[test]
+fn a_volume_of_256_bricks_spreads_removes_and_renames_directories_and_restarts() {
+    case(&[Need::Root, Need::Fuse], |case| use_volume(&case.in_memory()?, if is_soak() { 2 } else { 1 }));
+}
