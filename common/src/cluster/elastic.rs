@@ -259,6 +259,12 @@ impl VolumeMap {
         self.run().is_some_and(Run::is_active)
     }
 
+    /// Whether the current step is the moving of files, which may be paused.
+    pub fn moves_files(&self) -> bool {
+        let is_on = self.run().is_some_and(|run| matches!(run.state, RunState::Running | RunState::Paused));
+        is_on && self.layout_change().is_none()
+    }
+
     /// Whether the volume is being repaired after `remove-brick force`.
     pub fn is_after_loss(&self) -> bool {
         self.run().is_some_and(|run| run.is_forced && run.is_active())

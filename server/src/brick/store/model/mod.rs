@@ -1,6 +1,6 @@
 //! The model store of one brick: the same calls in the same order as the POSIX store makes, on a file
 //! system in memory, so that a simulation can end the process at each of them and take the disk's power
-//! away. Contents of files, ACLs of files and times other than a directory's are left out.
+//! away. Holes, ACLs of files and times other than a directory's are left out.
 //!
 //! `disk` is what outlives a process; `apply` changes objects and names, `transactions` what lies between
 //! sets, `redo` finishes what a crash cut: the file names are those of `posix`, function by function.

@@ -137,8 +137,7 @@ impl Job {
 
     fn run(&self) {
         let Some(map) = self.map() else { return };
-        let moves = map.layout_change().is_none() && map.run().is_some_and(|run| run.state != RunState::Stopping);
-        if !(if moves { self.move_files(map.is_leaving(self.set)) } else { self.do_step() }) {
+        if !(if map.moves_files() { self.move_files(map.is_leaving(self.set)) } else { self.do_step() }) {
             return;
         }
         // The work counts only in the life of the set in which it was done.

@@ -20,7 +20,7 @@ use crate::brick::transit::{Dirty, Leaving, Withheld};
 use crate::brick::volume::transaction::Tx;
 use crate::brick::volume::{PeerCall, State};
 use brickfs_common::attr::Kind;
-use brickfs_common::cluster::elastic::{Amount, RunState};
+use brickfs_common::cluster::elastic::Amount;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -143,8 +143,7 @@ async fn flush_all<S: BrickStore>(site: Site<'_, S>, sets: BTreeSet<SetId>) -> B
 
 /// The set, if objects may leave it now. During the grace period it is not known who has them open.
 fn source<S: BrickStore>(state: &mut State<S>, set: SetId) -> Result<&mut SetEngine<S>, Refused> {
-    let is_on = state.map.run().is_some_and(|run| matches!(run.state, RunState::Running | RunState::Paused));
-    if !is_on || state.map.layout_change().is_some() {
+    if !state.map.moves_files() {
         return Err(Refused::Stopped);
     }
     let is_grace = state.clients.is_grace();

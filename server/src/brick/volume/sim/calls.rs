@@ -1,15 +1,53 @@
 //! A client's call at the node that it reaches.
 
 use super::cluster::Call;
+use crate::brick::effect::{Outcome, Step};
 use crate::brick::set::Asker;
+use crate::brick::store::BrickStore as _;
 use crate::brick::store::model::ModelStore;
 use crate::brick::volume::dispatch::Admission;
+use crate::brick::volume::elastic::locate::{self, Address};
 use crate::brick::volume::{Ask, Ran, Stop, Volume};
 use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::fop::{CallHeader, Fop};
 
 /// Admission as the session has it, then the operation.
 pub async fn serve_client(volume: &Volume<ModelStore>, header: &CallHeader, call: Call) -> Ran {
+    let (address, request) = (Address::of(call.client, header, &call.fop), call.request);
+    match run(volume, header, call).await {
+        Err(Stop::Errno(errno)) if locate::needs_explaining(volume, &FopReply::failed(request, errno)) => {
+            Ok(locate::explain(volume, address, FopReply::failed(request, errno)).await)
+        }
+        ran => ran,
+    }
+}
+
+/// A synchronous write. The real one needs file descriptors; this one logs the same effect.
+fn write(volume: &Volume<ModelStore>, object: ObjectRef, offset: u64, data: &[u8]) -> Result<FopReply, Errno> {
+    let mut state = volume.lock();
+    let now = state.now();
+    let engine = state.set(object.home)?;
+    let step = Step::Write { gfid: object.gfid.0, offset, length: data.len() as u32, append: false };
+    engine.log(None, now, vec![step], Outcome::default())?;
+    engine.store.write(&object.gfid, offset, data)?;
+    engine.store.flusher()().map(|()| FopReply::done(0))
+}
+
+fn read(volume: &Volume<ModelStore>, object: ObjectRef) -> Result<FopReply, Errno> {
+    let mut state = volume.lock();
+    let store = &mut state.set(object.home)?.store;
+    let (size, reader) = (store.attr(&object.gfid)?.size, store.reader(&object.gfid)?);
+    let (mut data, mut at) = (vec![0; size as usize], 0);
+    while at < size {
+        let piece = reader(at, size)?;
+        piece.extents.iter().for_each(|(offset, part)| data[*offset as usize..][..part.len()].copy_from_slice(part));
+        at = piece.end;
+    }
+    Ok(FopReply { result: Ok(Answer::Data(data.into())), ..FopReply::done(0) })
+}
+
+async fn run(volume: &Volume<ModelStore>, header: &CallHeader, call: Call) -> Ran {
     volume.lock().clients.client(call.client).session = 1; // it has greeted
     match volume.admit(call.client, 1, header, &call.fop) {
         Admission::Run => {}
@@ -23,6 +61,8 @@ pub async fn serve_client(volume: &Volume<ModelStore>, header: &CallHeader, call
         Fop::ReadDir { directory, after, limit, plus } => {
             volume.read_dir(call.request, call.set, directory, after, (limit, plus)).await.map_err(Stop::from)
         }
+        Fop::Write { object, offset, data, .. } => Ok(write(volume, object, offset, &data)?),
+        Fop::Read { object, .. } => Ok(read(volume, object)?),
         fop => volume.run_names(ask, fop).await,
     }
 }

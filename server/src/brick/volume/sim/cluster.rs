@@ -10,13 +10,14 @@ use crate::brick::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::disk::{Process, SharedDisks};
+use crate::brick::volume::elastic::{Site, arrival};
 use crate::brick::volume::replay::{first_seq, make_whole, untold};
-use crate::brick::volume::{BoxFuture, Ran, Slot, Volume, World as _};
+use crate::brick::volume::{Ran, Slot, Volume, World as _};
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
@@ -44,8 +45,16 @@ impl Wake for Flag {
 struct Task {
     node: usize,
     what: String,
-    future: BoxFuture<()>,
+    future: Pin<Box<dyn Future<Output = ()>>>,
     flag: Arc<Flag>,
+}
+
+/// The recovery scan, if power was lost.
+async fn scan(volume: &Volume<ModelStore>, lost_power: &AtomicBool) {
+    if lost_power.load(Ordering::Relaxed) && volume.mend().await.is_done {
+        lost_power.store(false, Ordering::Relaxed);
+        volume.lock().open_sets().for_each(|engine| engine.in_doubt = false);
+    }
 }
 
 /// Number of a client's call.
@@ -76,7 +85,9 @@ pub struct Cluster {
     pub disks: SharedDisks,
     pub nodes: Vec<Node>,
     pub rng: Rng,
-    map: VolumeMap,
+    /// The newest map, which clients use, and the one that each node has heard.
+    pub map: VolumeMap,
+    node_maps: Vec<VolumeMap>,
     tasks: Vec<Task>,
     running: BTreeMap<CallId, usize>,
     next_call: u64,
@@ -88,6 +99,12 @@ pub struct Cluster {
 impl Cluster {
     /// New bricks, all nodes up.
     pub fn new(shape: Shape) -> Cluster {
+        let map = volume_map(&shape);
+        Cluster::with_map(shape, map)
+    }
+
+    /// The same with a map that may lack the last sets of the shape.
+    pub fn with_map(shape: Shape, map: VolumeMap) -> Cluster {
         let disks = SharedDisks::default();
         disks.lock().keeps_history = shape.keeps_history;
         for (index, node) in shape.node_of.iter().enumerate() {
@@ -105,7 +122,8 @@ impl Cluster {
         };
         let mut cluster = Cluster {
             shared: Arc::new(Shared::new(shape.seed)),
-            map: volume_map(&shape),
+            node_maps: vec![map.clone(); node_count],
+            map,
             rng: Rng::new(shape.seed),
             disks,
             nodes: (0..node_count).map(node).collect(),
@@ -128,7 +146,7 @@ impl Cluster {
     }
 
     pub fn set_ids(&self) -> impl Iterator<Item = SetId> + use<> {
-        (0..self.shape.node_of.len() as u16).map(SetId)
+        self.map.live_sets().map(|set| set.id).collect::<Vec<SetId>>().into_iter()
     }
 
     pub fn is_up(&self, node: usize) -> bool {
@@ -158,10 +176,7 @@ impl Cluster {
         let recover = async move {
             volume.recover(last).await;
             is_serving.store(true, Ordering::Relaxed);
-            if lost_power.load(Ordering::Relaxed) && volume.mend().await.is_done {
-                lost_power.store(false, Ordering::Relaxed);
-                volume.lock().open_sets().for_each(|engine| engine.in_doubt = false);
-            }
+            scan(&volume, &lost_power).await;
         };
         self.spawn(node, "recover".into(), Box::pin(recover));
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
@@ -196,6 +211,47 @@ impl Cluster {
         }
     }
 
+    /// A live node does what its threads do every second, and deletes what aborted moves have left.
+    pub fn tick(&mut self, node: usize) {
+        let Some(volume) = self.nodes[node].volume.clone().filter(|_| self.is_serving(node)) else { return };
+        let lost_power = self.nodes[node].lost_power.clone();
+        let is_scanning = self.tasks.iter().any(|task| task.node == node && task.what.starts_with("recover"));
+        if lost_power.load(Ordering::Relaxed) && !is_scanning {
+            let volume = volume.clone();
+            self.spawn(node, "recovery scan".into(), Box::pin(async move { scan(&volume, &lost_power).await }));
+        }
+        if self.tasks.iter().any(|task| task.node == node && task.what == "tick") {
+            return;
+        }
+        let tick = async move {
+            volume.pass_barriers().await;
+            let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+            for set in sets {
+                // It fails only when the process dies.
+                arrival::collect_garbage(Site { volume: &volume, set }).ok();
+            }
+        };
+        self.spawn(node, "tick".into(), Box::pin(tick));
+    }
+
+    /// A node learns of a newer map: it opens its new bricks, and closes those of removed sets.
+    pub fn hear_map(&mut self, node: usize, map: VolumeMap) {
+        self.shared.note(|| format!("node {node} hears {:?}", map.elastic.as_ref().map(|it| it.step)));
+        let known = std::mem::replace(&mut self.node_maps[node], map.clone()).sets.len();
+        let Some(volume) = &self.nodes[node].volume else { return };
+        let mut state = volume.lock();
+        state.update_map(map.clone());
+        for set in &map.sets {
+            if set.is_retired() {
+                state.sets[usize::from(set.id.0)] = Slot::Elsewhere;
+            } else if usize::from(set.id.0) >= known && self.node_of(set.id) == node {
+                let store = ModelStore::open(set.id, self.disks.clone(), self.nodes[node].process.clone(), true);
+                let position = Position { epoch: 1, seq: 1 };
+                state.put_brick(SetEngine::new(set.id, store, position).expect("a new brick has no records"));
+            }
+        }
+    }
+
     /// `None`: the process died on the way.
     #[allow(clippy::type_complexity)]
     fn open(&mut self, node: usize) -> Option<(Arc<Volume<ModelStore>>, Vec<(SetId, Effect)>)> {
@@ -204,8 +260,9 @@ impl Cluster {
         let (mut last, mut results) = (Vec::new(), Vec::new());
         let mut slots = Vec::new();
         let keeps_dirs = self.rng.is_one_in(2);
-        for set in self.set_ids() {
-            if self.node_of(set) != node {
+        let map = self.node_maps[node].clone();
+        for set in map.sets.iter().map(|set| set.id) {
+            if self.node_of(set) != node || map.is_retired(set) {
                 slots.push(Slot::Elsewhere);
                 continue;
             }
@@ -215,6 +272,7 @@ impl Cluster {
             let mut effects = self.disks.lock().log(set);
             let mut store = ModelStore::open(set, self.disks.clone(), process.clone(), keeps_dirs);
             let lost_power = self.nodes[node].lost_power.load(Ordering::Relaxed);
+            store.lost_power = lost_power;
             let is_whole = make_whole(&mut store, set, &mut effects, lost_power);
             let seq = first_seq(&effects, world.now());
             if process.is_dead() {
@@ -230,7 +288,7 @@ impl Cluster {
             results.extend(effects.into_iter().map(|effect| (set, effect)));
             slots.push(Slot::Open(Box::new(engine)));
         }
-        let volume = Volume::new(self.map.clone(), slots, Arc::new(world));
+        let volume = Volume::new(map, slots, Arc::new(world));
         {
             let mut state = volume.lock();
             for (set, effect) in &results {
@@ -281,7 +339,7 @@ impl Cluster {
         self.shared.note(|| format!("node {node} has lost power"));
     }
 
-    fn spawn(&mut self, node: usize, what: String, future: BoxFuture<()>) {
+    pub fn spawn(&mut self, node: usize, what: String, future: Pin<Box<dyn Future<Output = ()>>>) {
         let flag = Arc::new(Flag(AtomicBool::new(true)));
         self.tasks.push(Task { node, what, future, flag });
     }
@@ -290,7 +348,8 @@ impl Cluster {
     pub fn call(&mut self, call: &Call) -> CallId {
         self.next_call += 1;
         let id = CallId(self.next_call);
-        let node = self.node_of(call.set);
+        // Calls for a removed set go to the node of the first one that is left.
+        let node = self.node_of(self.set_ids().next().filter(|_| self.map.is_retired(call.set)).unwrap_or(call.set));
         self.shared.note(|| format!("{id:?} {call:?} at node {node}"));
         let volume = match &self.nodes[node].volume {
             Some(volume) if self.is_serving(node) => volume.clone(),
@@ -303,7 +362,7 @@ impl Cluster {
             request: call.request,
             lowest_unanswered: call.request,
             set: call.set.0,
-            generation: 1,
+            generation: self.map.layout.generation,
             epoch: 1,
             ..CallHeader::default()
         };
@@ -391,13 +450,13 @@ impl Cluster {
         let node = self.node_of(to);
         let fate = self.shared.choose_fate();
         self.shared.note(|| format!("{} -> set {to}: {call:?} {fate:?}", flying.from));
-        let mut answer = flying.answer;
+        let (mut answer, unreachable) = (flying.answer, self.shared.lock().unreachable);
         if fate.is_call_lost || !self.is_up(node) {
-            drop(answer.map(|answer| answer.send(Err(Errno::EIO))));
+            drop(answer.map(|answer| answer.send(Err(unreachable))));
             return;
         }
         if fate.is_reply_lost {
-            drop(answer.take().map(|answer| answer.send(Err(Errno::EIO))));
+            drop(answer.take().map(|answer| answer.send(Err(unreachable))));
         }
         let meddled = match &self.shared.lock().meddle {
             Some(meddle) => meddle(call),

@@ -19,6 +19,7 @@ mod power;
 mod regained;
 mod rename_lock;
 mod rescued;
+mod resize;
 pub mod rng;
 mod sabotage;
 mod shape;

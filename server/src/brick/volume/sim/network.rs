@@ -53,6 +53,8 @@ pub struct Inner {
     pub loses_one_in: usize,
     /// Others go on between an answer of a set and its use, also on one node: as where sets have several members.
     pub waits_for_members: bool,
+    /// The answer of a node that is not reached.
+    pub unreachable: Errno,
     pub holds: Option<Holds>,
     pub meddle: Option<Meddle>,
     lines: VecDeque<String>,
@@ -71,6 +73,7 @@ impl Shared {
             backs: Vec::new(),
             loses_one_in: 0,
             waits_for_members: false,
+            unreachable: Errno::EIO,
             holds: None,
             meddle: None,
             lines: VecDeque::new(),
@@ -167,7 +170,8 @@ impl World for NodeWorld {
             let cargo = Cargo::Call(to, call);
             self.shared.lock().flying.push(Flying { from: self.node, cargo, answer: Some(sender) });
         }
-        Box::pin(async move { receiver.await.unwrap_or(Err(Errno::EIO)) })
+        let unreachable = self.shared.lock().unreachable;
+        Box::pin(async move { receiver.await.unwrap_or(Err(unreachable)) })
     }
 
     fn spawn(&self, task: BoxFuture<()>) {

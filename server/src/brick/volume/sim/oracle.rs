@@ -30,7 +30,11 @@ pub struct Tree {
 
 /// Runs a call while nothing else goes on, wherever it is sent.
 pub fn ask(cluster: &mut Cluster, set: SetId, fop: Fop) -> Result<FopReply, Errno> {
-    let mut call = Call { client: OBSERVER, request: 1, set, fop };
+    ask_as(cluster, Call { client: OBSERVER, request: 1, set, fop })
+}
+
+/// The same for a given client and request number.
+pub fn ask_as(cluster: &mut Cluster, mut call: Call) -> Result<FopReply, Errno> {
     for _ in 0..10 {
         let id = cluster.call(&call);
         cluster.settle();
@@ -187,7 +191,8 @@ fn check_claims(cluster: &Cluster, tree: &Tree, findings: &mut Findings) {
             if spot.0 != Gfid::ROOT && !tree.names.contains_key(&spot.0) {
                 findings.push(format!("set {set} claims {text} in {}, which is no more", spot.0));
             }
-            if cluster.dentry_set(spot.0, &name(&text)) != set {
+            // A claim in a slot that has moved away stays until its directory is removed.
+            if cluster.dentry_set(spot.0, &name(&text)) != set && cluster.map.elastic.is_none() {
                 findings.push(format!("set {set} claims {}/{text}, which is not its name", spot.0));
             }
             let bearers = natives.get(spot).into_iter().flatten().filter(|(_, gfid)| gfid.0 == claim.gfid).count();
