@@ -1,0 +1,14 @@
+//! Checks that the manual is true: its procedures work, and its reference pages are complete.
+
+mod hosts;
+mod procedures;
+mod reference;
+mod transcript;
+
+use brickfs_tests::at::At as _;
+use brickfs_tests::run::project_dir;
+
+fn read_page(name: &str) -> anyhow::Result<String> {
+    let path = project_dir().join("docs").join(name);
+    std::fs::read_to_string(&path).at(&path)
+}

@@ -1,0 +1,114 @@
+//! Runs the commands of the installation and operations pages on real nodes. Each operations section gets a new
+//! cluster, set up by the installation page. `MANUAL_SECTION=text` runs only the sections with that text in the title.
+
+use super::hosts::{Hosts, NEEDS};
+use super::read_page;
+use super::transcript::{Section, Step, parse};
+use anyhow::{Context as _, bail, ensure};
+use brickfs_tests::case::case;
+use brickfs_tests::eventually::eventually_ok;
+use std::time::Duration;
+
+/// The hosts that the prompt `nodes#` stands for.
+const CLUSTER: [&str; 3] = ["node1", "node2", "node3"];
+/// The installation sections after this one are not needed for the operations page.
+const LAST_SETUP_SECTION: &str = "Mount at boot";
+/// The installation sections before this one also run on the spare node, node4.
+const FIRST_CLUSTER_SECTION: &str = "Form the cluster";
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The operations sections are dealt out to this many tests, so that they run in parallel.
+const PARTS: usize = 3;
+
+/// Whether a command only reports state. The pages tell operators to repeat those until they show the expected output.
+fn is_status(command: &str) -> bool {
+    let words: Vec<&str> = command.split_whitespace().collect();
+    matches!(words[..], ["brickctl", "volume", "heal", _])
+        || (command.starts_with("brickctl ") && words.contains(&"status"))
+}
+
+fn run_step(hosts: &Hosts, host: &str, step: &Step) -> anyhow::Result<()> {
+    let attempt = || {
+        let ran = hosts.run(host, &step.command)?;
+        let output = ran.stdout + &ran.stderr;
+        ensure!(ran.code == Some(0), "it ended with {:?}:\n{output}", ran.code);
+        match step.missing_from(&output) {
+            Some(line) => bail!("the line '{line}' is missing from its output:\n{output}"),
+            None => Ok(()),
+        }
+    };
+    let result =
+        if is_status(&step.command) { eventually_ok("the status", STATUS_TIMEOUT, attempt) } else { attempt() };
+    result.with_context(|| format!("{}: {host}# {}", step.place, step.command))
+}
+
+fn run_section(hosts: &Hosts, section: &Section, spare_nodes: &[&str]) -> anyhow::Result<()> {
+    for step in &section.steps {
+        match step.host.as_str() {
+            "nodes" => CLUSTER.iter().chain(spare_nodes).try_for_each(|host| run_step(hosts, host, step))?,
+            host => run_step(hosts, host, step)?,
+        }
+    }
+    Ok(())
+}
+
+fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
+    sections.iter().position(|section| section.title == title).with_context(|| format!("no section '{title}'"))
+}
+
+fn install(hosts: &Hosts, sections: &[Section]) -> anyhow::Result<()> {
+    let (every_node, cluster) = sections.split_at(position(sections, FIRST_CLUSTER_SECTION)?);
+    every_node.iter().try_for_each(|section| run_section(hosts, section, &["node4"]))?;
+    cluster.iter().try_for_each(|section| run_section(hosts, section, &[]))
+}
+
+/// After any procedure, a new mount still has the file that the installation wrote, and can write another.
+fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
+    let line = "umount /mnt/data && mount /mnt/data && cat /mnt/data/hello.txt && date > /mnt/data/last.txt \
+                && sync /mnt/data/last.txt";
+    let contents = hosts.run("client1", line)?.ok()?;
+    ensure!(contents == "hello\n", "hello.txt holds {contents:?}");
+    Ok(())
+}
+
+#[test]
+fn the_installation_page_works() {
+    case(NEEDS, |case| {
+        let hosts = Hosts::start(&case.in_memory()?)?;
+        install(&hosts, &parse("install.md", &read_page("install.md")?)?)?;
+        check_volume(&hosts)
+    });
+}
+
+fn run_operations(part: usize) -> anyhow::Result<()> {
+    let installation = parse("install.md", &read_page("install.md")?)?;
+    let setup = &installation[..=position(&installation, LAST_SETUP_SECTION)?];
+    let wanted = std::env::var("MANUAL_SECTION").unwrap_or_default();
+    let mut sections = parse("operations.md", &read_page("operations.md")?)?;
+    sections.retain(|section| section.title.contains(&wanted));
+    ensure!(!sections.is_empty(), "no section has '{wanted}' in its title");
+    for section in sections.iter().skip(part).step_by(PARTS) {
+        case(NEEDS, |case| {
+            println!("section: {}", section.title);
+            let hosts = Hosts::start(&case.in_memory()?)?;
+            install(&hosts, setup)?;
+            run_section(&hosts, section, &[])?;
+            check_volume(&hosts).with_context(|| format!("after '{}'", section.title))
+        });
+    }
+    Ok(())
+}
+
+#[test]
+fn the_operations_page_works_part_1() -> anyhow::Result<()> {
+    run_operations(0)
+}
+
+#[test]
+fn the_operations_page_works_part_2() -> anyhow::Result<()> {
+    run_operations(1)
+}
+
+#[test]
+fn the_operations_page_works_part_3() -> anyhow::Result<()> {
+    run_operations(2)
+}
