@@ -1,4 +1,4 @@
-//! Slots: where a name lives. Fixed for life (PROTOCOL 39); `docs/design/formats.md` holds golden values.
+//! Slots: where a name lives. Fixed for life (PROTOCOL 39); `docs/internals/formats.md` holds golden values.
 //!
 //! `slot = xxh3_64(parent gfid ++ hashed name) mod 16384`. A temporary name of rsync and its kind hashes
 //! as the final name does, so that the rename that follows stays on its set.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Start with `member` (what a driver calls), then `primary`, `backup`, `adopt` and `takeover` (what is in doubt when
-//! somebody begins to lead), `catch_up` and `change_index` (how a member that was away gets what it missed). `docs/design/replication.md`
+//! somebody begins to lead), `catch_up` and `change_index` (how a member that was away gets what it missed). `docs/internals/replication.md`
 //! tells it whole.
 
 pub mod adopt;

@@ -15,7 +15,7 @@ pub(super) enum Noted {
 }
 
 impl Noted {
-    /// As it is stored: fixed, see `docs/design/formats.md`.
+    /// As it is stored: fixed, see `docs/internals/formats.md`.
     pub fn encode(&self) -> Vec<u8> {
         let (tag, gfid, rest) = match self {
             Noted::Entry(parent, name) => (1, parent, name.clone()),

@@ -113,7 +113,7 @@ impl Access {
 }
 
 /// The id by which nodes know a client's mount: whatever the client says, it is that of nobody else's, also where a node
-/// has forgotten whose a mount is, or never knew. Bricks keep it, so it is a fixed format (`docs/design/formats.md`).
+/// has forgotten whose a mount is, or never knew. Bricks keep it, so it is a fixed format (`docs/internals/formats.md`).
 fn compute_mount_id(client: NodeId, said: ClientId) -> ClientId {
     let hash = Sha256::digest([&b"brickfs mount"[..], &client.0[..], &said.0[..]].concat());
     let mut id = [0_u8; 16];

@@ -1,5 +1,5 @@
 //! The record that every object on a brick carries in `trusted.brickfs.meta`: its gfid and what a local
-//! file system cannot keep for us. Little endian; the layout is fixed in `docs/design/formats.md`.
+//! file system cannot keep for us. Little endian; the layout is fixed in `docs/internals/formats.md`.
 //!
 //! 64 bytes: with its name the record then fits beside the inode of an ext4 with 256-byte inodes, which
 //! keeps a create at one block less. Directories may have more behind it, see `Meta::spread`.

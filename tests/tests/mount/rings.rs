@@ -1,4 +1,4 @@
-//! The rings beside the session of a mount on its node's machine (`docs/design/rings.md`): small calls take them, and one that is
+//! The rings beside the session of a mount on its node's machine (`docs/internals/transport.md`): small calls take them, and one that is
 //! spoiled costs a session and no byte.
 
 use anyhow::{Context as _, ensure};
@@ -19,7 +19,7 @@ const LOOKUPS: u64 = 200;
 const LOOKUP_BYTES: u64 = 40;
 /// Where a ring says how many bytes were taken from it.
 const HEAD_OFFSET: u64 = 128;
-/// Where the rings of calls and of replies begin in the lent memory (`docs/design/formats.md`).
+/// Where the rings of calls and of replies begin in the lent memory (`docs/internals/formats.md`).
 const RING_OFFSETS: [u64; 2] = [16 << 20, (16 << 20) + (260 << 10)];
 
 /// How often a process has written to anything.

@@ -1,5 +1,5 @@
 //! The members of this node's replica sets: what happens to their machines, and what becomes of it; `actions` does what
-//! they ask for (see `docs/design/replication.md`). A set with one member has no machine, and nothing here concerns it.
+//! they ask for (see `docs/internals/replication.md`). A set with one member has no machine, and nothing here concerns it.
 //!
 //! ```text
 //! message, map, tick, flush done ─▶ member ─▶ actions, performed in order under the volume's lock

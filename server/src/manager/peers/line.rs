@@ -1,6 +1,6 @@
 //! A line: one TLS connection between two nodes that carries frames both ways, and nothing else. What members and sets say to
 //! each other goes over lines, because every change of a file waits for it and HTTP/2 would take longer than TCP and TLS together
-//! (`docs/design/lines.md`). It has the port, the certificates and the table of rules of gRPC; the handshake tells them apart (ALPN).
+//! (`docs/internals/transport.md`). It has the port, the certificates and the table of rules of gRPC; the handshake tells them apart (ALPN).
 //!
 //! ```text
 //! frame:  length of head | length of what lies beside | head | beside      lengths: u32, little-endian

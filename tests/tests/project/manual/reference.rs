@@ -5,7 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::needs::Need;
-use brickfs_tests::run::{program, project_dir, run};
+use brickfs_tests::run::{program, run};
 use std::fmt::Write as _;
 use std::process::Command;
 
@@ -97,8 +97,8 @@ fn the_command_reference_matches_the_programs() -> anyhow::Result<()> {
     for name in ["brickctl", "brickd", "brickfs"] {
         render(&mut wanted, &[name], &[])?;
     }
-    if std::env::var_os("BRICKFS_UPDATE_REFERENCE").is_some() {
-        return Ok(std::fs::write(project_dir().join("docs/reference.md"), wanted)?);
+    if let Some(path) = std::env::var_os("BRICKFS_WRITE_REFERENCE") {
+        return Ok(std::fs::write(path, wanted)?);
     }
     let missing: Vec<&str> = wanted.lines().filter(|line| !current.lines().any(|other| other == *line)).collect();
     ensure!(current == wanted, "docs/reference.md is out of date: run 'make reference'\n{}", missing.join("\n"));

@@ -8,7 +8,7 @@
 //! it is still to be looked through (`volume::mend`), whatever happens to this process until then.
 //!
 //! Clients are told which loss the brick's state comes from: an extended attribute of its root directory says it, so that
-//! who is made equal to another member takes that over with the directory (see `docs/design/replication.md`).
+//! who is made equal to another member takes that over with the directory (see `docs/internals/replication.md`).
 
 use super::{DOT_DIR, PosixStore, errno};
 use crate::brick::meta::Position;

@@ -1,6 +1,6 @@
 //! Texts of the symlinks below `.brickfs`: claims, directory handles, pending parts and commits. A symlink
 //! is made by one call, whole or not at all, and an ordered journal never keeps a later change without it
-//! (PROTOCOL 8). The forms are fixed in `docs/design/formats.md`.
+//! (PROTOCOL 8). The forms are fixed in `docs/internals/formats.md`.
 
 use crate::brick::effect::{Claim, Commitment, Item};
 use crate::brick::meta::Position;

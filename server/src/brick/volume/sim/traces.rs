@@ -1,4 +1,4 @@
-//! The traces of PROTOCOL.md that a volume without replicas can meet, each as a short history.
+//! The traces of `docs/internals/rules.md` that a volume without replicas can meet, each as a short history.
 
 use super::stage::{Stage, exchange, link, make, rename, rmdir, unlink};
 use crate::brick::volume::PeerCall;
