@@ -48,6 +48,7 @@ fn reply(answer: Answer) -> FopReply {
         loss: 0,
         others: 0,
         homes: [None; 2],
+        answered_by: None,
     }
 }
 

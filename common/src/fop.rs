@@ -444,6 +444,8 @@ pub struct FopReply {
     pub go_to: Option<SetId>,
     /// With `go_to`: the new homes of the operation's objects, as `Fop::objects` orders them, where they have moved.
     pub homes: [Option<SetId>; 2],
+    /// The set that has answered, whose `loss` this is. The client fills it in; it is not on the wire.
+    pub answered_by: Option<SetId>,
     /// Which loss of power the state of the set comes from; 0: none. Another number than with an earlier reply of this set:
     /// what was changed before and not flushed may be gone.
     pub loss: u64,
@@ -490,6 +492,7 @@ impl FopReply {
             opened: false,
             go_to: None,
             homes: [None; 2],
+            answered_by: None,
             loss: 0,
             others: 0,
         }

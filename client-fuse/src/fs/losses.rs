@@ -38,7 +38,10 @@ impl Fs {
         }
         let Changing { ino, object, handle, number, session } = changing;
         let heard = Heard { loss: reply.loss, session };
+        self.follow_home(object, reply);
         let lost = lock(&self.unsynced).changed(object.gfid, (handle, number), heard);
+        // The first change of a file has no entry before.
+        self.follow_home(object, reply);
         self.tell_lost((ino, object), lost);
     }
 
@@ -50,6 +53,7 @@ impl Fs {
         newest: u64,
         reply: FopReply,
     ) -> Result<(), Errno> {
+        self.follow_home(object, &reply);
         reply.result?;
         let lost = lock(&self.unsynced).synced(&object.gfid, newest, reply.loss);
         self.tell_lost((ino, object), lost);
@@ -71,11 +75,18 @@ impl Fs {
         }
         self.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
             if reply.result.is_ok() {
+                fs.follow_home(object, &reply);
                 let lost = lock(&fs.unsynced).heard(&object.gfid, Heard { loss: reply.loss, session });
                 fs.tell_lost((ino, object), lost);
             }
             then(fs);
         });
+    }
+
+    fn follow_home(&self, object: ObjectRef, reply: &FopReply) {
+        if let Some(set) = reply.answered_by {
+            lock(&self.unsynced).follow(&object.gfid, (set, reply.loss), self.backend.losses_count());
+        }
     }
 
     /// Changes are gone that these descriptors made: all that have the file open report it, and what the kernel has cached of

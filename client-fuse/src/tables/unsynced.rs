@@ -12,7 +12,7 @@
 //! ```
 
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::Gfid;
+use brickfs_common::ids::{Gfid, SetId};
 use std::collections::{HashMap, HashSet};
 
 /// Files that are remembered. Where there are more, the half that was changed longest ago is forgotten: barriers have had the
@@ -35,6 +35,8 @@ struct File {
     newest: u64,
     /// The open descriptors through which it was changed.
     writers: Vec<u64>,
+    /// The set that answered last, and how many losses of any set the mount had heard of by then.
+    home: Option<(SetId, u64)>,
 }
 
 /// See the module.
@@ -54,7 +56,8 @@ impl Unsynced {
         if self.files.len() >= FILES_MAX && !self.files.contains_key(&gfid) {
             self.forget_half();
         }
-        let file = self.files.entry(gfid).or_insert_with(|| File { heard, newest: number, writers: Vec::new() });
+        let new = || File { heard, newest: number, writers: Vec::new(), home: None };
+        let file = self.files.entry(gfid).or_insert_with(new);
         let lost = (file.heard.loss != heard.loss).then(|| std::mem::take(&mut file.writers));
         (file.heard, file.newest) = (heard, file.newest.max(number));
         if let Some(handle) = handle
@@ -63,6 +66,15 @@ impl Unsynced {
             file.writers.push(handle);
         }
         lost
+    }
+
+    /// A set has answered for a file. If the file has moved there, the move has flushed its changes, and the new home's
+    /// `loss` counts from now on. A loss that was heard of in between may have come before the move, and is reported.
+    pub fn follow(&mut self, gfid: &Gfid, (set, loss): (SetId, u64), losses_count: u64) {
+        let Some(file) = self.files.get_mut(gfid) else { return };
+        if let Some((_, count)) = file.home.replace((set, losses_count)).filter(|(before, _)| *before != set) {
+            file.heard.loss = if count == losses_count { loss } else { !loss };
+        }
     }
 
     /// A file was synced, with its changes up to this number. `Some` as of `changed`.
@@ -213,5 +225,16 @@ mod tests {
         (0..FILES_MAX as u64 + 1).for_each(|number| drop(unsynced.changed(file(number), (None, number), heard(0))));
         assert_eq!(unsynced.len(), FILES_MAX / 2);
         assert!(unsynced.is_in_doubt(&file(FILES_MAX as u64), 2) && !unsynced.is_in_doubt(&file(0), 2));
+    }
+
+    #[test]
+    fn a_move_to_a_set_with_another_history_is_no_loss_unless_one_was_heard_of() {
+        for (losses_count, is_lost) in [(0, false), (1, true)] {
+            let (mut unsynced, file) = (Unsynced::default(), Gfid([9; 16]));
+            unsynced.changed(file, (Some(1), 1), Heard { loss: 0, session: 1 });
+            unsynced.follow(&file, (SetId(0), 0), 0);
+            unsynced.follow(&file, (SetId(1), 77), losses_count);
+            assert_eq!(unsynced.synced(&file, 1, 77).is_some(), is_lost);
+        }
     }
 }

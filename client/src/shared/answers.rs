@@ -67,6 +67,7 @@ impl Shared {
             Some(pending) => {
                 // These two are answered by a node, whoever leads the set.
                 if reply.result.is_ok() && !matches!(pending.call.op(), Op::Renew | Op::Statfs) {
+                    reply.answered_by = Some(SetId(pending.call.set as u16));
                     self.told.note_loss(SetId(pending.call.set as u16), reply.loss);
                 }
                 state.opens.answered(pending.open_effect, &reply);

@@ -214,6 +214,7 @@ fn read_reply(r: v1::Reply) -> Result<FopReply, Errno> {
         opened: r.opened,
         go_to: read_set(r.go_to),
         homes: [r.new_home, r.new_home2].map(read_set),
+        answered_by: None,
         loss: r.loss,
         others: r.others,
     })
