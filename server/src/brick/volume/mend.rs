@@ -6,6 +6,7 @@
 //! Runs beside all operations: one object at a time is looked at and changed under the volume's lock, by
 //! effects like any other; what a transaction holds is left to it, and looked at again in the next pass.
 
+use super::elastic::calls::Call;
 use super::names::Seen;
 use super::outbox::may_pass;
 use super::{PeerCall, PeerReply, State, Volume};
@@ -467,6 +468,12 @@ impl<S: BrickStore> Volume<S> {
         if dir.home != set {
             let touch = PeerCall::Touch { dir: dir.gfid, set, touch: TouchedAt::NEVER, subdirs: Some(count) };
             self.tell(set, dir.home, touch).await?;
+        }
+        if dir.home == set && self.lock().map.has_moves() {
+            let others: Vec<SetId> = self.lock().set_ids().filter(|other| *other != set).collect();
+            for other in others {
+                self.peer(other, PeerCall::Elastic(Box::new(Call::Recount { dir: dir.gfid }))).await?;
+            }
         }
         for (other, told) in spread {
             if told > 0

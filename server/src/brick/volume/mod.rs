@@ -430,6 +430,8 @@ impl<S: BrickStore> State<S> {
             // It will be opened, or another member will lead.
             Some(Slot::Failed(_) | Slot::Elsewhere) if has_others => Err(Errno::EHOSTDOWN),
             Some(Slot::Failed(why)) if why == TO_OPEN => Err(Errno::EHOSTDOWN),
+            // It was removed while the operation ran.
+            Some(Slot::Elsewhere) if self.map.elastic.is_some() => Err(Errno::EHOSTDOWN),
             Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO),
             None => Err(Errno::ESTALE),
         }

@@ -59,6 +59,10 @@ impl<S: BrickStore> Volume<S> {
 
     /// Answers a call of another node to a set of this one.
     pub async fn serve_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+        if usize::from(to.0) >= self.lock().map.sets.len() {
+            // The set was added, and this node has not heard of it yet.
+            return Err(Errno::EHOSTDOWN);
+        }
         if let PeerCall::Finish { tx, is_committed: true, .. } = &call
             && let Some(done) = self.lock().set(to)?.finished_before(tx)
         {

@@ -6,7 +6,7 @@ use super::{Site, steps};
 use crate::brick::effect::{Item, Outcome, Place, Step};
 use crate::brick::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::meta::Position;
-use crate::brick::set::{SetEngine, Stage};
+use crate::brick::set::{SetEngine, Stage, Touch};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::{PeerReply, State, peer};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -245,6 +245,16 @@ pub(super) fn restore_parents<S: BrickStore>(
         }
     }
     Ok(steps)
+}
+
+/// Moves change the counts of subdirectories without any program's doing, so no fsync has made the home's total durable.
+pub(super) fn recount<S: BrickStore>(site: Site<'_, S>, dir: &Gfid) -> Result<Reply, Errno> {
+    site.with(|engine, _| {
+        if engine.store.has_dir(dir)? {
+            engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
+        }
+        Ok(Reply::Done)
+    })
 }
 
 /// A transaction with these items has been finished or aborted here.

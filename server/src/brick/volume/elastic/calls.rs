@@ -43,6 +43,8 @@ pub enum Call {
     Survey { from: Cursor, layout: Layout, is_leaving: bool },
     /// A page of the names that lead to these sets.
     NamesOn { after: Option<Gfid>, sets: BTreeSet<SetId> },
+    /// The directory's home has lost power, and is to be told again how many subdirectories the set has in it.
+    Recount { dir: Gfid },
 }
 
 /// A change of a staged file's data.
@@ -114,6 +116,7 @@ pub fn serve<S: BrickStore>(site: Site<'_, S>, call: &Call) -> Result<Reply, Err
         Call::TakeRoot { step, image } => steps::take_root(site, *step, image),
         Call::Follow { home, dir, to, position } => arrival::follow(site, *home, (*dir, to), *position),
         Call::Remains { dir } => sweep::answer_remains(site, dir).map(Reply::Presence),
+        Call::Recount { dir } => arrival::recount(site, dir),
         Call::Survey { from, layout, is_leaving } => inquiry::survey_page(site, *from, layout, *is_leaving),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }
