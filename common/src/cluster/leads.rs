@@ -73,14 +73,14 @@ fn is_well(set: &SetMap, heard: &Heard) -> bool {
 }
 
 fn plan_spread(map: &VolumeMap, now_ms: u64) -> Vec<Command> {
-    let nodes: Vec<Vec<NodeId>> = map.sets.iter().map(|set| set.members.iter().map(|at| at.node).collect()).collect();
+    let nodes: Vec<Vec<NodeId>> = map.live_sets().map(|set| set.members.iter().map(|at| at.node).collect()).collect();
     let leader = |set: &SetMap| set.members.iter().position(|member| member.brick == set.primary).unwrap_or_default();
-    let even = choose_even(&nodes, map.sets.iter().map(leader).collect());
+    let even = choose_even(&nodes, map.live_sets().map(leader).collect());
     let promote = |(set, member): (&SetMap, usize)| {
         let change = SetChange::PromotePrimary { brick: set.members[member].brick };
         Command::ChangeSet(ChangeSet { set: SetAt { volume: map.id, set: set.id, epoch: set.epoch }, change, now_ms })
     };
-    map.sets.iter().zip(even).filter(|(set, member)| leader(set) != *member).map(promote).collect()
+    map.live_sets().zip(even).filter(|(set, member)| leader(set) != *member).map(promote).collect()
 }
 
 #[cfg(test)]
@@ -124,6 +124,17 @@ mod tests {
         assert_eq!(commands.len(), 2);
         let even = commands.iter().fold(state, |state, command| apply(&state, command).unwrap());
         assert!((3..9).all(|calms| leads.plan(&even, &all_heard(), calms * CALM_MS).is_empty()));
+    }
+
+    #[test]
+    fn a_removed_set_is_left_out() {
+        let (mut state, mut leads) = (lopsided(), Leads::default());
+        let removed = &mut Arc::make_mut(state.volumes.get_mut("v").unwrap()).map.sets[0];
+        (removed.members, removed.in_sync) = Default::default();
+        assert_eq!(leads.plan(&state, &all_heard(), 0), []);
+        let commands = leads.plan(&state, &all_heard(), CALM_MS);
+        assert_eq!(commands.len(), 1);
+        apply(&state, &commands[0]).unwrap();
     }
 
     #[test]

@@ -112,7 +112,7 @@ impl SetMap {
     /// The fewest members by which this set acknowledges a change: what the volume's option says, else what is usual.
     pub fn min_in_sync(&self) -> usize {
         let count = self.members.len();
-        self.least.map_or(min_in_sync(count), |least| usize::from(least).clamp(1, count))
+        self.least.map_or(min_in_sync(count), |least| usize::from(least).clamp(1, count.max(1)))
     }
 
     /// Whether every member is in sync and none of them is held.

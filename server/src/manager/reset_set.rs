@@ -47,6 +47,9 @@ fn plan_reset(state: &ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<Co
         bail!(Refusal::NoSuchVolume(shorten(order.volume)));
     };
     let set = find_set(volume, order)?;
+    if set.is_retired() {
+        bail!("set {} has been removed from volume '{}'", order.set, order.volume);
+    }
     if set.members.len() == 1 {
         bail!("set {} of volume '{}' has one brick: there is nothing to choose from", order.set, order.volume);
     }

@@ -48,7 +48,7 @@ impl SetAsks {
 /// nothing is not proposed.
 fn would_change(state: &ClusterState, ask: &SetAsk) -> bool {
     let set = state.volume_by_id(ask.volume).and_then(|volume| volume.map.sets.get(usize::from(ask.set.0)));
-    set.is_some_and(|set| apply_change(set, ask.epoch, &ask.change).is_ok_and(|next| next != *set))
+    set.is_some_and(|set| !set.is_retired() && apply_change(set, ask.epoch, &ask.change).is_ok_and(|next| next != *set))
 }
 
 impl Node {

@@ -83,7 +83,8 @@ pub(super) fn change(state: &mut ClusterState, change: &ChangeSet) -> Result<(),
     let volume = state.volumes.values_mut().find(|volume| volume.map.id == id);
     let volume = volume.ok_or(Refusal::NoSuchSet { volume: id, set })?;
     let index = usize::from(set.0);
-    let old = volume.map.sets.get(index).ok_or(Refusal::NoSuchSet { volume: id, set })?;
+    let old = volume.map.sets.get(index).filter(|set| !set.is_retired());
+    let old = old.ok_or(Refusal::NoSuchSet { volume: id, set })?;
     let refused = |reason| Refusal::Set { volume: volume.map.name.clone(), set, reason };
     let mut next = apply_change(old, epoch, &change.change).map_err(refused)?;
     if state.cluster_version < 4 {
@@ -106,7 +107,9 @@ pub(super) fn node_lost(state: &mut ClusterState, lost: &NodeLost) -> Result<(),
     for volume in state.volumes.values_mut() {
         for at in by_volume.get(&volume.map.id).into_iter().flatten() {
             let index = usize::from(at.set.0);
-            let Some(old) = volume.map.sets.get(index).filter(|set| set.epoch == at.epoch) else { continue };
+            let Some(old) = volume.map.sets.get(index).filter(|set| set.epoch == at.epoch && !set.is_retired()) else {
+                continue;
+            };
             let mut next = apply_node_loss(old, lost.node, &lost.reachable);
             if next != *old {
                 note_left(old, &mut next, None, lost.now_ms);

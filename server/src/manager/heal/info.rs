@@ -26,7 +26,7 @@ impl Manager {
             let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
             SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
         };
-        let sets: Vec<SetHeal> = volume.map.sets.iter().map(look).collect();
+        let sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
         let is_well = |member: &MemberHeal| member.state == "in_sync" && member.left.is_none();
         let is_whole =
             |set: &SetHeal| set.note.is_none() && set.undecided.is_empty() && set.members.iter().all(is_well);

@@ -121,7 +121,7 @@ impl Manager {
 
 fn compare_all(volume: &VolumeState, begin: impl Fn((SetId, BrickId)) -> Comparing) -> anyhow::Result<CompareReport> {
     let (mut sets, count) = (Vec::new(), volume.map.sets.len());
-    for set in &volume.map.sets {
+    for set in volume.map.live_sets() {
         let compared = begin((set.id, set.primary)).over(count).run().with_context(|| format!("set {}", set.id))?;
         sets.push(compared);
     }

@@ -63,7 +63,7 @@ impl Manager {
 /// The volume, if its members can be healed and compared.
 fn find_volume(state: &ClusterState, name: &str) -> anyhow::Result<Arc<VolumeState>> {
     let Some(volume) = state.volumes.get(name) else { bail!(Refusal::NoSuchVolume(shorten(name))) };
-    if volume.map.sets.iter().all(|set| set.members.len() == 1) {
+    if volume.map.live_sets().all(|set| set.members.len() == 1) {
         bail!("volume '{name}' is not replicated: there is nothing to heal from");
     }
     if !volume.started {
@@ -94,7 +94,8 @@ impl Asker {
         let state = self.state()?;
         let found = state.volume_by_id(volume).filter(|volume| volume.started);
         let found = found.context("the volume was stopped or deleted meanwhile")?;
-        let set = found.map.sets.get(usize::from(set.0)).context("the volume no longer has this set")?;
+        let set = found.map.sets.get(usize::from(set.0)).filter(|set| !set.is_retired());
+        let set = set.context("the volume no longer has this set")?;
         Ok(SetNow { volume, set: set.clone() })
     }
 
