@@ -11,6 +11,7 @@ mod members;
 mod output;
 mod playground;
 mod raft_table;
+mod resize_text;
 mod volume_text;
 
 use args::{Args, Group};

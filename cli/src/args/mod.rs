@@ -5,12 +5,14 @@ mod client;
 mod heal;
 mod peer;
 mod playground;
+mod resize;
 
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
 pub use heal::HealWhat;
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
+pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -162,6 +164,12 @@ pub enum VolumeCommand {
     ReplaceBrick(ReplaceBrick),
     /// Refill a brick from the other replicas after its disk was replaced
     ResetBrick(ResetBrick),
+    /// Add replica sets to a volume while it is in use; new files use them at once
+    AddBrick(AddBrick),
+    /// Move existing files so that every replica set holds its share
+    Rebalance(Rebalance),
+    /// Move everything off some replica sets, then remove them from the volume
+    RemoveBrick(RemoveBrick),
     /// Last resort when a set has lost its in-sync bricks: keep one brick's data and discard the others'
     ResetSet {
         /// The volume

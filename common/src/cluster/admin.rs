@@ -3,6 +3,8 @@
 use crate::cluster::backup::{BackupText, Restored};
 use crate::cluster::heal_report::{HealAction, HealInfo, HealJob};
 use crate::cluster::report::{ClusterReport, NoMajority, RaftReport};
+use crate::cluster::resize_plan::SurveyAnswer;
+use crate::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus};
 use crate::cluster::secret_text::SecretText;
 use crate::cluster::set_report::SetReport;
 use crate::cluster::state::{NodeRole, VolumeState};
@@ -102,6 +104,38 @@ pub enum AdminCall {
         brick: String,
         force: bool,
     },
+    /// Appends whole replica sets.
+    VolumeAddBrick {
+        name: String,
+        replica: Option<u16>,
+        force: bool,
+        bricks: Vec<String>,
+    },
+    VolumeRebalance {
+        name: String,
+        action: RebalanceAction,
+    },
+    /// `Start` does not check that the data fits, which takes a `VolumeSurvey`.
+    VolumeRemoveBrick {
+        name: String,
+        replica: Option<u16>,
+        bricks: Vec<String>,
+        action: RemoveAction,
+    },
+    /// The status of the current or last run. If `bricks` are given, that run must be their removal.
+    VolumeResizeStatus {
+        name: String,
+        bricks: Vec<String>,
+    },
+    /// Plans the removal of `bricks`, or a rebalance if there are none. With `is_force` it lists what their loss would cost.
+    /// The caller chooses `job` and repeats the call while the answer is `Running`.
+    VolumeSurvey {
+        name: String,
+        replica: Option<u16>,
+        bricks: Vec<String>,
+        is_force: bool,
+        job: u64,
+    },
     ClusterStatus {},
     ClusterRaft {},
     /// A token that lets one node join, for this long; `None` for an hour. Each call makes a new one.
@@ -163,6 +197,9 @@ impl AdminCall {
             AdminCall::VolumeDelete { .. } | AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } => true,
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => true,
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
+            AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
+            AdminCall::VolumeRebalance { .. } => true,
+            AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
         }
     }
 }
@@ -187,6 +224,10 @@ pub enum AdminResult {
     Heal(HealInfo),
     /// To `VolumeHealBegin` and `VolumeHealJob`.
     HealJob(HealJob),
+    /// To `VolumeAddBrick`, `VolumeRebalance`, `VolumeRemoveBrick` and `VolumeResizeStatus`.
+    Resize(Box<ResizeStatus>),
+    /// To `VolumeSurvey`.
+    Survey(SurveyAnswer),
     /// To `ClusterStatus`.
     Cluster(ClusterReport),
     /// To `ClusterRaft`.

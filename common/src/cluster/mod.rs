@@ -9,6 +9,8 @@ pub mod heal_report;
 pub mod leads;
 pub mod map;
 pub mod report;
+pub mod resize_plan;
+pub mod resize_report;
 pub mod restore;
 pub mod secret_text;
 pub mod set_care;

@@ -13,6 +13,8 @@ use crate::manager::node::now_ms;
 use crate::manager::node::{COMMAND_TIMEOUT, Node};
 use crate::manager::peers::{PeerClient, describe};
 use crate::manager::records::{PendingCreate, Records};
+use crate::manager::resize::add::{MakeAdded, make_added};
+use crate::manager::resize::checks::disks_here;
 use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
@@ -91,6 +93,15 @@ pub enum BrickOrder {
         /// How many commands made the state that it is checked against, at least.
         applied: u64,
     },
+    /// Create the bricks that a command is about to add to a volume.
+    MakeAdded(Box<MakeAdded>),
+    /// Answers the id and the `Disk` of each brick of a volume.
+    Disks {
+        /// The volume.
+        volume: VolumeId,
+        /// The node waits until its cluster state is at least this recent.
+        applied: u64,
+    },
     /// Answers a `BrickStatus` for each brick of a volume, once the node follows a state that is new enough.
     Status {
         /// The volume.
@@ -104,7 +115,8 @@ impl BrickOrder {
     /// As the audit log says it; `None` for what changes nothing.
     pub fn describe(&self) -> Option<String> {
         match self {
-            BrickOrder::Check { .. } | BrickOrder::Status { .. } => None,
+            BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
+            BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -138,6 +150,13 @@ impl Manager {
                 replace::make_ready(&self.records, &*self.state_of(applied)?, &at, made_ms, force)?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::MakeAdded(make) => {
+                make_added(&self.records, &*self.state_of(make.applied)?, self.node.id, &make)?;
+                serde_json::to_vec(&())?
+            }
+            BrickOrder::Disks { volume, applied } => {
+                serde_json::to_vec(&disks_here(&*self.state_of(applied)?, self.node.id, volume))?
+            }
             BrickOrder::End { volume, is_done } => {
                 let is_there = self.state()?.volume_by_id(volume).is_some();
                 create::end_create(&self.records, volume, is_done || is_there)?;
@@ -161,7 +180,10 @@ impl Manager {
     }
 
     /// Gives each of these nodes its order, all at once. Answers in the same order.
-    fn give<T: DeserializeOwned>(&self, orders: Vec<(NodeId, BrickOrder)>) -> anyhow::Result<Vec<anyhow::Result<T>>> {
+    pub(super) fn give<T: DeserializeOwned>(
+        &self,
+        orders: Vec<(NodeId, BrickOrder)>,
+    ) -> anyhow::Result<Vec<anyhow::Result<T>>> {
         let state = self.state()?;
         let name = |node: &NodeId| state.nodes.get(node).map_or_else(|| node.to_string(), |node| node.name.clone());
         let mut own = Vec::new();
@@ -186,22 +208,21 @@ impl Manager {
         self.give::<()>(vec![(node, order)])?.pop().context("a node has not answered")?
     }
 
-    /// Checks a create on all nodes that it concerns and makes its bricks there. Answers its command and the nodes; on
-    /// an error nothing is left of it.
-    pub(super) fn prepare_create(
+    /// Has each node check the new bricks that volume `name` is to get on it. Changes nothing.
+    pub(super) fn check_sites(
         &self,
         state: &ClusterState,
-        id: &CommandId,
-        order: &Order<'_>,
-    ) -> anyhow::Result<(CreateVolume, BTreeSet<NodeId>)> {
-        let parsed = create::parse_bricks(state, order)?;
+        name: &str,
+        force: bool,
+        parsed: &[(NodeId, BrickPath)],
+    ) -> anyhow::Result<Vec<Site>> {
         let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, (node, _)) in parsed.iter().enumerate() {
             places.entry(*node).or_default().push(at);
         }
         let check = |(node, places): (&NodeId, &Vec<usize>)| {
             let bricks = places.iter().map(|at| parsed[*at].1.clone()).collect();
-            let (volume, force, applied) = (order.name.to_owned(), order.force, state.applied);
+            let (volume, applied) = (name.to_owned(), state.applied);
             (*node, BrickOrder::Check { volume, force, bricks, applied })
         };
         let mut sites: Vec<Option<Site>> = vec![None; parsed.len()];
@@ -211,10 +232,22 @@ impl Manager {
                 sites[*at] = Some(Site { node: *node, ..site });
             }
         }
-        let nodes: BTreeSet<NodeId> = places.into_keys().collect();
         let sites: Option<Vec<Site>> = sites.into_iter().collect();
-        let create =
-            create::decide(id, order, &sites.context("a node has checked fewer bricks than it was asked for")?);
+        sites.context("a node has checked fewer bricks than it was asked for")
+    }
+
+    /// Checks a create on all nodes that it concerns and makes its bricks there. Answers its command and the nodes; on
+    /// an error nothing is left of it.
+    pub(super) fn prepare_create(
+        &self,
+        state: &ClusterState,
+        id: &CommandId,
+        order: &Order<'_>,
+    ) -> anyhow::Result<(CreateVolume, BTreeSet<NodeId>)> {
+        let parsed = create::parse_bricks(state, order)?;
+        let sites = self.check_sites(state, order.name, order.force, &parsed)?;
+        let nodes: BTreeSet<NodeId> = sites.iter().map(|site| site.node).collect();
+        let create = create::decide(id, order, &sites);
         let made_ms = now_ms();
         let make = |node: &NodeId| (*node, BrickOrder::Make { id: *id, create: create.clone(), made_ms });
         let made: Vec<anyhow::Result<()>> = self.give(nodes.iter().map(make).collect())?;

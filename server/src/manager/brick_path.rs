@@ -171,7 +171,10 @@ fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()>
             let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);
             let name = identity.volume_name;
             let whose = match (identity.cluster == state.cluster, known) {
-                (true, true) => format!("volume '{name}'"),
+                (true, true) if state.bricks().any(|(_, used)| used.brick == identity.brick) => {
+                    format!("volume '{name}'")
+                }
+                (true, true) => format!("volume '{name}' that was removed, or left by an interrupted command"),
                 // Its record would tell, on this node alone; what it says is over within these minutes.
                 (true, false) => bail!(
                     "brick {brick} holds a brick of volume '{name}', which does not exist: an interrupted create \

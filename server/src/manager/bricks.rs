@@ -100,6 +100,11 @@ impl Bricks {
         }
     }
 
+    /// The host, for questions to the sets of a volume.
+    pub fn host(&self) -> Arc<Host> {
+        self.host.clone()
+    }
+
     /// Whether a volume is read on this node without a lease.
     pub fn stands_in(&self, volume: VolumeId) -> bool {
         self.host.stands_in(volume)

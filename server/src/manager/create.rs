@@ -48,8 +48,13 @@ pub struct Site {
 /// The bricks of an order with their nodes, in order, as far as that can be said without a look at any disk.
 pub fn parse_bricks(state: &ClusterState, order: &Order<'_>) -> anyhow::Result<Vec<(NodeId, BrickPath)>> {
     check_new_volume(state, order.name, order.replica, order.stripe, order.bricks.len())?;
-    let mut parsed: Vec<(NodeId, BrickPath)> = Vec::with_capacity(order.bricks.len());
-    for text in order.bricks {
+    place_bricks(state, order.replica, order.bricks)
+}
+
+/// Finds the node of each new brick, and checks that the replicas of each set are on different nodes.
+pub fn place_bricks(state: &ClusterState, replica: u16, bricks: &[String]) -> anyhow::Result<Vec<(NodeId, BrickPath)>> {
+    let mut parsed: Vec<(NodeId, BrickPath)> = Vec::with_capacity(bricks.len());
+    for text in bricks {
         let brick = parse_brick(text)?;
         let Some(node) = state.node_by_name(&brick.node) else {
             bail!("brick {brick}: there is no node '{}'; the nodes are {}", brick.node, node_names(state));
@@ -63,7 +68,7 @@ pub fn parse_bricks(state: &ClusterState, order: &Order<'_>) -> anyhow::Result<V
         parsed.push((node, brick));
     }
     let shown: Vec<String> = parsed.iter().map(|(_, brick)| brick.to_string()).collect();
-    check_nodes_of_sets(order.replica, parsed.iter().map(|(node, _)| *node).zip(shown.iter().map(String::as_str)))?;
+    check_nodes_of_sets(replica, parsed.iter().map(|(node, _)| *node).zip(shown.iter().map(String::as_str)))?;
     Ok(parsed)
 }
 
@@ -143,8 +148,13 @@ pub fn make_here(
     let name = |node: &NodeId| state.nodes.get(node).map(|node| node.name.clone()).unwrap_or_default();
     let own = create.bricks.iter().filter(|brick| brick.node == node);
     let own: Vec<BrickPath> = own.map(|brick| BrickPath { node: name(&node), path: brick.path.clone() }).collect();
-    let mut pending =
-        PendingCreate { volume: create.id, command: Some(*id), brick: None, bricks: Vec::with_capacity(own.len()) };
+    let mut pending = PendingCreate {
+        volume: create.id,
+        command: Some(*id),
+        brick: None,
+        added: Vec::new(),
+        bricks: Vec::with_capacity(own.len()),
+    };
     for brick in own {
         // Looked at once more: this may be another node than the one that has asked for the checks.
         let checked = check_brick(brick, state, create.force)?;
@@ -201,7 +211,7 @@ pub fn make_brick(identity: &BrickIdentity, member: &MemberMap, existed: bool, m
 /// Puts away what was made of a create.
 pub fn undo(pending: &PendingCreate) {
     let is_ours = |identity: &BrickIdentity| match pending.brick {
-        Some(brick) => identity.brick == brick,
+        Some(brick) => identity.brick == brick || pending.added.contains(&identity.brick),
         None => identity.volume == pending.volume,
     };
     for brick in &pending.bricks {
@@ -334,7 +344,7 @@ mod tests {
             PendingBrick { path: dir.path().join("never"), old_mode: None },
         ];
         let volume = VolumeId([5; 16]);
-        records.put_pending(&PendingCreate { volume, command: None, brick: None, bricks }).unwrap();
+        records.put_pending(&PendingCreate { volume, command: None, brick: None, added: Vec::new(), bricks }).unwrap();
         end_create(&records, volume, false).unwrap();
         assert!(!made.exists() && kept.is_dir() && !kept.join(".brickfs").exists());
         assert_eq!(fs::metadata(&kept).unwrap().permissions().mode() & 0o7777, 0o700);

@@ -34,6 +34,7 @@ mod records;
 mod replace;
 mod reports;
 mod reset_set;
+mod resize;
 mod restore;
 pub mod service;
 mod set_asks;
@@ -59,6 +60,8 @@ use bricks::Bricks;
 use node::{CommandError, Node, now_ms};
 use records::Records;
 use reset_set::ResetOrder;
+use resize::add::AddOrder;
+use resize::survey::{SurveyOrder, Surveys};
 use startup::Opened;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -77,6 +80,7 @@ pub struct Manager {
     /// Held while a create looks at disks and makes bricks, so that two do not take the same directory.
     creating: Mutex<()>,
     heals: heal::Jobs,
+    surveys: Surveys,
 }
 
 impl Manager {
@@ -87,7 +91,17 @@ impl Manager {
         let creating = Mutex::new(());
         drop(thread.run(brick_orders::end_interrupted_creates(node.clone(), records.clone())));
         let heals = heal::Jobs::default();
-        Arc::new(Manager { node, bricks, records, thread, role, addresses, creating, heals })
+        Arc::new(Manager {
+            node,
+            bricks,
+            records,
+            thread,
+            role,
+            addresses,
+            creating,
+            heals,
+            surveys: Surveys::default(),
+        })
     }
 
     /// Serves the bricks of the volumes that are started, and lets them follow the state from then on. A brick that
@@ -144,6 +158,13 @@ impl Manager {
             }
             AdminCall::VolumeEndReplace { name, old } => self.end_replace(id, name, old)?,
             AdminCall::VolumeResetBrick { name, brick, force } => self.reset_brick(id, name, brick, *force)?,
+            AdminCall::VolumeAddBrick { name, replica, force, bricks } => {
+                self.add_brick(id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
+            }
+            AdminCall::VolumeRebalance { name, action } => self.rebalance(id, name, *action)?,
+            AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
+                self.remove_brick(id, (name, bricks), *replica, *action)?;
+            }
             AdminCall::ClusterRestore { .. } => return self.restore(id, &call),
             AdminCall::ClientAdd { .. } => return self.add_client(id, call),
             AdminCall::PeerRemove { node } => {
@@ -209,6 +230,9 @@ impl Manager {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => {
                 bail!("internal error: a replacement is not a single command")
             }
+            AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => bail!("needs checks first"),
+            AdminCall::VolumeRebalance { .. } => bail!("needs checks first"),
+            AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => bail!("not a change"),
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
             AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerList {} => {
                 bail!("not a change")
@@ -285,6 +309,15 @@ impl Manager {
                 AdminResult::HealJob(self.begin_heal(&name, action, job)?)
             }
             AdminCall::VolumeHealJob { job } => AdminResult::HealJob(self.heal_job(job)?),
+            AdminCall::VolumeAddBrick { name, .. }
+            | AdminCall::VolumeRebalance { name, .. }
+            | AdminCall::VolumeRemoveBrick { name, .. } => AdminResult::Resize(self.resize_status(&name, &[])?.into()),
+            AdminCall::VolumeResizeStatus { name, bricks } => {
+                AdminResult::Resize(self.resize_status(&name, &bricks)?.into())
+            }
+            AdminCall::VolumeSurvey { name, replica, bricks, is_force, job } => {
+                AdminResult::Survey(self.survey(job, &SurveyOrder { name: &name, replica, bricks: &bricks, is_force })?)
+            }
             AdminCall::VolumeGet { name, key } => {
                 AdminResult::Options(option_values(&self.volume(&name)?.map.options, key.as_deref())?)
             }
@@ -332,6 +365,9 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeResetBrick { .. } => true,
+        AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
+        AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
+        AdminCall::VolumeSurvey { .. } => true,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => false,
         AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => false,
         AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } | AdminCall::ClientRemove { .. } => false,

@@ -52,6 +52,7 @@ pub fn unconfirmed(mut result: AdminResult) -> AdminResult {
     match &mut result {
         AdminResult::Status(status) => status.may_be_old = std::mem::take(&mut status.healthy),
         AdminResult::Heal(info) => info.may_be_old = std::mem::take(&mut info.healthy),
+        AdminResult::Resize(status) => status.may_be_old = true,
         _ => {}
     }
     result

@@ -29,6 +29,9 @@ pub struct PendingCreate {
     /// Of a brick that is to take the place of another one: that alone is made, `volume` has the id of the command.
     #[serde(default)]
     pub brick: Option<BrickId>,
+    /// Of an add-brick: the ids of all its bricks on this node. `brick` is the first of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub added: Vec<BrickId>,
     /// Its bricks on this node.
     pub bricks: Vec<PendingBrick>,
 }
@@ -149,8 +152,13 @@ mod tests {
         let path = dir.path().join("db");
         let own = Own { node: NodeId([1; 16]), cluster: ClusterId([2; 16]), is_founding: true };
         let brick = PendingBrick { path: "/b".into(), old_mode: None };
-        let pending =
-            PendingCreate { volume: VolumeId([3; 16]), command: Some([4; 16]), brick: None, bricks: vec![brick] };
+        let pending = PendingCreate {
+            volume: VolumeId([3; 16]),
+            command: Some([4; 16]),
+            brick: None,
+            added: Vec::new(),
+            bricks: vec![brick],
+        };
         {
             let records = Records::open(&ClusterDb::open(&path).unwrap()).unwrap();
             assert_eq!(records.own().unwrap(), None);

@@ -162,7 +162,7 @@ pub fn make_one(
     let old_mode = checked.existing.map(|(mode, _)| mode);
     let bricks = vec![PendingBrick { path: member.path.clone().into(), old_mode }];
     let brick = Some(replace.new.brick);
-    let pending = PendingCreate { volume: VolumeId(id), command: Some(id), brick, bricks };
+    let pending = PendingCreate { volume: VolumeId(id), command: Some(id), brick, added: Vec::new(), bricks };
     records.put_pending(&pending)?;
     let made = make_brick(&BrickIdentity::of(&volume.map, set, member), member, old_mode.is_some(), made_ms);
     if let Err(error) = made {
@@ -196,6 +196,6 @@ pub fn make_ready(
     let old_mode = checked.existing.map(|(mode, _)| mode);
     make_brick(&next, member, old_mode.is_some(), made_ms).inspect_err(|_| {
         let bricks = vec![PendingBrick { path: member.path.clone().into(), old_mode }];
-        undo(&PendingCreate { volume: at.volume, command: None, brick: Some(at.brick), bricks });
+        undo(&PendingCreate { volume: at.volume, command: None, brick: Some(at.brick), added: Vec::new(), bricks });
     })
 }

@@ -64,6 +64,12 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeReplaceBrick { name, old, new, .. } => format!("volume replace-brick {name} {old} {new}"),
         AdminCall::VolumeEndReplace { name, old } => format!("volume replace-brick {name} {old} --stop"),
         AdminCall::VolumeResetBrick { name, brick, .. } => format!("volume reset-brick {name} {brick}"),
+        AdminCall::VolumeAddBrick { name, bricks, .. } => format!("volume add-brick {name} {}", bricks.join(" ")),
+        AdminCall::VolumeRebalance { name, action } => format!("volume rebalance {name} {}", word(action)),
+        AdminCall::VolumeRemoveBrick { name, bricks, action, .. } => {
+            format!("volume remove-brick {name} {} ({})", word(action), bricks.join(" "))
+        }
+        AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,
         AdminCall::PeerToken { valid_s } => match valid_s {
             Some(valid_s) => format!("peer token for {valid_s} s"),
             None => "peer token".to_owned(),
@@ -93,6 +99,11 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
         AdminCall::VolumeHealJob { .. } => return None,
     })
+}
+
+/// A subcommand as it is typed.
+fn word(action: &impl std::fmt::Debug) -> String {
+    format!("{action:?}").to_lowercase()
 }
 
 fn decode(request: AdminRequest) -> Result<(Option<CommandId>, AdminCall), Status> {

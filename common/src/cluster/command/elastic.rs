@@ -29,7 +29,8 @@ pub struct Resize {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs)] // the fields are described with their variants
 pub enum ResizeAction {
-    /// Appends whole replica sets and starts the layout change that gives them slots.
+    /// Appends whole replica sets and starts the layout change that gives them slots. Refused if `weights` is neither
+    /// empty nor covers all existing sets: the volume has grown since the sender looked.
     AddSets { bricks: Vec<NewBrick>, weights: Vec<u64> },
     /// Starts a rebalance or, with `leaving`, the draining of those sets.
     Start { leaving: BTreeSet<SetId>, weights: Vec<u64> },
@@ -81,6 +82,8 @@ pub enum ResizeRefusal {
     NotDrained(String),
     #[error("the capacity of some bricks of volume '{0}' is unknown: start their nodes and try again")]
     NoWeights(String),
+    #[error("another add-brick has changed volume '{0}' in the meantime: run this one again")]
+    GrownMeanwhile(String),
     #[error("the volume has moved on to another step")]
     Outdated,
 }
@@ -175,6 +178,10 @@ fn add_sets(
     weights: &[u64],
 ) -> Result<(), Refusal> {
     check_addition(volume, bricks.len())?;
+    // The new bricks carry their set ids on disk already, and those follow from the sets that the sender saw.
+    if !weights.is_empty() && weights.len() < volume.map.sets.len() && volume.map.elastic.is_some() {
+        return Err(ResizeRefusal::GrownMeanwhile(volume.map.name.clone()).into());
+    }
     let VolumeState { map, replica, stripe, force, .. } = volume;
     let (name, id, bricks) = (map.name.clone(), map.id, bricks.to_vec());
     let addition = CreateVolume { name, id, replica: *replica, stripe: *stripe, force: *force, bricks };

@@ -14,7 +14,7 @@ use crate::volume_spec::{BadOption, REPLICA_MAX, VOLUME_BRICKS_MAX};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A create that was interrupted and given up.
-    #[error("the volume create was interrupted and rolled back: run it again")]
+    #[error("the command was interrupted and rolled back: run it again")]
     GivenUp,
     /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
     #[error(transparent)]

@@ -1,0 +1,105 @@
+//! The checks before a volume is resized that need an answer from its bricks: whether the sets are up, whether an old
+//! mount is connected, and which file systems the bricks use.
+
+use crate::brick::format::read_identity;
+use crate::manager::{BrickOrder, Manager};
+use anyhow::{anyhow, bail};
+use brickfs_common::cluster::elastic::RunState;
+use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::cluster::resize_plan::{Disk, Disks};
+use brickfs_common::cluster::state::{ClusterState, VolumeState};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+impl Manager {
+    /// The file systems of a volume's bricks. Bricks that are missing, or whose node does not answer, are left out.
+    pub(super) fn disks(&self, volume: &VolumeState) -> anyhow::Result<Disks> {
+        let order = BrickOrder::Disks { volume: volume.map.id, applied: self.state()?.applied };
+        let nodes: BTreeSet<NodeId> = volume.members().map(|member| member.node).collect();
+        let asked = nodes.into_iter().filter(|node| !self.node.peers.is_known_away(*node));
+        let answers = self.give::<Vec<(BrickId, Disk)>>(asked.map(|node| (node, order.clone())).collect())?;
+        Ok(answers.into_iter().flatten().flatten().collect())
+    }
+
+    /// Refuses if a set could not take part in a layout change or a run, or if a connected mount would misread the
+    /// result. Returns the file systems of the bricks.
+    pub(super) fn check_sets_ready(&self, volume: &VolumeState) -> anyhow::Result<Disks> {
+        let (map, disks) = (&volume.map, self.disks(volume)?);
+        let is_down = |set: &&SetMap| !disks.contains_key(&set.primary) || (volume.started && set.is_read_only());
+        if let Some(set) = map.live_sets().find(is_down) {
+            return Err(set_is_down(map, set.id));
+        }
+        if volume.started {
+            let facts = self.bricks.host().set_facts(map.id).map_err(|failure| set_failed(map, failure))?;
+            if facts.values().any(|set| set.old_mounts > 0) {
+                bail!(
+                    "volume '{}' is mounted by a brickfs that is too old to follow a layout change: upgrade brickfs on \
+                     all clients and mount the volume again",
+                    map.name
+                );
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Refuses to give up a set whose files could still be moved. A set whose drain has ended may be given up although it
+    /// is up: that is the only way past a file that cannot be read.
+    pub(super) fn check_beyond_saving(&self, volume: &VolumeState, leaving: &BTreeSet<SetId>) -> anyhow::Result<()> {
+        let (map, disks) = (&volume.map, self.disks(volume)?);
+        let (served, _) = self.statuses(volume)?;
+        let is_served = |brick: &BrickId| {
+            disks.contains_key(brick) && served.iter().any(|it| it.brick == *brick && it.online && it.error.is_none())
+        };
+        let is_up = |set: &SetMap| !set.is_read_only() && set.in_sync.iter().any(is_served);
+        let has_ended = map.run().is_some_and(|run| matches!(run.state, RunState::Completed | RunState::Failed));
+        let mut given_up = map.live_sets().filter(|set| leaving.contains(&set.id));
+        match given_up.find(|set| is_up(set) && !(has_ended && map.is_leaving(set.id))) {
+            Some(set) => bail!(
+                "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'",
+                describe_set(map, set.id)
+            ),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The file systems of this node's bricks of a volume. A directory that does not hold its brick, such as the mount point
+/// of a missing disk, is left out.
+pub fn disks_here(state: &ClusterState, node: NodeId, volume: VolumeId) -> Vec<(BrickId, Disk)> {
+    let examine = |member: &MemberMap| {
+        let path = Path::new(&member.path);
+        read_identity(path).ok()?.filter(|identity| identity.brick == member.brick)?;
+        Some((member.brick, disk_at(node, path).ok()?))
+    };
+    let members = state.volume_by_id(volume).into_iter().flat_map(VolumeState::members);
+    members.filter(|member| member.node == node).filter_map(examine).collect()
+}
+
+pub(super) fn disk_at(node: NodeId, path: &Path) -> std::io::Result<Disk> {
+    let space = rustix::fs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
+    let device = std::fs::metadata(path)?.dev();
+    Ok(Disk { node, device, total_bytes: bytes(space.f_blocks), available_bytes: bytes(space.f_bavail) })
+}
+
+fn describe_set(map: &VolumeMap, set: SetId) -> String {
+    let bricks = map.sets.get(usize::from(set.0)).map(SetMap::brick_names).unwrap_or_default();
+    format!("set {set} of volume '{}' ({})", map.name, bricks.join(" "))
+}
+
+fn set_is_down(map: &VolumeMap, set: SetId) -> anyhow::Error {
+    anyhow!(
+        "{} is down: see 'brickctl volume status {}' and bring it back, or give it up with remove-brick's 'force'",
+        describe_set(map, set),
+        map.name
+    )
+}
+
+/// The error for a set that has not answered a question.
+pub(super) fn set_failed(map: &VolumeMap, (set, errno): (SetId, Errno)) -> anyhow::Error {
+    let (set, name) = (describe_set(map, set), &map.name);
+    anyhow!("{set} is down or does not answer ({errno}): see 'brickctl volume status {name}' and try again")
+}

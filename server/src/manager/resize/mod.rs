@@ -1,0 +1,182 @@
+//! The manager's part of add-brick, rebalance and remove-brick. It checks a request and proposes one Raft command. The
+//! bricks do the work from the volume map (`cluster::elastic`), so nothing here has to survive a restart.
+//!
+//! ```text
+//! mod.rs     rebalance and remove-brick: from the request to the command
+//! add.rs     add-brick: checks and creates the new bricks
+//! checks.rs  whether the sets are up, and which file systems they use
+//! survey.rs  plans and lists of lost files, which walk the bricks on a thread of their own
+//! ```
+
+pub(super) mod add;
+pub(super) mod checks;
+pub(super) mod survey;
+
+use crate::manager::brick_path::parse_brick;
+use crate::manager::node::now_ms;
+use crate::manager::{CommandId, Manager};
+use anyhow::{anyhow, bail};
+use brickfs_common::cluster::command::{Command, Resize, ResizeAction, apply};
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
+use brickfs_common::cluster::resize_plan::weights_of;
+use brickfs_common::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus};
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::ids::{SetId, VolumeId};
+use std::collections::BTreeSet;
+
+impl Manager {
+    /// Starts or steers a rebalance. `pause` and `resume` apply to a remove-brick too, which has no such subcommands.
+    pub(super) fn rebalance(&self, id: CommandId, name: &str, action: RebalanceAction) -> anyhow::Result<()> {
+        self.propose_checked(id, || {
+            let volume = self.volume(name)?;
+            let map = &volume.map;
+            let action = match action {
+                RebalanceAction::Start => return self.checked_start(&volume, BTreeSet::new()),
+                RebalanceAction::Pause => ResizeAction::Pause,
+                RebalanceAction::Resume => ResizeAction::Resume,
+                RebalanceAction::Stop if map.run().is_some_and(|run| run.is_removal()) => bail!(
+                    "bricks are being removed from volume '{name}': stop that with 'brickctl volume remove-brick {name} \
+                     BRICK... stop'"
+                ),
+                RebalanceAction::Stop => ResizeAction::Stop,
+            };
+            Ok(command_for(map, action))
+        })
+    }
+
+    /// Starts, stops or ends the removal of whole replica sets.
+    pub(super) fn remove_brick(
+        &self,
+        id: CommandId,
+        (name, bricks): (&str, &[String]),
+        replica: Option<u16>,
+        action: RemoveAction,
+    ) -> anyhow::Result<()> {
+        self.propose_checked(id, || {
+            let volume = self.volume(name)?;
+            check_replica(&volume, replica)?;
+            let (map, leaving) = (&volume.map, sets_of(&volume.map, bricks)?);
+            match action {
+                RemoveAction::Start => self.checked_start(&volume, leaving),
+                RemoveAction::Stop => check_run_removes(map, &leaving).map(|()| command_for(map, ResizeAction::Stop)),
+                RemoveAction::Commit => Ok(command_for(map, ResizeAction::Commit { leaving })),
+                RemoveAction::Force => self.checked_force(&volume, leaving),
+            }
+        })
+    }
+
+    /// The status of the current or last run. If `bricks` are given, that run must be their removal.
+    pub(super) fn resize_status(&self, name: &str, bricks: &[String]) -> anyhow::Result<ResizeStatus> {
+        let volume = self.volume(name)?;
+        if !bricks.is_empty() {
+            check_run_removes(&volume.map, &sets_of(&volume.map, bricks)?)?;
+        }
+        Ok(ResizeStatus::from(&*volume))
+    }
+
+    fn checked_start(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+        let command = self.try_start(volume, leaving)?;
+        self.check_sets_ready(volume)?;
+        Ok(command)
+    }
+
+    /// The command that starts a run, if the cluster state allows it.
+    fn try_start(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+        let command = command_for(&volume.map, ResizeAction::Start { leaving, weights: weights_of(&volume.map) });
+        apply(&*self.state()?, &command)?;
+        check_started(volume)?;
+        Ok(command)
+    }
+
+    fn checked_force(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+        let action = ResizeAction::Force { leaving: leaving.clone(), weights: weights_of(&volume.map) };
+        let command = command_for(&volume.map, action);
+        apply(&*self.state()?, &command)?;
+        check_started(volume)?;
+        self.check_beyond_saving(volume, &leaving)?;
+        Ok(command)
+    }
+
+    /// Proposes the command that `check` returns. A retry after a lost answer usually fails the checks, because its first
+    /// attempt has changed the state. It succeeds if that attempt did.
+    fn propose_checked(&self, id: CommandId, check: impl FnOnce() -> anyhow::Result<Command>) -> anyhow::Result<()> {
+        match check() {
+            Ok(command) => self.command(id, command),
+            Err(_) if self.was_applied(id).unwrap_or(false) => Ok(()),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Whether a command with this id has been applied. If not, none ever will be: Raft remembers the first outcome of
+    /// each id, and `GiveUpCreate` is always refused.
+    fn was_applied(&self, id: CommandId) -> anyhow::Result<bool> {
+        self.propose(id, Command::GiveUpCreate { volume: VolumeId(id) }).map(|refusal| refusal.is_none())
+    }
+
+    /// Proposes a command and returns its refusal, if any. An error means that the outcome is unknown.
+    fn propose(&self, id: CommandId, command: Command) -> anyhow::Result<Option<String>> {
+        let node = self.node.clone();
+        Ok(self.block_on(async move { node.run(id, command).await })??.refusal)
+    }
+}
+
+fn command_for(map: &VolumeMap, action: ResizeAction) -> Command {
+    Command::Resize(Resize { volume: map.id, action, now_ms: now_ms() })
+}
+
+fn check_started(volume: &VolumeState) -> anyhow::Result<()> {
+    let name = &volume.map.name;
+    if !volume.started {
+        bail!("volume '{name}' is stopped: run 'brickctl volume start {name}' first");
+    }
+    Ok(())
+}
+
+fn check_replica(volume: &VolumeState, replica: Option<u16>) -> anyhow::Result<()> {
+    let (name, count) = (&volume.map.name, volume.replica);
+    match replica {
+        Some(given) if given != count => {
+            bail!("volume '{name}' has replica count {count}, not {given}: give --replica {count}, or leave it out")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses unless the current or last run is the removal of exactly these sets.
+fn check_run_removes(map: &VolumeMap, sets: &BTreeSet<SetId>) -> anyhow::Result<()> {
+    let name = &map.name;
+    let leaving: Vec<String> =
+        map.live_sets().filter(|set| map.is_leaving(set.id)).flat_map(SetMap::brick_names).collect();
+    match map.run() {
+        Some(run) if run.leaving == *sets => Ok(()),
+        _ if leaving.is_empty() => bail!("these bricks are not being removed from volume '{name}': use 'start' first"),
+        _ => bail!("the remove-brick of volume '{name}' was started for {}: give those bricks", leaving.join(" ")),
+    }
+}
+
+/// The replica sets that these bricks form. Every member of a set must be given, once.
+fn sets_of(map: &VolumeMap, bricks: &[String]) -> anyhow::Result<BTreeSet<SetId>> {
+    let name = &map.name;
+    let (mut given, mut sets) = (BTreeSet::new(), BTreeSet::new());
+    for text in bricks {
+        let brick = parse_brick(text)?.to_string();
+        let set = map.live_sets().find(|set| set.brick_names().contains(&brick));
+        let set =
+            set.ok_or_else(|| anyhow!("{brick} is not a brick of volume '{name}': see 'brickctl volume info {name}'"))?;
+        sets.insert(set.id);
+        if !given.insert(brick.clone()) {
+            bail!("brick {brick} is given twice");
+        }
+    }
+    if sets.is_empty() {
+        bail!("give the bricks to remove from volume '{name}'");
+    }
+    for set in map.live_sets().filter(|set| sets.contains(&set.id)) {
+        let missing: Vec<String> = set.brick_names().into_iter().filter(|brick| !given.contains(brick)).collect();
+        if !missing.is_empty() {
+            let missing = missing.join(" ");
+            bail!("remove-brick takes whole replica sets: also give {missing} of set {} of volume '{name}'", set.id);
+        }
+    }
+    Ok(sets)
+}

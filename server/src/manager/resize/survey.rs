@@ -1,0 +1,127 @@
+//! Surveys: the plan of a rebalance or a removal, and the names that `force` would lose. A survey walks every brick and
+//! may outlast an admin call, so it runs on its own thread. `brickctl` repeats its request, with a job number of its
+//! choice, until the answer is there. A survey changes nothing, so a restarted node simply begins again.
+
+use super::checks::set_failed;
+use super::{check_replica, sets_of};
+use crate::manager::Manager;
+use anyhow::{Context as _, anyhow, bail};
+use brickfs_common::cluster::resize_plan::{Loss, SurveyAnswer, compute_plan, weights_of};
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Most surveys that run on a node at once.
+const RUNNING_MAX: usize = 4;
+/// Most results that are kept for a request whose answer was lost. The oldest one goes first.
+const KEPT_MAX: usize = 16;
+/// How long a request waits for the result before it answers `Running`.
+const WAIT: Duration = Duration::from_secs(1);
+
+type Work = Box<dyn FnOnce() -> anyhow::Result<SurveyAnswer> + Send>;
+
+/// The arguments of a survey.
+pub struct SurveyOrder<'a> {
+    /// The volume.
+    pub name: &'a str,
+    /// The replica count that the operator has given.
+    pub replica: Option<u16>,
+    /// The bricks to remove; none for a rebalance.
+    pub bricks: &'a [String],
+    /// List what `force` would lose, instead of planning moves.
+    pub is_force: bool,
+}
+
+/// The surveys of this node, by job number.
+#[derive(Default)]
+pub struct Surveys(Mutex<BTreeMap<u64, Arc<Job>>>);
+
+struct Job {
+    started: Instant,
+    result: Mutex<Option<Result<SurveyAnswer, String>>>,
+    ended: Condvar,
+}
+
+impl Job {
+    fn is_running(&self) -> bool {
+        self.result.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+    }
+
+    fn run(&self, work: Work) {
+        let result = catch_unwind(AssertUnwindSafe(work));
+        let result = result.unwrap_or_else(|_| Err(anyhow!("the survey failed inside brickd; see its log")));
+        *self.result.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(result.map_err(|error| format!("{error:#}")));
+        self.ended.notify_all();
+    }
+
+    fn wait(&self) -> anyhow::Result<SurveyAnswer> {
+        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.ended.wait_timeout_while(result, WAIT, |result| result.is_none());
+        let (result, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        result.clone().unwrap_or(Ok(SurveyAnswer::Running)).map_err(|error| anyhow!(error))
+    }
+}
+
+impl Surveys {
+    fn find(&self, number: u64) -> Option<Arc<Job>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+    }
+
+    fn start(&self, number: u64, work: Work) -> anyhow::Result<Arc<Job>> {
+        let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(job) = jobs.get(&number) {
+            return Ok(job.clone());
+        }
+        if jobs.values().filter(|job| job.is_running()).count() >= RUNNING_MAX {
+            bail!("this node is computing {RUNNING_MAX} plans already: try again when one has ended");
+        }
+        let ended = jobs.iter().filter(|(_, job)| !job.is_running());
+        let oldest = ended.min_by_key(|(_, job)| job.started).map(|(number, _)| *number);
+        if let Some(oldest) = oldest.filter(|_| jobs.len() >= KEPT_MAX) {
+            jobs.remove(&oldest);
+        }
+        let job = Arc::new(Job { started: Instant::now(), result: Mutex::new(None), ended: Condvar::new() });
+        let running = job.clone();
+        let thread = std::thread::Builder::new().name("survey".into());
+        thread.spawn(move || running.run(work)).context("cannot start a thread for the survey")?;
+        jobs.insert(number, job.clone());
+        Ok(job)
+    }
+}
+
+impl Manager {
+    /// Starts the survey with this number unless it is known, and waits briefly for its result.
+    pub(in crate::manager) fn survey(&self, number: u64, order: &SurveyOrder<'_>) -> anyhow::Result<SurveyAnswer> {
+        match self.surveys.find(number) {
+            Some(job) => job.wait(),
+            None => self.surveys.start(number, self.prepare_survey(order)?)?.wait(),
+        }
+    }
+
+    /// Refuses what the command itself would refuse, so that nobody waits for a walk in vain.
+    fn prepare_survey(&self, order: &SurveyOrder<'_>) -> anyhow::Result<Work> {
+        let (volume, host) = (self.volume(order.name)?, self.bricks.host());
+        check_replica(&volume, order.replica)?;
+        let is_removal = order.is_force || !order.bricks.is_empty();
+        let leaving = if is_removal { sets_of(&volume.map, order.bricks)? } else { BTreeSet::new() };
+        if order.is_force {
+            self.checked_force(&volume, leaving.clone())?;
+            return Ok(Box::new(move || {
+                let found = host.names_on(volume.map.id, &leaving);
+                let (lost_count, lost) = found.map_err(|failure| set_failed(&volume.map, failure))?;
+                Ok(SurveyAnswer::Loss(Loss { lost_count, lost }))
+            }));
+        }
+        self.try_start(&volume, leaving.clone())?;
+        let disks = self.check_sets_ready(&volume)?;
+        Ok(Box::new(move || {
+            let map = &volume.map;
+            let layout =
+                if is_removal { map.layout_without(&weights_of(map), &leaving) } else { map.coming_layout().clone() };
+            let surveys = host.survey(map.id, &layout, &leaving).map_err(|failure| set_failed(map, failure))?;
+            Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks)))
+        }))
+    }
+}
