@@ -198,7 +198,7 @@ fn report(global: &Global, dir: &Path, record: &Playground, options: &Playground
             dir.join("bricks").display()
         ));
     }
-    for (command, what) in next_commands(volume, options) {
+    for (command, what) in next_commands(dir, volume, options) {
         match what {
             "" => text.push_str(&format!("  brickctl {command}\n")),
             _ => text.push_str(&format!("  brickctl {command:32} # {what}\n")),
@@ -208,7 +208,7 @@ fn report(global: &Global, dir: &Path, record: &Playground, options: &Playground
 }
 
 /// What to type next, each with what it shows.
-fn next_commands(volume: &str, options: &PlaygroundStart) -> Vec<(String, &'static str)> {
+fn next_commands(dir: &Path, volume: &str, options: &PlaygroundStart) -> Vec<(String, &'static str)> {
     let mut commands = vec![(format!("volume info {volume}"), ""), (format!("volume status {volume}"), "")];
     if options.replica > 1 {
         commands
@@ -216,6 +216,10 @@ fn next_commands(volume: &str, options: &PlaygroundStart) -> Vec<(String, &'stat
         commands.push((format!("volume status {volume}"), "which bricks are out of sync, since when and why"));
         commands.push(("playground start-node 2".to_owned(), "restart it: its bricks heal in the background"));
     }
+    // In `bricks`, so that `playground stop` removes them with the others.
+    let added = (1..=options.replica).map(|i| volume::brick(dir, options.bricks + i, options.nodes));
+    commands.push((format!("volume add-brick {volume} --force {}", added.collect::<Vec<_>>().join(" ")), ""));
+    commands.push((format!("volume rebalance {volume} start"), "moves a share of the files to the new bricks"));
     if options.nodes > 1 {
         commands
             .extend(["cluster status", "cluster raft --watch", "playground raft"].map(|words| (words.to_owned(), "")));

@@ -13,20 +13,21 @@ fn node_of_brick(brick: u16, nodes: u16) -> u16 {
     (brick - 1) % nodes + 1
 }
 
+/// The brick with this number, as `NODE:/PATH`.
+pub fn brick(dir: &Path, number: u16, nodes: u16) -> String {
+    let path = dir.join("bricks").join(format!("b{number}"));
+    format!("{}:{}", node_name(node_of_brick(number, nodes)), path.display())
+}
+
 /// Makes and starts the volume over fresh bricks.
 pub fn make(dir: &Path, options: &PlaygroundStart) -> anyhow::Result<()> {
     let socket = NodePaths::of(dir, &node_name(1)).socket;
-    let nodes = options.nodes;
-    let brick = |i: u16| {
-        let path = dir.join("bricks").join(format!("b{i}"));
-        format!("{}:{}", node_name(node_of_brick(i, nodes)), path.display())
-    };
     let create = AdminCall::VolumeCreate {
         name: options.volume.clone(),
         replica: options.replica,
         stripe: options.stripe,
         force: true,
-        bricks: (1..=options.bricks).map(brick).collect(),
+        bricks: (1..=options.bricks).map(|number| brick(dir, number, options.nodes)).collect(),
     };
     call(&socket, &create)?;
     match call(&socket, &AdminCall::VolumeStart { name: options.volume.clone() })? {
