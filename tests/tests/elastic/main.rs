@@ -1,3 +1,14 @@
 //! Volumes that grow, shrink and change their replica count.
 
+mod attributes;
+mod backups;
+mod census;
+mod commands;
+mod conformance;
 mod many_bricks;
+mod open_files;
+mod playground;
+mod pool;
+mod refusals;
+mod released_volume;
+mod space;
