@@ -151,7 +151,7 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
         }
     });
     let shifts = Arc::new(Shifts::new(volume.clone()));
-    let filesystem = Mount { fs: fs.clone(), shifts: shifts.clone(), async_dio: plan.async_dio };
+    let filesystem = Mount::new(fs.clone(), shifts.clone(), plan);
     let session = start_session(filesystem, &plan.mountpoint, &options)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
     let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);

@@ -3,6 +3,7 @@
 mod convert;
 mod replies;
 
+use crate::cli::MountPlan;
 use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Locking, Writing};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
@@ -31,15 +32,22 @@ const READAHEAD_BYTES: u32 = 1 << 20;
 /// A mounted volume.
 pub struct Mount {
     /// What answers.
-    pub fs: Arc<Fs>,
+    fs: Arc<Fs>,
     /// What the threads do between two requests.
-    pub shifts: Arc<Shifts>,
+    shifts: Arc<Shifts>,
     /// Direct reads and writes of libaio go side by side (FUSE_ASYNC_DIO). The kernel then locks the pages that were read into in
     /// the thread that answers: where they are a mapping of this mount's, that thread may wait for itself, and no signal ends it.
-    pub async_dio: bool,
+    async_dio: bool,
+    /// The kernel allows shared mappings of files that bypass the page cache (Linux 6.6 and later).
+    maps_direct_files: bool,
 }
 
 impl Mount {
+    /// A mount that the kernel has not initialised yet.
+    pub fn new(fs: Arc<Fs>, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
+        Mount { fs, shifts, async_dio: plan.async_dio, maps_direct_files: false }
+    }
+
     fn fs(&self) -> Attended<'_> {
         Attended(self)
     }
@@ -108,6 +116,7 @@ impl Filesystem for Mount {
                 tracing::info!("the kernel lacks {flag:?}");
             }
         }
+        self.maps_direct_files = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         // Both answer with the nearest allowed value, which is what holds then.
         config.set_max_write(PIECE_BYTES as u32).ok();
         config.set_max_readahead(READAHEAD_BYTES).ok();
@@ -221,7 +230,7 @@ impl Filesystem for Mount {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        self.fs().open(caller(req), ino.0, flags.0, replies::opened(reply));
+        self.fs().open(caller(req), ino.0, flags.0, replies::opened(reply, self.maps_direct_files));
     }
 
     fn create(
@@ -236,7 +245,7 @@ impl Filesystem for Mount {
     ) {
         let (parent, name) = at(parent, name);
         let creating = Creating { parent, name, perm: mode & 0o7777, umask, flags };
-        self.fs().create(caller(req), creating, replies::created(reply));
+        self.fs().create(caller(req), creating, replies::created(reply, self.maps_direct_files));
     }
 
     fn read(
@@ -247,10 +256,12 @@ impl Filesystem for Mount {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        self.fs().read(caller(req), ino.0, fh.0, (offset, size), replies::data(reply));
+        // The kernel names a lock owner only in reads that bypass the page cache.
+        let read = if lock_owner.is_some() { Fs::read_uncached } else { Fs::read };
+        read(&self.fs(), caller(req), ino.0, fh.0, (offset, size), replies::data(reply));
     }
 
     fn write(

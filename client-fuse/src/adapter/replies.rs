@@ -100,31 +100,39 @@ pub fn in_the_way(reply: ReplyLock) -> Reply<Option<HeldLock>> {
     })
 }
 
-pub fn opened(reply: ReplyOpen) -> Reply<Opened> {
+pub fn opened(reply: ReplyOpen, maps_direct_files: bool) -> Reply<Opened> {
     Box::new(move |result| match result {
-        Ok(opened) => reply.opened(FileHandle(opened.handle), open_flags(&opened)),
+        Ok(opened) => reply.opened(FileHandle(opened.handle), open_flags(&opened, maps_direct_files)),
         Err(errno) => reply.error(fuse_errno(errno)),
     })
 }
 
-pub fn created(reply: ReplyCreate) -> Reply<(Told, Opened)> {
+pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> Reply<(Told, Opened)> {
     Box::new(move |result| match result {
         Ok((told, opened)) => {
             let attr = file_attr(told.ino, &told.attr);
-            reply.created(&told.ttl, &attr, GENERATION, FileHandle(opened.handle), open_flags(&opened));
+            reply.created(
+                &told.ttl,
+                &attr,
+                GENERATION,
+                FileHandle(opened.handle),
+                open_flags(&opened, maps_direct_files),
+            );
         }
         Err(errno) => reply.error(fuse_errno(errno)),
     })
 }
 
 /// Appends are written through, and what the kernel caches at its own idea of the end would be wrong
-/// (PROTOCOL 31); O_DIRECT writes go side by side (7 times as many at depth 16).
-fn open_flags(opened: &Opened) -> FopenFlags {
+/// (PROTOCOL 31); O_DIRECT writes go side by side (7 times as many at depth 16). A reader of an appended file bypasses the
+/// page cache too (`fs::appends`), unless the kernel would then refuse it a shared mapping.
+fn open_flags(opened: &Opened, maps_direct_files: bool) -> FopenFlags {
     let keeps = if opened.keeps_pages { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
     keeps
         | match opened.file {
             file if file.append => FopenFlags::FOPEN_DIRECT_IO,
             file if file.direct => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES,
+            _ if opened.follows_appends && maps_direct_files => FopenFlags::FOPEN_DIRECT_IO,
             _ => FopenFlags::empty(),
         }
 }

@@ -1,5 +1,6 @@
 //! The data of files: reads, and writes through the write-behind queues.
 
+use super::appends::LastByte;
 use super::attrs::data_of;
 use super::{Asked, Fs, Reply, lock};
 use crate::local_file::LocalFile;
@@ -207,7 +208,11 @@ impl Fs {
     fn send(self: &Arc<Self>, piece: Piece) -> Vec<Action<Reply<u32>>> {
         let Piece { ino, id, handle, object, caller, offset, data, flags } = piece;
         let changing = self.changing((ino, object), Some(handle), Some(id));
+        let appended = flags.append.then(|| data.clone());
         self.submit(caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
+            if let (Some(data), Ok(Answer::Written { count, offset })) = (appended, &reply.result) {
+                lock(&fs.appends).appended(object.gfid, LastByte::of(&data, *offset, *count));
+            }
             if !flags.sync {
                 fs.note_unsynced(changing, &reply);
             }

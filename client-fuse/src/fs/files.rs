@@ -129,7 +129,11 @@ impl Fs {
             }
         }
         let is_read_only = flags & libc::O_ACCMODE == libc::O_RDONLY;
-        Opened { handle: lock(&self.files).open(file), file, is_read_only, keeps_pages: false }
+        if file.append {
+            lock(&self.appends).opened(object.gfid);
+        }
+        let follows_appends = is_read_only && lock(&self.appends).is_open(&object.gfid);
+        Opened { handle: lock(&self.files).open(file), file, is_read_only, keeps_pages: false, follows_appends }
     }
 
     /// Makes a file, or opens the one that is there, and opens it.
@@ -234,6 +238,9 @@ impl Fs {
             lock(&fs.files).close(handle);
             if file.is_cached() {
                 fs.pages.closed(file.object.gfid);
+            }
+            if file.append {
+                lock(&fs.appends).closed(file.object.gfid);
             }
             if let Some(errno) = lock(&fs.writes).forget_handle(ino, handle) {
                 tracing::error!(gfid = %file.object.gfid, "a write failed after its file was closed, so no program saw the error: {errno}");

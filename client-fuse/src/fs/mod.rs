@@ -3,9 +3,10 @@
 //!
 //! No method but `end` blocks: an answer that is not known here goes out where the session is driven.
 //!
-//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners` and `vouched`
-//! are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
+//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners`, `appends` and
+//! `vouched` are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
 
+mod appends;
 mod attrs;
 mod backend;
 mod contents;
@@ -30,6 +31,7 @@ use crate::tables::holds::{Holds, Releases};
 use crate::tables::unsynced::Unsynced;
 use crate::tables::vouched::Vouched;
 use crate::tables::{Asked, Tables};
+use appends::Appends;
 use backend::Backend;
 use brickfs_client::volume::{Caller, Done};
 use brickfs_client::write_behind::{Range, Waiter, WriteQueues};
@@ -84,6 +86,8 @@ pub struct Opened {
     pub is_read_only: bool,
     /// What the kernel has of the file's pages is right, and is not to be dropped.
     pub keeps_pages: bool,
+    /// It is read-only and this mount has the file open for appending (see `appends`).
+    pub follows_appends: bool,
 }
 
 impl Opened {
@@ -110,6 +114,7 @@ pub struct Fs {
     unsynced_dirs: Mutex<UnsyncedDirs>,
     lock_owners: Mutex<LockOwners>,
     vouched: Mutex<Vouched>,
+    appends: Mutex<Appends>,
     /// Some descriptors have lost the locks of their files.
     has_cut_off: AtomicBool,
     /// What the kernel has cached and is wrong.
@@ -144,6 +149,7 @@ impl Fs {
             unsynced_dirs: Mutex::default(),
             lock_owners: Mutex::default(),
             vouched: Mutex::default(),
+            appends: Mutex::default(),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
             pages: Pages::default(),

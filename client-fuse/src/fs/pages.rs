@@ -10,6 +10,7 @@
 //! Dropping has a thread of its own, not that of `invalidations`: that one waits for locks of directories, which an unlink holds while
 //! it waits for the lock of a file, which a write holds until it is answered.
 
+use super::appends::LastByte;
 use super::{Fs, Opened, Reply, Told, Writing, lock};
 use crate::tables::cached::{Cached, Heard, Stale};
 use crate::tables::handles::OpenFile;
@@ -123,6 +124,28 @@ impl Pages {
         self.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(span)), then);
     }
 
+    /// Like `drop_then` for an append, and also sets the kernel's size to the append's end (see `appends`).
+    fn extend_then(
+        &self,
+        (ino, gfid): (u64, Gfid),
+        span: Span,
+        last_byte: Option<LastByte>,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        if !lock(&self.cached).contains_key(&gfid) {
+            return then();
+        }
+        let extend = move |_: &Pages, tell: Tell<'_>| {
+            tell(ino, Order::Drop(span));
+            if let Some(LastByte { offset, value }) = last_byte {
+                tell(ino, Order::Store(offset, value));
+                // The store leaves an unfilled page. A reader would fill it synchronously and hold it meanwhile.
+                tell(ino, Order::Drop((offset, 1)));
+            }
+        };
+        self.drop_in_turn(ino, extend, then);
+    }
+
     /// Has all pages of a file dropped, with one turn for all who ask before it comes.
     fn drop_all_soon(&self, (ino, gfid): (u64, Gfid)) {
         if !lock(&self.cached).contains_key(&gfid) || !lock(&self.soon).insert(ino) {
@@ -197,14 +220,37 @@ impl Fs {
     pub(super) fn passing_pages(self: &Arc<Self>, write: &Writing<'_>, open: OpenFile, done: Reply<u32>) -> Reply<u32> {
         let (fs, file) = (self.clone(), (write.ino, open.object.gfid));
         let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
+        let is_append = write.is_append;
         Box::new(move |written| match written {
             Ok(_) if open.direct && fs.pages.is_crowded() => {
                 fs.pages.drop_all_soon(file);
                 done(written);
             }
+            Ok(_) if is_append => {
+                let last_byte = lock(&fs.appends).take_last_byte(&file.1);
+                fs.pages.extend_then(file, span, last_byte, move || done(written));
+            }
             Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
             Err(_) => done(written),
         })
+    }
+
+    /// Serves a read that bypasses the page cache. The kernel does not limit it to the size that it knows, so a follower (see
+    /// `appends`) could read past the size that its next fstat(2) reports, and tail(1) would call the file truncated. The cached
+    /// attributes are therefore dropped first. Not for reads that fill a page: an earlier drop may be waiting for that page.
+    pub fn read_uncached(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
+        if !self.usable_file(handle).is_ok_and(|file| file.is_cached()) {
+            return self.read(caller, ino, handle, at, done);
+        }
+        let fs = self.clone();
+        let then = move |read: Result<Bytes, Errno>| match &read {
+            Ok(data) if !data.is_empty() => {
+                lock(&fs.tables).changed(ino);
+                fs.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(NO_PAGES)), move || done(read));
+            }
+            _ => done(read),
+        };
+        self.read(caller, ino, handle, at, Box::new(then));
     }
 
     /// Answers the open of a file that is written here: its pages go only if others have changed it.

@@ -1,5 +1,6 @@
 //! The FUSE client and its session with a server: mounting, caches, concurrency, resource limits and bad input.
 
+mod appended_files;
 mod bad_input;
 mod concurrency;
 mod consistency;

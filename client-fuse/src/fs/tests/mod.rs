@@ -1,5 +1,6 @@
 //! The file system against a brick whose answers the test gives by hand: one file for each kind of question.
 
+mod appends;
 mod caching;
 mod contents;
 mod listing;
