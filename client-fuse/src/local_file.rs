@@ -64,7 +64,8 @@ impl LocalFile {
         let mut data = Vec::with_capacity(size);
         while data.len() < size {
             match self.read_some(&mut data, offset) {
-                Ok(0) => break,
+                Ok(0) if self.is_end(offset + data.len() as u64) => break,
+                Ok(0) => return None,
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(Errno::OPNOTSUPP) if self.manner() == Manner::NoWait => self.choose_manner(),
                 Err(_) => return None,
@@ -73,6 +74,13 @@ impl LocalFile {
         // The allocator may have given more room than was asked for.
         data.truncate(size);
         Some(Bytes::from(data))
+    }
+
+    /// Whether a read that returned 0 at this offset has reached the end of the file. With RWF_NOWAIT, Linux 5.9 and 5.10 may
+    /// also return 0 for data that is not cached (readv(2), BUGS).
+    fn is_end(&self, offset: u64) -> bool {
+        self.manner() != Manner::NoWait
+            || rustix::fs::fstat(&self.file.0).is_ok_and(|file| offset >= file.st_size as u64)
     }
 
     fn read_some(&self, data: &mut Vec<u8>, offset: u64) -> rustix::io::Result<usize> {
@@ -114,6 +122,14 @@ mod tests {
             file.set_len(10).unwrap();
             assert!(local.read(5, 4096).unwrap() == content[5..10], "{dir}");
         }
+    }
+
+    #[test]
+    fn an_empty_nowait_read_before_the_end_is_not_the_end() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"hello").unwrap();
+        let local = passed(file);
+        assert_eq!([0, 4, 5, 6].map(|offset| local.is_end(offset)), [false, false, true, true]);
     }
 
     #[test]
