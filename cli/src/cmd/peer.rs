@@ -66,12 +66,12 @@ fn read_token(typed: &str) -> anyhow::Result<String> {
         let read = std::io::stdin().lock().take(TOKEN_MAX_BYTES).read_to_string(&mut text);
         read.context("cannot read the token from standard input")?;
     }
-    let token = text.trim();
+    let token = brickfs_client::security::token::unwrap_pasted(&text);
     if token.is_empty() || token.chars().any(|c| c.is_whitespace() || c.is_control()) {
         let text = "--token: this is not a join token; create one with 'brickctl peer token' on a node of the cluster";
         return Err(UsageError(text.to_owned()).into());
     }
-    Ok(token.to_owned())
+    Ok(token.as_str().to_owned())
 }
 
 fn print_token(global: &Global, token: &JoinToken) -> anyhow::Result<()> {

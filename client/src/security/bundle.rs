@@ -28,7 +28,8 @@ use zeroize::Zeroizing;
 const VERSION: u32 = 1;
 const TEXT_MAX_BYTES: usize = 64 << 10;
 const ADDRESSES_MAX: usize = 64;
-const PEM_START: &str = "-----BEGIN ";
+const PEM_START: &str = "-----BEGIN";
+const HEAD_KEYS: [&str; 5] = ["version", "name", "cluster", "volume", "addresses"];
 const NOTE: &str = "# BrickFS client bundle. Whoever has it is this client: keep it private.\n";
 
 #[derive(Serialize, Deserialize)]
@@ -40,6 +41,19 @@ struct Head {
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
     addresses: Vec<String>,
+}
+
+/// Repairs a head that was padded or wrapped. No value contains white space, so all of it is removed, and a line that starts with
+/// neither a key nor `#` continues the previous line.
+fn unwrap_head(head: &str) -> String {
+    let mut unwrapped = String::new();
+    for line in head.split(['\n', '\r']).map(pem::without_padding) {
+        if line.starts_with('#') || line.split_once('=').is_some_and(|(key, _)| HEAD_KEYS.contains(&key)) {
+            unwrapped.push('\n');
+        }
+        unwrapped.push_str(&line);
+    }
+    unwrapped
 }
 
 /// A client's bundle. Its parts belong together.
@@ -67,13 +81,13 @@ impl Bundle {
         authority: &AuthorityCertificate,
     ) -> anyhow::Result<Bundle> {
         if !is_node_name(name) {
-            bail!("'{}' is not the name of a client", name.escape_debug());
+            bail!("'{}' is not a valid client name", name.escape_debug());
         }
         if let Some(volume) = volume.filter(|volume| !is_volume_name(volume)) {
-            bail!("'{}' is not the name of a volume", volume.escape_debug());
+            bail!("'{}' is not a valid volume name", volume.escape_debug());
         }
         if addresses.is_empty() || addresses.len() > ADDRESSES_MAX || !addresses.iter().all(|a| is_address(a)) {
-            bail!("a bundle has 1 to {ADDRESSES_MAX} addresses of the form host:port");
+            bail!("a bundle needs 1 to {ADDRESSES_MAX} addresses of the form host:port");
         }
         let who = Identity::whole(key, certificate, authority)?;
         if who.role == Role::Peer {
@@ -97,21 +111,22 @@ impl Bundle {
         Ok(Zeroizing::new(parts.concat()))
     }
 
-    /// Reads a text. An error says nothing of its contents: they are secret.
+    /// Reads a text, also one that was indented, padded or wrapped when it was copied. Errors never quote it, for it is secret.
     pub fn parse(text: &str) -> anyhow::Result<Bundle> {
         if text.len() > TEXT_MAX_BYTES {
             bail!("a client bundle has at most {TEXT_MAX_BYTES} bytes");
         }
         let start = text.find(PEM_START).context("this is not a client bundle: it has no certificate")?;
         let (head, sections) = text.split_at(start);
-        let head: Head = toml::from_str(head).map_err(|_| {
-            anyhow::anyhow!("this is not a client bundle: it starts with version, name, cluster and addresses")
+        let head: Head = toml::from_str(head).or_else(|_| toml::from_str(&unwrap_head(head))).map_err(|_| {
+            anyhow::anyhow!("this is not a client bundle: a bundle starts with version, name, cluster and addresses")
         })?;
         if head.version != VERSION {
             bail!("the client bundle has version {}, this release reads version {VERSION}", head.version);
         }
         let labels = [pem::CERTIFICATE, pem::PRIVATE_KEY, pem::CERTIFICATE];
-        let [certificate, key, authority] = pem::decode(sections, labels).context("the client bundle")?;
+        let [certificate, key, authority] =
+            pem::decode_pasted(sections, labels).context("the client bundle is incomplete or damaged")?;
         let authority = AuthorityCertificate::from_der(&authority)?;
         if authority.cluster() != head.cluster {
             bail!(
@@ -216,6 +231,26 @@ mod tests {
         assert!(read.identity(SystemTime::now() + grant.lifetime * 2).is_err(), "expired");
         assert!(Bundle::parse(&TEXT.replace('\n', "\r\n")).is_ok());
         assert_eq!(format!("{read:?}"), format!("Bundle(client {} 'laptop')", grant.holder.id));
+    }
+
+    #[test]
+    fn a_pasted_bundle_is_read_like_the_original() {
+        let wrapped = |width: usize| {
+            let rows = TEXT.lines().flat_map(|line| line.as_bytes().chunks(width));
+            rows.map(|row| format!("{}\n", String::from_utf8_lossy(row))).collect::<String>()
+        };
+        for pasted in [
+            TEXT.replace('\n', "  \n"),
+            TEXT.replace('\n', "\n\t"),
+            TEXT.replace('\n', "\n\n"),
+            TEXT.replace('\n', "\r"),
+            TEXT.replace(' ', "\u{a0}"),
+            format!("\u{feff}{}", *TEXT),
+            wrapped(20),
+            wrapped(60),
+        ] {
+            assert_eq!(*Bundle::parse(&pasted).unwrap().text().unwrap(), *TEXT);
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! PEM, strictly: exactly the sections that are expected, in their order, in the one form that is written here.
-//! Anything else is refused, so that no text has a second meaning.
+//! Anything else is refused, so that no text has a second meaning. Only `decode_pasted` tolerates other white space.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +16,7 @@ const LINE_CHARS: usize = 64;
 
 /// A text that is not the PEM sections that were expected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("section {number} of the text is not one PEM '{label}' alone")]
+#[error("PEM section {number} is missing, damaged or unexpected (expected: {label})")]
 pub struct BadPem {
     label: &'static str,
     number: usize,
@@ -56,6 +56,36 @@ pub fn decode<const N: usize>(text: &str, labels: [&'static str; N]) -> Result<[
             return Err(bad());
         }
         rest = next.strip_prefix('\n').unwrap_or(next);
+    }
+    if rest.is_empty() { Ok(sections) } else { Err(BadPem { label: "nothing", number: N + 1 }) }
+}
+
+/// Whether a terminal, mail program or editor may have inserted this character: white space, a byte order mark or a
+/// zero-width space.
+pub fn is_padding(character: char) -> bool {
+    character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}')
+}
+
+/// The text without any padding.
+pub fn without_padding(text: &str) -> Zeroizing<String> {
+    // Allocated once: a string that grows leaves copies of a secret behind.
+    let mut compact = Zeroizing::new(String::with_capacity(text.len()));
+    compact.extend(text.chars().filter(|character| !is_padding(*character)));
+    compact
+}
+
+/// Like `decode`, for text that a person has copied: indentation, trailing spaces and line breaks may be anywhere.
+pub fn decode_pasted<const N: usize>(text: &str, labels: [&'static str; N]) -> Result<[Zeroizing<Vec<u8>>; N], BadPem> {
+    let text = without_padding(text);
+    let mut rest = text.as_str();
+    let mut sections = std::array::from_fn(|_| Zeroizing::new(Vec::new()));
+    for (index, (section, label)) in sections.iter_mut().zip(labels).enumerate() {
+        let bad = || BadPem { label, number: index + 1 };
+        let name = label.replace(' ', "");
+        let inside = rest.strip_prefix(&format!("-----BEGIN{name}-----")).ok_or_else(bad)?;
+        let (body, next) = inside.split_once(&format!("-----END{name}-----")).ok_or_else(bad)?;
+        *section = Zeroizing::new(STANDARD.decode(body).map_err(|_| bad())?);
+        rest = next;
     }
     if rest.is_empty() { Ok(sections) } else { Err(BadPem { label: "nothing", number: N + 1 }) }
 }

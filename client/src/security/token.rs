@@ -7,6 +7,7 @@
 //! The number behind `brickfs` is the version of the form. The checksum finds what a terminal or a person has
 //! broken; against forgers there is the secret, of which the cluster keeps the hash alone.
 
+use crate::security::pem::without_padding;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
@@ -126,9 +127,9 @@ impl Token {
         Zeroizing::new([NAME, VERSION, ".", body.as_str()].concat())
     }
 
-    /// Reads a text; white space around it counts for nothing.
+    /// Reads a text, also one that was indented or wrapped when it was copied.
     pub fn parse(text: &str) -> Result<Token, BadToken> {
-        let text = text.trim();
+        let text = without_padding(text);
         let (version, body) =
             text.strip_prefix(NAME).and_then(|rest| rest.split_once('.')).ok_or(BadToken::NotAToken)?;
         if version.is_empty() || version.len() > 4 || !version.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -167,6 +168,12 @@ impl Token {
     }
 }
 
+/// A token as it was before a terminal or mail program wrapped or padded it. Any other text is only trimmed.
+pub fn unwrap_pasted(text: &str) -> Zeroizing<String> {
+    let compact = without_padding(text);
+    if compact.starts_with(NAME) { compact } else { Zeroizing::new(text.trim().to_owned()) }
+}
+
 /// Whether a text is `host:port`; an IPv6 address is in brackets.
 pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
@@ -202,6 +209,8 @@ mod tests {
         let read = Token::parse(&format!("  {}\n", *text)).unwrap();
         assert_eq!((read.authority_hash, &read.addresses), (token.authority_hash, &token.addresses));
         assert!(read.secret.has_hash(&token.secret.hash()));
+        let pasted = format!("\u{feff}  {} \r\n\t{}\u{a0}\n", &text[..40], &text[40..]);
+        assert_eq!((unwrap_pasted(&pasted), Token::parse(&pasted).unwrap().text()), (text.clone(), text));
         assert_ne!(super::Token::new([7; 32], token.addresses).unwrap().secret.0, read.secret.0);
     }
 

@@ -7,5 +7,6 @@ mod consistency;
 mod kernel_caches;
 mod malformed_messages;
 mod mounting;
+mod pasted_credentials;
 mod resource_limits;
 mod rings;
