@@ -1,6 +1,7 @@
 //! The way to a node by its addresses, over TLS.
 
 use crate::security::accept::{ToNode, connect};
+use crate::security::resolver;
 use crate::security::tls::{ClientTls, explain};
 use hyper_util::rt::TokioIo;
 use std::error::Error as _;
@@ -12,6 +13,9 @@ use tonic::{Code, Status};
 
 /// How long one address may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// How long a name lookup may take: first briefly, so that it does not delay the other addresses, then for as long as the
+/// system resolver needs to try three name servers twice.
+const LOOKUP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
 /// A connection as HTTP takes it.
 pub type TlsIo = TokioIo<ToNode>;
@@ -19,23 +23,27 @@ pub type TlsIo = TokioIo<ToNode>;
 /// Connects to the first of these addresses (`host:port`) that answers; `from` as of `connect`.
 pub async fn connect_to_any(addresses: &[String], tls: &ClientTls, from: Option<IpAddr>) -> io::Result<TlsIo> {
     let mut reasons = Vec::new();
-    for address in addresses {
-        match connect_to(address, tls, from).await {
-            Ok(io) => return Ok(io),
-            Err(error) => reasons.push(format!("{address}: {}", explain(&error))),
+    let mut untried: Vec<&String> = addresses.iter().collect();
+    for lookup_timeout in LOOKUP_TIMEOUTS {
+        for address in std::mem::take(&mut untried) {
+            let Ok(found) = timeout(lookup_timeout, resolver::SYSTEM.resolve(address)).await else {
+                untried.push(address);
+                continue;
+            };
+            match async { connect_to(found?, tls, from).await }.await {
+                Ok(io) => return Ok(io),
+                Err(error) => reasons.push(format!("{address}: {}", explain(&error))),
+            }
         }
     }
+    reasons.extend(untried.iter().map(|address| format!("{address}: the host name lookup timed out")));
     if reasons.is_empty() {
         reasons.push("no address is known for it".to_owned());
     }
     Err(io::Error::new(io::ErrorKind::NotConnected, reasons.join("; ")))
 }
 
-async fn connect_to(address: &str, tls: &ClientTls, from: Option<IpAddr>) -> io::Result<TlsIo> {
-    let found: Vec<SocketAddr> = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(address))
-        .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the host name lookup timed out"))??
-        .collect();
+async fn connect_to(found: Vec<SocketAddr>, tls: &ClientTls, from: Option<IpAddr>) -> io::Result<TlsIo> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for address in found {
         match connect(address, from, tls, CONNECT_TIMEOUT).await {

@@ -8,7 +8,7 @@
 //! verify.rs      whom a side of a connection believes tls.rs       the settings of both sides, the own certificate
 //! accept.rs      TCP in, connections with a known other end out; and the connecting side
 //! link.rs        a connection that ends with the right to it     places.rs   how many there are
-//! connect.rs    the way to a node by its addresses
+//! connect.rs    the way to a node by its addresses         resolver.rs  name lookups
 //! token.rs       what an operator carries to a new node           bundle.rs  what an operator carries to a client
 //! installed.rs   the bundles of a machine
 //! revocation.rs  serial numbers that are refused                  allowance.rs  so many in a second
@@ -29,6 +29,7 @@ pub mod installed;
 pub mod link;
 mod pem;
 mod places;
+mod resolver;
 pub mod revocation;
 pub mod role;
 pub mod tls;
