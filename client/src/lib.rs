@@ -7,6 +7,7 @@ mod driving;
 pub mod lent;
 mod links;
 mod locks;
+pub mod log_filter;
 mod mapping;
 mod numbers;
 pub mod open_files;

@@ -72,7 +72,8 @@ struct Args {
     /// witness, certificate_life_s, metrics [default: /etc/brickfs/brickd.toml if it exists]
     #[arg(long, value_name = "TOML")]
     config: Option<PathBuf>,
-    /// Log level (error, warn, info, debug, trace) or a filter such as brickd=debug [default: info]
+    /// Log level (error, warn, info, debug, trace or off; GlusterFS's WARNING, CRITICAL and NONE work too), or a filter
+    /// such as info,brickfs_server=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }

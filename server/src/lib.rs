@@ -11,6 +11,7 @@ mod manager;
 mod metrics;
 mod priority;
 mod security;
+mod systemd;
 
 use anyhow::{Context as _, bail};
 use brick::host::Host;
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -108,7 +110,9 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
 }
 
 fn start_log(filter: &str) -> anyhow::Result<()> {
-    let filter = tracing_subscriber::EnvFilter::try_new(filter).with_context(|| format!("log filter '{filter}'"))?;
+    let directives = brickfs_client::log_filter::normalize(filter).context("log")?;
+    let filter =
+        tracing_subscriber::EnvFilter::try_new(directives).with_context(|| format!("bad log filter '{filter}'"))?;
     let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(is_terminal).init();
     Ok(())
@@ -125,7 +129,7 @@ fn lock_state(state: &Path) -> anyhow::Result<File> {
         Err(TryLockError::WouldBlock) => {
             let pid = fs::read_to_string(&path).unwrap_or_default();
             bail!(
-                "another brickd (pid {}) runs on {}: stop it first, or give another --state",
+                "another brickd (pid {}) is using {}: stop it first, or choose another --state",
                 pid.trim(),
                 state.display()
             );
@@ -141,7 +145,7 @@ fn lock_state(state: &Path) -> anyhow::Result<File> {
 
 fn make_private_dir(dir: &Path) -> anyhow::Result<()> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.with_context(|| format!("cannot make {}", dir.display()))
+    made.with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// Binds the socket. The lock says that no other brickd of this state lives, so a socket that nobody
@@ -153,7 +157,7 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
     match fs::symlink_metadata(socket) {
         Ok(meta) if !meta.file_type().is_socket() => bail!("{} exists and is not a socket", socket.display()),
         Ok(_) if tokio::net::UnixStream::connect(socket).await.is_ok() => {
-            bail!("another process answers on {}: give another --socket", socket.display())
+            bail!("another process is listening on {}: choose another --socket", socket.display())
         }
         Ok(_) => fs::remove_file(socket).with_context(|| format!("cannot remove the old {}", socket.display()))?,
         Err(_) => (),
@@ -197,16 +201,8 @@ async fn serve(
     tokio::spawn(node.peers.clone().beat());
     metrics::start(config.metrics, &manager).await?;
     let admin = manager::service::admin_service(manager.clone(), node.audit.clone());
-    // Sessions may outlive what is served.
-    let catching_up = Arc::downgrade(&manager);
-    let catch_up = Arc::new(move || -> BoxFuture<()> {
-        let manager = catching_up.upgrade();
-        Box::pin(async move {
-            if let Some(manager) = manager {
-                manager.catch_up().await;
-            }
-        })
-    });
+    let bricks_are_served = watch::Sender::new(false);
+    let catch_up = catch_up_of(&manager, bricks_are_served.subscribe());
     let (grants, audit) = (node.grants.clone(), node.audit.clone());
     let fops = brick::session::fops_service(host.clone(), catch_up, activity.clone(), grants, audit);
     let server = || {
@@ -237,10 +233,12 @@ async fn serve(
     let local = async {
         node.hear().await;
         tokio::task::spawn_blocking(move || manager.serve_bricks()).await?;
+        bricks_are_served.send_replace(true);
         let listener = listen(&config.socket).await?;
         priority::serve_with(config.nice);
         let listening = config.listen.map_or_else(|| "none".to_owned(), |address| address.to_string());
         tracing::info!(socket = %config.socket.display(), listen = listening, state = %config.state.display(), "serving");
+        systemd::notify_ready();
         let sockets = UnixListenerStream::new(listener).map(|socket| socket.and_then(QuietSocket::new));
         local.serve_with_incoming(sockets).await.context("the local listener stopped")
     };
@@ -253,6 +251,21 @@ async fn serve(
     };
     let _ = fs::remove_file(&config.socket);
     result
+}
+
+/// What a session waits for before it refuses a volume as unknown. Remote clients can connect before the bricks are served.
+fn catch_up_of(manager: &Arc<Manager>, bricks_are_served: watch::Receiver<bool>) -> brick::session::CatchUp {
+    // Sessions may outlive what is served.
+    let manager = Arc::downgrade(manager);
+    Arc::new(move || -> BoxFuture<()> {
+        let (manager, mut bricks_are_served) = (manager.clone(), bricks_are_served.clone());
+        Box::pin(async move {
+            let is_serving = bricks_are_served.wait_for(|are_served| *are_served).await.is_ok();
+            if let Some(manager) = manager.upgrade().filter(|_| is_serving) {
+                manager.catch_up().await;
+            }
+        })
+    })
 }
 
 async fn run_if_some<F: Future>(future: Option<F>) -> F::Output {
