@@ -1,5 +1,7 @@
 //! What was typed: by a person, by mount(8) or by /etc/fstab.
 
+use crate::mount_options::{self, KernelOptions};
+use brickfs_client::log_filter;
 use brickfs_client::security::installed::CLIENT_CONFIG;
 use brickfs_common::cluster::address::{BadHost, TypedHost};
 use clap::Parser;
@@ -13,60 +15,103 @@ pub const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
 /// Whether a mount polls unless told: see docs/design/performance.md for the figures.
 const POLL_DEFAULT: bool = true;
 
+const HELP_TEMPLATE: &str = "\
+{about-with-newline}
+{usage-heading} {usage}
+
+Arguments:
+  [SOURCE]      The volume, as HOST[,HOST...]:/VOLUME[/SUBDIRECTORY] [default: the volume named in
+                /etc/brickfs/client.toml, else the only volume of this node or of the installed client bundle]
+  <MOUNTPOINT>  The directory to mount it on
+
+{all-args}{after-help}";
+
+const AFTER_HELP: &str = "\
+Mount options:
+  ro, rw            Mount read-only or read-write [default: rw]
+  strict            Do not cache names and attributes, so changes by other mounts show at once
+  timeout=SECONDS   Same as --timeout
+  poll=on|off       Same as --poll
+  socket=PATH       Same as --socket
+  bundle=PATH       Same as --bundle
+  config=PATH       Same as --config
+  log-file=PATH     Same as --log-file; the path must be absolute
+  log-level=LEVEL   Same as --log-level
+  async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
+  remount           Change the flags of an existing mount
+  The generic options of mount(8) work too: nosuid, nodev, noexec, noatime, nodiratime, sync, lazytime, nosymfollow
+  and their opposites, and context=, fscontext=, defcontext= and rootcontext= for SELinux.
+
+Examples:
+  brickfs /mnt/vol
+  brickfs localhost:/vol /mnt/vol -o ro
+  mount -t fuse 'brickfs#localhost:/vol/sub' /mnt/vol
+  mount -t brickfs localhost:/vol /mnt/vol";
+
 /// Mounts a BrickFS volume.
 #[derive(Parser)]
 #[command(
     name = "brickfs",
     version,
-    about,
-    after_help = "Examples:\n  brickfs /mnt/vol\n  brickfs localhost:/vol /mnt/vol -o ro\n  mount -t fuse 'brickfs#localhost:/vol/sub' /mnt/vol\n  mount -t brickfs localhost:/vol /mnt/vol"
+    override_usage = "brickfs [OPTIONS] [SOURCE] <MOUNTPOINT>",
+    help_template = HELP_TEMPLATE,
+    after_help = AFTER_HELP
 )]
 struct Arguments {
-    #[arg(
-        help = "[SOURCE] MOUNTPOINT: the source is HOST[,HOST...]:/VOLUME[/SUBDIRECTORY]; without one the volume of \
-        /etc/brickfs/client.toml, else the only volume of this node, or that of the installed client bundle"
-    )]
-    #[arg(required = true, num_args = 1..=2, value_name = "SOURCE] [MOUNTPOINT")]
+    /// The optional source and the mount point. `HELP_TEMPLATE` describes them.
+    #[arg(required = true, num_args = 1..=2, value_name = "MOUNTPOINT", hide = true)]
     names: Vec<String>,
-    /// Mount options, comma-separated: ro, strict, timeout=SECONDS, poll=on|off, socket=PATH, bundle=PATH, config=PATH,
-    /// async_dio (libaio's requests go side by side; only where all users are trusted) and those of mount(8)
+    /// Comma-separated mount options, listed below
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Stay in the foreground
-    #[arg(short, long)]
-    foreground: bool,
-    /// Unix socket of brickd
     #[arg(long)]
+    foreground: bool,
+    /// Same as --foreground. When mount(8) passes it: check the arguments and mount nothing
+    #[arg(short = 'f')]
+    foreground_or_fake: bool,
+    /// Unix socket of brickd [default: /run/brickfs/brickd.sock]
+    #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Client bundle to mount with, if several are installed that may
+    /// Client bundle to use, if several installed bundles allow mounting the volume
     #[arg(long, value_name = "PATH")]
     bundle: Option<PathBuf>,
-    /// The settings of mounts; client bundles are in clients/ beside it [default: /etc/brickfs/client.toml]
+    /// Configuration file. Client bundles are in the directory clients/ next to it [default: /etc/brickfs/client.toml]
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
-    /// Append the log to this file (in the foreground it goes to standard error)
-    #[arg(long)]
+    /// Append the log to this file [default: syslog, or standard error in the foreground]
+    #[arg(long, value_name = "PATH")]
     log_file: Option<PathBuf>,
-    /// Seconds that an operation waits for an absent server before EIO; 0 for ever
-    #[arg(long)]
+    /// Log level: error, warn, info, debug, trace or off. GlusterFS's WARNING, CRITICAL and NONE work too [default: info]
+    #[arg(long, value_name = "LEVEL")]
+    log_level: Option<String>,
+    /// How long to wait for an unreachable server before mounting fails or an operation returns EIO; 0 waits forever
+    /// [default: 30]
+    #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Look for the next message for a moment before sleeping: small operations are faster, at the price of
-    /// CPU time that nobody else wants [default: on]
+    /// Poll briefly for the next message before sleeping. Small operations get faster at the cost of otherwise idle CPU time
+    /// [default: on]
     #[arg(long, value_name = "on|off")]
     poll: Option<Switch>,
+    /// Ignore unknown mount options
+    #[arg(short = 's')]
+    sloppy: bool,
+    /// Mount in another mount namespace, given as a process ID or a file such as /proc/PID/ns/mnt
+    #[arg(short = 'N', value_name = "NAMESPACE")]
+    namespace: Option<String>,
     /// Accepted for mount(8)
     #[arg(short = 'n', hide = true)]
     no_mtab: bool,
-    /// Accepted for mount(8)
-    #[arg(short = 's', hide = true)]
-    sloppy: bool,
     /// Accepted for mount(8)
     #[arg(short = 'v', hide = true)]
     verbose: bool,
     /// Accepted for mount(8)
     #[arg(short = 't', hide = true)]
     kind: Option<String>,
-    /// Inherited pipe on which a background mount tells that it is up
+    /// Follow the conventions of a mount(8) helper
+    #[arg(long, hide = true, overrides_with = "mount_helper")]
+    mount_helper: bool,
+    /// Inherited pipe on which a background mount reports that it is up
     #[arg(long, hide = true)]
     status_fd: Option<i32>,
 }
@@ -120,12 +165,18 @@ pub struct MountPlan {
     pub poll: bool,
     /// See `Mount::async_dio`.
     pub async_dio: bool,
-    /// Read-only.
-    pub read_only: bool,
     /// Change the flags of the mount that is there.
     pub remount: bool,
-    /// Flags of mount(8) to pass on.
-    pub flags: Vec<String>,
+    /// Generic options of mount(8).
+    pub kernel: KernelOptions,
+    /// mount(8) has started this process.
+    pub is_helper: bool,
+    /// `mount -f`: mount nothing.
+    pub fake: bool,
+    /// The file of the mount namespace to mount in; `None` for that of this process.
+    pub namespace: Option<PathBuf>,
+    /// Log filter, in the syntax of `EnvFilter`.
+    pub log_filter: Option<String>,
     /// Stay.
     pub foreground: bool,
     /// Log file.
@@ -134,46 +185,27 @@ pub struct MountPlan {
     pub status_fd: Option<i32>,
 }
 
-/// Beginnings of options that are for others: systemd, older helpers, and those that the kernel shows for a
-/// mount and mount(8) hands back with `remount`.
-const KERNEL_OPTIONS: [&str; 9] =
-    ["x-", "fsname=", "subtype=", "comment=", "user_id=", "group_id=", "rootmode=", "max_read=", "blksize="];
-
-/// Options of mount(8) and systemd that say nothing to a file system.
-fn is_ignored(option: &str) -> bool {
-    let ignored = [
-        "defaults",
-        "auto",
-        "noauto",
-        "_netdev",
-        "nofail",
-        "user",
-        "users",
-        "nouser",
-        "allow_other",
-        "default_permissions",
-        "relatime",
-        "strictatime",
-        "async",
-        "",
-    ];
-    ignored.contains(&option) || KERNEL_OPTIONS.iter().any(|prefix| option.starts_with(prefix))
-}
-
 /// Reads the command line.
 pub fn read_arguments(arguments: impl Iterator<Item = OsString>) -> Result<MountPlan, ArgumentError> {
-    let typed = Arguments::try_parse_from(arguments).map_err(|error| {
+    let mut typed = Arguments::try_parse_from(arguments).map_err(|error| {
         error.print().ok();
         ArgumentError::Shown(if error.use_stderr() { 1 } else { 0 })
     })?;
+    typed.mount_helper |= is_child_of_mount();
     let path = config_path(&typed)?;
     let config = read_config(&path)?;
     plan_mount(typed, config, path)
 }
 
+/// mount(8) may reach this program through mount.fuse or an older mount.brickfs, which do not pass `--mount-helper`.
+fn is_child_of_mount() -> bool {
+    let parent = std::os::unix::process::parent_id();
+    std::fs::read(format!("/proc/{parent}/comm")).is_ok_and(|name| name == b"mount\n")
+}
+
 /// Where the settings are.
 fn config_path(typed: &Arguments) -> Result<PathBuf, ArgumentError> {
-    let options = typed.options.iter().flat_map(|text| text.split(','));
+    let options = typed.options.iter().flat_map(|list| mount_options::split(list));
     let option = options.filter_map(|option| option.strip_prefix("config=")).next_back().map(PathBuf::from);
     whole("config", typed.config.clone().or(option).unwrap_or_else(|| CLIENT_CONFIG.into()))
 }
@@ -182,7 +214,7 @@ fn config_path(typed: &Arguments) -> Result<PathBuf, ArgumentError> {
 fn whole(option: &str, path: PathBuf) -> Result<PathBuf, ArgumentError> {
     match path.is_absolute() {
         true => Ok(path),
-        false => Err(ArgumentError::Bad(format!("--{option}: give the whole path, not '{}'", path.display()))),
+        false => Err(ArgumentError::Bad(format!("{option} must be an absolute path, not '{}'", path.display()))),
     }
 }
 
@@ -211,6 +243,41 @@ fn read_source(source: &str) -> Result<(Vec<TypedHost>, String, Vec<String>), Ar
     Ok((hosts, volume, subdirectory))
 }
 
+fn read_timeout(text: &str) -> Result<Option<Duration>, ArgumentError> {
+    match text.parse::<u64>() {
+        Ok(0) => Ok(None),
+        Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
+        Err(_) => Err(ArgumentError::Bad(format!("timeout '{text}' is not a number of seconds"))),
+    }
+}
+
+fn read_log_level(text: &str) -> Result<String, ArgumentError> {
+    log_filter::normalize(text).map_err(|error| ArgumentError::Bad(format!("log-level: {error}")))
+}
+
+fn read_namespace(text: String) -> Result<PathBuf, ArgumentError> {
+    whole("-N", text.parse::<u32>().map_or_else(|_| text.into(), |pid| format!("/proc/{pid}/ns/mnt").into()))
+}
+
+/// Applies one option of `-o`. Returns false if it is unknown.
+fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentError> {
+    match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
+        ("remount", None) => plan.remount = true,
+        ("strict", None) => plan.strict = true,
+        ("async_dio", None) => plan.async_dio = true,
+        ("poll", Some(switch @ ("on" | "off"))) => plan.poll = switch == "on",
+        ("timeout", Some(seconds)) => plan.timeout = read_timeout(seconds)?,
+        ("socket", Some(path)) => plan.socket = Some(path.into()),
+        ("bundle", Some(path)) => plan.bundle = Some(path.into()),
+        ("log-file", Some(path)) => plan.log_file = Some(whole("log-file", path.into())?),
+        ("log-level", Some(level)) => plan.log_filter = Some(read_log_level(level)?),
+        // Read already.
+        ("config", Some(_)) => {}
+        _ => return Ok(plan.kernel.apply(option)),
+    }
+    Ok(true)
+}
+
 fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> Result<MountPlan, ArgumentError> {
     let bad = |line: String| Err(ArgumentError::Bad(line));
     let mut names = typed.names;
@@ -234,41 +301,23 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         strict: false,
         poll: POLL_DEFAULT,
         async_dio: false,
-        read_only: false,
         remount: false,
-        flags: Vec::new(),
-        foreground: typed.foreground,
+        kernel: KernelOptions::default(),
+        is_helper: typed.mount_helper,
+        fake: typed.foreground_or_fake && typed.mount_helper,
+        namespace: typed.namespace.map(read_namespace).transpose()?,
+        log_filter: typed.log_level.as_deref().map(read_log_level).transpose()?,
+        foreground: typed.foreground || typed.foreground_or_fake,
         log_file: typed.log_file,
         status_fd: typed.status_fd,
     };
-    let seconds = |text: &str| match text.parse::<u64>() {
-        Ok(0) => Ok(None),
-        Ok(n) => Ok(Some(Duration::from_secs(n))),
-        Err(_) => Err(ArgumentError::Bad(format!("timeout '{text}' is not a number of seconds"))),
-    };
-    for option in typed.options.iter().flat_map(|text| text.split(',')) {
-        match option {
-            "ro" => plan.read_only = true,
-            "rw" => plan.read_only = false,
-            "remount" => plan.remount = true,
-            "strict" => plan.strict = true,
-            "async_dio" => plan.async_dio = true,
-            "poll=on" => plan.poll = true,
-            "poll=off" => plan.poll = false,
-            "suid" | "nosuid" | "dev" | "nodev" | "exec" | "noexec" | "atime" | "noatime" | "nodiratime" | "sync" => {
-                plan.flags.push(option.to_owned());
-            }
-            _ if option.starts_with("timeout=") => plan.timeout = seconds(&option[8..])?,
-            _ if option.starts_with("socket=") => plan.socket = Some(option[7..].into()),
-            _ if option.starts_with("bundle=") => plan.bundle = Some(option[7..].into()),
-            // Read already.
-            _ if option.starts_with("config=") => {}
-            _ if is_ignored(option) => {}
-            _ => return bad(format!("unknown mount option '{option}'; see brickfs --help")),
+    for option in typed.options.iter().flat_map(|list| mount_options::split(list)) {
+        if !apply_option(&mut plan, option)? && !typed.sloppy {
+            return bad(format!("unknown mount option '{option}'; see brickfs --help"));
         }
     }
     match (&plan.socket, plan.bundle.take()) {
-        (Some(_), Some(_)) => return bad("a mount goes over a socket or with a bundle, not both".into()),
+        (Some(_), Some(_)) => return bad("use either socket or bundle, not both".into()),
         // The one of the settings is for mounts that say neither.
         (None, None) => plan.socket = config.socket,
         (_, bundle) => plan.bundle = bundle.map(|path| whole("bundle", path)).transpose()?,
@@ -277,7 +326,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         plan.poll = poll == Switch::On;
     }
     if let Some(timeout) = typed.timeout {
-        plan.timeout = seconds(&timeout.to_string())?;
+        plan.timeout = read_timeout(&timeout.to_string())?;
     }
     Ok(plan)
 }
@@ -285,6 +334,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::mount::MountFlags;
 
     fn host(host: &str, port: u16) -> TypedHost {
         TypedHost { host: host.to_owned(), port: Some(port) }
@@ -306,8 +356,8 @@ mod tests {
         let p =
             plan(&["host1,host2:/vol/sub/dir", "/mnt", "-o", "rw,_netdev,nofail,x-systemd.automount,nodev"]).unwrap();
         assert_eq!(
-            (p.volume.as_str(), p.subdirectory, p.flags),
-            ("vol", vec!["sub".into(), "dir".into()], vec!["nodev".into()])
+            (p.volume.as_str(), p.subdirectory, p.kernel.flags),
+            ("vol", vec!["sub".into(), "dir".into()], MountFlags::NODEV)
         );
         let p = plan(&["host1:7000,[fd00::1]:7001,host3:/vol", "/mnt", "-o", "config=/scratch/client.toml"]).unwrap();
         assert_eq!(
@@ -317,11 +367,18 @@ mod tests {
         assert_eq!(p.config, Path::new("/scratch/client.toml"));
         assert!(plan(&["/mnt"]).unwrap().hosts.is_empty());
         let p = plan(&["h:/v", "/mnt", "-o", "ro,strict,timeout=0"]).unwrap();
-        assert!(p.read_only && p.strict && p.timeout.is_none());
+        assert!(p.kernel.flags == MountFlags::RDONLY && p.strict && p.timeout.is_none());
         assert!(!p.async_dio && plan(&["h:/v", "/mnt", "-o", "async_dio"]).unwrap().async_dio);
         assert!(p.poll && !plan(&["h:/v", "/mnt", "-o", "poll=off"]).unwrap().poll);
         assert!(plan(&["h:/v", "/mnt", "-o", "poll=on"]).unwrap().poll);
         assert!(!plan(&["h:/v", "/mnt", "-o", "poll=on", "--poll", "off"]).unwrap().poll);
+    }
+
+    #[test]
+    fn dash_f_means_fake_only_for_a_mount_helper() {
+        let direct = plan(&["h:/v", "/mnt", "-f", "-o", "rw"]).unwrap();
+        assert!(direct.foreground && !direct.fake);
+        assert!(plan(&["--mount-helper", "h:/v", "/mnt", "-f", "-o", "rw"]).unwrap().fake);
     }
 
     #[test]
@@ -339,8 +396,8 @@ mod tests {
         let bundle = |words: &[&str]| plan(&[&["h:/v", "/mnt"], words].concat()).map(|plan| plan.bundle);
         assert_eq!(bundle(&["-o", "bundle=/b"]), Ok(Some("/b".into())));
         assert_eq!(bundle(&["--bundle", "/b"]), Ok(Some("/b".into())));
-        assert!(bundle(&["--bundle", "b"]).unwrap_err().contains("the whole path"));
+        assert!(bundle(&["--bundle", "b"]).unwrap_err().contains("an absolute path"));
         assert!(bundle(&["--bundle", "/b", "-o", "socket=/s"]).unwrap_err().contains("not both"));
-        assert!(plan(&["h:/v", "/mnt", "--config", "client.toml"]).unwrap_err().contains("the whole path"));
+        assert!(plan(&["h:/v", "/mnt", "--config", "client.toml"]).unwrap_err().contains("an absolute path"));
     }
 }

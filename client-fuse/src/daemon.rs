@@ -3,20 +3,19 @@
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
 use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order};
-use crate::kernel_mount::{KernelOptions, change_flags, start_session};
-use crate::reach;
+use crate::kernel_mount::{MountPoint, change_flags};
 use crate::shifts::Shifts;
-use anyhow::{Context as _, bail, ensure};
+use crate::{logging, reach};
+use anyhow::{Context as _, bail};
 use brickfs_client::open_files;
 use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
-use rustix::fs::{AtFlags, StatxFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
@@ -27,31 +26,31 @@ const UP: &[u8] = b"up";
 
 /// Changes the flags of a mount that is there.
 pub fn remount(plan: &MountPlan) -> anyhow::Result<()> {
-    let options = KernelOptions { source: plan.source.clone(), read_only: plan.read_only, flags: plan.flags.clone() };
-    change_flags(&plan.mountpoint, &options)
+    change_flags(&plan.mountpoint, plan.namespace.as_deref(), &plan.kernel)
 }
 
 /// Starts this program again in a process group of its own, which no signal of the terminal reaches, and waits until it has mounted
 /// or failed. It stays in this session: with autogroups a thread that polls gives its CPU to those of its own session alone.
 pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
-    check_mountpoint(&plan.mountpoint)?;
-    let (reader, writer) = std::io::pipe().context("cannot make a pipe")?;
+    let (reader, writer) = std::io::pipe().context("cannot create a pipe")?;
     let writer_fd = writer.as_raw_fd();
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
     command.args(std::env::args_os().skip(1)).arg("--foreground").arg("--status-fd").arg(writer_fd.to_string());
+    command.args(plan.is_helper.then_some("--mount-helper"));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/");
     // Names are made absolute, since the mount's process leaves this directory.
-    rustix::io::fcntl_setfd(&writer, rustix::io::FdFlags::empty()).context("cannot hand on the pipe")?;
+    rustix::io::fcntl_setfd(&writer, rustix::io::FdFlags::empty())
+        .context("cannot pass the pipe to the mount process")?;
     command.process_group(0);
     command.env("BRICKFS_MOUNTPOINT", std::path::absolute(&plan.mountpoint)?);
-    command.spawn().context("cannot start the mount's process")?;
+    command.spawn().context("cannot start the mount process")?;
     drop(writer);
     let mut said = Vec::new();
     let mut reader = reader;
-    reader.read_to_end(&mut said).context("cannot hear from the mount's process")?;
+    reader.read_to_end(&mut said).context("cannot read the status of the mount process")?;
     match said.as_slice() {
         UP => Ok(()),
-        b"" => bail!("the mount's process ended without a word; see its log"),
+        b"" => bail!("the mount process exited unexpectedly; see its log"),
         reason => bail!("{}", String::from_utf8_lossy(reason)),
     }
 }
@@ -63,16 +62,10 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT").filter(|_| status.is_some()) {
         plan.mountpoint = path.into();
     }
-    start_log(&plan)?;
-    open_files::prepare();
-    // Before there is a mount: a signal from the first moment on unmounts it.
-    let signals = hear_signals()?;
-    let session = mount(&plan);
-    let session = session.and_then(|up| obey_signals(signals, &plan.mountpoint, &up.2).map(|()| up));
-    // Only for who waits to hear of it: in the foreground somebody may be unmounting by now, and would find it busy.
-    let session = session.and_then(|up| match status {
-        Some(_) => std::fs::metadata(&plan.mountpoint).context("the mount does not answer").map(|_| up),
-        None => Ok(up),
+    let is_background = status.is_some();
+    let session = logging::start(&plan, is_background).and_then(|()| {
+        open_files::prepare();
+        mount(&plan, status.as_ref())
     });
     if let Some(mut pipe) = status {
         let word = match &session {
@@ -81,12 +74,19 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
         };
         pipe.write_all(&word).ok(); // whoever started us may be gone
     }
-    let (session, volume, fs) = session?;
+    // In the foreground `main` prints the error.
+    let log = |error: &anyhow::Error| {
+        if is_background {
+            tracing::error!("{error:#}");
+        }
+    };
+    let (session, volume, fs) = session.inspect_err(log)?;
     let ended = session.join();
     fs.end();
     volume.shutdown();
     fs.invalidations.end();
-    ended.context("the FUSE session failed")
+    tracing::info!("unmounted");
+    ended.context("the FUSE session failed").inspect_err(log)
 }
 
 #[allow(unsafe_code)]
@@ -98,45 +98,37 @@ fn status_pipe(fd: i32) -> File {
     fd.into()
 }
 
-fn start_log(plan: &MountPlan) -> anyhow::Result<()> {
-    // fuser answers FUSE_INTERRUPT on a descriptor that need not be the one of the request: the kernel then says
-    // ENOENT, which is no error to show.
-    let filter = tracing_subscriber::EnvFilter::try_from_env("BRICKFS_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,fuser::reply=off"));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
-    match &plan.log_file {
-        Some(path) => {
-            let file = std::fs::OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(path)
-                .with_context(|| format!("cannot open the log {}", path.display()))?;
-            builder.with_writer(std::sync::Mutex::new(file)).init();
-        }
-        None => builder.with_writer(std::io::stderr).init(),
+/// Whether the command that started this background mount has been interrupted.
+fn has_no_reader(pipe: &File) -> bool {
+    let mut polled = [PollFd::new(pipe, PollFlags::empty())];
+    rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::ERR)
+}
+
+/// mount(8) expects a helper to refuse a volume that is already mounted on the directory, as the kernel does for a disk.
+/// `brickfs` itself stacks mounts, like other FUSE programs.
+fn refuse_second_mount(plan: &MountPlan, point: &MountPoint) -> anyhow::Result<()> {
+    if !plan.is_helper {
+        return Ok(());
+    }
+    let Some(source) = point.mounted_source()? else { return Ok(()) };
+    let path = source.split_once(":/").map_or("", |(_, path)| path);
+    let mut parts = path.split('/').filter(|part| !part.is_empty());
+    let is_same_volume = parts.next().is_some_and(|volume| plan.volume.is_empty() || volume == plan.volume);
+    if is_same_volume && parts.eq(plan.subdirectory.iter().map(String::as_str)) {
+        bail!("{source} is already mounted on {}", point.path.display());
     }
     Ok(())
 }
 
-fn check_mountpoint(path: &Path) -> anyhow::Result<()> {
-    let metadata = std::fs::metadata(path).map_err(|error| match error.raw_os_error() {
-        Some(libc::ENOTCONN) => {
-            anyhow::anyhow!("mount point {0}: a dead mount is there; run umount {0} first", path.display())
-        }
-        _ => anyhow::Error::new(error).context(format!("mount point {}", path.display())),
-    })?;
-    ensure!(metadata.is_dir(), "mount point {} is not a directory", path.display());
-    Ok(())
-}
-
-fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
-    check_mountpoint(&plan.mountpoint)?;
-    // A path that leads through the mount, such as DIR/., could not be walked before it serves.
-    let resolved =
-        plan.mountpoint.canonicalize().with_context(|| format!("mount point {}", plan.mountpoint.display()))?;
-    let (volume, source) = reach::connect(plan)?;
+fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
+    let point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
+    refuse_second_mount(plan, &point)?;
+    let (volume, source) = reach::connect(plan, || status.is_some_and(has_no_reader))?;
     let root = find_root(&volume, &plan.subdirectory)?;
-    let options = KernelOptions { source, read_only: plan.read_only, flags: plan.flags.clone() };
+    // Another mount command may have been waiting for the same server.
+    refuse_second_mount(plan, &point)?;
+    // Until here a signal just ends the process. From here on it must unmount.
+    let signals = hear_signals()?;
     let fs = Fs::new(volume.clone(), root, plan.strict);
     let ticking = Arc::downgrade(&fs);
     volume.on_tick(move |now| {
@@ -152,13 +144,19 @@ fn mount(plan: &MountPlan) -> anyhow::Result<(fuser::BackgroundSession, Volume, 
     });
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), shifts.clone(), plan);
-    let session = start_session(filesystem, &plan.mountpoint, &options)?;
+    let session = point.mount(filesystem, &source, &plan.kernel)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
     let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);
-    raise_readahead(&resolved);
+    raise_readahead(&point);
     let session = session.spawn().context("cannot start the FUSE session")?;
     invalidate_as_asked(fs.clone(), session.notifier(), device)?;
     drop_passed_pages(fs.clone(), session.notifier())?;
+    obey_signals(signals, point.clone(), &fs)?;
+    // Only for a waiting parent: in the foreground somebody may be unmounting by now, and would find the mount busy.
+    if status.is_some() {
+        point.probe()?;
+    }
+    tracing::info!(source, "mounted");
     Ok((session, volume, fs))
 }
 
@@ -177,7 +175,10 @@ fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier, device: File) -> 
             wanted.then.into_iter().for_each(|then| then());
         }
     };
-    std::thread::Builder::new().name("brickfs-inval".into()).spawn(run).context("no thread for the kernel's cache")?;
+    std::thread::Builder::new()
+        .name("brickfs-inval".into())
+        .spawn(run)
+        .context("cannot start a cache invalidation thread")?;
     Ok(())
 }
 
@@ -204,20 +205,23 @@ fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<(
                 Order::Drop(span) => drop_pages(&notifier, ino, span),
                 Order::Store(offset, byte) => {
                     if let Err(error) = notifier.store(fuser::INodeNo(ino), offset, &[byte]) {
-                        tracing::warn!(ino, "the kernel does not know yet that a file has grown: {error}");
+                        tracing::warn!(ino, "cannot tell the kernel the new size of a file: {error}");
                     }
                 }
             });
         }
     };
-    std::thread::Builder::new().name("brickfs-pages".into()).spawn(run).context("no thread for the kernel's cache")?;
+    std::thread::Builder::new()
+        .name("brickfs-pages".into())
+        .spawn(run)
+        .context("cannot start a cache invalidation thread")?;
     Ok(())
 }
 
 /// Of so many bytes from an offset; 0: up to the end.
 fn drop_pages(notifier: &fuser::Notifier, ino: u64, (offset, length): (u64, u64)) {
     if let Err(error) = notifier.inval_inode(fuser::INodeNo(ino), offset as i64, length as i64) {
-        tracing::warn!(ino, "the kernel keeps pages that may be wrong: {error}");
+        tracing::warn!(ino, "cannot invalidate the page cache of a file, which may be stale: {error}");
     }
 }
 
@@ -225,7 +229,8 @@ fn drop_pages(notifier: &fuser::Notifier, ino: u64, (offset, length): (u64, u64)
 fn find_root(volume: &Volume, subdirectory: &[String]) -> anyhow::Result<ObjectRef> {
     let mut at = volume.root();
     for part in subdirectory {
-        let name = Name::new(part.clone().into_bytes()).with_context(|| format!("bad name '{part}'"))?;
+        let name =
+            Name::new(part.clone().into_bytes()).with_context(|| format!("invalid subdirectory name '{part}'"))?;
         let reply = volume.call(Caller::default(), Fop::Lookup { parent: at, name });
         let attr = match (reply.result, reply.attr) {
             (Ok(_), Some(attr)) => attr,
@@ -240,14 +245,14 @@ fn find_root(volume: &Volume, subdirectory: &[String]) -> anyhow::Result<ObjectR
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.
-fn raise_readahead(mountpoint: &Path) {
+fn raise_readahead(point: &MountPoint) {
     let raise = || -> anyhow::Result<()> {
-        let mount = rustix::fs::statx(rustix::fs::CWD, mountpoint, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-        let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", mount.stx_dev_major, mount.stx_dev_minor);
+        let (major, minor) = point.device()?;
+        let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
         std::fs::write(&path, READAHEAD_KIB.to_string()).context(path)
     };
     if let Err(error) = raise() {
-        tracing::info!("readahead stays as it is: {error:#}");
+        tracing::info!("cannot raise the readahead size: {error:#}");
     }
 }
 
@@ -270,25 +275,27 @@ fn hear_signals() -> anyhow::Result<Signals> {
 }
 
 /// SIGTERM and SIGINT unmount, SIGUSR1 logs how much the mount remembers.
-fn obey_signals(signals: Signals, mountpoint: &Path, fs: &Arc<Fs>) -> anyhow::Result<()> {
-    let (mountpoint, fs) = (mountpoint.to_owned(), Arc::downgrade(fs));
+fn obey_signals(signals: Signals, point: MountPoint, fs: &Arc<Fs>) -> anyhow::Result<()> {
+    let fs = Arc::downgrade(fs);
     let Signals { runtime, mut term, mut int, mut usr1 } = signals;
     std::thread::Builder::new().name("brickfs-signals".into()).spawn(move || {
         runtime.block_on(async {
             loop {
                 tokio::select! {
-                    _ = term.recv() => return,
-                    _ = int.recv() => return,
-                    _ = usr1.recv() => match fs.upgrade() {
-                        Some(fs) => tracing::info!("remembered: {:?}", fs.counts()),
-                        None => return,
-                    },
+                    _ = term.recv() => {}
+                    _ = int.recv() => {}
+                    _ = usr1.recv() => {
+                        let Some(fs) = fs.upgrade() else { return };
+                        tracing::info!("remembered: {:?}", fs.counts());
+                        continue;
+                    }
+                }
+                match point.unmount() {
+                    Ok(()) => return,
+                    Err(error) => tracing::error!("{error:#}"),
                 }
             }
         });
-        if let Err(error) = rustix::mount::unmount(&mountpoint, rustix::mount::UnmountFlags::DETACH) {
-            tracing::error!("cannot unmount {}: {error}", mountpoint.display());
-        }
     })?;
     Ok(())
 }

@@ -2,91 +2,139 @@
 //! subtype out. Who is not root mounts through fusermount3.
 
 use crate::adapter::Mount;
-use anyhow::Context as _;
+use crate::mount_options::KernelOptions;
+use crate::mount_table::{self, FS_TYPE};
+use crate::namespace::Namespace;
+use anyhow::{Context as _, anyhow, ensure};
 use fuser::{Config, MountOption, Session, SessionACL};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
 use std::os::fd::AsRawFd as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Threads that read requests of the kernel; none of them ever blocks.
 const FUSE_THREADS: usize = 2;
 
-/// What the kernel is told about the mount.
-pub struct KernelOptions {
-    /// What it shows as source.
-    pub source: String,
-    /// No changes.
-    pub read_only: bool,
-    /// Flags of mount(8), by name.
-    pub flags: Vec<String>,
+/// A directory to mount on.
+#[derive(Clone)]
+pub struct MountPoint {
+    /// Without symbolic links. A path that leads through the mount, such as DIR/., could not be walked before it serves.
+    pub path: PathBuf,
+    namespace: Namespace,
 }
 
-/// Mounts on `mountpoint` and greets the kernel.
-pub fn start_session(filesystem: Mount, mountpoint: &Path, options: &KernelOptions) -> anyhow::Result<Session<Mount>> {
-    let is_root = rustix::process::geteuid().is_root();
-    let mut config = Config::default();
-    config.n_threads = Some(FUSE_THREADS);
-    config.clone_fd = true;
-    config.acl = if is_root { SessionACL::All } else { SessionACL::Owner };
-    if !is_root {
-        config.mount_options = helper_options(options);
-        return Session::new(filesystem, mountpoint, &config)
-            .with_context(|| format!("cannot mount on {}", mountpoint.display()));
+impl MountPoint {
+    /// Checks and resolves a path, in the mount namespace of the file `namespace` if one is given.
+    pub fn find(path: &Path, namespace: Option<&Path>) -> anyhow::Result<MountPoint> {
+        let namespace = Namespace::of(namespace)?;
+        let path = namespace.run(|| {
+            let metadata = std::fs::metadata(path).map_err(|error| match error.raw_os_error() {
+                Some(libc::ENOTCONN) => {
+                    anyhow!("mount point {0} holds a dead mount: run umount {0} first", path.display())
+                }
+                _ => anyhow::Error::new(error).context(format!("mount point {}", path.display())),
+            })?;
+            ensure!(metadata.is_dir(), "mount point {} is not a directory", path.display());
+            path.canonicalize().with_context(|| format!("mount point {}", path.display()))
+        })?;
+        Ok(MountPoint { path, namespace })
     }
-    let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
-        .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")?;
-    let data = format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
-    let data = CString::new(data).context("mount data")?;
-    rustix::mount::mount(
-        options.source.as_str(),
-        mountpoint,
-        "fuse.brickfs",
-        mount_flags(options),
-        Some(data.as_c_str()),
-    )
-    .with_context(|| format!("cannot mount on {}", mountpoint.display()))?;
-    Session::from_fd(filesystem, device, config.acl, config)
-        .inspect_err(|_| {
-            if let Err(error) = rustix::mount::unmount(mountpoint, UnmountFlags::DETACH) {
-                tracing::error!("cannot unmount {}: {error}", mountpoint.display());
-            }
-        })
-        .context("the kernel's greeting failed")
+
+    /// The source of the BrickFS mount that is on this directory now.
+    pub fn mounted_source(&self) -> anyhow::Result<Option<String>> {
+        Ok(mount_table::source_on(&self.namespace.mount_table()?, &self.path))
+    }
+
+    /// The major and minor device number of the mount. Sends it no request.
+    pub fn device(&self) -> anyhow::Result<(u32, u32)> {
+        let stat =
+            || Ok(rustix::fs::statx(rustix::fs::CWD, &self.path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?);
+        self.namespace.run(stat).map(|mount| (mount.stx_dev_major, mount.stx_dev_minor))
+    }
+
+    /// Waits until the mount has answered a request.
+    pub fn probe(&self) -> anyhow::Result<()> {
+        self.namespace.run(|| std::fs::metadata(&self.path).map(drop).context("the mount does not respond"))
+    }
+
+    /// Mounts and completes the FUSE handshake. The kernel shows `source` in its mount table.
+    pub fn mount(&self, filesystem: Mount, source: &str, options: &KernelOptions) -> anyhow::Result<Session<Mount>> {
+        let failed = || format!("cannot mount on {}", self.path.display());
+        let mut config = Config::default();
+        config.n_threads = Some(FUSE_THREADS);
+        config.clone_fd = true;
+        config.acl = if is_root() { SessionACL::All } else { SessionACL::Owner };
+        if !is_root() {
+            config.mount_options = fusermount_options(source, options);
+            return Session::new(filesystem, &self.path, &config).with_context(failed);
+        }
+        let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+            .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")?;
+        let fixed =
+            format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
+        let data = CString::new([&[fixed], selinux_options(options)].concat().join(",")).with_context(failed)?;
+        let mount = || Ok(rustix::mount::mount(source, &self.path, FS_TYPE, options.flags, Some(data.as_c_str()))?);
+        self.namespace.run(mount).with_context(failed)?;
+        Session::from_fd(filesystem, device, config.acl, config)
+            .inspect_err(|_| {
+                if let Err(error) = self.unmount() {
+                    tracing::error!("{error:#}");
+                }
+            })
+            .context("the FUSE handshake with the kernel failed")
+    }
+
+    /// Detaches the mount. It ends when the last program has closed its files.
+    pub fn unmount(&self) -> anyhow::Result<()> {
+        let unmounted = match is_root() {
+            true => self.namespace.run(|| Ok(rustix::mount::unmount(&self.path, UnmountFlags::DETACH)?)),
+            false => unmount_as_user(&self.path),
+        };
+        unmounted.with_context(|| format!("cannot unmount {}", self.path.display()))
+    }
 }
 
-/// Gives the mount on `mountpoint` other flags (`mount -o remount`).
-pub fn change_flags(mountpoint: &Path, options: &KernelOptions) -> anyhow::Result<()> {
-    rustix::mount::mount_remount(mountpoint, mount_flags(options), c"")
-        .with_context(|| format!("cannot remount {}", mountpoint.display()))
+/// Gives the mount on `path` other flags (`mount -o remount`). Sends it no request, so it works while the server is down.
+pub fn change_flags(path: &Path, namespace: Option<&Path>, options: &KernelOptions) -> anyhow::Result<()> {
+    Namespace::of(namespace)?
+        .run(|| Ok(rustix::mount::mount_remount(path, options.flags, c"")?))
+        .with_context(|| format!("cannot remount {}", path.display()))
 }
 
-fn has(options: &KernelOptions, flag: &str) -> bool {
-    options.flags.iter().any(|f| f == flag)
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
 }
 
-fn mount_flags(options: &KernelOptions) -> MountFlags {
-    let named = [
-        ("nosuid", MountFlags::NOSUID),
-        ("nodev", MountFlags::NODEV),
-        ("noexec", MountFlags::NOEXEC),
-        ("noatime", MountFlags::NOATIME),
-        ("nodiratime", MountFlags::NODIRATIME),
-        ("sync", MountFlags::SYNCHRONOUS),
-    ];
-    let read_only = if options.read_only { MountFlags::RDONLY } else { MountFlags::empty() };
-    named.into_iter().filter(|(name, _)| has(options, name)).fold(read_only, |all, (_, flag)| all | flag)
+fn unmount_as_user(path: &Path) -> anyhow::Result<()> {
+    let run = |program| Command::new(program).args(["-u", "-z", "--"]).arg(path).output();
+    let output = run("fusermount3").or_else(|_| run("fusermount")).context("cannot run fusermount3")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
-fn helper_options(options: &KernelOptions) -> Vec<MountOption> {
+/// The kernel refuses SELinux options while SELinux is off. mount(8) drops them then, so that one fstab suits both cases.
+fn selinux_options(options: &KernelOptions) -> &[String] {
+    let is_enabled = Path::new("/sys/fs/selinux/enforce").exists() && Path::new("/etc/selinux/config").exists();
+    if is_enabled { &options.selinux } else { &[] }
+}
+
+fn fusermount_options(source: &str, options: &KernelOptions) -> Vec<MountOption> {
     let mut all = vec![
-        MountOption::FSName(options.source.clone()),
+        MountOption::FSName(source.to_owned()),
         MountOption::Subtype("brickfs".into()),
         MountOption::DefaultPermissions,
-        if options.read_only { MountOption::RO } else { MountOption::RW },
+        if options.flags.contains(MountFlags::RDONLY) { MountOption::RO } else { MountOption::RW },
     ];
-    let named = [("noexec", MountOption::NoExec), ("noatime", MountOption::NoAtime), ("sync", MountOption::Sync)];
-    all.extend(named.into_iter().filter(|(name, _)| has(options, name)).map(|(_, option)| option));
+    let flags = [
+        (MountFlags::NOEXEC, MountOption::NoExec),
+        (MountFlags::NOATIME, MountOption::NoAtime),
+        (MountFlags::SYNCHRONOUS, MountOption::Sync),
+        // An older fusermount3 refuses this one, which is better than dropping a security option.
+        (MountFlags::NOSYMFOLLOW, MountOption::CUSTOM("nosymfollow".into())),
+    ];
+    all.extend(flags.into_iter().filter(|(flag, _)| options.flags.contains(*flag)).map(|(_, option)| option));
+    all.extend(selinux_options(options).iter().cloned().map(MountOption::CUSTOM));
     all
 }

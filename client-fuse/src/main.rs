@@ -8,6 +8,10 @@ mod heap;
 mod hosts;
 mod kernel_mount;
 mod local_file;
+mod logging;
+mod mount_options;
+mod mount_table;
+mod namespace;
 mod reach;
 mod shifts;
 mod tables;
@@ -29,6 +33,7 @@ fn main() -> ExitCode {
         }
     };
     let outcome = match &plan {
+        plan if plan.fake => Ok(()),
         plan if plan.remount => daemon::remount(plan),
         plan if plan.foreground => daemon::run_foreground(plan),
         plan => daemon::run_background(plan),

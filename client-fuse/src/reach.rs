@@ -3,52 +3,106 @@
 
 use crate::cli::{DEFAULT_SOCKET, MountPlan};
 use crate::hosts::is_this_machine;
-use anyhow::{Context as _, bail, ensure};
-use brickfs_client::away::Away;
+use anyhow::{Context as _, anyhow, ensure};
+use brickfs_client::away::{Away, explain};
+use brickfs_client::security::bundle::Bundle;
 use brickfs_client::security::installed::{Installed, addresses_for, choose, dir_of, load};
-use brickfs_client::volume::{ConnectOptions, Target, Volume};
+use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};
 use brickfs_common::cluster::address::{DEFAULT_PORT, TypedHost, parse_address};
+use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-/// Connects to the volume of a plan; answers what the kernel is to show as the source, too.
-pub fn connect(plan: &MountPlan) -> anyhow::Result<(Volume, String)> {
+/// First and longest pause between attempts to reach a server.
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Why an attempt to connect has failed.
+struct Failure {
+    error: anyhow::Error,
+    /// A server did not answer. It may be starting, or the network may be.
+    is_temporary: bool,
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Failure {
+        let is_foreign =
+            |reason: &str| reason.contains("not signed by this cluster") || reason.contains(&explain("UnknownCA"));
+        let is_temporary = match error.downcast_ref() {
+            Some(ConnectError::NoServer { reason, .. }) => !reason.contains("Permission denied"),
+            Some(ConnectError::NoNode { .. }) => true,
+            Some(ConnectError::NoAddress(reasons)) => !reasons.split("; ").all(is_foreign),
+            _ => false,
+        };
+        Failure { error, is_temporary }
+    }
+}
+
+/// Connects to the volume of a plan, and returns it with the source that the kernel is to show. Retries while no server answers,
+/// until the plan's timeout has passed or `is_abandoned`. A refusal ends it at once.
+pub fn connect(plan: &MountPlan, is_abandoned: impl Fn() -> bool) -> anyhow::Result<(Volume, String)> {
+    let (started, mut pause) = (Instant::now(), PAUSE_FIRST);
+    loop {
+        let error = match try_every_way(plan) {
+            Ok(reached) => return Ok(reached),
+            Err(Failure { error, is_temporary: false }) => return Err(error),
+            Err(Failure { error, is_temporary: true }) => error,
+        };
+        if let Some(timeout) = plan.timeout.filter(|timeout| started.elapsed() >= *timeout) {
+            return Err(error.context(format!("gave up after {} s", timeout.as_secs())));
+        }
+        if pause == PAUSE_FIRST {
+            tracing::info!("waiting for a server: {error:#}");
+        }
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(PAUSE_MAX);
+        ensure!(!is_abandoned(), "the mount command was interrupted");
+    }
+}
+
+fn try_every_way(plan: &MountPlan) -> Result<(Volume, String), Failure> {
+    let with_source = |volume: Volume| (volume.clone(), source_of(plan, "localhost", &volume));
     if let Some(socket) = &plan.socket {
-        let volume = connect_local(plan, socket.clone())?;
-        return Ok((volume.clone(), source_of(plan, "localhost", &volume)));
+        return Ok(with_source(connect_local(plan, socket.clone())?));
     }
     if let Some(file) = &plan.bundle {
-        let installed = Installed::read(file)?;
-        return connect_away(plan, &installed).with_context(|| format!("client '{}'", installed.bundle.name));
+        return Ok(connect_away(plan, &Installed::read(file)?)?);
     }
     let dir = dir_of(&plan.config);
     let (installed, damaged) = load(&dir)?;
-    let mut reasons = damaged;
-    if Path::new(DEFAULT_SOCKET).exists() || (installed.is_empty() && reasons.is_empty()) {
+    let has_bundles = !installed.is_empty() || !damaged.is_empty();
+    let mut failures: Vec<Failure> = damaged.into_iter().map(|reason| anyhow!(reason).into()).collect();
+    let names_this_machine = || plan.hosts.iter().any(|typed| typed.port.is_none() && is_this_machine(&typed.host));
+    let chosen = choose(&installed, &plan.hosts, &plan.volume);
+    let has_no_choice = chosen.as_ref().is_ok_and(Vec::is_empty);
+    if Path::new(DEFAULT_SOCKET).exists() || !has_bundles || has_no_choice && names_this_machine() {
         match connect_here(plan) {
-            Ok(volume) => return Ok((volume.clone(), source_of(plan, "localhost", &volume))),
-            Err(error) if installed.is_empty() && reasons.is_empty() => {
-                return Err(error.context(
-                    "a machine that is no node of the cluster needs a client bundle ('brickctl client install BUNDLE'), \
-                     and none is installed",
-                ));
+            Ok(volume) => return Ok(with_source(volume)),
+            Err(error) if has_bundles => failures.push(error.into()),
+            Err(error) if names_this_machine() => return Err(error.into()),
+            Err(error) => {
+                let hint = "a machine that is not a node of the cluster needs a client bundle \
+                            ('brickctl client install BUNDLE'), and none is installed";
+                let Failure { error, is_temporary } = error.into();
+                return Err(Failure { error: anyhow!("{error:#}; {hint}"), is_temporary });
             }
-            Err(error) => reasons.push(format!("{error:#}")),
         }
     }
-    let chosen = choose(&installed, &plan.hosts, &plan.volume)?;
-    if chosen.is_empty() {
-        reasons.push(match plan.volume.as_str() {
-            "" => format!("no client bundle in {} is for mounting", dir.display()),
-            volume => format!("no client bundle in {} is for a volume '{volume}'", dir.display()),
-        });
+    if has_no_choice {
+        failures.push(Failure::from(match plan.volume.as_str() {
+            "" => anyhow!("no client bundle in {} is for mounting", dir.display()),
+            volume => anyhow!("no client bundle in {} is for the volume '{volume}'", dir.display()),
+        }));
     }
-    for installed in chosen {
+    for installed in chosen? {
         match connect_away(plan, installed) {
             Ok(reached) => return Ok(reached),
-            Err(error) => reasons.push(format!("client '{}': {error:#}", installed.bundle.name)),
+            Err(error) => failures.push(error.into()),
         }
     }
-    bail!("{}", reasons.join("; "))
+    let reasons: Vec<String> = failures.iter().map(|failure| format!("{:#}", failure.error)).collect();
+    let is_temporary = failures.iter().any(|failure| failure.is_temporary);
+    Err(Failure { error: anyhow!(reasons.join("; ")), is_temporary })
 }
 
 fn options(plan: &MountPlan, target: Target, volume: String) -> ConnectOptions {
@@ -84,19 +138,37 @@ fn check_hosts(hosts: &[TypedHost], names: &[&str], addresses: &[String]) -> any
         |typed: &TypedHost| typed.port.is_none_or(is_port) && (is_node(&typed.host) || is_this_machine(&typed.host));
     ensure!(
         hosts.is_empty() || hosts.iter().any(is_meant),
-        "'{}' is neither this machine nor a node of its cluster: to mount a volume of this machine write localhost:/VOLUME, \
-         for one of another cluster install a client bundle",
+        "'{}' is neither this machine nor a node of its cluster: use localhost:/VOLUME for a volume of this machine, \
+         or install a client bundle for another cluster",
         hosts.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     );
     Ok(())
 }
 
+/// The typed hosts, followed by the bundle's other nodes if a typed host is one of its nodes. Without that proof the user may
+/// mean another cluster, which may have a volume of the same name.
+fn addresses_to_try(bundle: &Bundle, hosts: &[TypedHost]) -> Vec<String> {
+    let mut addresses = addresses_for(bundle, hosts);
+    let is_known = |address: &String| bundle.addresses.contains(address);
+    let resolves_to_known =
+        |address: &String| address.to_socket_addrs().is_ok_and(|mut found| found.any(|ip| is_known(&ip.to_string())));
+    if addresses.iter().any(is_known) || addresses.iter().any(resolves_to_known) {
+        let others: Vec<String> = bundle.addresses.iter().filter(|other| !addresses.contains(other)).cloned().collect();
+        addresses.extend(others);
+    }
+    addresses
+}
+
 fn connect_away(plan: &MountPlan, installed: &Installed) -> anyhow::Result<(Volume, String)> {
+    connect_with_bundle(plan, installed).with_context(|| format!("client '{}'", installed.bundle.name))
+}
+
+fn connect_with_bundle(plan: &MountPlan, installed: &Installed) -> anyhow::Result<(Volume, String)> {
     let bundle = &installed.bundle;
-    let addresses = (!plan.hosts.is_empty()).then(|| addresses_for(bundle, &plan.hosts));
+    let addresses = (!plan.hosts.is_empty()).then(|| addresses_to_try(bundle, &plan.hosts));
     let name = if plan.volume.is_empty() { bundle.volume.clone().unwrap_or_default() } else { plan.volume.clone() };
     let away = Away::open(&installed.file, addresses)?;
-    let first = away.addresses().first().context("the bundle names no address")?.clone();
+    let first = away.addresses().first().context("the bundle contains no address")?.clone();
     let volume = Volume::connect(options(plan, Target::Away(away), name))?;
     let source = source_of(plan, first.rsplit_once(':').map_or(first.as_str(), |(host, _)| host), &volume);
     Ok((volume, source))

@@ -97,7 +97,7 @@ impl Site {
         let point = self.dir.join("refused");
         fs::create_dir_all(&point).at(&point)?;
         let mut brickfs = Command::new(program("brickfs")?);
-        brickfs.arg("--config").arg(&machine.config).args(source).arg(&point);
+        brickfs.args(["--timeout=2", "--config"]).arg(&machine.config).args(source).arg(&point);
         run(&mut brickfs)?.refused(32)
     }
 

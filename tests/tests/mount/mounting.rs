@@ -195,7 +195,7 @@ fn a_mount_that_cannot_be_says_so_in_one_line_and_ends_with_32() {
             (&["localhost:/nope"], point.clone(), "nope"),
             (&["localhost:/vol/none"], point.clone(), "none"),
             (&["localhost:/vol"], dir.join("missing"), "missing"),
-            (&["localhost:/vol", "-o", "socket=/none.sock"], point.clone(), "/none.sock"),
+            (&["localhost:/vol", "-o", "socket=/none.sock,timeout=1"], point.clone(), "/none.sock"),
             (&["localhost:/vol"], dir.join("file"), "file"),
         ];
         File::create(dir.join("file")).at(&dir)?;
@@ -212,7 +212,8 @@ fn a_mount_that_cannot_be_says_so_in_one_line_and_ends_with_32() {
             }
         }
         let mut command = Command::new(program("brickfs")?);
-        let line = run(command.arg("--socket").arg(&none).arg("localhost:/vol").arg(&point))?.refused(32)?;
+        let line =
+            run(command.arg("--socket").arg(&none).args(["--timeout=1", "localhost:/vol"]).arg(&point))?.refused(32)?;
         ensure!(line.contains("none.sock"), "{line}");
         cluster.brickctl(&["volume", "create", "stopped", &format!("node-1:{}", dir.join("b").display())])?.ok()?;
         let line = brickfs(&cluster, &["localhost:/stopped"], &point)?.refused(32)?;
