@@ -37,6 +37,7 @@ Mount options:
   config=PATH       Same as --config
   log-file=PATH     Same as --log-file; the path must be absolute
   log-level=LEVEL   Same as --log-level
+  enable-ino32      Use 32-bit inode numbers and directory offsets, for 32-bit programs without large-file support
   async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
   remount           Change the flags of an existing mount
   The generic options of mount(8) work too: nosuid, nodev, noexec, noatime, nodiratime, sync, lazytime, nosymfollow
@@ -165,6 +166,8 @@ pub struct MountPlan {
     pub poll: bool,
     /// See `Mount::async_dio`.
     pub async_dio: bool,
+    /// 32-bit inode numbers and directory offsets.
+    pub ino32: bool,
     /// Change the flags of the mount that is there.
     pub remount: bool,
     /// Generic options of mount(8).
@@ -265,6 +268,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("remount", None) => plan.remount = true,
         ("strict", None) => plan.strict = true,
         ("async_dio", None) => plan.async_dio = true,
+        ("enable-ino32", None) => plan.ino32 = true,
         ("poll", Some(switch @ ("on" | "off"))) => plan.poll = switch == "on",
         ("timeout", Some(seconds)) => plan.timeout = read_timeout(seconds)?,
         ("socket", Some(path)) => plan.socket = Some(path.into()),
@@ -301,6 +305,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         strict: false,
         poll: POLL_DEFAULT,
         async_dio: false,
+        ino32: false,
         remount: false,
         kernel: KernelOptions::default(),
         is_helper: typed.mount_helper,

@@ -2,9 +2,10 @@
 
 mod convert;
 mod replies;
+mod short_offsets;
 
 use crate::cli::MountPlan;
-use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Locking, Writing};
+use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, Writing};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
@@ -18,6 +19,7 @@ use fuser::{
     LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
     ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
 };
+use short_offsets::ShortOffsets;
 use std::ffi::OsStr;
 use std::io;
 use std::ops::Deref;
@@ -40,12 +42,29 @@ pub struct Mount {
     async_dio: bool,
     /// The kernel allows shared mappings of files that bypass the page cache (Linux 6.6 and later).
     maps_direct_files: bool,
+    /// With `enable-ino32`.
+    short_offsets: Option<ShortOffsets>,
 }
 
 impl Mount {
     /// A mount that the kernel has not initialised yet.
     pub fn new(fs: Arc<Fs>, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
-        Mount { fs, shifts, async_dio: plan.async_dio, maps_direct_files: false }
+        if plan.ino32 {
+            fs.use_32_bit_inodes();
+        }
+        let short_offsets = plan.ino32.then(ShortOffsets::default);
+        Mount { fs, shifts, async_dio: plan.async_dio, maps_direct_files: false, short_offsets }
+    }
+
+    fn list(&self, req: &Request, fh: FileHandle, (offset, plus): (u64, bool), reply: Box<dyn Listing>) {
+        let fs = self.fs();
+        let request = match &self.short_offsets {
+            Some(offsets) => offsets.translate(fh.0, offset, reply),
+            None => Some((offset, reply)),
+        };
+        if let Some((offset, reply)) = request {
+            fs.list(caller(req), fh.0, (offset, plus), reply);
+        }
     }
 
     fn fs(&self) -> Attended<'_> {
@@ -110,10 +129,12 @@ impl Filesystem for Mount {
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
             | InitFlags::FUSE_POSIX_LOCKS
             | InitFlags::FUSE_FLOCK_LOCKS;
+        // A file handle would go stale as soon as its inode leaves the kernel's cache, so an NFS export is refused up front.
+        wanted.insert(InitFlags::FUSE_NO_EXPORT_SUPPORT);
         wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);
         for flag in wanted.iter() {
             if config.add_capabilities(flag).is_err() {
-                tracing::info!("the kernel lacks {flag:?}");
+                tracing::info!("the kernel does not support {flag:?}");
             }
         }
         self.maps_direct_files = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
@@ -355,15 +376,18 @@ impl Filesystem for Mount {
     }
 
     fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        self.fs().list(caller(req), fh.0, (offset, false), Box::new(replies::Names(reply)));
+        self.list(req, fh, (offset, false), Box::new(replies::Names(reply)));
     }
 
     fn readdirplus(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        self.fs().list(caller(req), fh.0, (offset, true), Box::new(replies::NamesPlus(reply)));
+        self.list(req, fh, (offset, true), Box::new(replies::NamesPlus(reply)));
     }
 
     fn releasedir(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
         reply.ok();
+        if let Some(offsets) = &self.short_offsets {
+            offsets.release(fh.0);
+        }
         self.fs().release_dir(fh.0);
     }
 

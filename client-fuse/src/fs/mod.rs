@@ -156,6 +156,11 @@ impl Fs {
         })
     }
 
+    /// Limits inode numbers to 32 bits. To be called before the kernel's first request.
+    pub fn use_32_bit_inodes(&self) {
+        lock(&self.tables).use_32_bit_inodes();
+    }
+
     fn object(&self, ino: u64) -> Result<ObjectRef, Errno> {
         lock(&self.tables).object(ino).ok_or(Errno::ESTALE)
     }

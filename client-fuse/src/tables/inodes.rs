@@ -104,13 +104,15 @@ pub struct InodeTable {
     aliases: HashMap<Gfid, u64>,
     root: Gfid,
     born: Instant,
+    /// Numbers fit 32 bits (`enable-ino32`).
+    pub is_32_bit: bool,
 }
 
 impl InodeTable {
     /// A table with the root alone, which the kernel never forgets.
     pub fn new(root: ObjectRef) -> InodeTable {
         let inodes = HashMap::from([(ROOT_INO, Inode::new(root, 1))]);
-        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, born: Instant::now() }
+        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, born: Instant::now(), is_32_bit: false }
     }
 
     /// The number that this mount shows for an object, whether or not the kernel knows it.
@@ -118,10 +120,26 @@ impl InodeTable {
         if *gfid == self.root {
             return ROOT_INO;
         }
-        match self.aliases.is_empty() {
-            true => gfid.ino(),
-            false => self.aliases.get(gfid).copied().unwrap_or_else(|| gfid.ino()),
+        match self.aliases.get(gfid) {
+            Some(alias) => *alias,
+            // Collisions are common among 32-bit numbers: an object that the kernel does not know must not get another's.
+            None if self.is_32_bit => self.first_free(gfid),
+            None => gfid.ino(),
         }
+    }
+
+    /// Brings a number into the range that this mount uses.
+    fn fit(&self, ino: u64) -> u64 {
+        (if self.is_32_bit { ino & u64::from(u32::MAX) } else { ino }).max(ROOT_INO + 1)
+    }
+
+    /// The first number, from the object's own on, that no other object has.
+    fn first_free(&self, gfid: &Gfid) -> u64 {
+        let mut ino = self.fit(gfid.ino());
+        while self.inodes.get(&ino).is_some_and(|other| other.object.gfid != *gfid) {
+            ino = self.fit(ino.wrapping_add(1));
+        }
+        ino
     }
 
     /// The object of a number.
@@ -147,8 +165,10 @@ impl InodeTable {
     /// Counts one lookup by the kernel; answers the number.
     pub fn count_lookup(&mut self, object: ObjectRef) -> u64 {
         let mut ino = self.ino(&object.gfid);
-        while self.inodes.get(&ino).is_some_and(|other| other.object.gfid != object.gfid) {
-            ino = ino.wrapping_add(1).max(ROOT_INO + 1);
+        if self.inodes.get(&ino).is_some_and(|other| other.object.gfid != object.gfid) {
+            ino = self.first_free(&object.gfid);
+        }
+        if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
             self.aliases.insert(object.gfid, ino);
         }
         let inode = self.inodes.entry(ino).or_insert_with(|| Inode::new(object, 0));

@@ -91,6 +91,11 @@ impl Tables {
         }
     }
 
+    /// Limits inode numbers to 32 bits. To be called before the first lookup.
+    pub fn use_32_bit_inodes(&mut self) {
+        self.inodes.is_32_bit = true;
+    }
+
     /// The stamp of a question asked now.
     pub fn asked(&self, now: Instant) -> Asked {
         Asked { clock: self.clock, at: now }

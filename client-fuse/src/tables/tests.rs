@@ -46,6 +46,20 @@ fn two_objects_of_one_number_are_told_apart() {
     assert_eq!(t.ino(&two.gfid), a, "no alias is left");
 }
 
+#[test]
+fn objects_whose_32_bit_numbers_collide_never_share_one() {
+    let mut t = tables();
+    t.use_32_bit_inodes();
+    let asked = t.asked(Instant::now());
+    let (one, mut two) = (attr(0xff, Kind::File), attr(0xff, Kind::File));
+    two.gfid.0[8] = 1;
+    let a = t.enter(t.key(1, b"a"), &one, asked);
+    assert_eq!((a, t.ino(&two.gfid)), (u64::from(u32::MAX), 2));
+    assert_eq!(t.enter(t.key(1, b"b"), &two, asked), 2);
+    t.forget(a, 1);
+    assert_eq!(t.ino(&two.gfid), 2, "the kernel still knows it by this number");
+}
+
 #[test] // two mounts differ by at most the timeout
 fn what_is_told_holds_for_what_is_left_of_the_timeout() {
     let mut t = tables();

@@ -5,6 +5,7 @@ mod bad_input;
 mod concurrency;
 mod consistency;
 mod helper_conventions;
+mod inode_numbers;
 mod kernel_caches;
 mod malformed_messages;
 mod mounting;
