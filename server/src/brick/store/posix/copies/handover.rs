@@ -25,7 +25,7 @@ impl PosixStore {
         at: &Stamp,
     ) -> Result<(), Errno> {
         match step {
-            HandoverStep::Stage { gfid, kind, from, target } => self.stage(*gfid, (*kind, *from), target, at),
+            HandoverStep::Stage { gfid, kind, from, target } => self.stage_file(*gfid, (*kind, *from), target, at),
             HandoverStep::Settle { gfid, image } => self.settle(gfid, image, at),
             HandoverStep::Arrive { gfid, places } => self.arrive(gfid, places, at),
             HandoverStep::Depart { gfid, places } => self.depart(gfid, places, at),
@@ -61,7 +61,7 @@ impl PosixStore {
     }
 
     /// The file is made in `tmp`, which a start empties, so that no orphan is ever without its record.
-    fn stage(&mut self, gfid: Gfid, (kind, home): (Kind, SetId), target: &[u8], at: &Stamp) -> Result<(), Errno> {
+    fn stage_file(&mut self, gfid: Gfid, (kind, home): (Kind, SetId), target: &[u8], at: &Stamp) -> Result<(), Errno> {
         let name = gfid.hex();
         unless(rustix::fs::unlinkat(&self.tmp, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
         if kind == Kind::Symlink {
