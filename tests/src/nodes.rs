@@ -93,6 +93,7 @@ impl Nodes {
     pub fn cluster(dir: &Path, count: usize) -> anyhow::Result<Nodes> {
         let nodes = Nodes::apart(dir, count)?;
         nodes.join_all()?;
+        nodes.wait_voters()?;
         Ok(nodes)
     }
 
@@ -101,6 +102,7 @@ impl Nodes {
         let mut nodes = Nodes::none(dir)?;
         (1..=count).try_for_each(|number| nodes.add_at(net.place(number), None).map(drop))?;
         nodes.join_all()?;
+        nodes.wait_voters()?;
         Ok(nodes)
     }
 
@@ -128,6 +130,18 @@ impl Nodes {
     pub fn join_all(&self) -> anyhow::Result<()> {
         (2..=self.count()).try_for_each(|number| self.join(number, 1))?;
         self.wait_healthy()
+    }
+
+    /// Waits until three nodes vote, if there are that many. A new cluster is healthy while only its first node votes,
+    /// and a test that stopped that node then would stop the cluster.
+    pub fn wait_voters(&self) -> anyhow::Result<()> {
+        eventually_ok("three nodes vote", HEALTHY_TIMEOUT, || {
+            for number in self.numbers().filter(|_| self.count() >= 3) {
+                let voters = self.voters(number)?;
+                ensure!(voters.len() >= 3, "node-{number} sees the voters {voters:?}");
+            }
+            Ok(())
+        })
     }
 
     /// How many there are.

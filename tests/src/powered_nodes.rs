@@ -40,6 +40,7 @@ impl PoweredNodes {
             disks.push(disk);
         }
         nodes.join_all()?;
+        nodes.wait_voters()?;
         Ok(PoweredNodes { nodes, disks, point: dir.join("mnt"), has_copies: false })
     }
 

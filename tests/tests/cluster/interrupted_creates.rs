@@ -207,10 +207,10 @@ fn a_create_whose_coordinator_dies_before_the_command_is_put_away_and_can_be_typ
 fn a_create_whose_coordinator_dies_after_the_command_keeps_every_brick() {
     case(HANGING_DISK, |case| {
         let mut held = Held::start(case)?;
-        let (silent, coordinator, last) = (1, 2, 3);
+        let (silent, coordinator, last) = (1, 3, 2);
         let frozen = held.disk.freeze()?;
         let sent = held.send(coordinator, "done", &[1, 2, 3])?;
-        held.wait_made("done", silent)?;
+        // The coordinator makes its own brick last, so the others have answered when it waits for its disk.
         held.wait_held()?;
         // It has made its brick and will not hear how it ended; nor does the coordinator get to its own.
         held.nodes.pause(silent)?;
