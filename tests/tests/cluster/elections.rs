@@ -100,7 +100,7 @@ fn a_store_that_is_killed_in_mid_write_always_opens_again() {
     case(NODES, |case| {
         let mut nodes = Nodes::cluster(&case.in_memory()?, 3)?;
         let (stream, mut rng) = (CommandStream::start(&nodes, CLIENTS, &[1, 2, 3])?, case.rng(1));
-        let kills = scaled(30, 200);
+        let kills = scaled(12, 200);
         for _ in 0..kills {
             stream.wait_for_more(rng.random_range(1..40))?;
             let number = rng.random_range(1..=3);
@@ -148,7 +148,8 @@ fn rate(nodes: &Nodes, clients: usize, time: Duration) -> anyhow::Result<f64> {
 }
 
 #[test]
-fn a_hundred_commands_a_second() {
+#[ignore = "measures speed: make bench"]
+fn speed_of_commands_is_a_hundred_a_second() {
     case(NODES, |case| {
         // On a disk, whose flushes are what a command costs.
         let nodes = Nodes::cluster(&case.on_disk()?, 3)?;

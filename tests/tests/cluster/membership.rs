@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::{case, say};
+use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::memory::{Taken, cpu_time};
 use brickfs_tests::needs::Need;
@@ -355,19 +355,42 @@ fn a_node_with_a_wiped_disk_is_a_stranger() {
 }
 
 #[test]
-fn nodes_at_rest_take_little_and_tell_prometheus() {
+#[ignore = "measures speed: make bench"]
+fn speed_idle_nodes_use_little_cpu() {
     /// Of one CPU.
     const SHARE_MAX: f64 = 0.02;
-    const KIB_MAX: u64 = 60 << 10;
     /// CPU time is told in two figures of whole 10 ms, and a virtual CPU that its host stops is billed for some of them.
     const RESTS_FOR: Duration = Duration::from_secs(15);
     case(NODES, |case| {
+        let IdleCluster { nodes: _nodes, pids, .. } = IdleCluster::start(case)?;
+        let taken = || pids.iter().map(|pid| cpu_time(*pid)).collect::<anyhow::Result<Vec<Duration>>>();
+        let (before, since) = (taken()?, Instant::now());
+        eventually("they have rested", RESTS_FOR * 2, || since.elapsed() >= RESTS_FOR)?;
+        let (after, rested) = (taken()?, since.elapsed());
+        for ((pid, before), after) in pids.iter().zip(before).zip(after) {
+            let share = (after - before).as_secs_f64() / rested.as_secs_f64();
+            say(&format!("{}: {:.1}% of a CPU", case.name(), share * 100.0));
+            ensure!(share < SHARE_MAX, "process {pid} uses {share:.3} of a CPU");
+        }
+        Ok(())
+    });
+}
+
+/// Three voters with nothing to do.
+struct IdleCluster {
+    nodes: Nodes,
+    pids: Vec<u32>,
+    metrics_addresses: Vec<String>,
+}
+
+impl IdleCluster {
+    fn start(case: &Case) -> anyhow::Result<IdleCluster> {
         let mut nodes = Nodes::none(&case.in_memory()?)?;
-        let mut told = Vec::new();
+        let mut metrics_addresses = Vec::new();
         for _ in 0..3 {
             let address = format!("127.0.0.1:{}", free_port()?);
             nodes.add(&["--metrics", &address])?;
-            told.push(address);
+            metrics_addresses.push(address);
         }
         nodes.join_all()?;
         // A cluster is healthy before its leader has handed out the key and the votes.
@@ -376,19 +399,23 @@ fn nodes_at_rest_take_little_and_tell_prometheus() {
             Ok(())
         })?;
         nodes.wait_equal()?;
-        let pids: anyhow::Result<Vec<u32>> = nodes.numbers().map(|n| Ok(nodes.process(n)?.pid())).collect();
-        let pids = pids?;
-        let taken = || pids.iter().map(|pid| cpu_time(*pid)).collect::<anyhow::Result<Vec<Duration>>>();
-        let (before, since) = (taken()?, Instant::now());
-        eventually("they have rested", RESTS_FOR * 2, || since.elapsed() >= RESTS_FOR)?;
-        let (after, rested) = (taken()?, since.elapsed());
-        for ((pid, before), after) in pids.iter().zip(before).zip(after) {
-            let (share, taken) = ((after - before).as_secs_f64() / rested.as_secs_f64(), Taken::by(*pid)?);
-            say(&format!("{}: {:.1}% of a CPU, {taken}", case.name(), share * 100.0));
-            ensure!(share < SHARE_MAX && taken.kib < KIB_MAX, "{share:.3} of a CPU, {taken}");
+        let pids = nodes.numbers().map(|number| Ok(nodes.process(number)?.pid())).collect::<anyhow::Result<_>>()?;
+        Ok(IdleCluster { nodes, pids, metrics_addresses })
+    }
+}
+
+#[test]
+fn idle_nodes_use_little_memory_and_serve_metrics() {
+    const KIB_MAX: u64 = 60 << 10;
+    case(NODES, |case| {
+        let cluster = IdleCluster::start(case)?;
+        cluster.nodes.wait_healthy()?;
+        for pid in &cluster.pids {
+            let taken = Taken::by(*pid)?;
+            ensure!(taken.kib < KIB_MAX, "process {pid} uses {taken}");
         }
-        for address in told {
-            let (mut socket, mut text) = (TcpStream::connect(&address)?, String::new());
+        for address in &cluster.metrics_addresses {
+            let (mut socket, mut text) = (TcpStream::connect(address)?, String::new());
             socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")?;
             socket.read_to_string(&mut text)?;
             ensure!(text.starts_with("HTTP/1.1 200") && text.contains("\nbrickfs_peers_reachable 2\n"), "{text}");
@@ -425,35 +452,50 @@ fn an_election_is_shown_as_it_happens() {
     });
 }
 
-#[test]
-fn a_backup_of_a_thousand_volumes_is_restored_elsewhere_and_listed_within_a_second() {
+/// Restores a backup of 1,000 volumes on other nodes; returns the longest time that a node took to list them.
+fn restore_and_list_a_thousand_volumes(case: &Case) -> anyhow::Result<Duration> {
     const VOLUMES: usize = 1_000;
+    let dir = case.in_memory()?;
+    let mut nodes = Nodes::apart(&dir, 4)?;
+    nodes.make_volume(1, VOLUME)?;
+    nodes.brickctl(1, &["volume", "set", VOLUME, "comment", "kept"])?.ok()?;
+    let path = dir.join("backup");
+    let file = path.display().to_string();
+    let made = nodes.json(1, &["cluster", "backup", &file])?;
+    ensure!(made["volumes"] == 1 && made["has_key"] == false, "{made}");
+    nodes.kill(1)?;
+    add_volumes(&path, VOLUMES)?;
+    let restored = nodes.json(2, &["cluster", "restore", &file])?;
+    ensure!(restored["cluster"] == made["cluster"] && restored["volumes_count"] == VOLUMES, "{restored}");
+    nodes.join(3, 2)?;
+    nodes.join(4, 2)?;
+    let mut slowest = Duration::ZERO;
+    for number in [2, 3, 4] {
+        let asked = Instant::now();
+        let volumes = nodes.json(number, &["volume", "list"])?;
+        let took = asked.elapsed();
+        say(&format!("{}: listed by node-{number} within {} ms", case.name(), took.as_millis()));
+        ensure!(volumes.as_array().map(Vec::len) == Some(VOLUMES), "{volumes}");
+        slowest = slowest.max(took);
+    }
+    let kept = nodes.json(2, &["volume", "get", VOLUME, "comment"])?;
+    ensure!(kept[0]["value"] == "kept", "{kept}");
+    nodes.brickctl(2, &["volume", "set", VOLUME, "comment", "goes on"])?.ok()?;
+    Ok(slowest)
+}
+
+#[test]
+fn a_backup_of_a_thousand_volumes_is_restored_elsewhere() {
+    case(NODES, |case| restore_and_list_a_thousand_volumes(case).map(drop));
+}
+
+#[test]
+#[ignore = "measures speed: make bench"]
+fn speed_of_listing_a_thousand_volumes() {
     case(NODES, |case| {
-        let dir = case.in_memory()?;
-        let mut nodes = Nodes::apart(&dir, 4)?;
-        nodes.make_volume(1, VOLUME)?;
-        nodes.brickctl(1, &["volume", "set", VOLUME, "comment", "kept"])?.ok()?;
-        let path = dir.join("backup");
-        let file = path.display().to_string();
-        let made = nodes.json(1, &["cluster", "backup", &file])?;
-        ensure!(made["volumes"] == 1 && made["has_key"] == false, "{made}");
-        nodes.kill(1)?;
-        add_volumes(&path, VOLUMES)?;
-        let restored = nodes.json(2, &["cluster", "restore", &file])?;
-        ensure!(restored["cluster"] == made["cluster"] && restored["volumes_count"] == VOLUMES, "{restored}");
-        nodes.join(3, 2)?;
-        nodes.join(4, 2)?;
-        for number in [2, 3, 4] {
-            let asked = Instant::now();
-            let volumes = nodes.json(number, &["volume", "list"])?;
-            let took = asked.elapsed();
-            say(&format!("{}: listed by node-{number} within {} ms", case.name(), took.as_millis()));
-            ensure!(volumes.as_array().map(Vec::len) == Some(VOLUMES), "{volumes}");
-            ensure!(took < Duration::from_secs(1), "{took:?}");
-        }
-        let kept = nodes.json(2, &["volume", "get", VOLUME, "comment"])?;
-        ensure!(kept[0]["value"] == "kept", "{kept}");
-        nodes.brickctl(2, &["volume", "set", VOLUME, "comment", "goes on"])?.ok().map(drop)
+        let took = restore_and_list_a_thousand_volumes(case)?;
+        ensure!(took < Duration::from_secs(1), "{took:?}");
+        Ok(())
     });
 }
 

@@ -1,12 +1,14 @@
 //! Many programs at once: what small operations of one take beside a large copy and a `find` of others, 64 threads on
 //! one mount, 16 mounts on one node. Figures are compared within one run, rounds of both sides taking turns, and the
 //! middle one of the rounds counts: the machine may be slow or busy, but not for one side alone.
+//! Only the `speed_` tests compare times; the others check that every program finishes with correct results.
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::crowd::{self, FreshNames, KINDS, Neighbour, Times};
+use brickfs_tests::eventually::eventually;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use std::fs;
@@ -110,7 +112,8 @@ fn measure(root: &Path, source: &Path, fresh: &FreshNames, beside: Beside) -> an
 }
 
 #[test]
-fn small_operations_go_on_beside_a_large_copy_and_a_find() {
+#[ignore = "measures speed: make bench"]
+fn speed_of_small_operations_beside_a_large_copy_and_a_find() {
     case(MOUNT, |case| {
         let (copied_bytes, names) = sizes();
         let (cluster, maker, fresh) = crowded_cluster(case, names * rounds())?;
@@ -175,7 +178,8 @@ fn compare_with_few(case: &Case, roots: &[&Path], few: &[&Path], fresh: &FreshNa
 }
 
 #[test]
-fn sixty_four_threads_on_one_mount_have_their_shares() {
+#[ignore = "measures speed: make bench"]
+fn speed_is_shared_fairly_by_sixty_four_threads_on_one_mount() {
     case(MOUNT, |case| {
         let (cluster, maker, fresh) = crowded_cluster(case, crowd_sizes().1)?;
         let roots = vec![cluster.mount(); 64];
@@ -185,13 +189,68 @@ fn sixty_four_threads_on_one_mount_have_their_shares() {
 }
 
 #[test]
-fn sixteen_mounts_on_one_node_have_their_shares() {
+#[ignore = "measures speed: make bench"]
+fn speed_is_shared_fairly_by_sixteen_mounts_on_one_node() {
     case(MOUNT, |case| {
         let (cluster, maker, fresh) = crowded_cluster(case, crowd_sizes().1)?;
         let mounts = (0..16).map(|number| cluster.second_mount(&format!("mount{number}"), &[]));
         let mounts: Vec<Mount> = mounts.collect::<anyhow::Result<_>>()?;
         let roots: Vec<&Path> = mounts.iter().map(Mount::path).collect();
         compare_with_few(case, &roots, &roots[..FEW], &fresh)?;
+        mounts.into_iter().try_for_each(Mount::unmount)?;
+        maker.unmount()
+    });
+}
+
+/// Cycles of small operations that each worker completes in the tests that measure no time.
+const CYCLES: usize = 20;
+
+/// Runs one worker on each of `roots` at once. Each checks what it reads and lists.
+fn all_finish(roots: &[&Path], fresh: &FreshNames) -> anyhow::Result<()> {
+    std::thread::scope(|scope| {
+        let start = |(number, &root)| {
+            scope.spawn(move || crowd::work(root, &format!("worker-{number}"), fresh, |done| done < CYCLES))
+        };
+        let workers: Vec<_> = roots.iter().enumerate().map(start).collect();
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().map_err(|_| anyhow::anyhow!("a worker panicked"))?.map(drop))
+    })
+}
+
+#[test]
+fn small_operations_finish_beside_a_copy_and_a_find_that_never_end() {
+    case(MOUNT, |case| {
+        let (cluster, maker, fresh) = crowded_cluster(case, FEW * CYCLES)?;
+        let (root, source) = (cluster.mount(), case.in_memory()?.join("source"));
+        fs::write(&source, vec![7; 32 << 20]).at(&source)?;
+        let mut neighbours = [
+            Neighbour::start("the copy", COPY_IN, &[&source, root])?,
+            Neighbour::start("find", "find \"$1/listed\" -ls", &[root])?,
+        ];
+        eventually("the copy has started", Duration::from_secs(30), || root.join("copy").exists())?;
+        all_finish(&[root; FEW], &fresh)?;
+        neighbours.iter_mut().try_for_each(Neighbour::check)?;
+        maker.unmount()
+    });
+}
+
+#[test]
+fn sixty_four_threads_on_one_mount_all_finish() {
+    case(MOUNT, |case| {
+        let (cluster, maker, fresh) = crowded_cluster(case, 64 * CYCLES)?;
+        all_finish(&[cluster.mount(); 64], &fresh)?;
+        maker.unmount()
+    });
+}
+
+#[test]
+fn sixteen_mounts_on_one_node_all_finish() {
+    case(MOUNT, |case| {
+        let (cluster, maker, fresh) = crowded_cluster(case, 16 * CYCLES)?;
+        let mounts = (0..16).map(|number| cluster.second_mount(&format!("mount{number}"), &[]));
+        let mounts: Vec<Mount> = mounts.collect::<anyhow::Result<_>>()?;
+        all_finish(&mounts.iter().map(Mount::path).collect::<Vec<_>>(), &fresh)?;
         mounts.into_iter().try_for_each(Mount::unmount)?;
         maker.unmount()
     });

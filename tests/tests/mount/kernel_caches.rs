@@ -139,7 +139,8 @@ fn a_lock_leaves_what_was_written_to_a_mapping_of_the_end_that_another_mount_has
 }
 
 #[test]
-fn a_lock_on_a_file_that_has_grown_elsewhere_waits_for_no_tick() {
+#[ignore = "measures speed: make bench"]
+fn speed_of_a_lock_on_a_file_that_has_grown_elsewhere() {
     const TURNS: u64 = 40;
     /// A fifth of the 250 ms after which a call is sent that nobody drives.
     const MEDIAN_MAX: Duration = Duration::from_millis(50);

@@ -144,47 +144,62 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
 /// Bytes that are written into an image at once.
 const BLOCK_BYTES: u64 = 4096;
 
+/// Writes to a large file while its brick is replaced; returns the number of writes and the longest round of 16.
+fn write_during_replacement(case: &Case) -> anyhow::Result<(u64, Duration)> {
+    let site = Site::start(case)?;
+    let mount = site.mount(2, "m")?;
+    let image_mib: u64 = if is_soak() { 256 } else { 128 };
+    let blocks = (image_mib << 20) / BLOCK_BYTES;
+    let path = mount.path().join("image");
+    let image = File::options().read(true).write(true).create_new(true).open(&path).at(&path)?;
+    let piece = vec![1; 1 << 20];
+    (0..image_mib).try_for_each(|mib| image.write_all_at(&piece, mib << 20)).at(&path)?;
+    image.sync_all().at(&path)?;
+    let (old, new) = (site.named(1, 1), site.named(3, 3));
+    site.nodes.brickctl(2, &["volume", "replace-brick", VOLUME, &old, &new, "--force", "--no-wait"])?.ok()?;
+    let (mut rng, mut longest, mut rounds) = (case.rng(0), Duration::ZERO, 0u64);
+    let mut written = BTreeMap::new();
+    while site.nodes.json(1, &["volume", "info", VOLUME])?["bricks"][0]["node"] != name_of(3) {
+        let began = Instant::now();
+        for _ in 0..16 {
+            let block = rng.random_range(0..blocks);
+            rounds += 1;
+            image.write_all_at(&rounds.to_le_bytes(), block * BLOCK_BYTES).at(&path)?;
+            written.insert(block, rounds);
+        }
+        // What concerns the whole file waits for a piece of it, too.
+        image.set_permissions(Permissions::from_mode(0o600 | (rounds as u32 / 16 % 8))).at(&path)?;
+        image.sync_data().at(&path)?;
+        fs::write(mount.path().join("other"), rounds.to_string()).at(mount.path())?;
+        longest = longest.max(began.elapsed());
+    }
+    say(&format!("{image_mib} MiB copied beside {rounds} writes; the longest of 16 took {longest:.1?}"));
+    // Writes that were blocked until the end of the copy would make one round of 16.
+    ensure!(rounds > 16, "only {rounds} writes were done during the copy");
+    site.wait_whole(1)?;
+    site.are_equal(2, 3)?;
+    for (block, round) in written {
+        let mut bytes = [0; 8];
+        image.read_exact_at(&mut bytes, block * BLOCK_BYTES).at(&path)?;
+        ensure!(u64::from_le_bytes(bytes) == round, "block {block} has lost a write");
+    }
+    drop(image);
+    mount.unmount()?;
+    Ok((rounds, longest))
+}
+
 #[test] // PROTOCOL 17
 fn programs_go_on_in_a_large_file_while_it_is_copied_to_a_new_brick() {
+    case(NEEDS, |case| write_during_replacement(case).map(drop));
+}
+
+#[test]
+#[ignore = "measures speed: make bench"]
+fn speed_of_writes_to_a_file_that_is_copied_to_a_new_brick() {
     case(NEEDS, |case| {
-        let site = Site::start(case)?;
-        let mount = site.mount(2, "m")?;
-        let image_mib: u64 = if is_soak() { 256 } else { 128 };
-        let blocks = (image_mib << 20) / BLOCK_BYTES;
-        let path = mount.path().join("image");
-        let image = File::options().read(true).write(true).create_new(true).open(&path).at(&path)?;
-        let piece = vec![1; 1 << 20];
-        (0..image_mib).try_for_each(|mib| image.write_all_at(&piece, mib << 20)).at(&path)?;
-        image.sync_all().at(&path)?;
-        let (old, new) = (site.named(1, 1), site.named(3, 3));
-        site.nodes.brickctl(2, &["volume", "replace-brick", VOLUME, &old, &new, "--force", "--no-wait"])?.ok()?;
-        let (mut rng, mut longest, mut rounds) = (case.rng(0), Duration::ZERO, 0u64);
-        let mut written = BTreeMap::new();
-        while site.nodes.json(1, &["volume", "info", VOLUME])?["bricks"][0]["node"] != name_of(3) {
-            let began = Instant::now();
-            for _ in 0..16 {
-                let block = rng.random_range(0..blocks);
-                rounds += 1;
-                image.write_all_at(&rounds.to_le_bytes(), block * BLOCK_BYTES).at(&path)?;
-                written.insert(block, rounds);
-            }
-            // What concerns the whole file waits for a piece of it, too.
-            image.set_permissions(Permissions::from_mode(0o600 | (rounds as u32 / 16 % 8))).at(&path)?;
-            image.sync_data().at(&path)?;
-            fs::write(mount.path().join("other"), rounds.to_string()).at(mount.path())?;
-            longest = longest.max(began.elapsed());
-        }
-        say(&format!("{image_mib} MiB copied beside {rounds} writes; the longest of 16 took {longest:.1?}"));
-        ensure!(rounds > 100 && longest < LONGEST_ROUND, "{rounds} writes, the longest round took {longest:?}");
-        site.wait_whole(1)?;
-        site.are_equal(2, 3)?;
-        for (block, round) in written {
-            let mut bytes = [0; 8];
-            image.read_exact_at(&mut bytes, block * BLOCK_BYTES).at(&path)?;
-            ensure!(u64::from_le_bytes(bytes) == round, "block {block} has lost a write");
-        }
-        drop(image);
-        mount.unmount()
+        let (writes, longest) = write_during_replacement(case)?;
+        ensure!(writes > 100 && longest < LONGEST_ROUND, "{writes} writes, the longest round took {longest:?}");
+        Ok(())
     });
 }
 

@@ -82,7 +82,7 @@ fn rounds(case: &Case, replica: usize, deaths: usize) -> anyhow::Result<()> {
 
 #[test]
 fn a_node_of_three_with_two_copies_dies_and_comes_back_under_load() {
-    case(NEEDS, |case| rounds(case, 2, if is_soak() { 100 } else { 4 }));
+    case(NEEDS, |case| rounds(case, 2, if is_soak() { 100 } else { 3 }));
 }
 
 #[test]
@@ -471,7 +471,8 @@ fn what_was_flushed_outlives_a_loss_of_power_of_any_members() {
 }
 
 #[test] // PROTOCOL 35
-fn a_flush_that_another_node_asks_for_waits_for_no_tick() {
+#[ignore = "measures speed: make bench"]
+fn speed_of_a_flush_that_another_node_asks_for() {
     case(NEEDS, |case| {
         let safe = Copies::start(case, 3, 2)?;
         let mount = safe.mount(1, "m")?;

@@ -308,7 +308,8 @@ fn commands_have_a_fixed_form() {
 /// A command copies what it changes, not the cluster: 1,000 volumes of 4 bricks, full books of clients and
 /// revocations. The bounds are wide for a busy machine and a build without optimisation.
 #[test]
-fn a_command_in_a_large_cluster_is_cheap() {
+#[ignore = "measures speed: make bench"]
+fn speed_of_a_command_in_a_large_cluster() {
     let mut state = one_node();
     for n in 1..=1000 {
         state = after(&state, &[new_volume(n, 4, FIRST)]);
