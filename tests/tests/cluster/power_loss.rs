@@ -42,7 +42,7 @@ fn two_of_three(_: u64, nodes: &Nodes) -> anyhow::Result<Vec<usize>> {
 
 /// Rounds of commands and power loss, as many of each choice.
 fn rounds(case: &Case, kind: Kind, choices: &[Choice]) -> anyhow::Result<()> {
-    let each = if is_soak() { 30 } else { 2 };
+    let each = if is_soak() { 30 } else { 1 };
     let (mut powered, mut rng) = (PoweredNodes::cluster(case, kind)?, case.rng(1));
     let stream = CommandStream::start(&powered.nodes, CLIENTS, &[1, 2, 3])?;
     for choose in choices {

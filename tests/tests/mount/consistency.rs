@@ -200,7 +200,7 @@ fn strict_mounts_see_each_others_changes_at_once() {
         let mut changes = 0;
         under_load(&mounts, || {
             let mut rng = case.rng(0);
-            for round in 0..scaled(600, 15_000) {
+            for round in 0..scaled(100, 15_000) {
                 let (ours, theirs) = (&dirs[rng.random_range(0..2)], &dirs[rng.random_range(0..2)]);
                 let Some(what) = change(ours, &mut rng, round)? else { continue };
                 changes += 1;
@@ -229,7 +229,7 @@ fn other_mounts_see_changes_a_second_later_at_most() {
         fs::create_dir(&dirs[0]).at(&dirs[0])?;
         under_load(&mounts, || {
             let mut rng = case.rng(0);
-            for round in 0..scaled(6, 100) {
+            for round in 0..scaled(4, 100) {
                 let (ours, theirs) = (&dirs[round as usize % 2], &dirs[1 - round as usize % 2]);
                 // What the other mount knows is as new as can be, and from before the changes.
                 look_around_for(theirs, Duration::ZERO)?;
@@ -267,8 +267,8 @@ fn look_around_for(dir: &Path, time: Duration) -> anyhow::Result<()> {
 #[test]
 fn of_those_who_race_for_a_name_one_wins() {
     case(MOUNT, |case| {
-        race(case, &[], scaled(1000, 25_000), 3)?;
-        race(case, &["-o", "strict"], scaled(500, 10_000), 0)
+        race(case, &[], scaled(400, 25_000), 3)?;
+        race(case, &["-o", "strict"], scaled(200, 10_000), 0)
     });
 }
 

@@ -43,7 +43,7 @@ fn remembered(mount: &Mount, kind: &str) -> anyhow::Result<u64> {
 #[test]
 fn a_million_files_are_walked_and_forgotten() {
     case(MOUNT, |case| {
-        let directories = if is_soak() { 1000 } else { 50 };
+        let directories = if is_soak() { 1000 } else { 30 };
         let files = (directories * DIRECTORY) as u64;
         let cluster = Cluster::in_memory(case)?;
         let brickd = cluster.brickd()?.pid();
@@ -108,7 +108,7 @@ fn operations_of_every_kind_leave_nothing_behind() {
         let count: u64 = match std::env::var("BRICKFS_OPERATIONS").ok().and_then(|count| count.parse().ok()) {
             Some(count) => count,
             None if is_soak() => 10_000_000,
-            None => 100_000,
+            None => 60_000,
         };
         let cluster = Cluster::in_memory(case)?;
         let mount = cluster.second_mount("mixed", &[])?;

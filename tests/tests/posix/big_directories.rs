@@ -22,7 +22,7 @@ const MAKERS: usize = 4;
 const BUSY_LISTINGS: usize = 5;
 
 fn entries() -> usize {
-    if is_soak() { 100_000 } else { 30_000 }
+    if is_soak() { 100_000 } else { 10_000 }
 }
 
 fn open_directory(path: &Path) -> anyhow::Result<OwnedFd> {

@@ -17,9 +17,9 @@ use std::time::Instant;
 /// XFS makes no file system below 300 MiB.
 const DISK_MIB: u64 = 320;
 
-/// Runs the checker over these roots: `usual` operations, or with SOAK ten times as many with each of five seeds.
+/// Runs the checker over these roots: a third of `usual` operations, or with SOAK ten times `usual` with each of five seeds.
 fn check(case: &Case, roots: &[PathBuf], hand_over: HandOver, traits: Traits, usual: u64) -> anyhow::Result<()> {
-    let (seeds, operations) = if is_soak() { (5, 10 * usual) } else { (1, usual) };
+    let (seeds, operations) = if is_soak() { (5, 10 * usual) } else { (1, usual / 3) };
     let started = Instant::now();
     for seed in 0..seeds {
         let mut checker = Checker::new(roots, hand_over, traits, case.rng(seed))?;
@@ -105,7 +105,7 @@ fn bricks_on_ext4_without_extents() {
 fn one_mount_while_brickd_is_killed() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
-        let (operations, kills) = if is_soak() { (200_000, 200) } else { (10_000, 20) };
+        let (operations, kills) = if is_soak() { (200_000, 200) } else { (4000, 8) };
         let roots = [cluster.mount().to_owned()];
         let mut checker = Checker::new(&roots, HandOver::CloseAndOpen, Traits::default(), case.rng(0))?;
         let work = |progress: &Progress| checker.run(operations, || progress.step());

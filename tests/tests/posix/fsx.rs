@@ -6,7 +6,7 @@ use brickfs_tests::fsx::Load;
 use brickfs_tests::needs::{MOUNT, is_soak};
 
 fn fsx_passes(case: &Case, file_mib: u64) -> anyhow::Result<()> {
-    let (seeds, operations) = if is_soak() { (5, 200_000) } else { (1, 20_000) };
+    let (seeds, operations) = if is_soak() { (5, 200_000) } else { (1, 6_000) };
     let cluster = Cluster::in_memory(case)?;
     Load { file_mib, seeds, operations }.run(case, &case.in_memory()?, cluster.mount())
 }

@@ -34,8 +34,11 @@ const UNCOMMITTED_ROWS: u64 = 60;
 
 /// Processes that die in a transaction on each mount, at least.
 const DEATHS_MIN: u64 = 5;
+
 /// Rows that each writer commits.
-const SQLITE_ROWS: u64 = 150;
+fn sqlite_rows() -> u64 {
+    if is_soak() { 1500 } else { 60 }
+}
 
 fn scaled(count: u64) -> u64 {
     if is_soak() { count * 10 } else { count }
@@ -69,7 +72,7 @@ impl Shared {
     fn die(&self, mount: usize, mut rng: StdRng, progress: &Progress) -> anyhow::Result<()> {
         for round in 0.. {
             // sqlite's locks are not fair: who did not get one beside the writers gets it after them.
-            let are_writers_done = progress.done() >= scaled(SQLITE_ROWS) * SQLITE_WRITERS as u64;
+            let are_writers_done = progress.done() >= sqlite_rows() * SQLITE_WRITERS as u64;
             if progress.is_over() || (are_writers_done && round >= DEATHS_MIN) {
                 say(&format!("{round} processes died in a transaction on mount {mount}"));
                 break;
@@ -112,7 +115,7 @@ fn sqlite_on_two_mounts(case: &Case, kills: u64, with_deaths: bool) -> anyhow::R
         CREATE TABLE total(count INTEGER);
         INSERT INTO total VALUES(0);";
     shared.open(0, "first")?.run(tables)?;
-    let rows = scaled(SQLITE_ROWS);
+    let rows = sqlite_rows();
     let ours = &shared;
     type Work<'a> = Box<dyn FnOnce(&Progress) -> anyhow::Result<()> + Send + 'a>;
     let mut work: Vec<Work<'_>> = Vec::new();

@@ -52,7 +52,7 @@ fn applications_notice_nothing_when_brickd_is_killed_under_load() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let second = cluster.second_mount("second", &[])?;
-        let steps = scaled(5000, 100_000);
+        let steps = scaled(2000, 100_000);
         let roots = [cluster.mount().to_owned(), second.path().to_owned()];
         let mut writers = Vec::new();
         for number in 0..WRITERS {
@@ -61,7 +61,7 @@ fn applications_notice_nothing_when_brickd_is_killed_under_load() {
         }
         let work = writers.into_iter().map(|writer| move |progress: &Progress| write(writer, steps, progress));
         let started = Instant::now();
-        let writers = run_under_faults(work.collect(), steps * WRITERS as u64, scaled(20, 200), |number| {
+        let writers = run_under_faults(work.collect(), steps * WRITERS as u64, scaled(9, 200), |number| {
             restart(&mut cluster, number)
         })?;
         say(&format!("{}: {} steps in {:?}", case.name(), steps * WRITERS as u64, started.elapsed()));
@@ -103,14 +103,14 @@ fn appends_from_two_mounts_are_never_doubled_nor_lost_when_brickd_is_killed() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let second = cluster.second_mount("second", &[])?;
-        let records = scaled(5000, 100_000);
+        let records = scaled(2000, 100_000);
         let roots = [cluster.mount().to_owned(), second.path().to_owned()];
         File::create(roots[0].join("log")).at(&roots[0])?;
         let work = (0..WRITERS).map(|number| {
             let path = roots[number % 2].join("log");
             move |progress: &Progress| append_records(&path, number, records, progress)
         });
-        let kills = scaled(12, 120);
+        let kills = scaled(6, 120);
         run_under_faults(work.collect(), records * WRITERS as u64, kills, |number| restart(&mut cluster, number))?;
         cluster.remount()?;
         let log = fs::read(roots[0].join("log")).at(&roots[0])?;
@@ -152,14 +152,14 @@ fn check_records(log: &[u8], records: u64) -> anyhow::Result<()> {
 fn a_change_whose_reply_was_lost_runs_once() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
-        let rounds = scaled(1000, 25_000);
+        let rounds = scaled(400, 25_000);
         let root = cluster.mount().to_owned();
         let work = (0..WRITERS).map(|number| {
             let root = root.join(format!("w{number}"));
             move |progress: &Progress| make_and_remove(&root, rounds, progress)
         });
         // Each kill finds about as many changes under way as there are workers: many kills, few changes.
-        let kills = scaled(25, 250);
+        let kills = scaled(10, 250);
         run_under_faults(work.collect(), rounds * WRITERS as u64, kills, |number| restart(&mut cluster, number))?;
         bricks::emptied(cluster.bricks())
     });

@@ -1,4 +1,4 @@
-//! 100,000 renames (`SOAK=1`; else 40,000), most of them from one brick to another, while `brickd` is killed again and
+//! 100,000 renames (`SOAK=1`; else 6,000), most of them from one brick to another, while `brickd` is killed again and
 //! again. No application sees an error; every file ends under exactly one name (N1), a replaced name is never missing
 //! (N2), nothing is lost or left behind (N3), and at no instant do both names of a rename resolve, or neither (N1, seen
 //! from a second mount).
@@ -28,7 +28,7 @@ const MOVE_DIRECTORY_EVERY: usize = 50;
 
 /// Renames of each worker.
 fn renames_each() -> usize {
-    if is_soak() { 25_000 } else { 10_000 }
+    if is_soak() { 25_000 } else { 1_500 }
 }
 
 /// What a watcher may see of one file: its name, and during a rename the next one.

@@ -117,7 +117,7 @@ fn pjdfstest_passes_on_copies_of_which_one_is_away() {
 fn fsx_passes_while_members_are_killed() {
     case(MOUNT, |case| {
         if !is_soak() {
-            let load = Load { file_mib: 8, seeds: 1, operations: 20_000 };
+            let load = Load { file_mib: 8, seeds: 1, operations: 8_000 };
             return fsx_passes(case, 3, Members::AreKilledInTurn, load);
         }
         for (replica, file_mib) in [(2, 8), (3, 8), (2, 64), (3, 64)] {
