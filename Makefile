@@ -12,7 +12,16 @@ SIM_SEEDS ?= 10000
 # Nodes that the sets of a history lie on at most.
 SIM_NODES ?= 3
 
-# The POSIX test suite that 'make test' runs.
+# A directory with programs that 'make install' takes instead of building the release.
+INSTALL_FROM ?=
+
+# PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
+RUN_PACKAGES := fusermount3:fuse3 nft:nftables
+TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
+  sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap
+
+# The test runner, and the POSIX test suites that 'make test' runs.
+NEXTEST_VERSION := 0.9.143
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
 # What 'make fuzz' runs its fuzzers with, and for how long each.
@@ -29,35 +38,49 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help deps tools fuzz-tools root build release try test-programs test verify fix bench sim fuzz soak install uninstall clean
+.PHONY: help run-deps deps tools fuzz-tools root build release try test lint verify fix bench sim fuzz soak install uninstall clean
 
 help:
-	@echo "make deps      install what is missing (apt-get, as root)"
-	@echo "make tools     build pjdfstest and fsx, which 'make test' runs, into $(TOOLS)"
-	@echo "make build     build the programs for everyday use and tests, into target/debug"
+	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
+	@echo "make build     build the programs for everyday use, into target/debug"
 	@echo "make release   build the fully optimised programs, into target/release"
-	@echo "make try       a playground: three nodes, four bricks, two copies, mounted on /mnt/brickfs (as root)"
-	@echo "make test      every test (as root)"
-	@echo "make verify    formatting, lints, tests and docs; writes nothing"
-	@echo "make fix       apply formatting and the lints' suggestions"
-	@echo "make bench     benchmarks of the hot paths: layout, wire, bricks, session"
+	@echo "make test      run all tests with cargo-nextest (as root)"
+	@echo "  AREA=posix   only one area: $(notdir $(wildcard tests/tests/*)) unit"
+	@echo "  TEST=text    only the integration tests with this text in their name; unit tests if there is none"
+	@echo "               A test that this machine cannot run is skipped; with CI=true a missing program fails it."
+	@echo "make lint      check formatting and run clippy"
+	@echo "make verify    lint, build the API documentation and test"
+	@echo "make fix       apply formatting and clippy's suggestions"
+	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
+	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories on SIM_NODES (3) nodes, and as many of replicated sets"
-	@echo "make fuzz      each fuzzer of what is decoded for FUZZ_SECONDS (600)"
-	@echo "make soak      every test, the long ones too, SOAK_ROUNDS times, and the fuzzers"
-	@echo "make install   binaries to DESTDIR/PREFIX/bin, mount helper to DESTDIR/sbin"
+	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
+	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
+	@echo "make tools     build pjdfstest, fsx and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
+	@echo "make install   programs to DESTDIR/PREFIX/bin, mount helper to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
 
 root:
 	@test "$$(id -u)" = 0 || { echo "BrickFS mounts and keeps owners on its bricks: run this as root" >&2; exit 1; }
 
-# A package is missing when the program that is used of it is. PostgreSQL is unpacked into target/tools, for its package
-# would make a user, databases and a service on this machine; only the libraries that it is linked with are installed.
+# Sets the shell variable 'missing' to those of these PROGRAM:PACKAGE pairs' packages that are not installed.
+find_missing = missing=""; for pair in $(1); do \
+  command -v "$${pair%%:*}" >/dev/null 2>&1 || missing="$$missing $${pair\#*:}"; done
+APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold
+
+# What 'make try' needs.
+run-deps:
+	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(RUN_PACKAGES)); \
+	[ -z "$$missing" ] || { echo "installing:$$missing"; apt-get update -qq && $(APT_INSTALL) $$missing; }
+
+# PostgreSQL is unpacked into target/tools, because its package would create a user, databases and a service on this
+# machine; only the libraries that it links to are installed. Debian's lxc starts a bridge with NAT on the host unless
+# /etc/default/lxc-net says otherwise, so that file is written first. The tests need a statically linked busybox.
 deps:
-	@export PATH="$$PATH:/usr/sbin:/sbin"; missing=""; \
-	for pair in fusermount3:fuse3 getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
-	  sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng nft:nftables; do \
-	  command -v "$${pair%%:*}" >/dev/null 2>&1 || missing="$$missing $${pair#*:}"; \
-	done; \
+	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(RUN_PACKAGES) $(TEST_PACKAGES)); \
+	if ! command -v busybox >/dev/null || ldd "$$(command -v busybox)" >/dev/null 2>&1; then \
+	  missing="$$missing busybox-static"; \
+	fi; \
 	postgresql=""; \
 	ls /$(POSTGRESQL_PROGRAM) >/dev/null 2>&1 || ls $(POSTGRESQL)/$(POSTGRESQL_PROGRAM) >/dev/null 2>&1 || postgresql="postgresql"; \
 	if [ -z "$$missing$$postgresql" ]; then exit 0; fi; \
@@ -73,7 +96,9 @@ deps:
 	fi; \
 	if [ -n "$${missing# }" ]; then \
 	  echo "installing:$$missing"; \
-	  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing || exit 1; \
+	  case "$$missing " in *" lxc "*) \
+	    [ -e /etc/default/lxc-net ] || echo 'USE_LXC_BRIDGE="false"' > /etc/default/lxc-net ;; esac; \
+	  $(APT_INSTALL) $$missing || exit 1; \
 	fi; \
 	if [ -n "$$postgresql" ]; then \
 	  echo "unpacking: $$postgresql (in $(POSTGRESQL))"; \
@@ -83,21 +108,26 @@ deps:
 	  cd - >/dev/null && mv $(POSTGRESQL).new $(POSTGRESQL); \
 	fi
 
-# Builds what is missing of these, NAME:VERSION, into target/tools.
+# Builds what is missing of these, NAME:VERSION, into target/tools. They share a build directory, and only fsx, which
+# compares every byte that it reads, is optimised.
+TOOL_PROFILE := --debug --config profile.dev.debug=false --config profile.dev.debug-assertions=false \
+  --config profile.dev.overflow-checks=false --config profile.dev.package.fsx.opt-level=2
 define install_tools
-	@for tool in $(1); do \
+	@built=""; for tool in $(1); do \
 	  name="$${tool%%:*}"; version="$${tool#*:}"; \
 	  if [ ! -x "$(TOOLS)/bin/$$name" ]; then \
 	    echo "installing: $$name $$version (in $(TOOLS))"; \
 	    CARGO_TARGET_DIR=$(TOOLS)/build $(CARGO) install -q "$$name" --version "$$version" --locked --root $(TOOLS) \
-	      || exit 1; \
-	    rm -rf $(TOOLS)/build; \
+	      $(TOOL_PROFILE) || exit 1; \
+	    built=yes; \
 	  fi; \
-	done
+	done; \
+	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
 tools:
-	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
+	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
+	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
 
 fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
@@ -108,29 +138,29 @@ build:
 release:
 	$(CARGO) build --release $(PROGRAMS)
 
-try: root deps build
+try: root run-deps build
 	target/debug/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
 
-test-programs:
-	$(CARGO) test --workspace $(NOT_TESTED) --no-run
+test: root deps tools
+	@tests/run.sh
 
-test: root deps tools build
-	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
-
-verify: root deps tools
+lint:
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(MAKE) build
-	$(CARGO) test --workspace $(NOT_TESTED) --no-fail-fast -- --test-threads=1
+
+verify: lint
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
+	$(MAKE) test
 
 fix:
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
-bench: release
-	$(CARGO) bench -p brickfs-benches --benches
+# The microbenchmarks run even if a speed test has failed.
+bench: root deps tools release
+	BRICKFS_PROGRAMS="$(CURDIR)/target/release" tests/run.sh --profile bench --run-ignored only; failed=$$?; \
+	$(CARGO) bench -p brickfs-benches --benches && exit $$failed
 
 sim:
 	BRICKFS_SIM_NODES=$(SIM_NODES) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server sim::
@@ -146,16 +176,16 @@ fuzz: fuzz-tools
 	    -print_final_stats=1 || exit 1; \
 	done
 
-soak: root deps tools fuzz-tools build
+soak: root deps tools
 	@for round in $$(seq 1 $(SOAK_ROUNDS)); do \
 	  echo "soak round $$round of $(SOAK_ROUNDS)"; \
-	  SOAK=1 $(CARGO) test --workspace $(NOT_TESTED) -- --test-threads=1 || exit 1; \
+	  SOAK=1 tests/run.sh --profile soak || exit 1; \
 	done
-	$(MAKE) fuzz
+	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
 
-install: release
+install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
-	for binary in $(BINARIES); do install -m 0755 "target/release/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
+	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
 	sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
 	chmod 0755 "$(DESTDIR)/sbin/mount.brickfs"
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \

@@ -1,6 +1,6 @@
 //! One test: what it needs, the directories that it works in, its seed, its end in time, and its logs when it fails.
 
-use crate::needs::Need;
+use crate::needs::{Need, survey, survey_file};
 use crate::scratch::Scratch;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// A test that takes longer is taken to hang: its processes are ended, so that what waits for them fails.
-const PATIENCE: Duration = Duration::from_secs(280);
+const PATIENCE: Duration = Duration::from_secs(480);
 const PATIENCE_SOAK: Duration = Duration::from_secs(3600);
 /// What a test may take to fail then.
 const LAST_PATIENCE: Duration = Duration::from_secs(60);
@@ -28,12 +28,14 @@ pub struct Case {
     scratches: Arc<Mutex<Vec<Scratch>>>,
 }
 
-/// Runs a test, or says why it is skipped. Its name is that of the test function.
+/// Runs a test; it fails if the machine lacks one of `needs`. Its name is that of the test function.
 pub fn case<F: FnOnce(&Case) -> anyhow::Result<()>>(needs: &[Need], body: F) {
     let name = name_of(&body);
+    if let Some(file) = survey_file() {
+        return survey(needs, &file).unwrap_or_else(|error| panic!("{name}: cannot report to the survey: {error:#}"));
+    }
     if let Some(why) = needs.iter().find_map(Need::what_lacks) {
-        say(&format!("SKIPPED {name}: {why}"));
-        return;
+        panic!("{name} cannot run on this machine: {why} ('make deps' installs missing programs)");
     }
     let seed = std::env::var("BRICKFS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
     let case = Case { name, seed, scratches: Arc::default() };
@@ -107,7 +109,7 @@ impl Case {
 impl Drop for Case {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("to run it again: BRICKFS_SEED={} cargo test -- --exact {}", self.seed, self.name);
+            eprintln!("to run it again: BRICKFS_SEED={} make test TEST={}", self.seed, self.name);
             for scratch in lock(&self.scratches).iter() {
                 show_logs(scratch.path());
             }

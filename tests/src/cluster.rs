@@ -65,7 +65,7 @@ impl Cluster {
         // Whoever has a playground of their own goes on with that one.
         match remembered {
             Some(theirs) => fs::write(REMEMBERED, theirs).at(REMEMBERED)?,
-            None => fs::remove_file(REMEMBERED).at(REMEMBERED)?,
+            None => drop(fs::remove_file(REMEMBERED)), // a test outside `tests/isolate.sh` may have removed it
         }
         let bricks = (1..=bricks).map(|i| state.join(format!("bricks/b{i}"))).collect();
         let mut cluster = Cluster::without_brickd(state)?;
@@ -90,13 +90,10 @@ impl Cluster {
         Ok(Cluster { dir, mount: None, bricks: Vec::new(), socket, brickd: None, launcher })
     }
 
-    /// A cluster in `dir` with a started volume of two bricks, which listens where an installed `brickd` does; `None`
-    /// if somebody else listens there.
-    pub fn on_default_socket(dir: &Path) -> anyhow::Result<Option<Cluster>> {
+    /// A cluster in `dir` with a started volume of two bricks, which listens where an installed `brickd` does.
+    pub fn on_default_socket(dir: &Path) -> anyhow::Result<Cluster> {
         let socket = Path::new(DEFAULT_SOCKET);
-        if UnixStream::connect(socket).is_ok() {
-            return Ok(None);
-        }
+        ensure!(UnixStream::connect(socket).is_err(), "a brickd already listens on {DEFAULT_SOCKET}");
         fs::create_dir_all("/run/brickfs").at(socket)?;
         let state = dir.join("p");
         fs::create_dir_all(state.join(NODE)).at(&state)?;
@@ -104,7 +101,7 @@ impl Cluster {
         cluster.socket = socket.to_owned();
         cluster.start_brickd()?;
         cluster.add_started_volume(VOLUME, &[dir.join("b1"), dir.join("b2")])?;
-        Ok(Some(cluster))
+        Ok(cluster)
     }
 
     /// Makes and starts a volume.

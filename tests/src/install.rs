@@ -2,7 +2,7 @@
 //! copies on the same machine wait for their turn.
 
 use crate::at::At as _;
-use crate::run::{project_dir, run};
+use crate::run::{programs_dir, project_dir, run};
 use std::fs::File;
 use std::process::Command;
 
@@ -38,13 +38,14 @@ fn make(target: &str) -> anyhow::Result<()> {
 }
 
 /// The project's `make`, without the variables of the make and cargo around this test: some build scripts look at them,
-/// and everything that depends on those would be built anew.
+/// and everything that depends on those would be built anew. `make install` takes the programs under test and builds nothing.
 pub fn make_command() -> Command {
     let mut command = Command::new("make");
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_build_variable(&name.to_string_lossy())) {
         command.env_remove(name);
     }
     command.arg("-s").arg("-C").arg(project_dir());
+    command.env("INSTALL_FROM", programs_dir().unwrap_or_else(|_| project_dir().join("target/debug")));
     command
 }
 

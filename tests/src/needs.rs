@@ -1,6 +1,8 @@
-//! What a machine must have for a test. Where it lacks that, the test says so and is skipped.
+//! What a machine must have for a test. A test never passes without it: `tests/run.sh` surveys the prerequisites first
+//! and has nextest skip the tests that lack one, and a test that is run anyway fails.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -19,7 +21,16 @@ pub enum Need {
     Postgres,
     /// Network namespaces, and being allowed to make them.
     NetNamespaces,
+    /// A kernel with overlayfs.
+    Overlay,
+    /// The project's directory is a git repository.
+    GitCheckout,
+    /// /var/tmp is on the root file system.
+    ScratchOnRoot,
 }
+
+/// Names the file that a survey appends to. During a survey tests only report what they lack, and do not run.
+const SURVEY_VARIABLE: &str = "BRICKFS_SURVEY";
 
 /// What a test with a cluster and a mount needs.
 pub const MOUNT: &[Need] = &[Need::Root, Need::Fuse];
@@ -61,8 +72,41 @@ impl Need {
                 (!made.is_ok_and(|status| status.success())).then(|| "it may not make network namespaces".to_owned())
             }
             Need::Program(name) => find_program(name).is_none().then(|| format!("{name} is not installed")),
+            Need::Overlay => {
+                let is_loaded = fs::read_to_string("/proc/filesystems").is_ok_and(|list| list.contains("overlay"));
+                let load = || Command::new("modprobe").arg("overlay").stderr(Stdio::null()).status();
+                (!is_loaded && !load().is_ok_and(|status| status.success()))
+                    .then(|| "the kernel has no overlayfs".to_owned())
+            }
+            Need::GitCheckout => (!crate::run::project_dir().join(".git").exists())
+                .then(|| "the project's directory is not a git repository".to_owned()),
+            Need::ScratchOnRoot => {
+                let device = |path: &str| rustix::fs::stat(path).map(|stat| stat.st_dev).ok();
+                (device("/") != device("/var/tmp")).then(|| "/var/tmp is not on the root file system".to_owned())
+            }
         }
     }
+
+    /// Whether `make deps` should have installed it.
+    fn is_installable(&self) -> bool {
+        matches!(self, Need::Program(_) | Need::Postgres)
+    }
+}
+
+/// The file to report to, if this process is part of a survey.
+pub(crate) fn survey_file() -> Option<PathBuf> {
+    std::env::var_os(SURVEY_VARIABLE).map(PathBuf::from)
+}
+
+/// Appends a line `BINARY TEST REASON` to `file` if the current test is to be skipped. In CI a missing program is no
+/// reason to skip a test, so the test runs and fails.
+pub(crate) fn survey(needs: &[Need], file: &Path) -> anyhow::Result<()> {
+    let is_ci = std::env::var_os("CI").is_some_and(|value| value == "true");
+    let mut excusable = needs.iter().filter(|need| !(is_ci && need.is_installable()));
+    let Some(reason) = excusable.find_map(Need::what_lacks) else { return Ok(()) };
+    let (binary, test) = (std::env::var("NEXTEST_BINARY_ID")?, std::env::var("NEXTEST_TEST_NAME")?);
+    let line = format!("{binary} {test} {reason}\n");
+    Ok(fs::File::options().append(true).open(file)?.write_all(line.as_bytes())?)
 }
 
 /// Whether the long tests run too.

@@ -73,12 +73,16 @@ pub fn project_dir() -> PathBuf {
     dir.parent().map_or(dir.clone(), PathBuf::from)
 }
 
-/// A program of the everyday build, or of the directory that `BRICKFS_PROGRAMS` names: `brickd`, `brickfs`, `brickctl`.
-pub fn program(name: &str) -> anyhow::Result<PathBuf> {
+/// The directory of the programs under test: the everyday build, or the one that `BRICKFS_PROGRAMS` names.
+pub fn programs_dir() -> anyhow::Result<PathBuf> {
     let test = std::env::current_exe()?;
     let target = test.ancestors().nth(3).context("the test lies in no build directory")?;
-    let build = std::env::var_os("BRICKFS_PROGRAMS").map_or_else(|| target.join("debug"), PathBuf::from);
-    let path = build.join(name);
+    Ok(std::env::var_os("BRICKFS_PROGRAMS").map_or_else(|| target.join("debug"), PathBuf::from))
+}
+
+/// A program under test: `brickd`, `brickfs` or `brickctl`.
+pub fn program(name: &str) -> anyhow::Result<PathBuf> {
+    let path = programs_dir()?.join(name);
     ensure!(path.is_file(), "{} is missing: run 'make build' first", path.display());
     Ok(path)
 }

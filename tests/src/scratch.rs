@@ -35,10 +35,15 @@ impl Scratch {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let base = parent.join(BASE);
         fs::create_dir_all(&base).at(&base)?;
-        clear_abandoned(&base);
-        let path = base.join(format!("{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed)));
-        fs::create_dir(&path).at(&path)?;
-        Ok(Scratch { path })
+        clear_abandoned(&base)?;
+        loop {
+            let path = base.join(format!("{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed)));
+            match fs::create_dir(&path) {
+                // A test that was killed had the same process ID.
+                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => (),
+                made => return made.at(&path).map(|()| Scratch { path }),
+            }
+        }
     }
 
     /// Where it is.
@@ -62,7 +67,13 @@ impl Drop for Scratch {
     }
 }
 
-fn clear_abandoned(base: &Path) {
+fn clear_abandoned(base: &Path) -> anyhow::Result<()> {
+    // One process at a time: a second one could detach a loop device that the first has freed and a third has reused.
+    // The holder of the lock does the work, so nobody waits for it.
+    let lock = fs::File::open(base).at(base)?;
+    if lock.try_lock().is_err() {
+        return Ok(());
+    }
     for entry in fs::read_dir(base).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.split_once('-')?.0.parse::<u32>().ok());
@@ -70,6 +81,7 @@ fn clear_abandoned(base: &Path) {
             clear(&entry.path());
         }
     }
+    Ok(())
 }
 
 fn clear(path: &Path) {

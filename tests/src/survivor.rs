@@ -106,10 +106,10 @@ impl Lines {
     }
 }
 
-/// Is the program, if this process was started as it.
+/// Runs the program, in a process that was started as it.
 pub fn run() -> anyhow::Result<()> {
     let variables = (std::env::var_os(ROOT_VARIABLE), std::env::var_os(SIGNS_VARIABLE));
-    let (Some(root), Some(signs)) = variables else { return Ok(()) };
+    let (Some(root), Some(signs)) = variables else { anyhow::bail!("only other tests start this program") };
     let (dir, signs) = (Path::new(&root).join("survivor"), Path::new(&signs));
     fs::create_dir(&dir).at(&dir)?;
     File::open(&dir).and_then(|dir| dir.sync_all()).at(&dir)?;
@@ -162,7 +162,7 @@ impl Survivor {
         let log = signs.join("survivor.log");
         let output = File::create(&log).at(&log)?;
         let child = Command::new(std::env::current_exe()?)
-            .args(["--exact", PROGRAM, "--nocapture"])
+            .args(["--exact", PROGRAM, "--ignored", "--nocapture"])
             .env(ROOT_VARIABLE, root)
             .env(SIGNS_VARIABLE, &signs)
             .stdin(Stdio::null())

@@ -234,10 +234,7 @@ mod tests {
     fn a_brick_knows_whose_it_is_and_a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_identity(dir.path()).unwrap(), None);
-        if let Err(error) = initialise(dir.path(), &identity(), Timestamp::default()) {
-            eprintln!("SKIPPED a_brick_knows_whose_it_is: {error:#}");
-            return;
-        }
+        initialise(dir.path(), &identity(), Timestamp::default()).unwrap();
         assert_eq!(read_identity(dir.path()).unwrap(), Some(identity()));
         let path = dir.path().join(".brickfs/format");
         let text = std::fs::read_to_string(&path).unwrap();

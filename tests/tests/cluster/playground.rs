@@ -203,10 +203,7 @@ fn the_play_shows_election_log_and_merge_on_a_playground_that_runs() {
 #[test]
 fn the_play_brings_its_own_nodes_and_takes_them_away() {
     case(NEEDS, |case| {
-        if !are_free(FIRST_PORT, 3) {
-            say(&format!("SKIPPED {}: somebody listens on the ports from {FIRST_PORT} on", case.name()));
-            return Ok(());
-        }
+        ensure!(are_free(FIRST_PORT, 3), "the three ports from {FIRST_PORT} on are not free");
         let playground = Playground::new(case)?;
         check_play(&playground.run(&["raft", "-o", "json"])?.ok()?)?;
         playground.nothing_is_left()

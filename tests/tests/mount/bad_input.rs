@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::cluster::{Cluster, VOLUME, brick_argument};
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{program, run, shell};
 use rustix::fs::{CWD, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
@@ -116,14 +116,9 @@ fn a_brick_of_a_deleted_volume_is_no_empty_directory() {
 
 #[test]
 fn the_root_file_system_takes_bricks_only_by_force() {
-    case(MOUNT, |case| {
+    case(&[Need::Root, Need::Fuse, Need::ScratchOnRoot], |case| {
         let place = Place::new(case)?;
         let disk = case.on_disk()?;
-        let is_root = rustix::fs::stat("/").at("/")?.st_dev == rustix::fs::stat(&disk).at(&disk)?.st_dev;
-        if !is_root {
-            brickfs_tests::case::say(&format!("SKIPPED {}: /var/tmp is no part of /", case.name()));
-            return Ok(());
-        }
         let brick = disk.join("brick");
         place.refuses(&["volume", "create", "v", &brick_argument(&brick)], 1, &["root file system", "--force"])?;
         ensure!(!brick.exists(), "a refused brick is made");

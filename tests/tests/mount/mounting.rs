@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::{Case, case, say};
+use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::install::{Installed, make_command};
@@ -38,14 +38,9 @@ fn works_and_goes(point: &Path, source: &str) -> anyhow::Result<()> {
     eventually("the mount's process ends", SOON, || find_processes("brickfs", point).is_empty())
 }
 
-/// A cluster where an installed one listens, or `None` with a word why.
-fn installed_cluster(case: &Case, dir: &Path) -> anyhow::Result<Option<(Installed, Cluster)>> {
-    let installed = Installed::new()?;
-    let Some(cluster) = Cluster::on_default_socket(dir)? else {
-        say(&format!("SKIPPED {}: a brickd of this machine listens on the default socket", case.name()));
-        return Ok(None);
-    };
-    Ok(Some((installed, cluster)))
+/// BrickFS is installed, and a cluster listens on the default socket.
+fn installed_cluster(dir: &Path) -> anyhow::Result<(Installed, Cluster)> {
+    Ok((Installed::new()?, Cluster::on_default_socket(dir)?))
 }
 
 fn make_point(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
@@ -75,7 +70,7 @@ fn the_forms_of_mount_work_on_a_machine_that_has_a_bundle_and_no_node() {
 fn the_four_forms_of_mount_work_as_typed() {
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
-        let Some((_installed, cluster)) = installed_cluster(case, &dir)? else { return Ok(()) };
+        let (_installed, cluster) = installed_cluster(&dir)?;
         let point = make_point(&dir, "point")?;
         let sub = cluster.second_mount("whole", &[])?;
         fs::create_dir_all(sub.path().join("sub/deep")).at(sub.path())?;
@@ -104,7 +99,7 @@ fn the_four_forms_of_mount_work_as_typed() {
 fn an_fstab_line_is_mounted_once() {
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
-        let Some((_installed, _cluster)) = installed_cluster(case, &dir)? else { return Ok(()) };
+        let (_installed, _cluster) = installed_cluster(&dir)?;
         let (fstab, one, two) = (dir.join("fstab"), make_point(&dir, "one")?, make_point(&dir, "two")?);
         let options = "defaults,_netdev,nofail,x-systemd.automount,x-systemd.requires=brickd.service";
         let text = format!(
@@ -131,11 +126,8 @@ fn a_configured_volume_is_the_default() {
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
         let config = Path::new("/etc/brickfs/client.toml");
-        let Some((_installed, mut cluster)) = installed_cluster(case, &dir)? else { return Ok(()) };
-        if config.exists() {
-            say(&format!("SKIPPED {}: {} is there already", case.name(), config.display()));
-            return Ok(());
-        }
+        let (_installed, mut cluster) = installed_cluster(&dir)?;
+        ensure!(!config.exists(), "{} exists already", config.display());
         cluster.add_started_volume("other", &[dir.join("o1")])?;
         let point = make_point(&dir, "point")?;
         // With two volumes and none configured nobody knows which is meant.
@@ -304,7 +296,7 @@ fn a_mount_in_use_is_busy_and_one_that_is_told_to_end_unmounts() {
 fn options_of_mount_are_passed_on_and_can_be_changed() {
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
-        let Some((_installed, _cluster)) = installed_cluster(case, &dir)? else { return Ok(()) };
+        let (_installed, _cluster) = installed_cluster(&dir)?;
         let point = make_point(&dir, "point")?;
         let shown = || kernel_mounts::find(&point).map(|mount| mount.options).context("not mounted");
         let has = |option: &str| shown().map(|options| options.split(',').any(|one| one == option));

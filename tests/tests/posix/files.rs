@@ -416,12 +416,7 @@ fn what_is_written_shows_at_once_in_what_others_have_open() {
 
 #[test]
 fn a_mount_can_be_the_upper_layer_of_an_overlay() {
-    case(MOUNT, |case| {
-        let filesystems = fs::read_to_string("/proc/filesystems").at("/proc/filesystems")?;
-        if !filesystems.contains("overlay") && shell("modprobe overlay", &[])?.code != Some(0) {
-            brickfs_tests::case::say(&format!("SKIPPED {}: the kernel has no overlayfs", case.name()));
-            return Ok(());
-        }
+    case(&[Need::Root, Need::Fuse, Need::Overlay], |case| {
         let cluster = Cluster::on_disk(case)?;
         let dir = case.in_memory()?;
         let (lower, merged) = (dir.join("lower"), dir.join("merged"));

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const GIT: &[Need] = &[Need::Root, Need::Fuse, Need::Program("git")];
+const GIT: &[Need] = &[Need::Root, Need::Fuse, Need::Program("git"), Need::GitCheckout];
 
 /// Runs git apart from the settings of the machine.
 fn git(dir: &Path, args: &[&str]) -> anyhow::Result<Ran> {
@@ -29,10 +29,6 @@ fn git(dir: &Path, args: &[&str]) -> anyhow::Result<Ran> {
 fn a_git_clone_is_whole_and_can_be_worked_in() {
     case(GIT, |case| {
         let project = project_dir();
-        if !project.join(".git").exists() {
-            say(&format!("SKIPPED {}: {} is no git repository", case.name(), project.display()));
-            return Ok(());
-        }
         let cluster = Cluster::on_disk(case)?;
         let clone = cluster.mount().join("clone");
         let source = project.to_str().context("the project's path is not text")?;
@@ -99,7 +95,7 @@ fn a_crate_is_built_and_run_on_a_mount() {
 fn an_unpacked_archive_is_the_same_on_a_second_mount() {
     case(MOUNT, |case| {
         let cluster = Cluster::on_disk(case)?;
-        let source = Path::new("/usr/include");
+        let source = Path::new(if is_soak() { "/usr/include" } else { "/usr/include/linux" });
         let second = cluster.second_mount("second", &[])?;
         shell(
             "set -e; mkdir \"$2/include\"; tar --format=posix -C \"$1\" -cf - . | tar -C \"$2/include\" -xpf -",
@@ -117,7 +113,7 @@ fn an_unpacked_archive_is_the_same_on_a_second_mount() {
         }
         ensure!(hash_of(&archives[0])? == hash_of(&archives[1])?, "the archives of both differ");
         // Once more from memory to memory, all of it or a part, and away with it while the second mount has it cached.
-        let part = if is_soak() { "" } else { "linux" };
+        let part = if is_soak() { "" } else { "netfilter" };
         let unpacked = cluster.mount().join("include");
         shell("cp -a \"$1/$2\" \"$1.copy\" && rm -rf \"$1\"", &[&unpacked, &part])?.ok()?;
         let copy = second.path().join("include.copy");

@@ -26,7 +26,6 @@ fn what_was_synced_is_there_after_nodes_lost_power() {
         ("all of three nodes, with copies", |case| PoweredNodes::with_copies(case, Kind::Ext4), all),
         ("one of three nodes", |case| PoweredNodes::with_volume(case, Kind::Ext4), one),
     ];
-    // CI has little time.
     let (kinds, count) = if is_soak() { (&kinds[..], 30) } else { (&kinds[..2], 1) };
     case(LOOP_MOUNT, |case| lose_power_on_each(case, kinds, count, tellers::rounds));
 }
@@ -41,8 +40,9 @@ fn a_program_that_outlives_the_only_copies_is_told_of_its_loss() {
     case(LOOP_MOUNT, |case| survivor::outlive(case, PoweredNodes::with_volume(case, Kind::Xfs)?));
 }
 
-/// The program of both, in a process of its own; nothing otherwise.
+/// The program of both, in a process of its own.
 #[test]
+#[ignore = "not a test: the child process of another test"]
 fn survivor_program() {
     if let Err(error) = survivor::run() {
         panic!("{error:#}");
@@ -51,13 +51,11 @@ fn survivor_program() {
 
 #[test]
 fn renames_between_nodes_that_lose_power() {
-    if !is_soak() {
-        return; // CI has little time
-    }
     let kinds: [MachineKind<PoweredNodes>; 3] = [
         ("one forgets what others keep", |case| PoweredNodes::with_volume(case, Kind::Xfs), one),
         ("all of three nodes", |case| PoweredNodes::with_volume(case, Kind::Ext4), all),
         ("all of three nodes, with copies", |case| PoweredNodes::with_copies(case, Kind::Xfs), all),
     ];
-    case(LOOP_MOUNT, |case| lose_power_on_each(case, &kinds, 30, movers::rounds));
+    let (kinds, count) = if is_soak() { (&kinds[..], 30) } else { (&kinds[..1], 1) };
+    case(LOOP_MOUNT, |case| lose_power_on_each(case, kinds, count, movers::rounds));
 }

@@ -21,8 +21,9 @@ const COPIES: u64 = 8;
 
 /// The proposing process: this test binary, started again by the test below.
 #[test]
+#[ignore = "not a test: the child process of another test"]
 fn proposer_process() {
-    let Some(dir) = std::env::var_os(DIR_VARIABLE) else { return };
+    let dir = std::env::var_os(DIR_VARIABLE).unwrap();
     let running = open_member(Path::new(&dir), node(1), Arc::new(NoLink), TIMING).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -58,7 +59,7 @@ struct Proposer {
 impl Proposer {
     fn start(dir: &Path, count_path: PathBuf, nodes: u64) -> Proposer {
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "manager::raft::tests::kill::proposer_process"])
+            .args(["--ignored", "--exact", "manager::raft::tests::kill::proposer_process"])
             .env(DIR_VARIABLE, dir)
             .env(COUNT_VARIABLE, &count_path)
             .env(NODES_VARIABLE, nodes.to_string())

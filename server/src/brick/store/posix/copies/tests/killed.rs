@@ -26,8 +26,9 @@ const CALLS: [&str; 10] = [
 const KILLS: u64 = 24;
 
 #[test]
+#[ignore = "not a test: the child process of another test"]
 fn child() {
-    let Ok(text) = std::env::var(CHILD) else { return };
+    let text = std::env::var(CHILD).unwrap();
     let paths: Vec<PathBuf> = text.split(':').map(PathBuf::from).collect();
     let dirty: Vec<Key> = postcard::from_bytes(&std::fs::read(&paths[2]).unwrap()).unwrap();
     heal_once(&mut Rng::new(1), &mut Brick::open(&paths[0]), &mut Brick::open(&paths[1]), &dirty, || true);
@@ -40,16 +41,13 @@ fn heal_and_die(apart: &Apart, keys: &Path, call: &str, nth: usize) -> bool {
     let mut strace = Command::new("strace");
     strace.args(["-f", "-qq", "-o", "/dev/null", "-e", &format!("trace={call}"), "-e", &inject]);
     strace.arg(std::env::current_exe().unwrap());
-    strace.args(["--exact", "brick::store::posix::copies::tests::killed::child"]);
+    strace.args(["--ignored", "--exact", "brick::store::posix::copies::tests::killed::child"]);
     !strace.env(CHILD, paths).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
 }
 
 #[test] // PROTOCOL 20
 fn a_heal_that_is_killed_at_any_call_ends_well_when_it_is_done_again() {
-    if Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_err() {
-        eprintln!("SKIPPED a_heal_that_is_killed: there is no strace here");
-        return;
-    }
+    Command::new("strace").arg("-V").output().expect("strace is installed by 'make deps'");
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let keys = dir.path().join("keys");
     let mut killed = 0;
