@@ -39,6 +39,7 @@ Mount options:
   log-level=LEVEL   Same as --log-level
   enable-ino32      Use 32-bit inode numbers and directory offsets, for 32-bit programs without large-file support
   async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
+  idmap             Allow ID-mapped bind mounts, such as LXC's idmap=container. Weakens some permission checks
   remount           Change the flags of an existing mount
   The generic options of mount(8) work too: nosuid, nodev, noexec, noatime, nodiratime, sync, lazytime, nosymfollow
   and their opposites, and context=, fscontext=, defcontext= and rootcontext= for SELinux.
@@ -166,6 +167,8 @@ pub struct MountPlan {
     pub poll: bool,
     /// See `Mount::async_dio`.
     pub async_dio: bool,
+    /// See `Mount::idmap`.
+    pub idmap: bool,
     /// 32-bit inode numbers and directory offsets.
     pub ino32: bool,
     /// Change the flags of the mount that is there.
@@ -268,6 +271,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("remount", None) => plan.remount = true,
         ("strict", None) => plan.strict = true,
         ("async_dio", None) => plan.async_dio = true,
+        ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
         ("poll", Some(switch @ ("on" | "off"))) => plan.poll = switch == "on",
         ("timeout", Some(seconds)) => plan.timeout = read_timeout(seconds)?,
@@ -305,6 +309,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         strict: false,
         poll: POLL_DEFAULT,
         async_dio: false,
+        idmap: false,
         ino32: false,
         remount: false,
         kernel: KernelOptions::default(),

@@ -5,7 +5,7 @@ mod replies;
 mod short_offsets;
 
 use crate::cli::MountPlan;
-use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, Writing};
+use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, UNKNOWN_ID, Writing};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
@@ -40,6 +40,8 @@ pub struct Mount {
     /// Direct reads and writes of libaio go side by side (FUSE_ASYNC_DIO). The kernel then locks the pages that were read into in
     /// the thread that answers: where they are a mapping of this mount's, that thread may wait for itself, and no signal ends it.
     async_dio: bool,
+    /// Allow ID-mapped bind mounts (FUSE_ALLOW_IDMAP). The kernel then names the caller only in requests that create a file.
+    idmap: bool,
     /// The kernel allows shared mappings of files that bypass the page cache (Linux 6.6 and later).
     maps_direct_files: bool,
     /// With `enable-ino32`.
@@ -53,7 +55,7 @@ impl Mount {
             fs.use_32_bit_inodes();
         }
         let short_offsets = plan.ino32.then(ShortOffsets::default);
-        Mount { fs, shifts, async_dio: plan.async_dio, maps_direct_files: false, short_offsets }
+        Mount { fs, shifts, async_dio: plan.async_dio, idmap: plan.idmap, maps_direct_files: false, short_offsets }
     }
 
     fn list(&self, req: &Request, fh: FileHandle, (offset, plus): (u64, bool), reply: Box<dyn Listing>) {
@@ -94,6 +96,12 @@ fn caller(request: &Request) -> Caller {
     Caller { uid: request.uid(), gid: request.gid(), pid: request.pid() }
 }
 
+/// The caller of a request that BrickFS grants to root alone in some cases. If the kernel names no caller (`Mount::idmap`),
+/// its own permission check has to suffice. Other requests keep the unknown UID, so that they always clear setuid bits.
+fn checked_caller(request: &Request) -> Caller {
+    Caller { uid: if request.uid() == UNKNOWN_ID { 0 } else { request.uid() }, ..caller(request) }
+}
+
 fn at(directory: INodeNo, name: &OsStr) -> (u64, &[u8]) {
     (directory.0, name.as_bytes())
 }
@@ -132,6 +140,7 @@ impl Filesystem for Mount {
         // A file handle would go stale as soon as its inode leaves the kernel's cache, so an NFS export is refused up front.
         wanted.insert(InitFlags::FUSE_NO_EXPORT_SUPPORT);
         wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);
+        wanted.set(InitFlags::FUSE_ALLOW_IDMAP, self.idmap);
         for flag in wanted.iter() {
             if config.add_capabilities(flag).is_err() {
                 tracing::info!("the kernel does not support {flag:?}");
@@ -191,7 +200,7 @@ impl Filesystem for Mount {
             mtime: mtime.map(set_time),
             kill_suidgid: size.is_some() && req.uid() != 0,
         };
-        fs.set_attr(caller(req), ino.0, set, replies::attr(reply));
+        fs.set_attr(checked_caller(req), ino.0, set, replies::attr(reply));
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -410,7 +419,7 @@ impl Filesystem for Mount {
         reply: ReplyEmpty,
     ) {
         let value = Some((value, flags as u32));
-        self.fs().set_xattr(caller(req), ino.0, name.as_bytes(), value, replies::empty(reply));
+        self.fs().set_xattr(checked_caller(req), ino.0, name.as_bytes(), value, replies::empty(reply));
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -418,11 +427,11 @@ impl Filesystem for Mount {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        self.fs().list_xattr(caller(req), ino.0, replies::xattr(reply, size));
+        self.fs().list_xattr(checked_caller(req), ino.0, replies::xattr(reply, size));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.fs().set_xattr(caller(req), ino.0, name.as_bytes(), None, replies::empty(reply));
+        self.fs().set_xattr(checked_caller(req), ino.0, name.as_bytes(), None, replies::empty(reply));
     }
 
     fn fallocate(

@@ -3,7 +3,7 @@
 use super::{Asked, Fs, Reply, Told, lock};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
-use brickfs_common::attr::{SetAttr, StatFs};
+use brickfs_common::attr::{Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use bytes::Bytes;
@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// What a write takes away.
 const CAPABILITY: &[u8] = b"security.capability";
+
+/// The UID and GID of a request whose caller the kernel does not name, on a mount with `-o idmap`.
+pub const UNKNOWN_ID: u32 = u32::MAX;
 
 /// A request names one group of its caller; /proc has the others.
 fn is_of_group(caller: Caller, gid: u32) -> bool {
@@ -167,7 +170,7 @@ impl Fs {
     ) {
         let name = Bytes::copy_from_slice(name);
         let value = value.map(|(value, flags)| (Bytes::copy_from_slice(value), flags));
-        if name != ACCESS_ACL || value.is_none() || caller.uid == 0 {
+        if name != ACCESS_ACL || value.is_none() || (caller.uid == 0 && caller.gid != UNKNOWN_ID) {
             return self.send_xattr(caller, ino, (name, value), done);
         }
         let fs = self.clone();
@@ -183,6 +186,8 @@ impl Fs {
     fn drop_foreign_setgid(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
         let fs = self.clone();
         let then = move |told: Result<Told, Errno>| match told {
+            // The caller may well be in the group, and a setgid directory grants no privilege.
+            Ok(told) if caller.gid == UNKNOWN_ID && told.attr.kind == Kind::Directory => done(Ok(told)),
             Ok(Told { attr, .. }) if attr.perm & libc::S_ISGID != 0 && !is_of_group(caller, attr.gid) => {
                 let set = SetAttr { perm: Some(attr.perm & !libc::S_ISGID), ..SetAttr::default() };
                 fs.set_attr(caller, ino, set, done);

@@ -42,6 +42,7 @@ use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;
 use contents::Contents;
+pub use attrs::UNKNOWN_ID;
 pub use data::Writing;
 use dir_sync::UnsyncedDirs;
 pub use files::Creating;
