@@ -5,13 +5,17 @@ mod admin;
 mod args;
 mod clock;
 mod cmd;
+mod container;
 mod door;
 mod heal_text;
+mod image;
 mod members;
 mod output;
 mod playground;
 mod raft_table;
 mod resize_text;
+mod store;
+mod tree;
 mod volume_text;
 
 use args::{Args, Group};
@@ -46,6 +50,8 @@ fn main() -> ExitCode {
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
+        Group::Image(command) => image::run(&args.global, command),
+        Group::Container(command) => container::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),
     };
     match result {

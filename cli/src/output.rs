@@ -87,6 +87,11 @@ pub fn confirm(global: &Global, question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Asks only if there is a terminal, so that scripts need no `-y`.
+pub fn confirm_on_terminal(global: &Global, question: &str) -> anyhow::Result<()> {
+    if std::io::stdin().is_terminal() { confirm(global, question) } else { Ok(()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

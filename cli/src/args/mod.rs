@@ -2,6 +2,7 @@
 
 mod bricks;
 mod client;
+mod containers;
 mod heal;
 mod peer;
 mod playground;
@@ -9,6 +10,7 @@ mod resize;
 
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
+pub use containers::{ContainerArgs, ContainerCommand, HookArgs, ImageArgs, ImageCommand, Locations, Settings};
 pub use heal::HealWhat;
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
@@ -81,6 +83,10 @@ pub enum Group {
     /// Manage access for remote clients and administrators
     #[command(subcommand)]
     Client(ClientCommand),
+    /// Manage root file systems for LXC containers, stored once on a volume
+    Image(ImageArgs),
+    /// Manage LXC containers that are stored on a volume and can run on any host
+    Container(ContainerArgs),
     /// Run a throwaway cluster on this machine
     #[command(subcommand)]
     Playground(PlaygroundCommand),
