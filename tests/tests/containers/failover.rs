@@ -1,0 +1,250 @@
+//! Any host can run a container, but never two: moves, stalled and partitioned hosts, and killed processes.
+
+use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
+use anyhow::{Context as _, ensure};
+use brickfs_tests::case::case;
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::mapping::Mapping;
+use brickfs_tests::nodes::{VOLUME, name_of};
+use brickfs_tests::process::Process;
+use brickfs_tests::tree::{Detail, Tree};
+use rustix::process::Signal;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+/// Writes through an open descriptor, overwrites a file, and creates, renames and deletes others, whatever fails. It
+/// counts its rounds on the tmpfs /dev, and needs no path for that or to pause, so it runs on when its root is gone.
+const WRITER: &str = "mkdir /work; echo kept >/work/kept; sync /work/kept; cat >/dev/writer <<'EOF'
+exec 3>/work/open 4>>/dev/rounds 5>>/dev/errors 6<>/dev/silent
+while :; do
+    n=$((n + 1))
+    echo $n >&3 || echo open >&5
+    for path in /work/same /work/new-$n /top-$n; do (echo $n >$path) || echo $path >&5; done
+    mv /work/new-$n /work/moved-$n
+    rm -f /top-$((n - 1))
+    echo $n >&4
+    read -t 0.1 nothing <&6
+done
+EOF
+touch /dev/rounds /dev/errors; mkfifo /dev/silent; setsid sh /dev/writer </dev/null >/dev/null 2>&1 &";
+
+/// The root of a running container, as the test's process reaches it.
+fn root_of(host: &Host, name: &str) -> anyhow::Result<String> {
+    Ok(format!("/proc/{}/root", host.lxc("info", name, "-p -H")?.ok()?.trim()))
+}
+
+/// Waits until the writer has done so many more rounds.
+fn wait_for_rounds(rounds: &File, more: usize) -> anyhow::Result<()> {
+    let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(rounds));
+    let count = || anyhow::Ok(std::fs::read_to_string(&path)?.lines().count());
+    let goal = count()? + more;
+    eventually_ok("the writer makes progress", WITHIN, || {
+        ensure!(count()? >= goal, "it has not reached round {goal}");
+        Ok(())
+    })
+}
+
+/// Starts the writer and returns the file in which it counts its rounds.
+fn start_writer(host: &Host, name: &str) -> anyhow::Result<File> {
+    host.inside(name, WRITER)?.ok()?;
+    let rounds = File::open(format!("{}/dev/rounds", root_of(host, name)?))?;
+    wait_for_rounds(&rounds, 3).map(|()| rounds)
+}
+
+/// A container's layers as the bricks hold them, so that no cache can hide a write.
+fn layers_on_bricks(world: &World, name: &str) -> anyhow::Result<Vec<Tree>> {
+    let directories = world.bricks.iter().map(|brick| brick.join("lxc/containers").join(name));
+    directories.filter(|directory| directory.exists()).map(|directory| Tree::of(&directory, Detail::Contents)).collect()
+}
+
+#[test]
+fn a_container_moves_with_its_changes_and_never_runs_twice() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        alpha.launch("web", "")?;
+        let layer = alpha.layers("web")?;
+        alpha.inside("web", "echo from alpha >/notes")?.ok()?;
+        for command in ["start", "stop", "rm"] {
+            must_contain(&beta.sh(&format!("brickctl container {command} web"))?.refused(1)?, "running on host alpha")?;
+        }
+        alpha.lxc("stop", "web", "--kill")?.ok()?;
+        beta.sh("brickctl container start web")?.ok()?;
+        must_print(beta.inside("web", "cat /notes; echo from beta >>/notes")?, &["from alpha"])?;
+        ensure!(alpha.listed("web")?["host"] == "beta", "{}", alpha.listed("web")?);
+        let refused = alpha.lxc("start", "web", "--foreground -- /bin/true")?;
+        ensure!(refused.code != Some(0), "lxc-start ignored the lock");
+        must_contain(&refused.stderr, "running on host beta")?;
+
+        beta.sh("brickctl container stop web --timeout 0")?.ok()?;
+        let start = |host: &Host| anyhow::Ok(host.command("lxc-start -q -P $BRICKFS_LXCPATH -n web")?.spawn()?);
+        let (mut on_alpha, mut on_beta) = (start(alpha)?, start(beta)?);
+        let (on_alpha, on_beta) = (on_alpha.wait()?.success(), on_beta.wait()?.success());
+        ensure!(on_alpha != on_beta, "started on alpha: {on_alpha}, on beta: {on_beta}");
+        let winner = if on_alpha { alpha } else { beta };
+        must_print(winner.inside("web", "cat /notes")?, &["from alpha", "from beta"])?;
+        ensure!(winner.layers("web")? == layer, "a clean move made a copy of the layer");
+
+        winner.sh("brickctl container stop web --timeout 0")?.ok()?;
+        beta.sh("brickctl container rm web; brickctl container create web --image base")?.ok()?;
+        must_contain(&alpha.lxc("start", "web", "--foreground -- /bin/true")?.stderr, "an earlier container")?;
+        alpha.sh("brickctl container start web")?.ok()?;
+        alpha.inside("web", "test ! -e /notes")?.ok().map(drop)
+    });
+}
+
+/// Three containers share one lease expiry. `rogue` also has its supervisor stopped, so it runs on after the mount wakes
+/// up and only the copy of the layer protects beta. `taken` is supervised. Nobody takes `spared` over.
+#[test]
+fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        ["rogue", "taken", "spared"].iter().try_for_each(|name| alpha.launch(name, ""))?;
+        let (rogue, spared) = (start_writer(alpha, "rogue")?, start_writer(alpha, "spared")?);
+        start_writer(alpha, "taken")?;
+        let spared_layer = alpha.layers("spared")?;
+        alpha.inside("rogue", "head -c 4096 /dev/zero >/mapped")?.ok()?;
+        let mapped = File::options().read(true).write(true).open(format!("{}/mapped", root_of(alpha, "rogue")?))?;
+        let mut dirty_page = Mapping::of(&mapped, 4096, true)?;
+        drop(mapped);
+        let supervisor = alpha.helper("supervise", "rogue")?;
+        supervisor.signal(Signal::STOP)?;
+        dirty_page.set(0, b'!');
+        alpha.signal_mount(Signal::STOP)?;
+        // Dropped before the mapping if the test fails: unmapping waits for the mount.
+        let _resume = Resume(alpha);
+
+        must_contain(&beta.sh("brickctl container start taken")?.refused(1)?, "running on host alpha")?;
+        alpha.wait_for_lxc("taken", &["FREEZING", "FROZEN"])?;
+        ensure!(beta.listed("taken")?["state"] == "running", "the lease expired before the container was frozen");
+        for name in ["rogue", "taken"] {
+            beta.wait_for_state(name, "interrupted")?;
+            must_contain(
+                &beta.sh(&format!("brickctl container start {name} 2>&1"))?.ok()?,
+                "not stop cleanly on host alpha",
+            )?;
+            let script = "cat /work/kept; for file in /work/open /work/same /mapped; do echo beta >$file; done";
+            must_print(beta.inside(name, script)?, &["kept"])?;
+        }
+        let before = (layers_on_bricks(&world, "rogue")?, layers_on_bricks(&world, "taken")?);
+
+        alpha.signal_mount(Signal::CONT)?;
+        let _ = dirty_page.sync(); // it may fail, or reach the abandoned layer
+        drop(dirty_page);
+        wait_for_rounds(&rogue, 10)?;
+        alpha.wait_for_lxc("taken", &["STOPPED"])?;
+        supervisor.signal(Signal::CONT)?;
+        alpha.wait_for_lxc("rogue", &["STOPPED"])?;
+        for (name, before) in [("rogue", before.0), ("taken", before.1)] {
+            layers_on_bricks(&world, name)?.iter().zip(&before).try_for_each(|(now, then)| now.must_equal(then))?;
+            must_print(beta.inside(name, "cat /work/open /work/same /mapped")?, &["beta"; 3])?;
+            ensure!(beta.layers(name)?.lines().count() == 1, "the old layer of {name} is still there");
+            must_contain(&alpha.sh(&format!("brickctl container start {name}"))?.refused(1)?, "running on host beta")?;
+        }
+
+        wait_for_rounds(&spared, 3)?;
+        must_print(alpha.inside("spared", "cat /dev/errors")?, &[])?;
+        ensure!(alpha.layers("spared")? == spared_layer, "spared was moved to another layer");
+        must_contain(&beta.sh("brickctl container start spared")?.refused(1)?, "running on host alpha")
+    });
+}
+
+struct Resume<'a>(&'a Host);
+
+impl Drop for Resume<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.signal_mount(Signal::CONT);
+    }
+}
+
+#[test]
+fn a_container_survives_a_killed_server_and_leaves_a_partitioned_host() {
+    case(LXC, |case| {
+        let mut world = World::start(case, 3, "timeout=0")?;
+        world.alpha.launch("web", "")?;
+        let rounds = start_writer(&world.alpha, "web")?;
+        // The server that holds the container's lock: the primary of the set that has the state file.
+        let has_state =
+            |brick: &Path| brick.join("lxc/containers/web/state").metadata().is_ok_and(|meta| meta.len() > 0);
+        let set = world.bricks.iter().position(|brick| has_state(brick)).context("no brick has the state")? / 2;
+        let status = world.nodes.json(1, &["volume", "status", VOLUME])?;
+        let primary = status["sets"][set]["primary"].as_str().context("no primary")?;
+        let server =
+            world.nodes.numbers().find(|number| primary.starts_with(&name_of(*number))).context("no such node")?;
+        world.nodes.kill(server)?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        wait_for_rounds(&rounds, 10)?;
+        must_print(alpha.inside("web", "cat /dev/errors")?, &[])?;
+        must_contain(&beta.sh("brickctl container start web")?.refused(1)?, "running on host alpha")?;
+
+        let alpha_place = world.nodes.count() + 1;
+        world.net.cut_off(alpha_place)?;
+        beta.wait_for_state("web", "interrupted")?;
+        must_contain(&alpha.lxc("info", "web", "-s -H")?.ok()?, "FR")?; // FREEZING or FROZEN
+        beta.sh("brickctl container start web")?.ok()?;
+        must_print(beta.inside("web", "cat /work/kept; echo beta >/work/open")?, &["kept"])?;
+        let contents = || beta.inside("web", "ls / /work; cat /work/open /work/same")?.ok();
+        let before = contents()?;
+        world.net.take_back(alpha_place)?;
+        alpha.wait_for_lxc("web", &["STOPPED"])?;
+        beta.sh("brickctl container stop web --timeout 0")?.ok()?;
+        alpha.sh("brickctl container start web")?.ok()?;
+        let after = alpha.inside("web", "ls / /work; cat /work/open /work/same")?.ok()?;
+        ensure!(after == before, "alpha changed the layer: {before:?} became {after:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_file_that_stays_open_after_a_stop_is_fenced_off() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        alpha.launch("web", "")?;
+        alpha.inside("web", "echo kept >/notes")?.ok()?;
+        let leaked = File::options().write(true).open(format!("{}/notes", root_of(alpha, "web")?))?;
+        must_contain(&alpha.sh("brickctl container stop web --timeout 0")?.ok()?, "did not stop cleanly")?;
+        beta.sh("brickctl container start web")?.ok()?;
+        leaked.write_all_at(b"late", 0)?;
+        leaked.sync_all()?;
+        must_print(beta.inside("web", "cat /notes")?, &["kept"])
+    });
+}
+
+#[test]
+fn a_container_does_not_outlive_the_processes_that_guard_its_lock() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        let name = &format!("guarded{}", std::process::id());
+        alpha.launch(name, "")?;
+        alpha.inside(name, "echo kept >/notes")?.ok()?;
+        let monitor = || {
+            let status = alpha
+                .sh(&format!("grep PPid /proc/{}/status", alpha.lxc("info", name, "-p -H")?.ok()?.trim()))?
+                .ok()?;
+            Process::open(status.trim_start_matches("PPid:").trim().parse()?)
+        };
+        for (victim, state) in [("supervise", "stopped"), ("hold", "interrupted"), ("monitor", "stopped")] {
+            let init = Process::open(alpha.lxc("info", name, "-p -H")?.ok()?.trim().parse()?)?;
+            if victim == "monitor" { monitor() } else { alpha.helper(victim, name) }?.kill()?;
+            ensure!(init.has_ended_within(WITHIN)?, "the container outlived its process '{victim}'");
+            alpha.wait_for_lxc(name, &["STOPPED"])?;
+            beta.wait_for_state(name, state)?;
+            // A killed monitor leaves its empty cgroups behind.
+            alpha.sh(&format!("find /sys/fs/cgroup -type d -path '*/lxc.*.{name}*' -delete"))?;
+            alpha.sh(&format!("brickctl container start {name}"))?.ok()?;
+            must_print(alpha.inside(name, "cat /notes")?, &["kept"])?;
+        }
+
+        let layer = alpha.layers(name)?;
+        alpha.helper("hold", name)?.kill()?;
+        alpha.wait_for_lxc(name, &["STOPPED"])?;
+        alpha.sh(&format!("brickctl container start {name} --assume-fenced"))?.ok()?;
+        ensure!(alpha.layers(name)? == layer, "--assume-fenced made a copy of the layer");
+        alpha.signal_mount(Signal::KILL)?;
+        alpha.wait_for_lxc(name, &["STOPPED"])
+    });
+}
