@@ -2,6 +2,7 @@
 
 PREFIX ?= /usr/local
 DESTDIR ?=
+LXC_FILES = $(PREFIX)/share/brickfs/lxc
 CARGO ?= cargo
 BINARIES := brickd brickfs brickctl
 PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
@@ -18,7 +19,8 @@ INSTALL_FROM ?=
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
-  sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap
+  sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
+  xz:xz-utils zstd:zstd
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -192,11 +194,16 @@ install: $(if $(INSTALL_FROM),,release)
 	  install -d "$(DESTDIR)/usr/bin" && ln -sf "$(PREFIX)/bin/brickfs" "$(DESTDIR)/usr/bin/brickfs" ;; esac
 	install -d "$(DESTDIR)/etc/systemd/system"
 	sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/systemd/brickd.service > "$(DESTDIR)/etc/systemd/system/brickd.service"
+	install -d "$(DESTDIR)$(LXC_FILES)"
+	install -m 0755 deploy/lxc/*.sh "$(DESTDIR)$(LXC_FILES)/"
+	for snippet in deploy/lxc/*.conf; do \
+	  sed 's|/usr/local/share/brickfs/lxc|$(LXC_FILES)|' "$$snippet" > "$(DESTDIR)$(LXC_FILES)/$${snippet##*/}" || exit 1; done
 
 uninstall:
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
 	rm -f "$(DESTDIR)/sbin/mount.brickfs" "$(DESTDIR)/etc/systemd/system/brickd.service"
+	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done
 
 clean:
 	$(CARGO) clean
