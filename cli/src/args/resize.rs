@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 pub struct AddBrick {
     /// The volume
     pub name: String,
-    /// The volume's replica count
+    /// A higher replica count adds the bricks to the existing replica sets, in set order
     #[arg(long, value_name = "N")]
     pub replica: Option<u16>,
     /// Also accept bricks on the root file system
@@ -64,7 +64,7 @@ pub enum RebalanceWord {
 pub struct RemoveBrick {
     /// The volume
     pub name: String,
-    /// The volume's replica count
+    /// A lower replica count removes equally many bricks of every replica set, at once
     #[arg(long, value_name = "N")]
     pub replica: Option<u16>,
     /// With status: show a progress bar until the bricks are drained
@@ -73,7 +73,7 @@ pub struct RemoveBrick {
     // One list, because clap would take a brick that precedes an option for the action.
     /// The bricks of whole replica sets, NODE:/PATH each, followed by the action
     #[arg(required = true, value_name = "BRICK")]
-    words: Vec<String>,
+    pub words: Vec<String>,
 }
 
 /// The subcommands of `remove-brick`.

@@ -6,5 +6,6 @@ pub mod client;
 pub mod cluster;
 pub mod heal;
 pub mod peer;
+pub mod replicas;
 pub mod resize;
 pub mod volume;

@@ -4,6 +4,7 @@ use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, VolumeCommand};
 use crate::cmd::bricks;
 use crate::cmd::heal;
+use crate::cmd::replicas;
 use crate::cmd::resize;
 use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
@@ -68,9 +69,15 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         }
         VolumeCommand::ReplaceBrick(order) => bricks::replace(global, &door, order)?,
         VolumeCommand::ResetBrick(order) => bricks::reset(global, &door, order)?,
-        VolumeCommand::AddBrick(order) => resize::add_brick(global, &door, order)?,
+        VolumeCommand::AddBrick(order) => match replicas::changed_count(&door, &order.name, order.replica)? {
+            Some(count) => replicas::add(global, &door, order, count)?,
+            None => resize::add_brick(global, &door, order)?,
+        },
         VolumeCommand::Rebalance(order) => resize::rebalance(global, &door, order)?,
-        VolumeCommand::RemoveBrick(order) => resize::remove_brick(global, &door, order)?,
+        VolumeCommand::RemoveBrick(order) => match replicas::changed_count(&door, &order.name, order.replica)? {
+            Some(count) => replicas::remove(global, &door, order, count)?,
+            None => resize::remove_brick(global, &door, order)?,
+        },
         VolumeCommand::Reset { name, key } => {
             ask(AdminCall::VolumeReset { name: name.clone(), key: key.clone() })?;
             let what = key.as_ref().map_or("All options".to_owned(), |key| format!("Option '{key}'"));

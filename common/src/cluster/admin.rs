@@ -136,6 +136,19 @@ pub enum AdminCall {
         is_force: bool,
         job: u64,
     },
+    /// Raises the replica count. `bricks` are in set order. Answers the volume.
+    VolumeAddReplicas {
+        name: String,
+        replica: u16,
+        force: bool,
+        bricks: Vec<String>,
+    },
+    /// Lowers the replica count.
+    VolumeRemoveReplicas {
+        name: String,
+        replica: u16,
+        bricks: Vec<String>,
+    },
     ClusterStatus {},
     ClusterRaft {},
     /// A token that lets one node join, for this long; `None` for an hour. Each call makes a new one.
@@ -196,6 +209,7 @@ impl AdminCall {
             AdminCall::VolumeCreate { .. } | AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } => true,
             AdminCall::VolumeDelete { .. } | AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } => true,
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => true,
+            AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } => true,

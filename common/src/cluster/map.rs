@@ -66,6 +66,9 @@ pub struct SetMap {
     /// of theirs may be made empty, because an operator has said so.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub fresh: BTreeSet<BrickId>,
+    /// Members that a higher replica count has added and that have never been in sync. The default quorum ignores them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub added: BTreeSet<BrickId>,
     /// After a restore: which bricks have said in which epoch they were in sync last; none of one that cannot tell. Until
     /// all have said it nobody leads, whatever `primary` and `in_sync` say (`membership::recall`).
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -64,7 +64,7 @@ pub struct ReplaceReport {
 pub struct LeftReport {
     /// `NODE:/PATH`.
     pub brick: String,
-    /// `lost`, `failed`, `slow`, `full`, `differs`, `renewed`, `reset` or `restored`.
+    /// `lost`, `failed`, `slow`, `full`, `differs`, `renewed`, `reset`, `restored` or `added`.
     pub reason: LeftReason,
     /// Since when, in milliseconds since 1970; none where nobody knows.
     pub since_ms: Option<u64>,
@@ -133,7 +133,9 @@ impl From<&SetMap> for SetReport {
             let unknown = Left { reason, at_ms: 0, epoch: set.epoch };
             let left = set.left.get(&brick).copied().unwrap_or(unknown);
             let since_ms = (left.at_ms > 0).then_some(left.at_ms);
-            LeftReport { brick: name(brick), reason: left.reason, since_ms, epoch: left.epoch }
+            let is_new = left.reason == LeftReason::Renewed && set.added.contains(&brick);
+            let reason = if is_new { LeftReason::Added } else { left.reason };
+            LeftReport { brick: name(brick), reason, since_ms, epoch: left.epoch }
         };
         let members = || set.members.iter().map(|member| member.brick);
         SetReport {

@@ -27,6 +27,8 @@ pub enum LeftReason {
     Reset,
     /// The cluster was restored, and others were in sync later, or nobody knows yet.
     Restored,
+    /// A higher replica count has added it. Appears in reports only.
+    Added,
 }
 
 impl LeftReason {
@@ -41,6 +43,7 @@ impl LeftReason {
             LeftReason::Renewed => "its disk was replaced",
             LeftReason::Reset => "reset by an operator",
             LeftReason::Restored => "the cluster was restored from a backup",
+            LeftReason::Added => "it is a new replica",
         }
     }
 }

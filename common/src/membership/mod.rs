@@ -19,6 +19,7 @@ pub mod left;
 pub mod recall;
 pub mod refusal;
 pub mod replace;
+pub mod replica_count;
 pub mod set;
 pub mod spread;
 pub mod transition;

@@ -65,7 +65,9 @@ fn choose(set: &mut SetMap) {
     let told: Option<BTreeMap<BrickId, u64>> = set.bricks().map(|member| last_of(member.brick)).collect();
     let Some(told) = told else { return };
     let last = told.values().copied().max().unwrap_or(0);
-    let was_last = |brick: BrickId| told.get(&brick) == Some(&last);
+    // If no brick has served as a member yet, only those from before a higher replica count have the files.
+    let empty = if last == 0 { set.added.clone() } else { Default::default() };
+    let was_last = |brick: BrickId| told.get(&brick) == Some(&last) && !empty.contains(&brick);
     // The backup is of before it took the place.
     if let Some(incoming) = set.incoming.take_if(|incoming| last > 0 && was_last(incoming.member.brick)) {
         take_place(set, incoming);

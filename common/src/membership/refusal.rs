@@ -52,6 +52,14 @@ pub enum SetRefusal {
         "brick {0} cannot be dropped: too few others are in sync; wait for one, or see 'brickctl volume reset-set'"
     )]
     Needed(BrickId),
+    /// A lower replica count would lose data.
+    #[error("without brick {0} no good replica would be left: wait until another is in sync, or remove another brick")]
+    LastGoodReplica(BrickId),
+    /// A lower replica count would make the set read-only.
+    #[error(
+        "without brick {0} too few replicas would be in sync for writes: wait for the others, or remove another brick"
+    )]
+    QuorumNeeds(BrickId),
     /// A second replacement in a set.
     #[error(
         "brick {new} is already replacing brick {old}: a set replaces one at a time; see 'brickctl volume \

@@ -47,6 +47,9 @@ pub fn begin_replace(set: &SetMap, old: BrickId, new: MemberMap, now_ms: u64) ->
             next.members.iter_mut().filter(|member| member.brick == old).for_each(|place| *place = new.clone());
             next.catching_up.retain(|brick| *brick != old);
             next.fresh.remove(&old);
+            if next.added.remove(&old) {
+                next.added.insert(new.brick);
+            }
             next.epoch = set.epoch + 1;
         }
     }

@@ -75,6 +75,7 @@ impl SetMap {
             left: BTreeMap::new(),
             incoming: None,
             fresh: BTreeSet::new(),
+            added: BTreeSet::new(),
             recalled: None,
         }
     }
@@ -112,7 +113,8 @@ impl SetMap {
     /// The fewest members by which this set acknowledges a change: what the volume's option says, else what is usual.
     pub fn min_in_sync(&self) -> usize {
         let count = self.members.len();
-        self.least.map_or(min_in_sync(count), |least| usize::from(least).clamp(1, count.max(1)))
+        let usual = min_in_sync(count.saturating_sub(self.added.len()));
+        self.least.map_or(usual, |least| usize::from(least).clamp(1, count.max(1)))
     }
 
     /// Whether every member is in sync and none of them is held.
@@ -140,6 +142,7 @@ impl SetMap {
         assert!(!self.catching_up.iter().any(|brick| self.in_sync.contains(brick)), "one standing: {self:?}");
         assert!(self.held.keys().all(|brick| self.in_sync.contains(brick)), "held are in sync: {self:?}");
         assert!(self.fresh.iter().all(|b| known(b) && !self.in_sync.contains(b)), "fresh are not: {self:?}");
+        assert!(self.added.is_subset(&self.fresh), "added members are fresh: {self:?}");
         let is_member = |brick: BrickId| self.members.iter().any(|member| member.brick == brick);
         let fits = |incoming: &Incoming| is_member(incoming.replaces) && !is_member(incoming.member.brick);
         assert!(self.incoming.as_ref().is_none_or(fits), "one place for each: {self:?}");

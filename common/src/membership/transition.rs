@@ -191,7 +191,9 @@ fn remove_member(
 
 /// Lets held members go while more than the least number is in sync. A primary does not go this way: only a
 /// member that was in sync before may lead instead (R4), and who that is has to be decided.
-fn settle(set: &mut SetMap) {
+pub(super) fn settle(set: &mut SetMap) {
+    // An added member counts once it has been in sync.
+    set.added.retain(|brick| set.fresh.contains(brick));
     while set.in_sync.len() > set.min_in_sync() {
         let Some(brick) = set.in_sync.iter().find(|b| **b != set.primary && set.held.contains_key(b)).copied() else {
             return;

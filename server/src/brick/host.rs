@@ -521,6 +521,11 @@ impl Host {
         })
     }
 
+    /// The directory of this node's notes on its bricks.
+    pub fn notes_dir(&self) -> &std::path::Path {
+        &self.ways.notes
+    }
+
     /// The file with the node's key and certificate.
     pub fn identity_path(&self) -> &str {
         &self.identity_path

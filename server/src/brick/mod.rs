@@ -2,6 +2,7 @@
 
 pub mod access;
 mod calls;
+pub mod conversion;
 pub mod effect;
 pub mod format;
 pub mod handover;

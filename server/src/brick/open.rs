@@ -1,6 +1,7 @@
 //! Opens the bricks of a volume: identity, log, what the last effect left half done; then the volume over
 //! them, recovered before it is served.
 
+use crate::brick::conversion::convert;
 use crate::brick::effect::{Effect, Note, Step};
 use crate::brick::format::DOT_DIR;
 use crate::brick::log::EffectLog;
@@ -109,7 +110,7 @@ fn uptime_ms() -> u64 {
     u64::try_from(now.tv_sec).unwrap_or(0) * 1_000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
 }
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }
@@ -228,9 +229,10 @@ pub(super) fn open_set(
     }
     find_brick(map, set, member, now())?;
     crate::brick::format::note_layout(path, map)?;
-    let (log, mut effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+    let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let mut store = PosixStore::open(path, set.id, log).map_err(open_error)?;
+    let mut effects = convert(&mut store, set, member.brick, effects)?;
     let lost_power = store.lost_power();
     if set.members.len() > 1 {
         return open_member(applied, map, set, member, store, effects, ways);
@@ -249,7 +251,7 @@ pub(super) fn open_set(
 
 /// Takes back the results of what the only member of a set may have lost with the power, now or before an earlier start.
 /// Answers the effects of which the log does not say that yet.
-fn void_lost(store: &mut PosixStore, effects: &mut [Effect]) -> Vec<Position> {
+pub(super) fn void_lost(store: &mut PosixStore, effects: &mut [Effect]) -> Vec<Position> {
     let lost = match store.lost_power() {
         true => find_lost(effects.iter().collect(), |effect| store.outlived(effect)),
         false => BTreeSet::new(),
@@ -274,7 +276,7 @@ fn write_of(effect: &Effect) -> Option<(Gfid, u64, u32)> {
 }
 
 /// How the last process of a member has ended.
-struct Ending {
+pub(super) struct Ending {
     /// What the log is to say of it.
     notes: Vec<(Timestamp, Position, Note)>,
     /// A write that it may have left half done.
@@ -282,7 +284,7 @@ struct Ending {
 }
 
 /// Finds that out, and finishes the last effect where that can be done.
-fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> Ending {
+pub(super) fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> Ending {
     let (mut notes, mut cut_write) = (Vec::new(), None);
     if store.lost_power() {
         // Each time: what was written over is in doubt anew.

@@ -19,7 +19,7 @@ use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_proto::v1::BricksRequest;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
@@ -102,6 +102,15 @@ pub enum BrickOrder {
         /// The node waits until its cluster state is at least this recent.
         applied: u64,
     },
+    /// Refuses unless these bricks of a stopped volume have everything, so that their replicas can be removed.
+    CheckComplete {
+        /// The volume.
+        volume: VolumeId,
+        /// The bricks, all on the node.
+        bricks: Vec<BrickId>,
+        /// The node waits until its cluster state is at least this recent.
+        applied: u64,
+    },
     /// Answers a `BrickStatus` for each brick of a volume, once the node follows a state that is new enough.
     Status {
         /// The volume.
@@ -117,6 +126,7 @@ impl BrickOrder {
         match self {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
+            BrickOrder::CheckComplete { .. } => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -156,6 +166,10 @@ impl Manager {
             }
             BrickOrder::Disks { volume, applied } => {
                 serde_json::to_vec(&disks_here(&*self.state_of(applied)?, self.node.id, volume))?
+            }
+            BrickOrder::CheckComplete { volume, bricks, applied } => {
+                self.check_complete_here(&*self.state_of(applied)?, volume, &bricks)?;
+                serde_json::to_vec(&())?
             }
             BrickOrder::End { volume, is_done } => {
                 let is_there = self.state()?.volume_by_id(volume).is_some();

@@ -119,6 +119,12 @@ impl Bricks {
         }
     }
 
+    /// Runs `work` while the volume is stopped here and cannot start; `None` if it is started.
+    pub fn while_stopped<T>(&self, volume: VolumeId, work: impl FnOnce() -> T) -> Option<T> {
+        let followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        (!followed.state.as_ref()?.volume_by_id(volume)?.started).then(work)
+    }
+
     /// How many clients this node serves a volume to.
     pub fn clients_count(&self, volume: VolumeId) -> usize {
         self.host.clients_count(volume)

@@ -32,6 +32,7 @@ mod raft;
 mod read_index;
 mod records;
 mod replace;
+mod replicas;
 mod reports;
 mod reset_set;
 mod resize;
@@ -59,6 +60,7 @@ use brickfs_common::volume_spec::shorten;
 use bricks::Bricks;
 use node::{CommandError, Node, now_ms};
 use records::Records;
+use replicas::ReplicaOrder;
 use reset_set::ResetOrder;
 use resize::add::AddOrder;
 use resize::survey::{SurveyOrder, Surveys};
@@ -165,6 +167,12 @@ impl Manager {
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
                 self.remove_brick(id, (name, bricks), *replica, *action)?;
             }
+            AdminCall::VolumeAddReplicas { name, replica, force, bricks } => {
+                self.add_replicas(id, &ReplicaOrder { name, replica: *replica, bricks }, *force)?;
+            }
+            AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
+                self.remove_replicas(id, &ReplicaOrder { name, replica: *replica, bricks })?;
+            }
             AdminCall::ClusterRestore { .. } => return self.restore(id, &call),
             AdminCall::ClientAdd { .. } => return self.add_client(id, call),
             AdminCall::PeerRemove { node } => {
@@ -223,6 +231,7 @@ impl Manager {
                 }
                 Command::RemoveNode { node: removed, now_ms: now_ms() }
             }
+            AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => bail!("needs checks first"),
             AdminCall::VolumeCreate { .. } => bail!("internal error: a create is not a single command"),
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => {
                 bail!("internal error: a reset is not a single command")
@@ -297,7 +306,8 @@ impl Manager {
                 AdminResult::Volumes(state.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
             }
             AdminCall::VolumeInfo { name } => AdminResult::Volume(VolumeInfo::from(&*self.volume(&name)?)),
-            AdminCall::VolumeCreate { name, replica, .. } => {
+            AdminCall::VolumeRemoveReplicas { .. } => AdminResult::Done {},
+            AdminCall::VolumeCreate { name, replica, .. } | AdminCall::VolumeAddReplicas { name, replica, .. } => {
                 let notes = create::notes_on(&*self.state()?, replica);
                 AdminResult::Volume(VolumeInfo { notes, ..VolumeInfo::from(&*self.volume(&name)?) })
             }
@@ -364,6 +374,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => true,
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
+        AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
         AdminCall::VolumeResetBrick { .. } => true,
         AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,

@@ -70,6 +70,12 @@ fn describe(call: &AdminCall) -> Option<String> {
             format!("volume remove-brick {name} {} ({})", word(action), bricks.join(" "))
         }
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,
+        AdminCall::VolumeAddReplicas { name, replica, bricks, .. } => {
+            format!("volume add-brick {name} --replica {replica} {}", bricks.join(" "))
+        }
+        AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
+            format!("volume remove-brick {name} --replica {replica} {}", bricks.join(" "))
+        }
         AdminCall::PeerToken { valid_s } => match valid_s {
             Some(valid_s) => format!("peer token for {valid_s} s"),
             None => "peer token".to_owned(),

@@ -11,4 +11,5 @@ mod playground;
 mod pool;
 mod refusals;
 mod released_volume;
+mod replica_count;
 mod space;

@@ -10,6 +10,7 @@ pub mod node;
 pub mod path;
 pub mod refusal;
 pub mod replace;
+pub mod replicas;
 pub mod set;
 pub mod token;
 pub mod volume;
@@ -143,6 +144,10 @@ pub enum Command {
     },
     /// A step of add-brick, rebalance or remove-brick.
     Resize(Resize),
+    /// Raise the replica count of a volume.
+    AddReplicas(replicas::AddReplicas),
+    /// Lower the replica count of a volume.
+    RemoveReplicas(replicas::RemoveReplicas),
 }
 
 impl Command {
@@ -151,6 +156,7 @@ impl Command {
     pub fn needs_version(&self) -> u32 {
         match self {
             Command::Resize(_) => 6,
+            Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == MIN_FREE_DISK || key == REBALANCE_THROTTLE =>
             {
@@ -206,6 +212,8 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::ReplaceBrick(replace) => replace::begin(&mut next, replace)?,
         Command::EndReplace(at) => replace::end(&mut next, at)?,
         Command::RenewBrick(at) => replace::renew(&mut next, at)?,
+        Command::AddReplicas(add) => replicas::add(&mut next, add)?,
+        Command::RemoveReplicas(remove) => replicas::remove(&mut next, remove)?,
         Command::GiveUpCreate { .. } => return Err(Refusal::GivenUp),
         Command::DropEnded { now_ms } => drop_ended(&mut next, *now_ms),
         Command::Resize(resize) => elastic::apply(&mut next, resize)?,

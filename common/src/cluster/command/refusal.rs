@@ -2,6 +2,7 @@
 
 use crate::cluster::address::BadAddress;
 use crate::cluster::command::elastic::ResizeRefusal;
+use crate::cluster::command::replicas::ReplicasRefusal;
 use crate::cluster::command::set::SETS_PER_COMMAND_MAX;
 use crate::cluster::state::{
     ADDRESSES_MAX, CLIENT_CERTIFICATES_MAX, CLIENTS_MAX, NODES_MAX, REVOKED_MAX, TOKENS_MAX, VOLUMES_MAX,
@@ -19,6 +20,9 @@ pub enum Refusal {
     /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
     #[error(transparent)]
     Resize(#[from] ResizeRefusal),
+    /// A change of the replica count that does not fit the volume.
+    #[error(transparent)]
+    Replicas(#[from] ReplicasRefusal),
     /// The name cannot be a volume's.
     #[error("'{0}' is not a valid volume name: give 1 to 64 letters, digits, '_' or '-', not starting with '-'")]
     BadVolumeName(String),

@@ -99,7 +99,11 @@ impl Manager {
 
     /// Proposes the command that `check` returns. A retry after a lost answer usually fails the checks, because its first
     /// attempt has changed the state. It succeeds if that attempt did.
-    fn propose_checked(&self, id: CommandId, check: impl FnOnce() -> anyhow::Result<Command>) -> anyhow::Result<()> {
+    pub(super) fn propose_checked(
+        &self,
+        id: CommandId,
+        check: impl FnOnce() -> anyhow::Result<Command>,
+    ) -> anyhow::Result<()> {
         match check() {
             Ok(command) => self.command(id, command),
             Err(_) if self.was_applied(id).unwrap_or(false) => Ok(()),
@@ -109,7 +113,7 @@ impl Manager {
 
     /// Whether a command with this id has been applied. If not, none ever will be: Raft remembers the first outcome of
     /// each id, and `GiveUpCreate` is always refused.
-    fn was_applied(&self, id: CommandId) -> anyhow::Result<bool> {
+    pub(super) fn was_applied(&self, id: CommandId) -> anyhow::Result<bool> {
         self.propose(id, Command::GiveUpCreate { volume: VolumeId(id) }).map(|refusal| refusal.is_none())
     }
 

@@ -233,6 +233,11 @@ impl PosixStore {
         Ok(store)
     }
 
+    /// Continues with another effect log, see `conversion`.
+    pub fn replace_log(&mut self, log: EffectLog) {
+        self.log = log;
+    }
+
     /// The brick's root directory.
     pub fn root_fd(&self) -> Arc<OwnedFd> {
         self.root.clone()
