@@ -1,21 +1,25 @@
 //! A volume with the largest number of bricks. Their effect logs take 2 GiB of tmpfs.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{Need, is_soak};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
 
 const BRICKS: usize = 256;
-/// With so many names, the chance that a set gets none is below one in a billion.
-const DIRECTORIES_MAX: usize = 8_000;
+/// The record of an object on a brick. Bytes 8 to 23 are its gfid.
+const META_XATTR: &str = "trusted.brickfs.meta";
+const SLOTS: u64 = 16_384;
+/// Each set owns at least 63 consecutive slots, and so at least one whole range of this length.
+const RANGE: u64 = 32;
 
 fn names_in(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let names: Result<Vec<_>, _> = fs::read_dir(dir).at(dir)?.map(|entry| entry.map(|it| it.file_name())).collect();
@@ -35,18 +39,24 @@ fn check_directory(dir: &Path, expected: &BTreeSet<String>) -> anyhow::Result<()
     })
 }
 
-/// Creates subdirectories of `top` until every set is the home of one.
+/// Creates `d0` to `d12` in `top`, and a subdirectory in every range of slots, so that each set is the home of one.
 fn spread_directories(volume: &Copies, sets: usize, top: &Path) -> anyhow::Result<BTreeSet<String>> {
-    let has_one = |set| fs::read_dir(volume.members(set)[0].1.join("top")).is_ok_and(|mut it| it.next().is_some());
-    let mut names = BTreeSet::new();
-    while !(0..sets).all(has_one) {
-        ensure!(names.len() < DIRECTORIES_MAX, "some set gets no directory");
-        for number in names.len()..names.len() + BRICKS {
-            let name = format!("d{number}");
-            fs::create_dir(top.join(&name)).at(top)?;
-            names.insert(name);
-        }
+    let on_bricks = || (0..sets).map(|set| volume.members(set)[0].1.join("top"));
+    let mut record = [0; 64];
+    rustix::fs::getxattr(
+        on_bricks().find(|dir| dir.exists()).context("no brick has it")?,
+        META_XATTR,
+        &mut record[..],
+    )?;
+    let mut by_range = BTreeMap::new();
+    for name in (0..100_000).map(|number| format!("s{number}")) {
+        let slot = xxh3_64(&[&record[8..24], name.as_bytes()].concat()) % SLOTS;
+        by_range.entry(slot / RANGE).or_insert(name);
     }
+    let names: BTreeSet<String> = by_range.into_values().chain((0..=12).map(|number| format!("d{number}"))).collect();
+    names.iter().try_for_each(|name| fs::create_dir(top.join(name)).at(top))?;
+    let has_one = |dir: PathBuf| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    ensure!(on_bricks().all(has_one), "some set has no subdirectory");
     Ok(names)
 }
 
