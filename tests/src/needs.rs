@@ -27,6 +27,8 @@ pub enum Need {
     GitCheckout,
     /// /var/tmp is on the root file system.
     ScratchOnRoot,
+    /// This major and minor version of Linux, or a later one.
+    Linux(u32, u32),
 }
 
 /// Names the file that a survey appends to. During a survey tests only report what they lack, and do not run.
@@ -80,6 +82,12 @@ impl Need {
             }
             Need::GitCheckout => (!crate::run::project_dir().join(".git").exists())
                 .then(|| "the project's directory is not a git repository".to_owned()),
+            Need::Linux(major, minor) => {
+                let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+                let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|text| text.parse::<u32>().ok());
+                let running = (numbers.next().flatten(), numbers.next().flatten());
+                (running < (Some(*major), Some(*minor))).then(|| format!("it needs Linux {major}.{minor}"))
+            }
             Need::ScratchOnRoot => {
                 let device = |path: &str| rustix::fs::stat(path).map(|stat| stat.st_dev).ok();
                 (device("/") != device("/var/tmp")).then(|| "/var/tmp is not on the root file system".to_owned())

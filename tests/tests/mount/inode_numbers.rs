@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::{case, say};
+use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, Need};
 use rustix::fs::{RawDir, SeekFrom};
 use std::collections::HashSet;
 use std::ffi::CString;
@@ -48,12 +48,8 @@ fn with_enable_ino32_inode_numbers_and_directory_offsets_fit_32_bits() {
 #[test]
 #[allow(unsafe_code)]
 fn file_handles_for_an_nfs_export_are_refused() {
-    case(MOUNT, |case| {
+    case(&[Need::Root, Need::Fuse, Need::Linux(6, 9)], |case| {
         let cluster = Cluster::in_memory(case)?;
-        if fs::read_to_string(cluster.dir().join("brickfs.log"))?.contains("FUSE_NO_EXPORT_SUPPORT") {
-            say(&format!("SKIPPED {}: it needs Linux 6.9", case.name()));
-            return Ok(());
-        }
         let path = CString::new(cluster.mount().as_os_str().as_bytes())?;
         // `struct file_handle`: the size of the handle in bytes, its type, and the handle.
         let (mut handle, mut mount_id) = ([0u32; 34], 0i32);
