@@ -79,12 +79,12 @@ impl Backend for Volume {
     }
 
     fn set_count(&self) -> usize {
-        self.map().sets.len()
+        self.map().joined_count()
     }
 
     fn sources(&self) -> Sources {
         let map = self.map();
-        Sources { count: map.sets.len(), generation: map.layout.generation, is_moving: map.is_moving() }
+        Sources { count: map.joined_count(), generation: map.layout.generation, is_moving: map.is_moving() }
     }
 
     fn session(&self) -> u64 {

@@ -30,6 +30,8 @@ pub const LISTED_TEXT_MAX_BYTES: usize = 512;
 pub struct Elastic {
     /// The capacity of each set, by set id.
     pub weights: Vec<u64>,
+    /// How many sets at the end of the map are being added. They hold nothing until their layout takes effect.
+    pub joining: usize,
     /// Numbers the steps that sets acknowledge, so that a late acknowledgement counts for no other step.
     pub step: u64,
     /// The sets that have acknowledged the current step.
@@ -222,6 +224,21 @@ impl VolumeMap {
     /// The sets that have not been removed.
     pub fn live_sets(&self) -> impl Iterator<Item = &SetMap> {
         self.sets.iter().filter(|set| !set.is_retired())
+    }
+
+    /// How many sets, removed ones included, come before those that are being added.
+    pub fn joined_count(&self) -> usize {
+        self.sets.len().saturating_sub(self.elastic.as_ref().map_or(0, |elastic| elastic.joining))
+    }
+
+    /// Whether a set can hold names and objects. Programs never wait for one that cannot.
+    pub fn is_in_use(&self, set: SetId) -> bool {
+        usize::from(set.0) < self.joined_count() && !self.is_retired(set)
+    }
+
+    /// The sets that can hold names and objects.
+    pub fn sets_in_use(&self) -> impl Iterator<Item = SetId> {
+        self.sets.iter().map(|set| set.id).filter(|set| self.is_in_use(*set))
     }
 
     /// Whether this set has been removed.

@@ -70,8 +70,10 @@ impl Node {
     /// Proposes a step of a layout change or a run, and blocks until the outcome is known. True if it was applied.
     pub fn propose_resize(self: &Arc<Self>, volume: VolumeId, action: ResizeAction) -> bool {
         let (node, command) = (self.clone(), Command::Resize(Resize { volume, action, now_ms: now_ms() }));
-        let task = self.peers.runtime().spawn(async move { node.run(rand::random(), command).await });
-        matches!(futures::executor::block_on(task), Ok(Ok(outcome)) if outcome.refusal.is_none())
+        // The caller may be inside an executor of its own, so this waits on a plain channel.
+        let (sender, receiver) = std::sync::mpsc::channel();
+        self.peers.runtime().spawn(async move { sender.send(node.run(rand::random(), command).await).ok() });
+        matches!(receiver.recv(), Ok(Ok(outcome)) if outcome.refusal.is_none())
     }
 
     /// Whether the ask is for the removal of a member that was silent while nothing was heard here.

@@ -187,7 +187,9 @@ fn add_sets(
     let addition = CreateVolume { name, id, replica: *replica, stripe: *stripe, force: *force, bricks };
     check_bricks(state, &addition)?;
     let (sets, added_weights) = new_sets(state, &addition, map.sets.len());
-    elastic_of(map, weights)?.weights.extend(added_weights);
+    let elastic = elastic_of(map, weights)?;
+    elastic.weights.extend(added_weights);
+    elastic.joining = sets.len();
     map.sets.extend(sets);
     follow_options(volume);
     begin_change(&mut volume.map);
@@ -357,7 +359,7 @@ fn advance_change(map: &mut VolumeMap) {
     match change.phase {
         Phase::Preparing => change.phase = Phase::Frozen,
         Phase::Frozen => {
-            change.phase = Phase::Sweeping;
+            (change.phase, elastic.joining) = (Phase::Sweeping, 0);
             change.other.generation = map.layout.generation + 1;
             std::mem::swap(&mut map.layout, &mut change.other);
             map.root_home = change.root_home;

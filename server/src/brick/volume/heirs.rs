@@ -37,7 +37,10 @@ impl<S: BrickStore> Volume<S> {
 
     /// As `pass_on`, but sets that are `away` are not asked; who turns out to be is added.
     async fn pass_on_except(&self, object: ObjectRef, away: &mut BTreeSet<SetId>) -> Result<(), Errno> {
-        let others: Vec<SetId> = self.lock().set_ids().filter(|set| *set != object.home).collect();
+        let map = self.lock().map.clone();
+        // A set that is being added has the root directory and no other.
+        let sets = map.live_sets().map(|set| set.id).filter(|set| object.gfid == Gfid::ROOT || map.is_in_use(*set));
+        let others: Vec<SetId> = sets.filter(|set| *set != object.home).collect();
         for _ in 0..TRIES_MAX {
             let mut newest = self.lock().describe(object)?;
             let position = newest.as_ref().map(|copy| copy.position);

@@ -208,7 +208,7 @@ impl<S: BrickStore> Volume<S> {
             return Err(Errno::EPROTO);
         };
         let to = Place { parent: at.parent.gfid.0, name: at.name };
-        let others: Vec<SetId> = self.lock().set_ids().filter(|set| *set != dir.home).collect();
+        let others: Vec<SetId> = self.lock().map.sets_in_use().filter(|set| *set != dir.home).collect();
         for set in others {
             let has_copy = match self.lock().set(set) {
                 Ok(engine) => engine.store.has_dir(&dir.gfid)?,

@@ -39,7 +39,7 @@ impl<S: BrickStore> Volume<S> {
 impl<S: BrickStore> State<S> {
     fn unflushed_elsewhere(&mut self, set: SetId, is_directory: bool) -> Result<Vec<(SetId, u64)>, Errno> {
         let unflushed = self.set(set)?.unflushed_homes.clone();
-        let elsewhere: Vec<SetId> = self.set_ids().filter(|other| !self.is_here(*other)).collect();
+        let elsewhere: Vec<SetId> = self.map.sets_in_use().filter(|other| !self.is_here(*other)).collect();
         let needed = elsewhere.into_iter().filter(|other| is_directory || unflushed.contains_key(other));
         Ok(needed.map(|other| (other, unflushed.get(&other).copied().unwrap_or(0))).collect())
     }

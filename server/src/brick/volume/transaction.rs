@@ -99,7 +99,7 @@ impl<S: BrickStore> Volume<S> {
 
     /// Closes a directory on all sets but `home` that have it, all at once; ENOTEMPTY if any has entries (PROTOCOL 9).
     pub(super) async fn close_copies(&self, tx: &mut Tx, dir: Gfid, home: SetId) -> Result<(), NotPrepared> {
-        let sets: Vec<SetId> = self.lock().set_ids().filter(|set| *set != home).collect();
+        let sets: Vec<SetId> = self.lock().map.sets_in_use().filter(|set| *set != home).collect();
         let items = vec![Item::Close { gfid: dir.0 }];
         let (id, coordinator) = (tx.id, tx.set);
         sets.iter().for_each(|set| self.note_asked(tx, *set));
@@ -176,21 +176,28 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
+    /// The participants that are to be told of a commit now. One at a time: an order that comes late must not be carried
+    /// out over what came later.
+    fn begin_to_finish(&self, set: SetId, tx: TxId) -> Option<Vec<Participant>> {
+        let mut state = self.lock();
+        let engine = state.set(set).ok().filter(|engine| !engine.transit.withheld.contains_key(&tx))?;
+        let committed = engine.committed.get_mut(&tx)?;
+        let is_due = committed.stage == Stage::Finishing && !std::mem::replace(&mut committed.is_busy, true);
+        is_due.then(|| committed.commitment.participants.clone())
+    }
+
+    /// As `finish`, but returns only when the participants have answered.
+    pub(super) async fn finish_now(&self, set: SetId, tx: TxId) {
+        if let Some(participants) = self.begin_to_finish(set, tx) {
+            finish_all(self, set, tx, participants).await;
+        }
+    }
+
     /// Tells the participants that a transaction is committed; objects first, names last, so that whoever
     /// waits for a name finds its object in place. Done at once on this node, else in the background.
     pub(super) async fn finish(&self, set: SetId, tx: TxId) {
         let Some(me) = self.me.upgrade() else { return };
-        let participants = {
-            let mut state = self.lock();
-            let Ok(engine) = state.set(set) else { return };
-            let is_withheld = engine.transit.withheld.contains_key(&tx);
-            let Some(committed) = engine.committed.get_mut(&tx).filter(|_| !is_withheld) else { return };
-            // One at a time: an order that comes late must not be carried out over what came later.
-            if committed.stage != Stage::Finishing || std::mem::replace(&mut committed.is_busy, true) {
-                return;
-            }
-            committed.commitment.participants.clone()
-        };
+        let Some(participants) = self.begin_to_finish(set, tx) else { return };
         if participants.iter().all(|(set, _)| self.is_here(*set)) {
             finish_all(&me, set, tx, participants).await;
         } else {

@@ -5,7 +5,6 @@ use super::calls::{Call, Presence, Reply};
 use super::{Site, ask, live_sets};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::{State, Volume};
-use brickfs_common::cluster::elastic::SET_IDS_MAX;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, ObjectRef};
@@ -34,11 +33,6 @@ impl Address {
 /// Refuses a call that has not run yet: with EHOSTDOWN while its object is in transit, and with ESTALE if its object or
 /// the set that it was sent to has gone.
 pub fn admit<S: BrickStore>(state: &mut State<S>, header: &CallHeader, fop: &Fop) -> Result<(), Errno> {
-    // A mount lists a new set as soon as it has heard of it, which may be before this node has.
-    let is_next_set = (state.map.sets.len()..SET_IDS_MAX).contains(&usize::from(header.set));
-    if is_next_set && matches!(fop, Fop::ReadDir { .. }) {
-        return Err(Errno::EHOSTDOWN);
-    }
     let Some(first) = fop.objects()[0].filter(|_| state.map.elastic.is_some()) else { return Ok(()) };
     let map = state.map.clone();
     if matches!(fop, Fop::Release { .. }) {

@@ -123,7 +123,7 @@ pub async fn move_all<S: BrickStore>(
     if going(&mut all).next().is_some() {
         let flushed = flush(site.volume, site.set).await.map(drop);
         going(&mut all).for_each(|it| it.depart(site, flushed));
-        join_all(going(&mut all).map(|it| site.volume.finish(site.set, it.tx.id))).await;
+        join_all(going(&mut all).map(|it| site.volume.finish_now(site.set, it.tx.id))).await;
     }
     begun.into_iter().map(|it| it.and_then(|it| it.outcome)).collect()
 }
