@@ -1,7 +1,18 @@
 //! `brickctl image` and `brickctl container` as typed.
 
+use super::Global;
+use crate::UsageError;
 use clap::{ArgGroup, Args, Subcommand};
 use std::path::PathBuf;
+
+impl Global {
+    /// Refuses `--host`, which would suggest that the command acts on that host.
+    pub fn check_local(&self) -> Result<(), UsageError> {
+        let refusal =
+            |host| UsageError(format!("image and container commands act on this host; run this one on {host}"));
+        self.via_host.as_ref().map(refusal).map_or(Ok(()), Err)
+    }
+}
 
 /// Where images, containers and LXC configs are kept.
 #[derive(Args, Debug)]

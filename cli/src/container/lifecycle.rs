@@ -54,7 +54,9 @@ pub fn start(store: &Store, lxc: &Lxc, name: &str, assume_fenced: bool) -> anyho
 /// A line of LXC's log reads `lxc-start NAME TIME ERROR MODULE - FILE:FUNCTION:LINE - MESSAGE`.
 fn first_lxc_error(runtime: &Runtime) -> Option<String> {
     let log = fs::read_to_string(runtime.lxc_log()).ok()?;
-    let message = log.lines().find_map(|line| line.splitn(3, " - ").nth(2))?;
+    // LXC 5.0 also logs an unsupported config key when a start succeeds.
+    let mut errors = log.lines().filter(|line| !line.contains("get_config_unsupported_key"));
+    let message = errors.find_map(|line| line.splitn(3, " - ").nth(2))?;
     Some(format!("{message} (more in {})", runtime.lxc_log().display()))
 }
 

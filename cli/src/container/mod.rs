@@ -23,6 +23,7 @@ use run::Run;
 
 /// Runs a container command.
 pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {
+    global.check_local()?;
     let locations = &args.locations;
     let open_store = || Store::open(locations.store.as_deref());
     let open = || anyhow::Ok((open_store()?, Lxc::new(locations.lxcpath.as_deref())?));

@@ -35,6 +35,7 @@ struct Listed {
 
 /// Runs an image command.
 pub fn run(global: &Global, args: &ImageArgs) -> anyhow::Result<Outcome> {
+    global.check_local()?;
     let typed = args.locations.store.as_deref();
     match &args.command {
         ImageCommand::Import { name, source } => {

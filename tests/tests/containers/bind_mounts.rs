@@ -1,8 +1,9 @@
 //! The config snippets and the hook in deploy/lxc, with containers that have an ordinary local root.
 
-use crate::hosts::{Host, LXC, World, must_contain, must_print};
+use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::{case, say};
+use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::run::project_dir;
 use rustix::process::Signal;
 use std::fs;
@@ -51,7 +52,9 @@ fn privileged_and_unprivileged_containers_share_a_volume() {
         must_print(alpha.inside("part", "cat /srv/one; echo two >/srv/two")?, &["one"])?;
         must_print(beta.inside("mapped", "cat /srv/two; echo three >/srv/three")?, &["two"])?;
         must_contain(&beta.inside("mapped", "echo no >>/srv/one")?.stderr, "Permission denied")?;
-        must_print(alpha.sh("cd $VOLUME/www; stat -c %u one three; cat three")?, &["0", "100000", "three"])
+        eventually_ok("alpha sees beta's file", WITHIN, || {
+            must_print(alpha.sh("cd $VOLUME/www; stat -c %u one three; cat three")?, &["0", "100000", "three"])
+        })
     });
 }
 

@@ -34,6 +34,16 @@ fn root_of(host: &Host, name: &str) -> anyhow::Result<String> {
     Ok(format!("/proc/{}/root", host.lxc("info", name, "-p -H")?.ok()?.trim()))
 }
 
+/// Asks the kernel, because `lxc-info` knows only of freezes by `lxc-freeze`.
+fn must_be_frozen(host: &Host, name: &str) -> anyhow::Result<()> {
+    let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", host.lxc("info", name, "-p -H")?.ok()?.trim()))?;
+    let cgroup = cgroups.lines().find_map(|line| line.split_once(":/lxc.payload")).context("no cgroup")?.1;
+    let files = [("", "cgroup.freeze"), ("unified", "cgroup.freeze"), ("freezer", "freezer.self_freezing")];
+    let read = |(mount, file)| std::fs::read_to_string(format!("/sys/fs/cgroup/{mount}/lxc.payload{cgroup}/{file}"));
+    ensure!(files.into_iter().flat_map(read).any(|value| value == "1\n"), "{name} is not frozen");
+    Ok(())
+}
+
 /// Waits until the writer has done so many more rounds.
 fn wait_for_rounds(rounds: &File, more: usize) -> anyhow::Result<()> {
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(rounds));
@@ -117,7 +127,7 @@ fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
         let _resume = Resume(alpha);
 
         must_contain(&beta.sh("brickctl container start taken")?.refused(1)?, "running on host alpha")?;
-        alpha.wait_for_lxc("taken", &["FREEZING", "FROZEN"])?;
+        eventually_ok("taken is frozen", WITHIN, || must_be_frozen(alpha, "taken"))?;
         ensure!(beta.listed("taken")?["state"] == "running", "the lease expired before the container was frozen");
         for name in ["rogue", "taken"] {
             beta.wait_for_state(name, "interrupted")?;
@@ -134,9 +144,9 @@ fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
         let _ = dirty_page.sync(); // it may fail, or reach the abandoned layer
         drop(dirty_page);
         wait_for_rounds(&rogue, 10)?;
-        alpha.wait_for_lxc("taken", &["STOPPED"])?;
+        alpha.wait_until_exited("taken")?;
         supervisor.signal(Signal::CONT)?;
-        alpha.wait_for_lxc("rogue", &["STOPPED"])?;
+        alpha.wait_until_exited("rogue")?;
         for (name, before) in [("rogue", before.0), ("taken", before.1)] {
             layers_on_bricks(&world, name)?.iter().zip(&before).try_for_each(|(now, then)| now.must_equal(then))?;
             must_print(beta.inside(name, "cat /work/open /work/same /mapped")?, &["beta"; 3])?;
@@ -182,13 +192,13 @@ fn a_container_survives_a_killed_server_and_leaves_a_partitioned_host() {
         let alpha_place = world.nodes.count() + 1;
         world.net.cut_off(alpha_place)?;
         beta.wait_for_state("web", "interrupted")?;
-        must_contain(&alpha.lxc("info", "web", "-s -H")?.ok()?, "FR")?; // FREEZING or FROZEN
+        must_be_frozen(alpha, "web")?;
         beta.sh("brickctl container start web")?.ok()?;
         must_print(beta.inside("web", "cat /work/kept; echo beta >/work/open")?, &["kept"])?;
         let contents = || beta.inside("web", "ls / /work; cat /work/open /work/same")?.ok();
         let before = contents()?;
         world.net.take_back(alpha_place)?;
-        alpha.wait_for_lxc("web", &["STOPPED"])?;
+        alpha.wait_until_exited("web")?;
         beta.sh("brickctl container stop web --timeout 0")?.ok()?;
         alpha.sh("brickctl container start web")?.ok()?;
         let after = alpha.inside("web", "ls / /work; cat /work/open /work/same")?.ok()?;
@@ -231,7 +241,7 @@ fn a_container_does_not_outlive_the_processes_that_guard_its_lock() {
             let init = Process::open(alpha.lxc("info", name, "-p -H")?.ok()?.trim().parse()?)?;
             if victim == "monitor" { monitor() } else { alpha.helper(victim, name) }?.kill()?;
             ensure!(init.has_ended_within(WITHIN)?, "the container outlived its process '{victim}'");
-            alpha.wait_for_lxc(name, &["STOPPED"])?;
+            alpha.wait_until_exited(name)?;
             beta.wait_for_state(name, state)?;
             // A killed monitor leaves its empty cgroups behind.
             alpha.sh(&format!("find /sys/fs/cgroup -type d -path '*/lxc.*.{name}*' -delete"))?;
@@ -241,10 +251,10 @@ fn a_container_does_not_outlive_the_processes_that_guard_its_lock() {
 
         let layer = alpha.layers(name)?;
         alpha.helper("hold", name)?.kill()?;
-        alpha.wait_for_lxc(name, &["STOPPED"])?;
+        alpha.wait_until_exited(name)?;
         alpha.sh(&format!("brickctl container start {name} --assume-fenced"))?.ok()?;
         ensure!(alpha.layers(name)? == layer, "--assume-fenced made a copy of the layer");
         alpha.signal_mount(Signal::KILL)?;
-        alpha.wait_for_lxc(name, &["STOPPED"])
+        alpha.wait_until_exited(name)
     });
 }

@@ -151,11 +151,11 @@ impl Host {
         self.sh(&line)?.ok().map(drop)
     }
 
-    /// Waits until LXC reports one of these states.
-    pub fn wait_for_lxc(&self, name: &str, states: &[&str]) -> anyhow::Result<()> {
-        eventually_ok(&format!("{name} is {states:?}"), WITHIN, || {
+    /// Waits until LXC reports a container as stopped.
+    pub fn wait_until_exited(&self, name: &str) -> anyhow::Result<()> {
+        eventually_ok(&format!("{name} has exited"), WITHIN, || {
             let state = self.lxc("info", name, "-s -H")?.ok()?;
-            ensure!(states.contains(&state.trim()), "it is {state}");
+            ensure!(state.trim() == "STOPPED", "it is {state}");
             Ok(())
         })
     }

@@ -19,7 +19,7 @@ fn lxc_s_own_tools_run_a_container_and_its_image_stays_unchanged() {
         let before = image()?;
         alpha.sh("brickctl container create web --image base; brickctl container create other --image base")?.ok()?;
         must_print(
-            alpha.sh("cd $BRICKFS_LXCPATH; lxc-ls -1 -P .; find web -mindepth 1")?,
+            alpha.sh("cd $BRICKFS_LXCPATH; lxc-ls -1 -P $PWD; find web -mindepth 1")?,
             &["other", "web", "web/config"],
         )?;
         must_contain(&alpha.sh("cat $BRICKFS_LXCPATH/web/config")?.ok()?, "\nlxc.net.0.type = empty\n")?;

@@ -7,11 +7,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 /// Where a freezer can be: its controller in /proc/PID/cgroup, its mount point, its file, and the values that thaw and
-/// freeze. The order is LXC's, so that `lxc-info` shows the state.
+/// freeze. Cgroup v2 comes first, because SIGKILL reaches its frozen processes.
 const FREEZERS: [(&str, &str, &str, [&str; 2]); 3] = [
-    ("freezer", "/sys/fs/cgroup/freezer", "freezer.state", ["THAWED", "FROZEN"]),
     ("", "/sys/fs/cgroup", "cgroup.freeze", ["0", "1"]),
     ("", "/sys/fs/cgroup/unified", "cgroup.freeze", ["0", "1"]),
+    ("freezer", "/sys/fs/cgroup/freezer", "freezer.state", ["THAWED", "FROZEN"]),
 ];
 
 /// A container's init process.
