@@ -15,6 +15,9 @@ use std::path::Path;
 const GROUPS: u32 = 24;
 /// Names in each group that are not directories.
 const NAMES: usize = 9;
+const PAST: i64 = 1_100_000_000;
+/// Under relatime no read updates an access time that lies in the future, so the snapshots do not disturb it.
+const FUTURE: i64 = 4_000_000_000;
 const SPARSE_BYTES: u64 = 2 << 20;
 
 /// An ACL in the kernel's xattr format that also gives `user` read access.
@@ -30,6 +33,12 @@ fn acl(user: u32) -> Vec<u8> {
 
 fn set_xattr(path: &Path, name: &str, value: &[u8]) -> anyhow::Result<()> {
     rustix::fs::lsetxattr(path, name, value, XattrFlags::empty()).at(path)
+}
+
+fn set_times(path: &Path, accessed: i64, number: u32) -> anyhow::Result<()> {
+    let time = |tv_sec| Timespec { tv_sec, tv_nsec: i64::from(123_456_000 + number) };
+    let times = Timestamps { last_access: time(accessed), last_modification: time(PAST) };
+    rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).at(path)
 }
 
 fn make_group(root: &Path, number: u32) -> anyhow::Result<()> {
@@ -56,10 +65,9 @@ fn make_group(root: &Path, number: u32) -> anyhow::Result<()> {
     set_xattr(&at("sub"), "system.posix_acl_default", &acl(3000 + number))?;
     for (index, name) in (0..).zip(["plain", "setuid", "sparse", "linked", "symlink", "fifo", "device", "sub", ""]) {
         lchown(at(name), Some(1000 + number), Some(500 + index)).at(&dir)?;
-        let time = |tv_sec| Timespec { tv_sec, tv_nsec: i64::from(123_456_000 + number) };
-        let times = Timestamps { last_access: time(1_000_000_000), last_modification: time(1_100_000_000) };
-        rustix::fs::utimensat(CWD, at(name), &times, AtFlags::SYMLINK_NOFOLLOW).at(&dir)?;
+        set_times(&at(name), FUTURE, number)?;
     }
+    set_times(&at("sub/empty"), FUTURE, number)?;
     fs::set_permissions(at("setuid"), Permissions::from_mode(0o6755)).at(&dir)
 }
 
@@ -83,14 +91,13 @@ fn snapshot(pool: &Pool, name: &str) -> anyhow::Result<Tree> {
 
 fn moves_keep_everything(case: &Case, nodes: usize, replica: usize) -> anyhow::Result<()> {
     let mut pool = Pool::start(case, nodes, 1, replica)?;
-    // Otherwise the snapshots themselves would change access times.
-    pool.volume("set", &["atime", "noatime"])?.ok()?;
     let mount = pool.mount("m")?;
     (0..GROUPS).try_for_each(|number| make_group(mount.path(), number))?;
     set_xattr(mount.path(), "user.root", b"kept")?;
     set_xattr(mount.path(), "system.posix_acl_default", &acl(4000))?;
     lchown(mount.path(), Some(7), Some(8)).at(mount.path())?;
     fs::set_permissions(mount.path(), Permissions::from_mode(0o2775)).at(mount.path())?;
+    set_times(mount.path(), FUTURE, 0)?;
     let before = snapshot(&pool, "before")?;
 
     pool.add_set()?;
@@ -124,4 +131,25 @@ fn moves_keep_all_attributes_on_a_distribute_volume() {
 #[test]
 fn moves_keep_all_attributes_on_a_replicated_volume() {
     case(MOUNT, |case| moves_keep_everything(case, 3, 2));
+}
+
+#[test]
+fn scanning_and_copying_update_no_access_time() {
+    case(MOUNT, |case| {
+        let mut pool = Pool::start(case, 1, 1, 1)?;
+        let mount = pool.mount("m")?;
+        let paths = ["dir", "dir/file"].map(|name| mount.path().join(name));
+        fs::create_dir(&paths[0]).at(&paths[0])?;
+        fs::write(&paths[1], "data").at(&paths[1])?;
+        paths.iter().try_for_each(|path| set_times(path, PAST, 0))?;
+        pool.add_set()?;
+        // Not `drain_and_commit`, which lists the brick's directories.
+        pool.remove(0, "start")?;
+        pool.wait_for_end("completed")?;
+        pool.remove(0, "commit")?;
+        for path in &paths {
+            ensure!(fs::metadata(path).at(path)?.atime() == PAST, "{} has been accessed", path.display());
+        }
+        Ok(())
+    });
 }

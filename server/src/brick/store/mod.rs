@@ -141,6 +141,10 @@ pub trait BrickStore: Send + 'static {
     fn default_acl(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno>;
     /// All physical names in a directory; none if it is not here.
     fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno>;
+    /// The same for a scan that no program has asked for: the directory keeps its access time.
+    fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        self.names(gfid)
+    }
     /// What another set says of a directory that is homed here: when its entries there changed last,
     /// and how many subdirectories of it are homed there now (PROTOCOL 28). Says nothing new: no change.
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno>;

@@ -9,7 +9,6 @@ use super::{
     xattr_at,
 };
 use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
-use crate::brick::format::DOT_DIR;
 use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::replica::overwrites::Overwriting;
@@ -231,16 +230,11 @@ impl BrickStore for PosixStore {
     }
 
     fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        let dir = match self.dir(gfid) {
-            Ok(dir) => dir,
-            Err(Errno::ENOENT) => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
-        let mut names = self.own_names(dir.as_fd())?;
-        if *gfid == Gfid::ROOT {
-            names.retain(|name| name != DOT_DIR.as_bytes());
-        }
-        Ok(names)
+        self.dir_names(gfid, OFlags::empty())
+    }
+
+    fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        self.dir_names(gfid, OFlags::NOATIME)
     }
 
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno> {

@@ -292,9 +292,27 @@ impl PosixStore {
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
+    /// The names in a directory of the volume, which is opened with further `flags`.
+    fn dir_names(&mut self, gfid: &Gfid, flags: OFlags) -> Result<Vec<Vec<u8>>, Errno> {
+        let dir = match self.dir(gfid) {
+            Ok(dir) => dir,
+            Err(Errno::ENOENT) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let mut names = self.read_names(dir.as_fd(), flags)?;
+        if *gfid == Gfid::ROOT {
+            names.retain(|name| name != DOT_DIR.as_bytes());
+        }
+        Ok(names)
+    }
+
     /// The names in one of our own directories.
     fn own_names(&self, dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
-        let listing = open_dir(dir, b".")?;
+        self.read_names(dir, OFlags::empty())
+    }
+
+    fn read_names(&self, dir: BorrowedFd<'_>, flags: OFlags) -> Result<Vec<Vec<u8>>, Errno> {
+        let listing = open_beneath(dir, &b"."[..], OFlags::RDONLY | OFlags::DIRECTORY | flags)?;
         let mut names = Vec::new();
         for entry in rustix::fs::Dir::new(listing).map_err(errno)? {
             let name = entry.map_err(errno)?.file_name().to_bytes().to_vec();

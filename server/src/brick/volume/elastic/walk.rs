@@ -78,7 +78,7 @@ impl Walk {
             (self.dirs, self.bucket) = (dirs.into(), bucket.checked_add(1));
         }
         let dir = self.dirs[0];
-        let mut names = site.with(|engine, _| engine.store.names(&dir))?;
+        let mut names = site.with(|engine, _| engine.store.scan_names(&dir))?;
         self.dirs.pop_front();
         names.sort_unstable();
         let passed = if dir == self.cursor.dir { self.cursor.passed } else { 0 };
