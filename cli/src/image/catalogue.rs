@@ -124,6 +124,12 @@ pub fn delete(store: &Store, name: &str) -> anyhow::Result<()> {
     let path = store.images().join(name);
     let file = store::open_member(&store.images(), name, INFO)?;
     let directory = File::open(&path).ok().with_context(|| no_such_image(name))?;
+    let is_leftover = || std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+    ensure!(
+        file.is_some() || is_leftover(),
+        "{} has no {INFO}; save what you need from it, then delete it",
+        path.display()
+    );
     // Whoever creates a container holds the shared lock until the container is listed.
     if let Some(file) = &file {
         lock::wait(file, Access::Exclusive, READER_TIMEOUT).with_context(|| format!("cannot delete image '{name}'"))?;

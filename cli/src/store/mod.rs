@@ -138,6 +138,12 @@ fn check_on_volume(root: &Path) -> anyhow::Result<()> {
 /// Safe to run on several hosts at once, and again after a crash: the marker appears last and whole.
 fn initialise(root: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(root)?;
+    let is_in_use = |name: &&str| fs::read_dir(root.join(name)).is_ok_and(|mut entries| entries.next().is_some());
+    if let Some(name) = SUBDIRECTORIES.into_iter().find(is_in_use) {
+        let is_store_by_now = names_in(root)?.iter().any(|listed| listed == MARKER);
+        ensure!(is_store_by_now, "it already has a directory '{name}' with other contents; choose another --store");
+        return Ok(());
+    }
     for name in SUBDIRECTORIES {
         let path = root.join(name);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;

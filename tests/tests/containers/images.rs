@@ -139,6 +139,12 @@ fn unsafe_and_damaged_archives_are_refused() {
                 .context(make)?;
             bench.must_be_empty()?;
         }
+        bench.sh("cd $BRICKFS_STORE; mkdir -p images/photos own/images/photos; touch images/photos/1")?.ok()?;
+        must_contain(
+            &bench.sh("brickctl image import x outside --store $BRICKFS_STORE/own")?.refused(1)?,
+            "other contents",
+        )?;
+        must_contain(&bench.sh("brickctl image rm photos")?.refused(1)?, "has no image.json")?;
         // A later member replaces a symbolic link and does not write through it.
         bench.sh("tar -c --transform 's,^file,to-secret,' to-secret file | brickctl image import replaced -")?.ok()?;
         must_print(
