@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Where `brickd` of this node listens.
 pub const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
-/// Whether a mount polls unless told: see docs/design/performance.md for the figures.
+/// Whether a mount polls unless told: see docs/internals/transport.md.
 const POLL_DEFAULT: bool = true;
 
 const HELP_TEMPLATE: &str = "\
