@@ -26,6 +26,8 @@ TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.
 NEXTEST_VERSION := 0.9.143
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
+# What 'make lint' checks the Python scripts with; pip installs them into a virtual environment.
+PYTHON_LINTERS := ruff==0.17.8 mypy==2.5.0
 # What 'make fuzz' runs its fuzzers with, and for how long each.
 CARGO_FUZZ_VERSION := 0.13.1
 FUZZERS := wire set_question effect_log brick_format brick_orders cluster_state security
@@ -40,7 +42,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools fuzz-tools root build release try test lint verify fix bench sim fuzz soak install uninstall clean
+.PHONY: help run-deps deps tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -50,7 +52,8 @@ help:
 	@echo "  AREA=posix   only one area: $(notdir $(wildcard tests/tests/*)) unit"
 	@echo "  TEST=text    only the integration tests with this text in their name; unit tests if there is none"
 	@echo "               A test that this machine cannot run is skipped; with CI=true a missing program fails it."
-	@echo "make lint      check formatting and run clippy"
+	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
+	@echo "make reference regenerate docs/reference.md from the programs' help"
 	@echo "make verify    lint, build the API documentation and test"
 	@echo "make fix       apply formatting and clippy's suggestions"
 	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
@@ -147,9 +150,20 @@ try: root run-deps build
 test: root deps tools
 	@tests/run.sh
 
-lint:
+lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
+
+lint-scripts:
+	@test -x $(TOOLS)/python/bin/pip || python3 -m venv $(TOOLS)/python
+	@$(TOOLS)/python/bin/pip install --quiet --disable-pip-version-check $(PYTHON_LINTERS)
+	$(TOOLS)/python/bin/ruff format --no-cache --check benches/scripts
+	$(TOOLS)/python/bin/ruff check --no-cache benches/scripts
+	$(TOOLS)/python/bin/mypy --strict --cache-dir $(TOOLS)/python/cache benches/scripts
+
+reference:
+	$(CARGO) build --workspace $(NOT_TESTED) --bins --test project
+	BRICKFS_WRITE_REFERENCE="$(CURDIR)/docs/reference.md" $(CARGO) test --workspace $(NOT_TESTED) --test project command_reference
 
 verify: lint
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
