@@ -8,7 +8,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{Ran, shell};
-use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
+use brickfs_tests::tree::{Detail, Tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -80,12 +80,22 @@ fn refused(ran: anyhow::Result<Ran>, why: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a directory with files, hard links and renames across sets.
+/// Creates a tree with renames and hard links across sets. No file is empty, because the modification time of a file that
+/// was never written differs between replicas.
 fn fill(root: &Path, name: &str) -> anyhow::Result<()> {
-    let dir = root.join(name);
-    fs::create_dir(&dir).at(&dir)?;
-    make_tree(&dir)?;
-    change_tree(&dir)
+    let (made, moved) = (root.join(name).join("made"), root.join(name).join("moved"));
+    [&made, &moved].into_iter().try_for_each(|dir| fs::create_dir_all(dir).at(dir))?;
+    for number in 1..=24 {
+        let (path, other) = (made.join(format!("file-{number}")), moved.join(format!("other-{number}")));
+        fs::write(&path, format!("{name} {number}\n").repeat(number * 400)).at(&path)?;
+        match number % 4 {
+            0 => fs::rename(&path, &other).at(&path)?,
+            1 => fs::hard_link(&path, &other).at(&path)?,
+            2 => fs::remove_file(&path).at(&path)?,
+            _ => fs::create_dir(&other).at(&other)?,
+        }
+    }
+    fs::rename(&made, root.join(name).join("renamed")).at(&made)
 }
 
 /// Makes a closed brick look as if its host had rebooted while the brick was in use.
