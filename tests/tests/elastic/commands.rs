@@ -268,7 +268,7 @@ fn force_gives_up_a_dead_set_and_lists_the_names_that_are_known_to_be_lost() {
         let mut without_yes = Command::new(program("brickctl")?);
         without_yes.arg("--socket").arg(pool.nodes.socket(1)).args(["volume", "remove-brick", VOLUME]);
         let unconfirmed = run(without_yes.args(pool.bricks(2)).arg("force"))?;
-        ensure!(unconfirmed.code == Some(2) && unconfirmed.stderr.contains("give -y"), "{unconfirmed:?}");
+        ensure!(unconfirmed.code == Some(2) && unconfirmed.stderr.contains("confirm with -y"), "{unconfirmed:?}");
         ensure!(
             unconfirmed.stdout.contains("renamed-") && unconfirmed.stdout.contains("incomplete"),
             "{unconfirmed:?}"

@@ -90,7 +90,9 @@ impl Pool {
     /// The command must fail with one line that contains `words`, and leave the cluster state as it was. Only for a
     /// volume on which no set reports progress.
     pub fn must_refuse(&self, command: &str, args: &[&str], words: &str) -> anyhow::Result<()> {
-        let shape = || -> anyhow::Result<_> { Ok((self.json("info", &[])?, self.json("rebalance", &["status"])?["state"].clone())) };
+        let shape = || -> anyhow::Result<_> {
+            Ok((self.json("info", &[])?, self.json("rebalance", &["status"])?["state"].clone()))
+        };
         let before = shape()?;
         let line = self.volume(command, args)?.refused(1)?;
         ensure!(line.contains(words), "{command} {args:?} does not say {words:?}: {line}");
