@@ -18,9 +18,9 @@ use std::process::Command;
 fn add_brick_leaves_old_files_in_place_and_rebalance_moves_what_plan_says() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 3, 2, 2)?;
-        let mount = pool.mount("m")?;
+        let mount = pool.mount_with("m", &[])?;
         make_files(mount.path(), "old", 300, 5000)?;
-        let (tree, placed) = (Tree::of(mount.path(), Detail::Everything)?, (pool.files_on(0)?, pool.files_on(1)?));
+        let (tree, placed) = (pool.tree()?, (pool.files_on(0)?, pool.files_on(1)?));
         ensure!(pool.json("rebalance", &["status"])?["operation"].is_null());
 
         let added = pool.json("add-brick", &with(&pool.bricks(2), &["--force", "--replica", "2"]))?;
@@ -28,7 +28,7 @@ fn add_brick_leaves_old_files_in_place_and_rebalance_moves_what_plan_says() {
         ensure!(added["state"] == "completed" && added["operation"] == "add-brick", "{added:#}");
         ensure!(pool.volume("info", &[])?.ok()?.contains("3 x 2 = 6"));
         ensure!((pool.files_on(0)?, pool.files_on(1)?) == placed && pool.files_on(2)?.is_empty());
-        tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
+        tree.must_equal(&pool.tree()?)?;
         make_files(mount.path(), "new", 300, 10)?;
         let fresh = pool.files_on(2)?.len();
         ensure!((55..=145).contains(&fresh), "{fresh} of 300 new files are on the new set");
@@ -41,7 +41,7 @@ fn add_brick_leaves_old_files_in_place_and_rebalance_moves_what_plan_says() {
         ensure!(text.contains(&format!("{to_move} files")) && text.contains("DATA AFTER"), "{text}");
         ensure!(pool.json("info", &[])? == info && pool.files_on(2)?.len() == fresh, "plan has changed something");
 
-        let tree = Tree::of(mount.path(), Detail::Everything)?;
+        let tree = pool.tree()?;
         ensure!(pool.json("rebalance", &["start"])?["operation"] == "rebalance");
         let watched = pool.volume("rebalance", &["status", "--watch"])?.ok()?;
         ensure!(
@@ -58,7 +58,7 @@ fn add_brick_leaves_old_files_in_place_and_rebalance_moves_what_plan_says() {
             ensure!(again["sets"][set]["stored"] == plan["sets"][set]["stored_after"], "{plan:#}\n{again:#}");
             Ok(())
         })?;
-        tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
+        tree.must_equal(&pool.tree()?)?;
         pool.check_bricks(600)
     });
 }
@@ -67,7 +67,7 @@ fn add_brick_leaves_old_files_in_place_and_rebalance_moves_what_plan_says() {
 fn a_new_brick_gets_files_in_proportion_to_its_capacity() {
     case(MOUNT, |case| {
         let mut pool = Pool::on_small_disks(case, 1, &[64, 192])?;
-        let mount = pool.mount("m")?;
+        let mount = pool.mount_with("m", &[])?;
         make_files(mount.path(), "old", 600, 10)?;
         pool.volume("add-brick", &with(&pool.bricks(1), &[]))?.ok()?;
         pool.note_added();

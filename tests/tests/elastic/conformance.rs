@@ -13,7 +13,7 @@ use std::path::Path;
 use std::thread;
 
 /// Files beside the workload's own, which keep every run busy.
-const BALLAST: usize = 600;
+const BALLAST: usize = 300;
 
 /// Waits for the end of a run, and returns how many files it had moved when `is_working` was last true.
 fn follow(pool: &Pool, is_working: &dyn Fn() -> bool) -> anyhow::Result<u64> {

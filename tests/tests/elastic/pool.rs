@@ -10,6 +10,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::is_soak;
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
 use brickfs_tests::run::{Ran, shell};
+use brickfs_tests::tree::{Detail, Tree};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -198,6 +199,13 @@ impl Pool {
 
     pub fn mount_with(&self, name: &str, args: &[&str]) -> anyhow::Result<Mount> {
         Mount::start(&self.nodes.socket(1), &format!("{}:/{VOLUME}", name_of(1)), &self.dir.join(name), args)
+    }
+
+    /// The tree as a new mount sees it. With cold caches that is as exact as a strict mount, and much faster.
+    pub fn tree(&self) -> anyhow::Result<Tree> {
+        let mount = self.mount_with("cold", &[])?;
+        let tree = Tree::of(mount.path(), Detail::Everything)?;
+        mount.unmount().map(|()| tree)
     }
 
     /// The paths, other than directories, on the first brick of a set.

@@ -85,9 +85,9 @@ fn a_rebalance_skips_what_does_not_fit_and_says_why() {
 fn a_removal_is_refused_if_the_data_would_not_fit_and_fails_if_the_room_goes_away() {
     case(MOUNT, |case| {
         let mut pool = Pool::on_small_disks(case, 2, &[128, 128])?;
-        let (mount, leaving) = (pool.mount("m")?, pool.bricks(0));
+        let (mount, leaving) = (pool.mount_with("m", &[])?, pool.bricks(0));
         make_files(mount.path(), "files", 1000, 60_000)?;
-        let tree = Tree::of(mount.path(), Detail::Everything)?;
+        let tree = pool.tree()?;
         let filler = pool.fill_disk(1, 15 << 10)?;
         ensure!(pool.remove(0, "plan")?["fits"] == false);
         pool.must_refuse("remove-brick", &with(&leaving, &["start"]), "would not fit")?;
@@ -106,12 +106,12 @@ fn a_removal_is_refused_if_the_data_would_not_fit_and_fails_if_the_room_goes_awa
         ensure!(status["skipped_count"].as_u64() > Some(0), "{status:#}");
         ensure!(pool.volume("remove-brick", &with(&leaving, &["status", "--watch"]))?.code == Some(1));
         pool.must_refuse("remove-brick", &with(&leaving, &["commit"]), "have not been drained")?;
-        tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
+        tree.must_equal(&pool.tree()?)?;
 
         pool.volume("reset", &["reserve"])?.ok()?;
         fs::remove_file(&filler).at(&filler)?;
         pool.drain_and_commit(0)?;
-        tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
+        tree.must_equal(&pool.tree()?)?;
         pool.check_bricks(1000)
     });
 }

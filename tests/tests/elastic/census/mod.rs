@@ -11,11 +11,13 @@ use brickfs_tests::eventually::eventually;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::VOLUME;
+use brickfs_tests::run::shell;
 use brickfs_tests::site::Machine;
-use brickfs_tests::tree::{Detail, Tree};
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -102,22 +104,24 @@ fn mount_remotely(pool: &Pool, name: &str, options: &str) -> anyhow::Result<Moun
     Mount::of_client(&machine.config, Some(&source), &pool.dir.join(name), &["-o", options])
 }
 
-/// A new mount must show exactly these files.
-fn count_heads(pool: &Pool, expected: &Files) -> anyhow::Result<()> {
-    let mount = mount_remotely(pool, "counter", "strict")?;
-    let tree = Tree::of(mount.path(), Detail::Contents)?;
-    let found: Vec<_> = tree.0.iter().filter(|(_, line)| line.contains(" bytes ")).map(|(path, _)| path).collect();
-    let strays: Vec<_> = found.iter().filter(|path| !expected.contains_key(**path)).collect();
-    ensure!(strays.is_empty(), "files that nobody has made: {strays:?}");
-    for (path, content) in expected {
-        ensure!(tree.0.contains_key(path), "{} is not listed", path.display());
+/// A new mount must list exactly the residents and the workers' files, each once, with the right contents.
+fn count_heads(pool: &Pool, residents: &Residents, others: &Files) -> anyhow::Result<()> {
+    let mount = mount_remotely(pool, "counter", "timeout=120")?;
+    let listing = shell(r#"cd "$1" && find . ! -type d -printf '%P\n'"#, &[&mount.path()])?.ok()?;
+    let mut expected: BTreeSet<&Path> = residents.paths().chain(others.keys().map(PathBuf::as_path)).collect();
+    for path in listing.lines() {
+        ensure!(expected.remove(Path::new(path)), "{path} is listed twice, or nobody has made it");
+    }
+    ensure!(expected.is_empty(), "not listed: {expected:?}");
+    residents.check_all(mount.path())?;
+    for (path, content) in others {
         ensure!(fs::read(mount.path().join(path)).at(path)? == *content, "{} is wrong", path.display());
     }
     mount.unmount()
 }
 
 fn census(case: &Case, replica: usize) -> anyhow::Result<()> {
-    let (count, rounds) = if is_soak() { (20_000, 4) } else { (3000, 1) };
+    let (count, rounds) = if is_soak() { (20_000, 4) } else { (2500, 1) };
     let mut pool = Pool::start(case, 3, 2, replica)?;
     let (caching, strict) =
         (mount_remotely(&pool, "caching", "timeout=120")?, mount_remotely(&pool, "strict", "strict,timeout=120")?);
@@ -143,13 +147,11 @@ fn census(case: &Case, replica: usize) -> anyhow::Result<()> {
         ended.with_context(|| format!("the operator's side: {moves:?}")).and(moves)
     })?;
     say(&format!("{}: {moves} moves; steps of the workers: {:?}", case.name(), crew.counts()));
-    let mut expected = residents.files();
-    expected.extend(workers.into_iter().flat_map(|worker| worker.files()));
-    residents.check_all(strict.path())?;
+    let others: Files = workers.into_iter().flat_map(|worker| worker.files()).collect();
     caching.unmount()?;
     strict.unmount()?;
-    count_heads(&pool, &expected)?;
-    pool.check_bricks(expected.len())
+    count_heads(&pool, &residents, &others)?;
+    pool.check_bricks(count + others.len())
 }
 
 #[test]

@@ -101,8 +101,8 @@ impl Residents {
         Ok(Residents(all))
     }
 
-    pub fn files(&self) -> Files {
-        self.0.iter().map(|resident| (resident.path.clone(), resident.content())).collect()
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|resident| resident.path.as_path())
     }
 
     pub fn check_all(&self, root: &Path) -> anyhow::Result<()> {
