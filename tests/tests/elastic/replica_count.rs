@@ -80,8 +80,8 @@ fn refused(ran: anyhow::Result<Ran>, why: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a tree with renames and hard links across sets. No file is empty, because the modification time of a file that
-/// was never written differs between replicas.
+/// Creates a tree with renames and hard links across sets. Nothing is empty, because the modification time of a file or
+/// directory that has never changed differs between replicas.
 fn fill(root: &Path, name: &str) -> anyhow::Result<()> {
     let (made, moved) = (root.join(name).join("made"), root.join(name).join("moved"));
     [&made, &moved].into_iter().try_for_each(|dir| fs::create_dir_all(dir).at(dir))?;
@@ -92,7 +92,7 @@ fn fill(root: &Path, name: &str) -> anyhow::Result<()> {
             0 => fs::rename(&path, &other).at(&path)?,
             1 => fs::hard_link(&path, &other).at(&path)?,
             2 => fs::remove_file(&path).at(&path)?,
-            _ => fs::create_dir(&other).at(&other)?,
+            _ => fs::create_dir(&other).and_then(|()| fs::write(other.join("inner"), name)).at(&other)?,
         }
     }
     fs::rename(&made, root.join(name).join("renamed")).at(&made)
