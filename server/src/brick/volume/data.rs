@@ -334,12 +334,17 @@ impl Volume<PosixStore> {
 
     /// The same of one that ran before: whoever ran it may not have come to flushing it.
     pub(super) fn write_through_again(self: &Arc<Self>, request: u64, object: ObjectRef, outcome: Outcome) -> Reply {
-        let plan = match self.lock().plan_flush(object) {
-            Ok(plan) => plan,
-            Err(error) => return Reply::Now(FopReply::failed(request, error)),
+        let plan = {
+            let mut state = self.lock();
+            match state.plan_flush(object) {
+                Ok(plan) => Some(plan),
+                // The file has moved, which flushed it. A redirect would run the write a second time.
+                Err(Errno::ESTALE) if state.map.has_moves() => None,
+                Err(error) => return Reply::Now(FopReply::failed(request, error)),
+            }
         };
         let me = self.clone();
-        Reply::Later(Box::new(move || match me.flush(plan, object, true) {
+        Reply::Later(Box::new(move || match plan.map_or(Ok(()), |plan| me.flush(plan, object, true)) {
             Ok(()) => futures::executor::block_on(me.reply_again(request, &outcome)),
             Err(error) => FopReply::failed(request, error),
         }))

@@ -12,6 +12,8 @@ use futures::{StreamExt as _, stream};
 
 /// Pieces of one file that are on their way at once.
 const PIECES_AT_ONCE: usize = 8;
+/// How often a piece is sent before the copy is given up.
+const ATTEMPTS_MAX: usize = 8;
 /// The destination is flushed after this many bytes, so that the last flush, for which programs wait, is short.
 const FLUSH_BYTES: u64 = 128 << 20;
 /// Rounds after which a file that keeps changing is sealed anyway, if little enough is left.
@@ -86,6 +88,18 @@ impl DataCopy {
         Call::Edit { tx: self.tx, gfid: self.gfid, round: self.round, edit }
     }
 
+    /// Sends one piece. A destination whose replication window is full refuses it, and has room again after a flush.
+    /// Repeating a piece within its round changes nothing.
+    async fn deliver<S: BrickStore>(&self, site: Site<'_, S>, edit: Edit) -> Result<(), Errno> {
+        for _ in 1..ATTEMPTS_MAX {
+            match ask(site.volume, self.to, self.call(edit.clone())).await {
+                Err(Errno::EHOSTDOWN) => super::flush(site.volume, self.to).await?,
+                other => return other.map(drop),
+            };
+        }
+        ask(site.volume, self.to, self.call(edit)).await.map(drop)
+    }
+
     /// Sends ranges that do not overlap, as one round.
     async fn send<S: BrickStore>(
         &mut self,
@@ -109,7 +123,7 @@ impl DataCopy {
             let bytes = piece.data_bytes();
             if replaces || bytes > 0 {
                 let edit = if replaces { Edit::Replace(piece) } else { Edit::Fill(piece) };
-                ask(site.volume, this.to, this.call(edit)).await?;
+                this.deliver(site, edit).await?;
             }
             Ok::<u64, Errno>(bytes)
         });

@@ -30,8 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Most bytes of an object's names, or of its extended attributes. One log record has to hold them.
 const RECORD_BYTES_MAX: usize = 400 << 10;
-/// What a name takes in a record besides its own bytes. It stands there twice.
-const NAME_OVERHEAD_BYTES: usize = 96;
+/// What a name takes in a record besides its own bytes. It stands there up to three times.
+const NAME_OVERHEAD_BYTES: usize = 192;
 /// With more than this copied, the destinations are flushed before the files are sealed.
 const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 
@@ -168,7 +168,7 @@ fn check_names<S: BrickStore>(engine: &mut SetEngine<S>, what: &Candidate) -> Re
 impl<'a> Handover<'a> {
     /// Starts to note changes of the object.
     fn begin<S: BrickStore>(site: Site<'_, S>, what: &'a Candidate) -> Result<Handover<'a>, Refused> {
-        let name_bytes = |place: &Place| 2 * place.name.len() + NAME_OVERHEAD_BYTES;
+        let name_bytes = |place: &Place| 3 * place.name.len() + NAME_OVERHEAD_BYTES;
         if what.places.iter().map(name_bytes).sum::<usize>() > RECORD_BYTES_MAX {
             return Err(Refused::TooLarge);
         }

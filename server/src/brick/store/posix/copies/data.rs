@@ -112,6 +112,9 @@ pub fn read_extents(
             break;
         }
         let hole = next(disk, file, SeekFrom::Hole(at), limit)?;
+        if hole <= at {
+            continue; // A hole was punched here between the two seeks. There may be data after it.
+        }
         let bytes = read_exactly(file, at, (hole - at).min(left) as usize)?;
         if bytes.is_empty() {
             return Ok((limit, extents));
