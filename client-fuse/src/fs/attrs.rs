@@ -104,7 +104,8 @@ impl Fs {
     /// write-behind queue: an error is reported by the close, as a write's is. What is told holds for no time, for only
     /// the brick knows the ctime.
     fn set_made(self: &Arc<Self>, caller: Caller, ino: u64, set: SetAttr) -> Option<Told> {
-        if set.size.is_some() {
+        // The queue relies on the order of the stream, which does not hold for a moving file.
+        if set.size.is_some() || self.backend.sources().is_moving {
             return None;
         }
         let (object, handle, attr) = lock(&self.tables).set_made(ino, (caller.uid, caller.pid), &set)?;

@@ -6,6 +6,7 @@
 //! given back elsewhere: the kernel drops what may be old of the file before it is told, and names and attributes of other
 //! files of the directory hold no longer from the first lock on (see `tables`); their pages stay.
 
+use super::unlocks::LockRequest;
 use super::{Fs, Reply, lock};
 use crate::tables::ToldFile;
 use crate::tables::vouched::Due;
@@ -13,7 +14,7 @@ use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef};
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -77,6 +78,9 @@ impl Fs {
     /// Sets or takes away a lock.
     pub fn set_lock(self: &Arc<Self>, caller: Caller, locking: Locking, done: Reply<()>) {
         let Locking { ino, handle, owner, range, kind, pid, waits } = locking;
+        let Some(LockRequest { done, .. }) = lock(&self.unlocks).admit(LockRequest { caller, locking, done }) else {
+            return;
+        };
         let object = match self.usable_file(handle) {
             Ok(file) => file.object,
             Err(Errno::EIO) if kind.is_none() => return done(Ok(())), // there is nothing left to give back
@@ -186,7 +190,11 @@ impl Fs {
     pub(super) fn end_locks_through(self: &Arc<Self>, ino: u64, handle: u64, object: ObjectRef) {
         let owners = lock(&self.lock_owners).take(ino, |(_, last)| *last == handle);
         for owner in owners {
-            self.submit(Caller::default(), all_of(object, owner), |_, _, _| ());
+            lock(&self.unlocks).begin((ino, owner));
+            self.submit(Caller::default(), all_of(object, owner), move |fs, _, _| {
+                let waiting = lock(&fs.unlocks).end((ino, owner));
+                waiting.into_iter().for_each(|request| fs.set_lock(request.caller, request.locking, request.done));
+            });
         }
     }
 
@@ -223,7 +231,9 @@ impl Fs {
     /// The locks of these files are others' by now: no descriptor that is open on them is of use any more.
     pub fn lose_locks(&self, objects: &[ObjectRef]) {
         self.has_cut_off.store(true, Ordering::Release);
-        for file in lock(&self.files).all_mut().filter(|file| objects.contains(&file.object)) {
+        // An open file keeps the home that it had when it was opened.
+        let is_lost = |gfid: Gfid| objects.iter().any(|object| object.gfid == gfid);
+        for file in lock(&self.files).all_mut().filter(|file| is_lost(file.object.gfid)) {
             file.is_cut_off = true;
         }
         for object in objects {

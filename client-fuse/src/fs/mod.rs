@@ -25,6 +25,7 @@ mod ranges;
 mod removing;
 #[cfg(test)]
 mod tests;
+mod unlocks;
 
 use crate::tables::handles::{Handles, OpenFile};
 use crate::tables::holds::{Holds, Releases};
@@ -114,6 +115,7 @@ pub struct Fs {
     unsynced: Mutex<Unsynced>,
     unsynced_dirs: Mutex<UnsyncedDirs>,
     lock_owners: Mutex<LockOwners>,
+    unlocks: Mutex<unlocks::Unlocks>,
     vouched: Mutex<Vouched>,
     appends: Mutex<Appends>,
     /// Some descriptors have lost the locks of their files.
@@ -149,6 +151,7 @@ impl Fs {
             unsynced: Mutex::default(),
             unsynced_dirs: Mutex::default(),
             lock_owners: Mutex::default(),
+            unlocks: Mutex::default(),
             vouched: Mutex::default(),
             appends: Mutex::default(),
             has_cut_off: AtomicBool::new(false),
@@ -263,7 +266,8 @@ impl Fs {
         let actions = lock(&self.writes).send_queued(ino);
         self.perform(actions);
         let are_sent = lock(&self.writes).is_sent(ino);
-        if are_sent { then(self, Ok(())) } else { self.after_writes(ino, Range::ALL, pid, then) }
+        // A write to a moving file may be refused and sent again, behind what follows it.
+        if are_sent && !self.backend.sources().is_moving { then(self, Ok(())) } else { self.after_writes(ino, Range::ALL, pid, then) }
     }
 
     fn is_busy(&self, ino: u64) -> bool {

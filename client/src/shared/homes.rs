@@ -4,8 +4,9 @@
 //! locks then go to the session of the new home, as they do after a failover (`moves`). Calls that change the object stay
 //! where they were sent: the old home either has their result or sends them on, so none of them runs twice.
 
+use brickfs_common::errno::Errno;
 use super::moves::greet_anew;
-use super::{Shared, State};
+use super::{Shared, State, answer_all};
 use crate::opens::OpenEffect;
 use crate::pending::PendingCall;
 use crate::told::Told;
@@ -21,7 +22,7 @@ const HOMES_MAX: usize = 1 << 18;
 /// Otherwise the new home has stopped waiting for this client, and may have granted them to others.
 pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_awaited: bool) {
     let mut states: Vec<MutexGuard<'_, State>> = all.iter().map(|shared| shared.lock()).collect();
-    let mut concerned = BTreeSet::new();
+    let (mut concerned, mut given_up) = (BTreeSet::new(), Vec::new());
     for object in objects.iter().filter(|object| told.place(object.home).epoch != 0) {
         if told.set_home(*object) > HOMES_MAX {
             told.keep_homes(|gfid| *gfid == object.gfid || states.iter().any(|state| state.opens.is_open(gfid)));
@@ -30,7 +31,7 @@ pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_a
         for from in 0..states.len() {
             let is_in_place = from == to && states[from].opens.home_of(&object.gfid) == Some(object.home);
             if !is_in_place && states[from].opens.is_open(&object.gfid) {
-                carry_over(&mut states, (from, to), *object, is_awaited || from == to);
+                given_up.extend(carry_over(&mut states, (from, to), *object, is_awaited || from == to));
                 concerned.extend([from, to]);
             }
         }
@@ -44,13 +45,21 @@ pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_a
         concerned.extend((0..states.len()).filter(|place| states[*place].pending.may_open()));
     }
     greet_anew(all, states, concerned);
+    answer_all(given_up, Errno::EIO);
 }
 
-fn carry_over(states: &mut [MutexGuard<'_, State>], (from, to): (usize, usize), object: ObjectRef, keeps_locks: bool) {
+/// Returns the calls that must not reach the new home, because they were made under locks that are lost.
+fn carry_over(
+    states: &mut [MutexGuard<'_, State>],
+    (from, to): (usize, usize),
+    object: ObjectRef,
+    keeps_locks: bool,
+) -> Vec<PendingCall> {
     let source = &mut *states[from];
     let calls = source.pending.take_unchanging_on(&object.gfid);
     calls.iter().filter_map(|pending| pending.lock.as_ref()).for_each(|call| source.locks.leaves(call));
     let (count, locks) = (source.opens.take(&object.gfid), source.locks.take_file(&object.gfid));
+    let given_up = if locks.is_some() && !keeps_locks { source.pending.take_io_on(&[object]) } else { Vec::new() };
     let target = &mut *states[to];
     target.opens.add(object, count);
     match locks {
@@ -63,6 +72,7 @@ fn carry_over(states: &mut [MutexGuard<'_, State>], (from, to): (usize, usize), 
         pending.call.set = object.home.0.into();
         target.add_call(pending);
     }
+    given_up
 }
 
 impl Shared {
