@@ -7,6 +7,7 @@
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io;
+use std::sync::{Mutex, PoisonError};
 
 /// Signals that do nothing unless caught: SIGCHLD, SIGCONT, SIGURG, SIGWINCH.
 const IGNORED_BY_DEFAULT: u64 = bit(17) | bit(18) | bit(23) | bit(28);
@@ -18,6 +19,30 @@ const EXITING: u64 = 0x4;
 
 const fn bit(signal: u32) -> u64 {
     1 << (signal - 1)
+}
+
+/// The threads that are in a `Killable` call.
+static KILLABLE: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// While this exists, only a signal that ends the thread interrupts its waiting. Programs do not expect EINTR from fsync:
+/// PostgreSQL treats it as lost data.
+pub struct Killable(u32);
+
+impl Killable {
+    /// Marks the thread's current call.
+    pub fn new(tid: u32) -> Killable {
+        KILLABLE.lock().unwrap_or_else(PoisonError::into_inner).push(tid);
+        Killable(tid)
+    }
+}
+
+impl Drop for Killable {
+    fn drop(&mut self) {
+        let mut threads = KILLABLE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(index) = threads.iter().position(|tid| *tid == self.0) {
+            threads.swap_remove(index);
+        }
+    }
 }
 
 /// Whether the thread should stop waiting: it has a signal that it would act on, or it is being ended by
@@ -36,7 +61,9 @@ pub fn is_interrupted(tid: u32) -> bool {
         file.map_err(io::Error::from).and_then(|file| io::read_to_string(File::from(file))).unwrap_or_default()
     };
     let status = read("status");
-    has_deliverable_signal(&status) || (!has_memory(&status) && is_dying_of_signal(&read("stat")))
+    let is_killable = KILLABLE.lock().unwrap_or_else(PoisonError::into_inner).contains(&tid);
+    let has_signal = if is_killable { has_fatal_signal(&status) } else { has_deliverable_signal(&status) };
+    has_signal || (!has_memory(&status) && is_dying_of_signal(&read("stat")))
 }
 
 /// Reads `/proc/TID/status`.
@@ -46,6 +73,17 @@ fn has_memory(status: &str) -> bool {
 
 /// Reads `/proc/TID/status`.
 fn has_deliverable_signal(status: &str) -> bool {
+    deliverable_signals(status).0 != 0
+}
+
+/// Reads `/proc/TID/status`: a signal is pending that has no handler and ends the process.
+fn has_fatal_signal(status: &str) -> bool {
+    let (deliverable, caught) = deliverable_signals(status);
+    deliverable & !caught != 0
+}
+
+/// The pending signals that the thread would act on, and the signals that it has handlers for.
+fn deliverable_signals(status: &str) -> (u64, u64) {
     let [mut pending, mut blocked, mut ignored, mut caught] = [0u64; 4];
     for line in status.lines() {
         let Some((key, value)) = line.split_once(':') else { continue };
@@ -59,7 +97,7 @@ fn has_deliverable_signal(status: &str) -> bool {
         }
     }
     let acted_on = caught | !(IGNORED_BY_DEFAULT | STOPPING_BY_DEFAULT);
-    pending & !blocked & !ignored & acted_on != 0
+    (pending & !blocked & !ignored & acted_on, caught)
 }
 
 /// Reads `/proc/TID/stat`: the thread has taken its deadly signal and is on its way out. A program that
@@ -94,6 +132,14 @@ mod tests {
         assert!(!has_deliverable_signal(&status(chld | tstp, 0, 0, 0, 0)), "nothing happens, or a stop");
         assert!(has_deliverable_signal(&status(chld, 0, 0, 0, chld)), "caught");
         assert!(!has_deliverable_signal(""), "the thread is gone");
+    }
+
+    #[test]
+    fn a_signal_with_a_handler_is_not_fatal() {
+        let (int, kill, usr1) = (bit(2), bit(9), bit(10));
+        assert!(!has_fatal_signal(&status(usr1, 0, 0, 0, usr1)));
+        assert!(has_fatal_signal(&status(usr1 | kill, 0, 0, 0, usr1)));
+        assert!(has_fatal_signal(&status(0, int, 0, 0, usr1)));
     }
 
     #[test]

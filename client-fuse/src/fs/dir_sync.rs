@@ -49,6 +49,7 @@ impl Fs {
 
     /// Makes the names of a directory durable. The kernel lets nobody change them here meanwhile.
     pub fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool, done: Reply<()>) {
+        let done = super::files::killable(caller, done);
         let object = match self.object(ino) {
             Ok(object) => object,
             Err(errno) => return done(Err(errno)),

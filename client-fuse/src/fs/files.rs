@@ -1,5 +1,6 @@
 //! Opening, closing and flushing files.
 
+use brickfs_client::signals::Killable;
 use super::{Fs, Opened, Reply, Told, lock};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
@@ -255,6 +256,7 @@ impl Fs {
     /// a second time meanwhile, it is asked for again when all writes are done.
     pub fn fsync(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), data_only: bool, done: Reply<()>) {
         let Some(file) = lock(&self.files).get(handle) else { return done(Err(Errno::EBADF)) };
+        let done = killable(caller, done);
         let newest = lock(&self.writes).newest();
         let (fop, asked_again) = (Fop::Fsync { object: file.object, data_only }, self.backend.asked_again());
         self.behind_writes(ino, caller.pid, move |fs, waited| {
@@ -279,4 +281,13 @@ impl Fs {
             });
         });
     }
+}
+
+/// Until `done` runs, only a fatal signal interrupts the caller.
+pub(super) fn killable(caller: Caller, done: Reply<()>) -> Reply<()> {
+    let mark = Killable::new(caller.pid);
+    Box::new(move |result| {
+        drop(mark);
+        done(result);
+    })
 }
