@@ -41,7 +41,8 @@ impl Errno {
         const EBADMSG: i32 = 74;
         const ESHUTDOWN: i32 = 108;
         const EUCLEAN: i32 = 117;
-        matches!(self, Errno::EIO | Errno::EROFS | Errno::ENXIO | Errno::ENODEV)
+        // ext4 returns ENOMEM when it cannot get the buffer of a block, as on a device that has shrunk.
+        matches!(self, Errno::EIO | Errno::EROFS | Errno::ENXIO | Errno::ENODEV | Errno::ENOMEM)
             || matches!(self.0, EBADMSG | ESHUTDOWN | EUCLEAN)
     }
 }
