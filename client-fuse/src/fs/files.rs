@@ -1,10 +1,10 @@
 //! Opening, closing and flushing files.
 
-use brickfs_client::signals::Killable;
 use super::{Fs, Opened, Reply, Told, lock};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
+use brickfs_client::signals::Killable;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::attr::SetAttr;

@@ -33,6 +33,7 @@ use crate::tables::unsynced::Unsynced;
 use crate::tables::vouched::Vouched;
 use crate::tables::{Asked, Tables};
 use appends::Appends;
+pub use attrs::UNKNOWN_ID;
 use backend::Backend;
 use brickfs_client::volume::{Caller, Done};
 use brickfs_client::write_behind::{Range, Waiter, WriteQueues};
@@ -43,7 +44,6 @@ use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;
 use contents::Contents;
-pub use attrs::UNKNOWN_ID;
 pub use data::Writing;
 use dir_sync::UnsyncedDirs;
 pub use files::Creating;
@@ -267,7 +267,11 @@ impl Fs {
         self.perform(actions);
         let are_sent = lock(&self.writes).is_sent(ino);
         // A write to a moving file may be refused and sent again, behind what follows it.
-        if are_sent && !self.backend.sources().is_moving { then(self, Ok(())) } else { self.after_writes(ino, Range::ALL, pid, then) }
+        if are_sent && !self.backend.sources().is_moving {
+            then(self, Ok(()))
+        } else {
+            self.after_writes(ino, Range::ALL, pid, then)
+        }
     }
 
     fn is_busy(&self, ino: u64) -> bool {

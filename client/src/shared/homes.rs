@@ -4,12 +4,12 @@
 //! locks then go to the session of the new home, as they do after a failover (`moves`). Calls that change the object stay
 //! where they were sent: the old home either has their result or sends them on, so none of them runs twice.
 
-use brickfs_common::errno::Errno;
 use super::moves::greet_anew;
 use super::{Shared, State, answer_all};
 use crate::opens::OpenEffect;
 use crate::pending::PendingCall;
 use crate::told::Told;
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::BTreeSet;
