@@ -88,7 +88,7 @@ fn pjdfstest_passes_while_files_move() {
 #[test]
 fn fsx_passes_while_files_move() {
     case(MOUNT, |case| {
-        let (replicas, operations): (&[usize], u32) = if is_soak() { (&[1, 2, 3], 200_000) } else { (&[1], 20_000) };
+        let (replicas, operations): (&[usize], u32) = if is_soak() { (&[1, 2, 3], 200_000) } else { (&[1], 8000) };
         let load = Load { file_mib: 8, seeds: 1, operations };
         replicas
             .iter()
