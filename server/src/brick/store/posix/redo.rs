@@ -14,6 +14,9 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::fd::AsFd;
 
+/// The smallest page size.
+const PAGE_BYTES: u64 = 4096;
+
 impl PosixStore {
     pub(super) fn redo_effect(&mut self, effect: &Effect) -> Result<bool, Errno> {
         // What looks damaged on the way is what was cut: it is whole then, or lost with the effect.
@@ -177,7 +180,12 @@ impl PosixStore {
         }
         let file = self.file(&Gfid(*gfid))?;
         let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
-        if size >= offset + u64::from(*length) {
+        let end = offset + u64::from(*length);
+        if size > end && !self.lost_power {
+            // A backup has applied a later write beyond the append first, so the size proves nothing.
+            return has_tail(&*file, *offset, end);
+        }
+        if size >= end {
             return Ok(true);
         }
         if size > *offset {
@@ -185,6 +193,15 @@ impl PosixStore {
         }
         Ok(false)
     }
+}
+
+/// Whether the last page of a range holds any data. An interrupted write ends at a page boundary. A complete write that ends
+/// in zeros counts as interrupted, and the primary sends it again.
+fn has_tail(file: impl AsFd, start: u64, end: u64) -> Result<bool, Errno> {
+    let from = start.max(end.saturating_sub(1) / PAGE_BYTES * PAGE_BYTES);
+    let mut tail = vec![0u8; (end - from) as usize];
+    let read = rustix::io::pread(file, &mut tail[..], from).map_err(errno)?;
+    Ok(start == end || tail[..read].iter().any(|byte| *byte != 0))
 }
 
 fn modified(dir: impl AsFd) -> Result<Timestamp, Errno> {

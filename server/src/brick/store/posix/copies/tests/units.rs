@@ -183,6 +183,18 @@ fn a_brick_tells_which_appends_and_attributes_outlived_a_loss_of_power() {
 }
 
 #[test]
+fn an_append_without_its_data_is_not_done_although_a_later_write_has_extended_the_file() {
+    let mut brick = brick();
+    let append = effect(2, vec![Step::Write { gfid: F.0, offset: 0, length: 5_000, append: true }]);
+    apply(&mut brick, 3, vec![Step::Write { gfid: F.0, offset: 9_000, length: 10, append: false }]);
+    for (written, is_done) in [(0, false), (4_096, false), (5_000, true)] {
+        file(&mut brick).write_all_at(&vec![1; written], 0).unwrap();
+        assert_eq!(brick.store.redo(&append), Ok(is_done), "{written} bytes");
+        assert_eq!(file(&mut brick).metadata().unwrap().len(), 9_010, "the later write stays");
+    }
+}
+
+#[test]
 fn the_number_of_a_loss_of_power_goes_with_the_state_that_counts() {
     let (mut a, mut b, mut whole) = (brick(), brick(), brick());
     let at = |seq| Position { epoch: 1, seq };
