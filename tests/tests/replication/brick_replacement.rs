@@ -12,12 +12,14 @@ use brickfs_tests::run::{run, shell};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use rand::Rng as _;
+use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse];
@@ -138,6 +140,38 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
         fs::write(other.path().join("goes-on"), "yes").at(other.path())?;
         other.unmount()?;
         mount.unmount()
+    });
+}
+
+#[test]
+fn a_mount_keeps_its_lock_when_a_new_brick_leads_before_the_mount_has_reached_its_node() {
+    case(NEEDS, |case| {
+        let site = Site::start(case)?;
+        let (holder, other) = (site.mount(2, "holder")?, site.mount(2, "other")?);
+        fs::write(other.path().join("file"), "data\n").at(other.path())?;
+        // The holder changes nothing, so no log names it. A child has the file open, because this process could start no
+        // program while it had a file on a stopped mount.
+        let script = r#"exec 3<"$0" && flock -s 3 && echo locked && read go && cat <&3 && read end"#;
+        let mut child = Command::new("sh");
+        child.args(["-c", script]).arg(holder.path().join("file")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = child.spawn()?;
+        let mut lines = BufReader::new(child.stdout.take().context("no output")?).lines();
+        ensure!(lines.next().transpose()?.as_deref() == Some("locked"), "the file was not locked");
+        holder.process()?.signal(Signal::STOP)?;
+        let (old, new) = (site.named(1, 1), site.named(3, 3));
+        let replaced = site.nodes.brickctl(2, &["volume", "replace-brick", VOLUME, &old, &new, "--force"]);
+        let written = fs::write(other.path().join("new-primary"), "serves");
+        holder.process()?.signal(Signal::CONT)?;
+        replaced?.ok()?;
+        written.at(other.path())?;
+        ensure!(site.status(2)?["sets"][0]["primary"] == new.as_str(), "the new brick does not lead");
+        child.stdin.as_mut().context("no input")?.write_all(b"go\n")?;
+        let read = lines.next().transpose()?;
+        let rival = shell(r#"flock -n -x -E 9 "$1" true"#, &[&other.path().join("file")])?;
+        child.wait()?;
+        ensure!(read.as_deref() == Some("data") && rival.code == Some(9), "the lock is gone: {read:?}, {rival:?}");
+        other.unmount()?;
+        holder.unmount()
     });
 }
 

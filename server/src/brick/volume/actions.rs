@@ -10,7 +10,7 @@ use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
 use brickfs_common::replicate::key::{Key, TO_END};
 use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
@@ -26,9 +26,11 @@ const NAMED_AT_ONCE: usize = 8_192;
 /// Most bytes of data that are healed at once.
 const HEAL_BYTES_MAX: usize = 1 << 20;
 
-/// Results on their way to a member that may lack them: records without steps.
-fn encode_results(results: &[Effect]) -> Result<Bytes, Errno> {
-    postcard::to_allocvec(results).map(Bytes::from).map_err(|_| Errno::EPROTO)
+/// Results on their way to a member that may lack them: records without steps. The clients that hold a lease follow; older
+/// releases neither send nor read them.
+fn encode_results(results: &[Effect], leased: &[ClientId]) -> Result<Bytes, Errno> {
+    let leased: Vec<[u8; 16]> = leased.iter().map(|client| client.0).collect();
+    postcard::to_allocvec(&(results, leased)).map(Bytes::from).map_err(|_| Errno::EPROTO)
 }
 
 /// What the heal of a key changes, and what the primary is answered (`HealPlan::done`).
@@ -58,7 +60,9 @@ impl State<PosixStore> {
 
     /// Keeps results that another member has, in the log as in memory; what is known here stays as it is.
     fn keep_results(&mut self, set: SetId, content: &Bytes) -> Result<(), Errno> {
-        let results: Vec<Effect> = postcard::from_bytes(content).map_err(|_| Errno::EPROTO)?;
+        let (results, rest): (Vec<Effect>, _) = postcard::take_from_bytes(content).map_err(|_| Errno::EPROTO)?;
+        let leased: Vec<[u8; 16]> = postcard::from_bytes(rest).unwrap_or_default();
+        leased.into_iter().for_each(|client| self.clients.note_leased_elsewhere(ClientId(client)));
         for result in results {
             let is_known = self.clients.has_result(&result);
             self.make_log_room(set);
@@ -218,7 +222,7 @@ impl State<PosixStore> {
             Action::CopyResults { to, stream, except, below } => {
                 let mut results = self.clients.kept_results(set);
                 results.retain(|result| result.position < below && !except.contains(&result.position));
-                let content = encode_results(&results)?;
+                let content = encode_results(&results, &self.clients.with_lease())?;
                 let Some(engine) = self.replicated(set) else { return Ok(()) };
                 engine.tell(to, Message::ToMember(stream, ToMember::Results { content }));
             }

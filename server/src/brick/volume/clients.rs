@@ -197,6 +197,14 @@ impl Clients {
         behind.filter(|(_, client)| client.session > 0 || !client.is_hearsay).map(|(id, _)| *id).collect()
     }
 
+    /// The client holds a lease at a set's primary. If this node takes over soon, it waits for the client to reclaim its locks.
+    pub fn note_leased_elsewhere(&mut self, id: ClientId) {
+        let client = self.client(id);
+        if client.session == 0 {
+            (client.is_hearsay, client.last_seen) = (false, Some(Instant::now()));
+        }
+    }
+
     /// A client, known from now on.
     pub fn client(&mut self, id: ClientId) -> &mut Client {
         self.by_id.entry(id).or_default()
