@@ -68,9 +68,9 @@ fn bad_shapes_are_refused() {
     assert!(matches!(refusal_of(&state, create("a/b", 20, &["/c"])), Refusal::BadVolumeName(_)));
     assert!(matches!(refusal_of(&state, create("demo", 20, &["/c"])), Refusal::VolumeExists(_)));
     assert_eq!(refusal_of(&state, create("x", 20, &[])), Refusal::BadBrickCount(0));
-    let many: Vec<String> = (0..65).map(|i| format!("/m/{i}")).collect();
+    let many: Vec<String> = (0..257).map(|i| format!("/m/{i}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(refusal_of(&state, create("x", 20, &many)), Refusal::BadBrickCount(65));
+    assert_eq!(refusal_of(&state, create("x", 20, &many)), Refusal::BadBrickCount(257));
     let shaped = |replica, stripe| CreateVolume { replica, stripe, ..create("x", 20, &["/c", "/d"]) };
     assert_eq!(refusal_of(&state, shaped(0, 1)), Refusal::ZeroCount("replica"));
     assert_eq!(refusal_of(&state, shaped(1, 0)), Refusal::ZeroCount("stripe"));

@@ -74,7 +74,8 @@ fn a_new_set_gets_slots_only_after_every_set_has_frozen() {
     assert!(cluster.slots(2) > 5000 && cluster.map().previous_layout().is_some());
     assert_eq!(cluster.run(add(4)), Err(ResizeRefusal::LayoutChanging("v".into()).into()));
     cluster.acknowledge(1);
-    cluster.run(add(4)).unwrap();
+    assert_eq!(cluster.run(add(4)), Err(ResizeRefusal::GrownMeanwhile("v".into()).into()));
+    cluster.run(ResizeAction::AddSets { bricks: vec![brick(4)], weights: vec![100; 3] }).unwrap();
 }
 
 #[test]

@@ -163,10 +163,11 @@ impl Load {
                 (Fop::Lookup { parent: *parent, name: name(text) }, None, Expect::Object(object.gfid)),
                 (make(*parent, text, FILE), None, Expect::Error(Errno::EEXIST)),
             ],
-            // As the mount lists while entries move: every set twice.
+            // As the mount lists while entries move: every set that has joined, twice.
             (2, _) => {
                 let names = self.fixed.iter().filter(|it| it.parent == dir).map(|it| it.text.clone().into_bytes());
-                let sets: Vec<SetId> = cluster.set_ids().chain(cluster.set_ids()).collect();
+                let joined = || cluster.set_ids().filter(|set| usize::from(set.0) < cluster.map.joined_count());
+                let sets: Vec<SetId> = joined().chain(joined()).collect();
                 let page = |set| {
                     (Fop::ReadDir { directory: dir, after: 0, limit: 99, plus: false }, Some(set), Expect::Page(None))
                 };
