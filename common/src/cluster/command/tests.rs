@@ -12,7 +12,7 @@ fn one_node() -> ClusterState {
 
 fn create(name: &str, first_id: u8, paths: &[&str]) -> CreateVolume {
     let brick = |(i, path): (usize, &&str)| NewBrick {
-        brick: BrickId([first_id + i as u8; 16]),
+        brick: BrickId([first_id.wrapping_add(i as u8); 16]),
         node: NODE,
         path: (*path).to_owned(),
         weight: 100,
