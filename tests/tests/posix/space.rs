@@ -180,7 +180,9 @@ fn a_child_process_does_not_take_the_error_of_a_write_away() {
         let tellers: [fn(File) -> std::io::Result<()>; 2] = [|file| file.sync_all(), close];
         for (path, tell) in full.on_full.iter().zip(tellers) {
             let file = File::options().write(true).open(path).at(path)?;
-            file.write_all_at(&[1; 64 << 10], 200 * MIB).at(path)?;
+            // The kernel splits a write at a page of the buffer that is not resident, as those of a constant may be.
+            // The second part would then get the error of the first.
+            file.write_all_at(&vec![1; 64 << 10], 200 * MIB).at(path)?;
             shell("true", &[])?.ok()?;
             let told = tell(file).map_err(|error| error.raw_os_error());
             ensure!(told == Err(Some(libc::ENOSPC)), "{told:?}");
