@@ -50,6 +50,14 @@ class Lab:
     rtt_us: int
     work: Path
     programs: Path
+    # How many servers, counted from the last, get no brick.
+    spare: int = 0
+    # The administration command of GlusterFS or BrickFS, once the system has started.
+    admin: str = ""
+
+    @property
+    def bricks(self) -> range:
+        return self.servers[: len(self.servers) - self.spare]
 
     @property
     def client(self) -> int:
@@ -112,11 +120,11 @@ def gluster(lab: Lab) -> str:
     pids = [lab.daemon(f"{on(s)} unshare -m sh -c '{private} && exec glusterd -N'") for s in lab.servers]
     # Until then the process may still be in this host's namespaces, where the CLI would find this host's glusterd.
     eventually(f"grep -qx glusterd /proc/{pids[0]}/comm")
-    cli = f"nsenter -t {pids[0]} -m -n gluster --mode=script"
+    cli = lab.admin = f"nsenter -t {pids[0]} -m -n gluster --mode=script"
     for s in lab.servers[1:]:
         eventually(f"{cli} peer probe {ip(s)}")
     replica = f"replica {lab.replica}" if lab.replica > 1 else ""  # GlusterFS 10 has no stripes, so it distributes.
-    bricks = " ".join(f"{ip(s)}:{lab.work}/b{s}" for s in lab.servers)
+    bricks = " ".join(f"{ip(s)}:{lab.work}/b{s}" for s in lab.bricks)
     eventually(f"{cli} volume create bench {replica} {bricks} force")
     sh(f"{cli} volume start bench")
     time.sleep(3)
@@ -186,7 +194,8 @@ def brickfs(lab: Lab) -> str:
     for s in lab.servers[1:]:
         token = json.loads(sh(f"{ctl(1)} peer token -o json").stdout)["token"]
         sh(f"{ctl(s)} peer join {ip(1)} --token {token}")
-    bricks = " ".join(f"s{s}:{work}/b{s}" for s in lab.servers)
+    lab.admin = ctl(1)
+    bricks = " ".join(f"s{s}:{work}/b{s}" for s in lab.bricks)
     eventually(f"{ctl(1)} volume create bench --replica {lab.replica} --stripe {lab.stripe} --force {bricks}")
     sh(f"{ctl(1)} volume start bench && {ctl(1)} client add bench --volume bench --out {work}/bundle")
     eventually(f"{ctl(1)} volume status bench --check")
