@@ -43,7 +43,7 @@ impl OpenEffect {
 pub struct Opens {
     counts: HashMap<Gfid, (ObjectRef, u32)>,
     abandoned: HashMap<u64, OpenEffect>,
-    /// Files whose new home waits for the next greeting, whether they are still open or not.
+    /// Files whose new home waits for the next session handshake, whether they are still open or not.
     arrived: HashMap<Gfid, ObjectRef>,
 }
 
@@ -119,7 +119,7 @@ impl Opens {
         self.counts.remove(gfid).map_or(0, |(_, count)| count)
     }
 
-    /// The next greeting names this object, with a count of 0 if it is not open.
+    /// The next session handshake names this object, with a count of 0 if it is not open.
     pub fn acknowledge(&mut self, object: ObjectRef) {
         self.arrived.insert(object.gfid, object);
     }

@@ -1,10 +1,10 @@
-//! Who may use a container's layer, and how a failed host is fenced off it.
+//! Exclusive ownership of a container's layer, and the fencing of a failed host.
 //!
 //! The owner holds an exclusive lock on the container's `state` file and writes the [`Record`] in it only through the
 //! locked descriptor. The volume rejects such writes once the lock is lost, so a former owner cannot change the record.
 //!
 //! The volume does not fence any other file: a mount that comes back after its lease can still write to the layer that
-//! it was using. So whoever gets the lock and finds that the last run did not end cleanly copies the layer to a new
+//! it was using. So a host that gets the lock after a run that did not end cleanly copies the layer to a new
 //! directory, records that one, and deletes the old. The failed host holds no inode of the copy. The cost is one copy
 //! of the layer per failure; a clean move between hosts copies nothing.
 //!

@@ -130,7 +130,7 @@ pub fn delete(store: &Store, name: &str) -> anyhow::Result<()> {
         "{} has no {INFO}; save what you need from it, then delete it",
         path.display()
     );
-    // Whoever creates a container holds the shared lock until the container is listed.
+    // `container create` holds the shared lock until the container is listed.
     if let Some(file) = &file {
         lock::wait(file, Access::Exclusive, READER_TIMEOUT).with_context(|| format!("cannot delete image '{name}'"))?;
     }

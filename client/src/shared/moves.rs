@@ -76,7 +76,7 @@ pub(super) fn greet_anew(all: &[&Shared], mut states: Vec<MutexGuard<'_, State>>
     let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_to_greet())).collect();
     drop(states);
     for (place, serving) in to_end {
-        // Its stream ends, and who drives it or its own thread greets.
+        // Ending the stream makes the thread that drives the session start a new handshake.
         if let Some(serving) = serving {
             serving.abort();
         }
