@@ -60,6 +60,10 @@ pub fn describe_status(status: &VolumeStatus) -> String {
         if let Some(error) = &brick.error {
             let _ = writeln!(text, "{}:{}: {error}", brick.node, brick.path);
         }
+        if brick.full {
+            let what = "full, so writes to its set fail with ENOSPC: delete files, grow its file system or add bricks";
+            let _ = writeln!(text, "{}:{}: {what}", brick.node, brick.path);
+        }
         if let Some(left) = brick.left {
             let _ = writeln!(text, "{}:{}: {left} objects, names and data ranges left to copy", brick.node, brick.path);
         }

@@ -142,6 +142,7 @@ mod tests {
             error: None,
             total_bytes: 0,
             free_bytes: 0,
+            full: false,
             damage: Vec::new(),
             mending: false,
             heal_sent_bytes: 0,

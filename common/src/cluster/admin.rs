@@ -441,6 +441,9 @@ pub struct BrickReport {
     pub total_bytes: u64,
     /// What is free there.
     pub free_bytes: u64,
+    /// Its file system has reached the reserve, so its set refuses new data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
     /// What was found damaged, by gfid and path.
     pub damage: Vec<String>,
     /// It is being looked through for what a loss of power left; it is served meanwhile.

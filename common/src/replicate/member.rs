@@ -22,13 +22,14 @@ use super::message::{Action, Did, Flusher, MemberOutcome, Message, Ordered, Repl
 use super::position::Position;
 use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
-use super::space::{FreeSpace, SpaceDecision, decide_space, leave_of};
+use super::space::{DiskReport, FreeSpace, FsLimits, Growth};
 use crate::cluster::map::SetMap;
 use crate::ids::{BrickId, Gfid};
 use crate::membership::lease::Lease;
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// What a process knows when it starts.
@@ -57,6 +58,8 @@ pub struct Member {
     base: Base,
     backup: Backup,
     primary: Option<Primary>,
+    /// The last report of each other member. Backups keep them too, for the time after a failover.
+    disks: BTreeMap<BrickId, DiskReport>,
 }
 
 impl Member {
@@ -81,7 +84,7 @@ impl Member {
             out: Vec::new(),
         };
         let primary = (base.map.primary == me).then(|| Primary::new(&mut base, now_ms));
-        Member { base, backup: Backup::default(), primary }
+        Member { base, backup: Backup::default(), primary, disks: BTreeMap::new() }
     }
 
     /// What is to be done since the last call.
@@ -175,6 +178,13 @@ impl Member {
                     primary.here.insert(from, now_ms);
                 }
             }
+            Message::Disk(report) => {
+                if let Some(stream) = self.primary.as_mut().and_then(|primary| primary.streams.get_mut(&from)) {
+                    stream.free = report.free;
+                }
+                self.disks.insert(from, report);
+                self.disks.retain(|brick, _| self.base.map.member(*brick).is_some());
+            }
             Message::ToMember(stream, message) => self.backup.on_message(&mut self.base, from, stream, message),
             Message::ToPrimary(stream, message) => {
                 if let Some(primary) = &mut self.primary {
@@ -227,19 +237,38 @@ impl Member {
 
     /// The free bytes of the fullest other member, as last reported to this primary. `u64::MAX` if there is none.
     pub fn least_free_of_others(&self) -> u64 {
-        let members = self.primary.iter().flat_map(|primary| primary.space(&self.base, FreeSpace::UNKNOWN));
-        members.map(|(_, free)| free.bytes).min().unwrap_or(u64::MAX)
+        self.space_of_others().map(|(_, free)| free.bytes).min().unwrap_or(u64::MAX)
     }
 
-    /// What is to be decided about space (PROTOCOL 22), before an effect that takes some. A member that has to leave is
-    /// asked to.
-    pub fn decide_space(&mut self, own: FreeSpace, (bytes, inodes): (u64, u64)) -> SpaceDecision {
-        let Some(primary) = &self.primary else { return SpaceDecision::Fits };
-        let may_lose_one = self.base.map.in_sync.len() > self.base.map.min_in_sync();
-        let members = primary.space(&self.base, own);
-        let decision = decide_space(self.base.me, &members, may_lose_one, (bytes, inodes));
-        leave_of(decision).into_iter().for_each(|change| self.base.ask(change));
-        decision
+    fn space_of_others(&self) -> impl Iterator<Item = (BrickId, FreeSpace)> + '_ {
+        self.primary.iter().flat_map(|primary| primary.space(&self.base))
+    }
+
+    /// Whether all other members that must apply a change have room for it (PROTOCOL 22).
+    pub fn others_have_room(&self, growth: Growth) -> bool {
+        self.space_of_others().all(|(_, free)| !free.is_short(growth))
+    }
+
+    /// Counts the growth of a committed effect against the space of each member until that member answers it.
+    pub fn expect_growth(&mut self, position: Position, growth: Growth) {
+        let streams = self.primary.iter_mut().flat_map(|primary| primary.streams.values_mut());
+        for stream in streams.filter(|stream| stream.owed.contains_key(&position)) {
+            stream.in_flight.add(position, growth);
+        }
+    }
+
+    /// The disks of the other members that must apply every change, with their current space.
+    pub fn disks_of_others(&self) -> impl Iterator<Item = (BrickId, DiskReport)> + '_ {
+        self.space_of_others().filter_map(|(brick, free)| {
+            let report = *self.disks.get(&brick)?;
+            Some((brick, if free == FreeSpace::UNKNOWN { report } else { DiskReport { free, ..report } }))
+        })
+    }
+
+    /// The limits that the other members have reported. A member that is out counts, because it must be healed later.
+    pub fn limits_of_others(&self) -> FsLimits {
+        let current = self.disks.iter().filter(|(brick, _)| self.base.map.member(**brick).is_some());
+        current.fold(FsLimits::NONE, |limits, (_, disk)| limits.shared_with(disk.limits))
     }
 
     /// Gives an effect its place. The driver logs and applies it, then calls `commit`; if its own disk says no, nothing:

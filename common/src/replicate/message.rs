@@ -2,7 +2,7 @@
 
 use super::key::Key;
 use super::position::Position;
-use super::space::FreeSpace;
+use super::space::{DiskReport, FreeSpace};
 use crate::errno::Errno;
 use crate::ids::{BrickId, ClientId, Gfid};
 use crate::membership::lease::{Grant, GrantRequest};
@@ -299,6 +299,8 @@ pub enum Message {
     Grant(Grant),
     /// A member that is out says to the primary that its brick is open: it may be caught up.
     Here,
+    /// A member describes its file system.
+    Disk(DiskReport),
 }
 
 /// Names a reply that waits with who drives the machine.

@@ -353,7 +353,7 @@ impl Primary {
             let was_listed = std::mem::replace(&mut stream.stage, Stage::Healing) == Stage::Listing;
             // What was ordered before is dirty where its keys turned out to be (PROTOCOL 17). A member that catches up gets all
             // that is in doubt into its log, also what it was to be healed of meanwhile: it may have to lead by it.
-            let owed = std::mem::take(&mut stream.owed);
+            let owed = stream.take_owed();
             let effects = match base.map.in_sync.contains(&brick) {
                 true => owed.into_values().map(|owed| owed.effect).collect(),
                 false => self.window.owe(brick, &BTreeSet::new()),
@@ -419,10 +419,10 @@ impl Primary {
         healed.map(|(brick, stream)| (*brick, stream.plan.dirty().len()))
     }
 
-    /// Members and the space that they have.
-    pub fn space(&self, base: &Base, own: FreeSpace) -> Vec<(BrickId, FreeSpace)> {
-        let others = base.lease.needed().filter_map(|brick| Some((brick, self.streams.get(&brick)?.free)));
-        std::iter::once((base.me, own)).chain(others).collect()
+    /// The other members that must apply every change, with their space after the effects that are in flight.
+    pub fn space<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = (BrickId, FreeSpace)> + 'a {
+        let streams = base.lease.needed().filter_map(|brick| Some((brick, self.streams.get(&brick)?)));
+        streams.map(|(brick, stream)| (brick, stream.in_flight.subtract_from(stream.free)))
     }
 }
 

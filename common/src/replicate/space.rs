@@ -1,10 +1,9 @@
-//! What a set decides when one of its disks fills up (PROTOCOL 22): a full member does not leave, new data are
-//! refused before any member has applied them.
+//! What a primary knows about the disks of its replicas (PROTOCOL 22). It refuses a change that any replica could not
+//! store before it applies the change, so a full or more limited disk never costs the set a replica.
 
-use crate::ids::BrickId;
-use crate::membership::set::LeaveReason;
-use crate::membership::transition::SetChange;
+use super::position::Position;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Space of a member, as it reports it with its answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,90 +22,130 @@ impl FreeSpace {
     /// Nothing known: no limit.
     pub const UNKNOWN: FreeSpace = FreeSpace { bytes: u64::MAX, inodes: u64::MAX, reserve_bytes: 0, reserve_inodes: 0 };
 
-    /// Whether so much more would leave less than the reserve.
-    fn is_short(&self, bytes: u64, inodes: u64) -> bool {
+    /// Whether `growth` would leave less than the reserve.
+    pub fn is_short(&self, growth: Growth) -> bool {
         let lacks = |free: u64, more: u64, reserve: u64| more > 0 && free < reserve.saturating_add(more);
-        lacks(self.bytes, bytes, self.reserve_bytes) || lacks(self.inodes, inodes, self.reserve_inodes)
-    }
-
-    /// Whether so much more leaves over four times the reserve.
-    fn has_plenty(&self, bytes: u64, inodes: u64) -> bool {
-        let over =
-            |free: u64, more: u64, reserve: u64| more == 0 || free.saturating_sub(more) > reserve.saturating_mul(4);
-        over(self.bytes, bytes, self.reserve_bytes) && over(self.inodes, inodes, self.reserve_inodes)
+        lacks(self.bytes, growth.bytes, self.reserve_bytes) || lacks(self.inodes, growth.inodes, self.reserve_inodes)
     }
 }
 
-/// What is decided on an effect that takes space.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SpaceDecision {
-    /// There is room everywhere.
-    Fits,
-    /// ENOSPC, before anything is applied. What frees space (unlink, truncate) is never asked about.
-    Full,
-    /// One member is short and all others have plenty: it leaves, then there is room.
-    Leave(BrickId),
+/// The space that a change may take.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Growth {
+    /// Bytes.
+    pub bytes: u64,
+    /// Inodes.
+    pub inodes: u64,
 }
 
-/// Decides on new data or objects. `members` are those that have to apply it; `may_lose_one`: min-in-sync holds without
-/// one of them. The primary does not leave by itself: then it is full.
-pub fn decide_space(
-    primary: BrickId,
-    members: &[(BrickId, FreeSpace)],
-    may_lose_one: bool,
-    (bytes, inodes): (u64, u64),
-) -> SpaceDecision {
-    let mut short = members.iter().filter(|(_, free)| free.is_short(bytes, inodes));
-    let Some((brick, _)) = short.next() else { return SpaceDecision::Fits };
-    let is_alone = short.next().is_none() && members.len() > 1 && *brick != primary;
-    let others_have_plenty =
-        members.iter().filter(|(other, _)| other != brick).all(|(_, free)| free.has_plenty(bytes, inodes));
-    match is_alone && others_have_plenty && may_lose_one {
-        true => SpaceDecision::Leave(*brick),
-        false => SpaceDecision::Full,
+/// The growth of the effects that a replica has not answered yet. Its last report does not include them.
+#[derive(Clone, Debug, Default)]
+pub struct InFlight {
+    effects: BTreeMap<Position, Growth>,
+    sum: Growth,
+}
+
+impl InFlight {
+    /// Counts an effect that is sent to the replica.
+    pub fn add(&mut self, position: Position, growth: Growth) {
+        self.remove(position);
+        self.effects.insert(position, growth);
+        self.sum.bytes += growth.bytes;
+        self.sum.inodes += growth.inodes;
+    }
+
+    /// Stops counting an effect that the replica has answered.
+    pub fn remove(&mut self, position: Position) {
+        let growth = self.effects.remove(&position).unwrap_or_default();
+        self.sum.bytes -= growth.bytes;
+        self.sum.inodes -= growth.inodes;
+    }
+
+    /// The space that will be left of `reported` when the replica has applied these effects.
+    pub fn subtract_from(&self, reported: FreeSpace) -> FreeSpace {
+        let bytes = reported.bytes.saturating_sub(self.sum.bytes);
+        FreeSpace { bytes, inodes: reported.inodes.saturating_sub(self.sum.inodes), ..reported }
     }
 }
 
-/// The change that a decision asks for.
-pub fn leave_of(decision: SpaceDecision) -> Option<SetChange> {
-    match decision {
-        SpaceDecision::Leave(brick) => {
-            Some(SetChange::RemoveMember { brick, reason: LeaveReason::Full, successor: None })
+/// The largest objects that a file system stores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FsLimits {
+    /// Name and value of one extended attribute.
+    pub xattr_bytes: u64,
+    /// All extended attributes of one object, counted as ext4 stores them.
+    pub xattrs_bytes: u64,
+    /// Target of a symbolic link.
+    pub symlink_bytes: u64,
+    /// Hard links of one inode.
+    pub links: u64,
+    /// Size of a file.
+    pub file_bytes: u64,
+}
+
+impl FsLimits {
+    /// No limits below those of Linux and BrickFS.
+    pub const NONE: FsLimits = FsLimits {
+        xattr_bytes: u64::MAX,
+        xattrs_bytes: u64::MAX,
+        symlink_bytes: u64::MAX,
+        links: u64::MAX,
+        file_bytes: u64::MAX,
+    };
+
+    /// The limits within which an object fits both file systems.
+    pub fn shared_with(self, other: FsLimits) -> FsLimits {
+        FsLimits {
+            xattr_bytes: self.xattr_bytes.min(other.xattr_bytes),
+            xattrs_bytes: self.xattrs_bytes.min(other.xattrs_bytes),
+            symlink_bytes: self.symlink_bytes.min(other.symlink_bytes),
+            links: self.links.min(other.links),
+            file_bytes: self.file_bytes.min(other.file_bytes),
         }
-        SpaceDecision::Fits | SpaceDecision::Full => None,
     }
+}
+
+/// A replica's description of its file system, which it sends to the other replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskReport {
+    /// Device number, unique on the replica's node.
+    pub device: u64,
+    /// Size in bytes.
+    pub total_bytes: u64,
+    /// Free bytes that only root may use. They are not part of `free`.
+    pub privileged_bytes: u64,
+    /// Number of inodes; 0 if it is not fixed.
+    pub total_inodes: u64,
+    /// Free space.
+    pub free: FreeSpace,
+    /// Limits.
+    pub limits: FsLimits,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const P: BrickId = BrickId([0; 16]);
-    const A: BrickId = BrickId([1; 16]);
-    const B: BrickId = BrickId([2; 16]);
+    const FREE: FreeSpace = FreeSpace { bytes: 500, inodes: 20, reserve_bytes: 100, reserve_inodes: 10 };
 
-    fn free(bytes: u64) -> FreeSpace {
-        FreeSpace { bytes, inodes: 1000, reserve_bytes: 100, reserve_inodes: 10 }
+    #[test] // PROTOCOL 22
+    fn bytes_and_inodes_run_out_at_their_reserves() {
+        assert!(!FREE.is_short(Growth { bytes: 400, inodes: 10 }));
+        assert!(FREE.is_short(Growth { bytes: 401, inodes: 0 }));
+        assert!(FREE.is_short(Growth { bytes: 0, inodes: 11 }));
+        assert!(!FreeSpace { bytes: 0, inodes: 0, ..FREE }.is_short(Growth::default()));
+        assert!(!FreeSpace::UNKNOWN.is_short(Growth { bytes: u64::MAX, inodes: 1 }));
     }
 
     #[test] // PROTOCOL 22
-    fn a_short_member_makes_the_set_full_unless_all_others_have_plenty() {
-        let decide =
-            |p, a, b, may_lose_one| decide_space(P, &[(P, free(p)), (A, free(a)), (B, free(b))], may_lose_one, (10, 1));
-        assert_eq!(decide(500, 500, 110, true), SpaceDecision::Fits);
-        assert_eq!(decide(500, 300, 109, true), SpaceDecision::Full, "A has not four times the reserve");
-        assert_eq!(decide(500, 500, 109, true), SpaceDecision::Leave(B));
-        assert_eq!(decide(500, 500, 109, false), SpaceDecision::Full, "min-in-sync");
-        assert_eq!(decide(500, 100, 109, true), SpaceDecision::Full, "two are short");
-        assert_eq!(decide(100, 500, 500, true), SpaceDecision::Full, "the primary is short");
-        assert!(leave_of(decide(500, 500, 109, true)).is_some() && leave_of(SpaceDecision::Full).is_none());
-    }
-
-    #[test] // PROTOCOL 22
-    fn inodes_run_out_as_bytes_do_and_what_takes_nothing_fits() {
-        let short = FreeSpace { inodes: 10, ..free(500) };
-        assert_eq!(decide_space(P, &[(P, short)], false, (0, 1)), SpaceDecision::Full);
-        assert_eq!(decide_space(P, &[(P, short)], false, (10, 0)), SpaceDecision::Fits);
-        assert_eq!(decide_space(P, &[(P, FreeSpace::UNKNOWN)], false, (u64::MAX, 1)), SpaceDecision::Fits);
+    fn unanswered_effects_count_against_the_reported_space() {
+        let mut in_flight = InFlight::default();
+        in_flight.add(Position::new(1, 1), Growth { bytes: 300, inodes: 1 });
+        in_flight.add(Position::new(1, 2), Growth { bytes: 300, inodes: 2 });
+        assert_eq!(in_flight.subtract_from(FREE), FreeSpace { bytes: 0, inodes: 17, ..FREE });
+        for _ in 0..2 {
+            in_flight.remove(Position::new(1, 2));
+            assert_eq!(in_flight.subtract_from(FREE), FreeSpace { bytes: 200, inodes: 19, ..FREE });
+        }
     }
 }

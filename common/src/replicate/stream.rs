@@ -14,7 +14,7 @@ use super::healing::Healing;
 use super::key::{Key, SHAPE_OF_TREE};
 use super::message::{Ordered, Stream};
 use super::position::Position;
-use super::space::FreeSpace;
+use super::space::{FreeSpace, InFlight};
 use crate::ids::Gfid;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,6 +112,8 @@ pub struct MemberStream {
     pub join_flush: Option<u64>,
     /// Its space.
     pub free: FreeSpace,
+    /// The space that the effects in `owed` will take.
+    pub in_flight: InFlight,
 }
 
 impl MemberStream {
@@ -143,6 +145,7 @@ impl MemberStream {
             sync_done: 0,
             join_flush: None,
             free: FreeSpace::UNKNOWN,
+            in_flight: InFlight::default(),
         }
     }
 
@@ -182,6 +185,7 @@ impl MemberStream {
     /// It has answered an effect.
     pub fn answered(&mut self, position: Position, now_ms: u64) {
         self.unsent.remove(&position);
+        self.in_flight.remove(position);
         let sent_ms = self.owed.remove(&position).and_then(|owed| owed.sent_ms);
         self.answered = (now_ms, self.answered.1.max(sent_ms.unwrap_or(0)));
     }
@@ -279,9 +283,15 @@ impl MemberStream {
         self.unreadable.extend(keys.into_iter().map(|key| (key, now_ms + UNREADABLE_MS)));
     }
 
+    /// Takes all effects that the member has not answered.
+    pub(super) fn take_owed(&mut self) -> BTreeMap<Position, Owed> {
+        self.in_flight = InFlight::default();
+        std::mem::take(&mut self.owed)
+    }
+
     /// Takes back what was to be sent: it is to be healed instead.
     pub fn heal_owed(&mut self) {
-        for owed in std::mem::take(&mut self.owed).into_values() {
+        for owed in self.take_owed().into_values() {
             self.plan.add(&owed.effect.keys);
         }
         self.unsent.clear();

@@ -224,6 +224,7 @@ impl Host {
         let members = move |volume: &Arc<Volume<PosixStore>>| {
             volume.close_wiped();
             volume.tick_members();
+            volume.watch_disks();
             this.upgrade().into_iter().for_each(|host| host.look_at_stand_in(volume));
         };
         start_ticking("brick-members", &host, (member_ticks, MEMBER_TICK), members);
@@ -371,7 +372,8 @@ impl Host {
         let Some(volume) = volume else { return Vec::new() };
         let state = volume.lock();
         let map = state.map.clone();
-        let report = |(set, slot): (_, &Slot<PosixStore>)| brick_status(self.node, set, slot);
+        let reserve = brickfs_common::volume_spec::reserve_percent(&map.options);
+        let report = |(set, slot): (_, &Slot<PosixStore>)| brick_status(self.node, set, slot, reserve);
         map.sets.iter().zip(&state.sets).filter_map(report).collect()
     }
 

@@ -6,6 +6,7 @@ use crate::brick::effect::{Claim, Commitment, Effect, Note, Outcome, Place, Stam
 use crate::brick::held::Held;
 use crate::brick::meta::{Meta, Position};
 use crate::brick::replica::Replica;
+use crate::brick::replica::capacity::check_limits;
 use crate::brick::replica::keys::keys_of;
 use crate::brick::replica::overwrites::{Overwriting, overwritten};
 use crate::brick::store::BrickStore;
@@ -271,7 +272,8 @@ impl<S: BrickStore> SetEngine<S> {
         let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
         let mut effect = Effect { position, time, client, request, steps, outcome };
         self.transit.admit(self.id, &effect)?;
-        if self.replica.is_some() && asker.is_some() {
+        if let Some(replica) = self.replica.as_ref().filter(|_| asker.is_some()) {
+            check_limits(&mut self.store, replica.member.limits_of_others(), &effect)?;
             self.check_overwrites(&effect)?;
         }
         if let Some(replica) = &mut self.replica {

@@ -24,6 +24,9 @@ pub struct BrickStatus {
     pub total_bytes: u64,
     /// Free bytes of its file system.
     pub free_bytes: u64,
+    /// Its file system has reached the reserve.
+    #[serde(default)]
+    pub is_full: bool,
     /// What was found damaged.
     pub damage: Vec<String>,
     /// It is being looked through for what a loss of power left.
@@ -37,7 +40,12 @@ pub struct BrickStatus {
 }
 
 /// How a node's brick of a set is; `None` if it has none.
-pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot<PosixStore>) -> Option<BrickStatus> {
+pub(super) fn brick_status(
+    node: NodeId,
+    set: &SetMap,
+    slot: &Slot<PosixStore>,
+    reserve_percent: u8,
+) -> Option<BrickStatus> {
     let member = set.member_on(node)?;
     let store = match slot {
         Slot::Open(engine) => Ok(&engine.store),
@@ -67,6 +75,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot<PosixStore>) 
         online: store.is_ok(),
         total_bytes: space.total_bytes,
         free_bytes: space.available_bytes,
+        is_full: space.is_full(reserve_percent, replica.is_some()),
         damage: store.as_ref().map(|store| store.damage.clone()).unwrap_or_default(),
         is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || engine.is_to_be_looked_through()),
         heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),

@@ -210,6 +210,7 @@ impl Manager {
                     },
                     total_bytes: status.map_or(0, |status| status.total_bytes),
                     free_bytes: status.map_or(0, |status| status.free_bytes),
+                    full: status.is_some_and(|status| status.is_full),
                     damage: status.map_or_else(Vec::new, |status| status.damage.clone()),
                     mending: status.is_some_and(|status| status.is_mending),
                     heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
@@ -217,7 +218,7 @@ impl Manager {
                 });
             }
         }
-        let are_well = bricks.iter().all(|b| b.online && b.error.is_none() && b.damage.is_empty());
+        let are_well = bricks.iter().all(|b| b.online && !b.full && b.error.is_none() && b.damage.is_empty());
         let node = self.node.clone();
         let no_majority = self.block_on(async move { node.no_majority().await })?;
         let is_whole = volume.map.sets.iter().all(SetMap::is_whole);

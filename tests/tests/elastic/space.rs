@@ -69,9 +69,9 @@ fn a_rebalance_skips_what_does_not_fit_and_says_why() {
         ensure!(path.contains("/file-") && (reason.contains("full") || reason.contains("space")), "{status:#}");
         ensure!(pool.volume("rebalance", &["status"])?.ok()?.contains(&format!("{path}: {reason}")));
         tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
-        pool.check_bricks(60)?;
 
         fs::remove_file(&filler).at(&filler)?;
+        pool.check_bricks(60)?;
         let status = pool.rebalance()?;
         ensure!(
             status["skipped_count"] == 0 && pool.json("rebalance", &["plan"])?["to_move"]["files"] == 0,

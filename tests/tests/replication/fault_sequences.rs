@@ -2,7 +2,7 @@
 //! full, one after the other. Nothing that was acknowledged is lost, and after each fault the copies are equal (R1 to R9;
 //! PROTOCOL 15, 17, 18, 22, 23).
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
@@ -14,7 +14,6 @@ use brickfs_tests::net::Net;
 use brickfs_tests::nodes::{Nodes, name_of};
 use brickfs_tests::recorders::Recorders;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc;
@@ -109,8 +108,7 @@ impl Site {
         Ok(pause)
     }
 
-    /// A disk runs full. Where the others have plenty of room its member leaves, else programs are told (PROTOCOL 22); with
-    /// room again all go on.
+    /// A disk fills up, and programs get ENOSPC (PROTOCOL 22). With room again they continue.
     fn fill(&self, node: usize) -> anyhow::Result<Duration> {
         let (filled, before) = (Instant::now(), self.recorders.refused());
         let path = self.disks[node - 1].path().join("filler");
@@ -120,12 +118,8 @@ impl Site {
             let free = statvfs(self.disks[node - 1].path()).map(|space| space.f_bavail * space.f_frsize).at(&path)?;
             fallocate(&file, FallocateFlags::empty(), 0, free - free / 200).at(&path)
         })?;
-        eventually_ok("programs are told, or the member has left", SEEN_WITHIN, || {
-            let status = self.safe.status(node % NODES + 1)?;
-            let sets = status["sets"].as_array().context("no sets")?;
-            let mut away = sets.iter().flat_map(|set| [&set["out"], &set["catching_up"]]).filter_map(Value::as_array);
-            let has_left = away.any(|away| away.iter().any(|member| member["reason"] == "full"));
-            ensure!(has_left || self.recorders.refused() > before, "{status:#}");
+        eventually_ok("programs get ENOSPC", SEEN_WITHIN, || {
+            ensure!(self.recorders.refused() > before, "{:#}", self.safe.status(node % NODES + 1)?);
             Ok(())
         })?;
         fs::remove_file(&path).at(&path)?;

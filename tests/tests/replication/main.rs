@@ -13,3 +13,4 @@ mod restored_backups;
 mod small_files;
 mod syncs;
 mod two_nodes;
+mod unequal_disks;

@@ -13,7 +13,7 @@ use crate::replicate::compare::Mending;
 use crate::replicate::journal::Journal;
 use crate::replicate::message::{Action, Message, Ordered, Stream, ToMember, ToPrimary};
 use crate::replicate::position::Position;
-use crate::replicate::space::{FreeSpace, SpaceDecision};
+use crate::replicate::space::Growth;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -168,11 +168,11 @@ fn a_set_with_too_few_members_takes_no_changes() {
 #[test] // PROTOCOL 22
 fn the_primary_decides_on_the_space_that_members_report() {
     let mut set = Set::new(3);
-    let plenty = FreeSpace { bytes: 10_000, inodes: 100, reserve_bytes: 100, reserve_inodes: 1 };
-    assert_eq!(set.member(P).decide_space(plenty, (60, 0)), SpaceDecision::Fits, "nothing is known yet");
+    let bytes = |bytes| Growth { bytes, inodes: 0 };
+    assert!(set.member(P).others_have_room(bytes(60)), "nothing is known yet");
     set.write(1, 1);
-    assert_eq!(set.member(P).decide_space(plenty, (50, 0)), SpaceDecision::Fits);
-    assert_eq!(set.member(P).decide_space(plenty, (51, 0)), SpaceDecision::Full, "two are short");
+    assert!(set.member(P).others_have_room(bytes(50)));
+    assert!(!set.member(P).others_have_room(bytes(51)));
 }
 
 #[test] // PROTOCOL 38

@@ -10,6 +10,7 @@
 //! `payload` is what travels, `keys` what an effect touches, `journal` what the log says after a restart.
 
 pub mod blocked;
+pub mod capacity;
 pub mod compare;
 pub mod differing;
 pub mod disk_check;
@@ -409,6 +410,7 @@ impl Replica {
         ordered.payload = encode_payload(effect, mtime, data)?;
         self.note_recent(&ordered);
         self.member.commit(self.now_ms(), ordered, Waits::default(), NO_REPLY);
+        self.member.expect_growth(effect.position, capacity::growth_of(effect));
         self.pump();
         Ok(())
     }

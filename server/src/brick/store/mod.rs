@@ -14,6 +14,7 @@ use crate::brick::replica::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::replicate::space::{FreeSpace, Growth};
 use serde::{Deserialize, Serialize};
 
 /// Directories that a way up may lead through; a bound for damaged handles, not for users.
@@ -51,10 +52,30 @@ pub struct Space {
     pub free_inodes: u64,
 }
 
+/// A replica keeps this much free whatever the `reserve` option says, or 1/32 of a small disk. The primary can only
+/// estimate how many blocks a change takes on another file system, and a replica that runs out drops out of its set.
+const REPLICA_RESERVE_BYTES: u64 = 16 << 20;
+/// The same for inodes.
+const REPLICA_RESERVE_INODES: u64 = 64;
+/// A brick with less room than this above its reserve counts as full: it is about to refuse the next large write.
+const FULL_BELOW_BYTES: u64 = 2 << 20;
+
 impl Space {
-    /// Bytes that new data must leave free.
-    pub fn reserve_bytes(&self, percent: u8) -> u64 {
-        (u128::from(self.total_bytes) * u128::from(percent) / 100) as u64
+    /// The free space and the reserves of a brick, for a `reserve` option of `percent`.
+    pub fn free(&self, percent: u8, is_replica: bool) -> FreeSpace {
+        let by_option = (u128::from(self.total_bytes) * u128::from(percent) / 100) as u64;
+        let least = if is_replica { REPLICA_RESERVE_BYTES.min(self.total_bytes / 32) } else { 0 };
+        FreeSpace {
+            bytes: self.available_bytes,
+            inodes: if self.total_inodes == 0 { u64::MAX } else { self.free_inodes },
+            reserve_bytes: by_option.max(least),
+            reserve_inodes: if is_replica { REPLICA_RESERVE_INODES } else { 0 },
+        }
+    }
+
+    /// Whether the brick has reached its reserve. A file system without a size is never full.
+    pub fn is_full(&self, percent: u8, is_replica: bool) -> bool {
+        self.total_bytes > 0 && self.free(percent, is_replica).is_short(Growth { bytes: FULL_BELOW_BYTES, inodes: 1 })
     }
 }
 

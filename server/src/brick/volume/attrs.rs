@@ -1,20 +1,20 @@
-//! Attributes, extended attributes and the volume's space. What children of a directory inherit is passed on to its
+//! Attributes and extended attributes. What children of a directory inherit is passed on to its
 //! copies before a change of it is acknowledged, see `heirs`.
 
 use super::data::FILE_SIZE_MAX;
 use super::heirs::DEFAULT_ACL;
 use super::{Ask, Ran, State, Volume, done, known};
 use crate::brick::effect::{Outcome, Step};
+use crate::brick::replica::capacity::check_xattr;
 use crate::brick::set::Asker;
 use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
-use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, StatFs, Timestamp, without_suidgid};
+use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
 use bytes::Bytes;
-use std::collections::HashSet;
 
 const XATTR_CREATE: u32 = 1;
 const XATTR_REPLACE: u32 = 2;
@@ -177,8 +177,12 @@ impl State<PosixStore> {
             Some(value) if value.len() > XATTR_VALUE_MAX => return Err(Errno::E2BIG),
             _ => {}
         }
-        if value.is_some() {
+        if let Some(value) = value {
             self.check_space(object.home, 0)?;
+            let engine = self.set(object.home)?;
+            if let Some(replica) = &engine.replica {
+                check_xattr(&mut engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
+            }
         }
         let time = self.now();
         let step = Step::Xattr { gfid: object.gfid.0, name: name.to_vec(), value: value.map(|v| v.to_vec()) };
@@ -197,26 +201,6 @@ impl State<PosixStore> {
     pub(super) fn list_xattr(&mut self, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
         let names = self.set(object.home)?.store.xattr_names(&object.gfid)?;
         Ok(FopReply { result: Ok(Answer::Data(Bytes::from(names))), ..done(request) })
-    }
-
-    /// Sums the sets, bricks of one file system once, the reserve taken off (PROTOCOL 40).
-    pub(super) fn stat_fs(&mut self, request: u64) -> Result<FopReply, Errno> {
-        let mut seen = HashSet::new();
-        let mut sum = StatFs::default();
-        let reserve_percent = self.reserve_percent;
-        for engine in self.open_sets() {
-            if !seen.insert(engine.store.device()) {
-                continue;
-            }
-            let space = engine.store.space()?;
-            let reserve = space.reserve_bytes(reserve_percent);
-            sum.total_bytes += space.total_bytes;
-            sum.free_bytes += space.free_bytes.saturating_sub(reserve);
-            sum.available_bytes += space.available_bytes.saturating_sub(reserve);
-            sum.total_inodes += space.total_inodes;
-            sum.free_inodes += space.free_inodes;
-        }
-        Ok(FopReply { result: Ok(Answer::Space(sum)), ..done(request) })
     }
 }
 

@@ -95,6 +95,7 @@ impl Volume<PosixStore> {
     /// A message of another member.
     pub fn on_member_message(self: &Arc<Self>, set: SetId, from: BrickId, to: BrickId, message: Message) {
         let mut state = self.lock();
+        state.report_disk_at_start(set, from, &message);
         let Some(engine) = state.replicated(set) else { return };
         let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == to) else { return };
         let now_ms = replica.now_ms();

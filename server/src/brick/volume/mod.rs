@@ -16,6 +16,7 @@ pub mod clients;
 pub mod compare;
 mod data;
 mod directories;
+mod disks;
 pub mod dispatch;
 pub mod elastic;
 mod flushing;
@@ -175,6 +176,7 @@ pub struct State<S> {
     last_time: Timestamp,
     snapshots: Snapshots,
     room: Room,
+    disk_watch: disks::DiskWatch,
     overflow: Overflow,
     writeback: Writeback,
     read_only: bool,
@@ -237,6 +239,7 @@ impl<S: BrickStore> Volume<S> {
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
             room: Room::default(),
+            disk_watch: disks::DiskWatch::default(),
             overflow: Overflow::default(),
             writeback: Writeback::default(),
             read_only: false,

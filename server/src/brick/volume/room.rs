@@ -5,7 +5,7 @@ use super::State;
 use crate::brick::store::{BrickStore, Space};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
-use brickfs_common::replicate::space::{FreeSpace, SpaceDecision};
+use brickfs_common::replicate::space::Growth;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -29,10 +29,10 @@ impl Figures {
         self.at.elapsed() < AGE && self.written < WRITTEN_BYTES
     }
 
-    fn takes(&self, bytes: u64, reserve_percent: u8) -> bool {
-        let free = self.space.available_bytes.saturating_sub(self.written).saturating_sub(bytes);
-        let has_inodes = self.space.total_inodes == 0 || self.space.free_inodes > 0;
-        free >= self.space.reserve_bytes(reserve_percent) && has_inodes
+    fn takes(&self, bytes: u64, reserve_percent: u8, is_replica: bool) -> bool {
+        let free = self.space.free(reserve_percent, is_replica);
+        let left = free.bytes.saturating_sub(self.written).saturating_sub(bytes);
+        left >= free.reserve_bytes && free.inodes > free.reserve_inodes
     }
 }
 
@@ -60,22 +60,16 @@ impl<S: BrickStore> State<S> {
         Ok(percent_of(available_bytes.min(of_others), total_bytes))
     }
 
-    /// Refuses what needs room where less than the reserve would be left.
+    /// Refuses a change that would leave less than the reserve on any replica.
     pub(super) fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
-        let reserve_percent = self.reserve_percent;
+        let (reserve_percent, growth) = (self.reserve_percent, Growth { bytes: bytes.max(1), inodes: 1 });
+        let others_have_room = self.set(set)?.replica.as_ref().map(|replica| replica.member.others_have_room(growth));
         let figures = self.figures(set)?;
-        if !figures.takes(bytes, reserve_percent) {
+        if others_have_room == Some(false) || !figures.takes(bytes, reserve_percent, others_have_room.is_some()) {
             return Err(Errno::ENOSPC);
         }
         figures.written += bytes;
-        let engine = self.set(set)?;
-        let Some(replica) = &mut engine.replica else { return Ok(()) };
-        // This brick has room: what of the others? One that alone is full leaves first.
-        match replica.member.decide_space(FreeSpace::UNKNOWN, (bytes, 1)) {
-            SpaceDecision::Fits => Ok(()),
-            SpaceDecision::Full => Err(Errno::ENOSPC),
-            SpaceDecision::Leave(_) => Err(Errno::EHOSTDOWN),
-        }
+        Ok(())
     }
 }
 
@@ -87,12 +81,12 @@ mod tests {
     fn the_reserve_stays_free() {
         let space = Space { total_bytes: 1000, available_bytes: 300, total_inodes: 9, free_inodes: 1, free_bytes: 300 };
         let mut figures = Figures { at: Instant::now(), written: 0, space };
-        assert!(figures.takes(100, 20) && !figures.takes(101, 20));
+        assert!(figures.takes(100, 20, false) && !figures.takes(101, 20, false));
         figures.written = 60;
-        assert!(figures.takes(40, 20) && !figures.takes(41, 20));
+        assert!(figures.takes(40, 20, false) && !figures.takes(41, 20, false));
         figures.space.free_inodes = 0;
-        assert!(!figures.takes(0, 20));
+        assert!(!figures.takes(0, 20, false));
         figures.space.total_inodes = 0;
-        assert!(figures.takes(0, 20), "file systems without a fixed number of inodes report none");
+        assert!(figures.takes(0, 20, false), "file systems without a fixed number of inodes report none");
     }
 }

@@ -46,7 +46,9 @@ impl Peers {
                 // It would end the line, and with it what others say.
                 return tracing::error!(%set, bytes = frame.size(), "a replication message is too large");
             }
-            let back = matches!(message.message, Message::ToPrimary(..)).then(|| peers.line_back(node)).flatten();
+            // A disk report follows the answers, so that it never replaces a newer figure of free space.
+            let goes_back = matches!(message.message, Message::ToPrimary(..) | Message::Disk(_));
+            let back = goes_back.then(|| peers.line_back(node)).flatten();
             let Some(line) = back.or_else(|| peers.line_to_members(node, &asking)) else { return };
             asking.activity.message(frame.size());
             // Lost where there is no room.

@@ -101,7 +101,7 @@ impl BrickStore for PosixStore {
     }
 
     fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
-        self.apply_step(step, at)
+        self.apply_with_ballast(step, at)
     }
 
     fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {

@@ -9,6 +9,7 @@
 //! - `clients/<client id>` is a symlink for each client that may have something open;
 //! - `limbo/<gfid>` is the copy of a directory whose physical name another one needed;
 //! - `tmp/<gfid>.next` is the next handle of a directory that is being moved;
+//! - `ballast` holds space back for a full disk;
 //! - `mounted` says under which mount the brick is used.
 //!
 //! This file opens the brick, `answers` says what is on it; `dirs` finds directories by their gfids, `objects` opens and
@@ -18,11 +19,13 @@
 mod answers;
 mod apply;
 mod attributes;
+mod ballast;
 mod changes;
 pub mod copies;
 mod descriptors;
 mod dirs;
 mod freeing;
+mod fs_limits;
 mod mounted;
 mod moves;
 mod objects;
@@ -44,6 +47,7 @@ use crate::brick::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaErr
 use brickfs_client::open_files;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::replicate::space::FsLimits;
 use changes::Changes;
 use descriptors::{Budget, DescriptorCache};
 use lru::LruCache;
@@ -83,6 +87,9 @@ pub struct PosixStore {
     pub path: PathBuf,
     /// Device number of the brick's file system: bricks of one device share journal and power loss.
     pub device: u64,
+    /// The limits of that file system.
+    pub limits: FsLimits,
+    ballast: ballast::Ballast,
     /// See `mounted`.
     lost_power: bool,
     /// See `mounted`.
@@ -171,6 +178,7 @@ impl PosixStore {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = rustix::fs::open(path, flags, Mode::empty()).map_err(errno)?;
         let dot = open_dir(root.as_fd(), DOT_DIR.as_bytes())?;
+        let ballast = ballast::Ballast::open(&dot)?;
         let mut missing = Vec::new();
         let mut sub = |name: &'static str| match open_dir(dot.as_fd(), name.as_bytes()) {
             Err(Errno::ENOENT) => {
@@ -187,6 +195,8 @@ impl PosixStore {
             set,
             path: path.to_owned(),
             device,
+            limits: fs_limits::probe(&dot).map_err(errno)?,
+            ballast,
             log,
             lost_power: false,
             is_unseen: mounted::is_unseen(path),

@@ -153,14 +153,8 @@ impl PosixStore {
         Ok(())
     }
 
-    /// The space of this brick as its set decides on it. The last inode may be used.
+    /// The space of this brick as a replica reports it.
     pub fn free_space(&self, reserve_percent: u8) -> Result<FreeSpace, Errno> {
-        let space = self.space()?;
-        Ok(FreeSpace {
-            bytes: space.available_bytes,
-            inodes: if space.total_inodes == 0 { u64::MAX } else { space.free_inodes },
-            reserve_bytes: space.reserve_bytes(reserve_percent),
-            reserve_inodes: 0,
-        })
+        Ok(self.space()?.free(reserve_percent, true))
     }
 }

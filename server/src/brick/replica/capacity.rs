@@ -1,0 +1,89 @@
+//! What an effect demands of the other replicas' file systems: space, and sizes within their limits (PROTOCOL 22).
+
+use crate::brick::effect::{Effect, Step};
+use crate::brick::meta::META_XATTR;
+use crate::brick::store::BrickStore;
+use crate::brick::store::posix::{Allocation, PosixStore};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::space::{FsLimits, Growth};
+
+/// Even the smallest write or object may take a block.
+const BLOCK_BYTES: u64 = 4096;
+/// The names of extended attributes that every supported file system stores.
+const PORTABLE_PREFIXES: [&[u8]; 4] = [b"user.", b"trusted.", b"security.", b"system.posix_acl_"];
+const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+
+/// An estimate of the space that an effect takes.
+pub fn growth_of(effect: &Effect) -> Growth {
+    let mut growth = Growth::default();
+    for step in &effect.steps {
+        let (bytes, inodes) = match step {
+            Step::Write { length, .. } => (u64::from(*length), 0),
+            Step::Fallocate { mode, length, .. } if Allocation::of(*mode).is_ok_and(Allocation::takes_space) => {
+                (*length, 0)
+            }
+            // A directory's handle is a second inode.
+            Step::Make { .. } | Step::Copy { .. } => (0, 2),
+            _ => continue,
+        };
+        growth.bytes += bytes + BLOCK_BYTES;
+        growth.inodes += inodes;
+    }
+    growth
+}
+
+/// Refuses an effect that exceeds `limits`, with the error that the more limited file system would give.
+pub fn check_limits(store: &mut impl BrickStore, limits: FsLimits, effect: &Effect) -> Result<(), Errno> {
+    for step in &effect.steps {
+        let size = match step {
+            Step::Write { offset, length, .. } => offset.saturating_add(u64::from(*length)),
+            Step::Fallocate { offset, length, .. } => offset.saturating_add(*length),
+            Step::SetAttr { size: Some(size), .. } => *size,
+            Step::Make { object, .. } if object.target.len() as u64 > limits.symlink_bytes => {
+                return Err(Errno::ENAMETOOLONG);
+            }
+            // The file's handle is a link too.
+            Step::Link { gfid, .. } if u64::from(store.link_count(&Gfid(*gfid))?) + 1 >= limits.links => {
+                return Err(Errno::EMLINK);
+            }
+            _ => continue,
+        };
+        if size > limits.file_bytes {
+            return Err(Errno::EFBIG);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to set an extended attribute if the object's attributes would then exceed `limits`.
+pub fn check_xattr(
+    store: &mut PosixStore,
+    limits: FsLimits,
+    gfid: &Gfid,
+    (name, value): (&[u8], &[u8]),
+) -> Result<(), Errno> {
+    if !PORTABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err(Errno::EOPNOTSUPP);
+    }
+    if (name.len() + value.len()) as u64 > limits.xattr_bytes {
+        return Err(Errno::ENOSPC);
+    }
+    if limits.xattrs_bytes == u64::MAX {
+        return Ok(());
+    }
+    let own = stored_bytes(META_XATTR.as_bytes(), store.meta(gfid)?.encode().len());
+    let mut total = own + stored_bytes(name, value.len());
+    for other in store.xattr_names(gfid)?.split(|byte| *byte == 0).filter(|other| !other.is_empty() && *other != name) {
+        total += stored_bytes(other, store.xattr(gfid, other)?.len());
+    }
+    // A new subdirectory inherits a default ACL twice: as its access ACL and as its default ACL.
+    let inherited = if name == DEFAULT_ACL { own + 2 * stored_bytes(name, value.len()) } else { 0 };
+    if total.max(inherited) > limits.xattrs_bytes { Err(Errno::ENOSPC) } else { Ok(()) }
+}
+
+/// The bytes that an attribute takes on ext4: an entry of 16, the name without its namespace, and the value.
+fn stored_bytes(name: &[u8], value_bytes: usize) -> u64 {
+    let name_bytes = name.splitn(2, |byte| *byte == b'.').last().map_or(0, <[u8]>::len);
+    (16 + name_bytes.next_multiple_of(4) + value_bytes.next_multiple_of(4)) as u64
+}
