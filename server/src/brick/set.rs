@@ -500,10 +500,14 @@ impl<S: BrickStore> SetEngine<S> {
     /// Whether a directory has an entry that is homed here; copies of subdirectories do not count: their
     /// own homes answer for them. What is damaged counts.
     pub fn has_entries(&mut self, dir: &Gfid) -> Result<bool, Errno> {
-        for name in self.store.names(dir)? {
-            match self.native(dir, &name) {
-                Ok(None) => {}
-                Ok(Some(_)) | Err(_) => return Ok(true),
+        // One of the first names nearly always decides, and a directory may have millions.
+        for count in [64, usize::MAX] {
+            let names = self.store.first_names(dir, count)?;
+            if names.iter().any(|name| !matches!(self.native(dir, name), Ok(None))) {
+                return Ok(true);
+            }
+            if names.len() < count {
+                break;
             }
         }
         Ok(false)

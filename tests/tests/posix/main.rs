@@ -6,6 +6,8 @@ mod data_checker;
 mod deferred_attributes;
 mod files;
 mod fsx;
+mod full_disks;
+mod large_frees;
 mod locks;
 mod opens;
 mod pjdfstest;

@@ -79,6 +79,9 @@ impl Space {
     }
 }
 
+/// Reads all names of a directory; may sleep.
+pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
+
 /// When entries of a directory changed on another set, as its home is told.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TouchedAt {
@@ -162,7 +165,15 @@ pub trait BrickStore: Send + 'static {
     fn default_acl(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno>;
     /// All physical names in a directory; none if it is not here.
     fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno>;
-    /// The same for a scan that no program has asked for: the directory keeps its access time.
+    /// The first `count` of those names, or more. Fewer means that there are no others.
+    fn first_names(&mut self, gfid: &Gfid, _count: usize) -> Result<Vec<Vec<u8>>, Errno> {
+        self.names(gfid)
+    }
+    /// Work that reads those names, if the directory is too large to be read under the volume's lock.
+    fn large_dir_reader(&mut self, _gfid: &Gfid) -> Result<Option<NameReader>, Errno> {
+        Ok(None)
+    }
+    /// All physical names, for a scan that no program has asked for: the directory keeps its access time.
     fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
         self.names(gfid)
     }

@@ -82,7 +82,7 @@ impl Volume<PosixStore> {
 /// The rights to what root owns are changed by root alone, as on NFS. A client's kernel judges by the owner that it has heard of
 /// last, however long ago: a former owner could make a program of root's. Of other owners nothing can be said here, for the root of a
 /// container has any number.
-fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Errno> {
+pub(super) fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Errno> {
     if attr.uid == 0 && ask.uid != 0 { Err(Errno::EPERM) } else { Ok(()) }
 }
 

@@ -424,7 +424,11 @@ pub(super) fn read_cached(file: &OwnedFd, offset: u64, size: usize) -> Result<Op
             Ok(is_all.then(|| Bytes::from(data)))
         }
         Err(rustix::io::Errno::AGAIN) => Ok(None),
-        Err(rustix::io::Errno::OPNOTSUPP) => read_all(file, offset, size).map(Some),
+        // Without RWF_NOWAIT, only tmpfs is known to answer from memory.
+        Err(rustix::io::Errno::OPNOTSUPP) => match rustix::fs::fstatfs(file).map_err(errno)?.f_type {
+            libc::TMPFS_MAGIC => read_all(file, offset, size).map(Some),
+            _ => Ok(None),
+        },
         // A disk that has failed says so again to who may wait for it.
         Err(rustix::io::Errno::IO) => Ok(None),
         Err(error) => Err(errno(error)),

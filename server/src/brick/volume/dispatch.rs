@@ -126,6 +126,16 @@ impl Volume<PosixStore> {
         if let Some(outcome) = self.run_locks(&ask, &fop) {
             return outcome;
         }
+        if let Some(truncation) = self.long_truncation(&ask, &fop) {
+            let me = self.clone();
+            return self.start(client, request, async move {
+                me.shrink(&ask, truncation).await?;
+                match me.run_at_once(&ask, &fop) {
+                    Some(reply) => Ok(super::turns::reply_of(request, reply.into()).await),
+                    None => me.run(ask, fop).await,
+                }
+            });
+        }
         match self.run_at_once(&ask, &fop) {
             Some(reply) => reply.into(),
             None => {

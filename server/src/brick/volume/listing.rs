@@ -4,7 +4,7 @@
 use super::stand_in::is_without_lease;
 use super::{State, Volume, done};
 use crate::brick::effect::Place;
-use crate::brick::store::BrickStore;
+use crate::brick::store::{BrickStore, NameReader};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef};
@@ -14,6 +14,7 @@ use brickfs_common::name::Name;
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Listings kept between the pages of a reader.
@@ -51,31 +52,81 @@ struct Page {
 
 /// Sorted listings, so that each page of a large directory does not read all of it again.
 pub struct Snapshots {
-    cache: LruCache<(SetId, Gfid), (Instant, Sorted)>,
+    cache: LruCache<Key, Snapshot>,
     name_count: usize,
+    /// For directories that are read on another thread: the oldest read whose result may still be kept. Reads can finish
+    /// out of order, and a reader must never continue in names that are older than its first page.
+    oldest_valid: LruCache<Key, u64>,
+}
+
+type Key = (SetId, Gfid);
+
+struct Snapshot {
+    /// The number of the read that it comes from.
+    read: u64,
+    kept_at: Instant,
+    names: Sorted,
+}
+
+/// Where the names for a page come from.
+enum Names {
+    Ready(Sorted),
+    /// The number of a read, and the work that performs it.
+    ToRead(u64, NameReader),
+}
+
+/// Numbers directory reads in the order of their start. It outlives a `Snapshots`, as a running read may.
+fn next_read() -> u64 {
+    static READS: AtomicU64 = AtomicU64::new(0);
+    READS.fetch_add(1, Ordering::Relaxed)
+}
+
+fn sort_by_cookie(names: Vec<Vec<u8>>) -> Sorted {
+    let mut sorted: Vec<_> = names.into_iter().map(|name| (readdir_cookie(&name), name)).collect();
+    sorted.sort_unstable();
+    Arc::new(sorted)
 }
 
 impl Snapshots {
     /// No listings.
     pub fn new() -> Snapshots {
-        Snapshots { cache: LruCache::new(SNAPSHOTS), name_count: 0 }
+        Snapshots { cache: LruCache::new(SNAPSHOTS), name_count: 0, oldest_valid: LruCache::new(SNAPSHOTS) }
     }
 
-    fn put(&mut self, key: (SetId, Gfid), names: Sorted) {
+    fn put(&mut self, key: Key, read: u64, names: Sorted) {
+        self.outdate(&key, read);
         self.name_count += names.len();
-        if let Some((_, (_, old))) = self.cache.push(key, (Instant::now(), names)) {
-            self.name_count -= old.len();
+        if let Some((_, old)) = self.cache.push(key, Snapshot { read, kept_at: Instant::now(), names }) {
+            self.name_count -= old.names.len();
         }
         while self.name_count > SNAPSHOT_NAMES_MAX && self.cache.len() > 1 {
-            if let Some((_, (_, old))) = self.cache.pop_lru() {
-                self.name_count -= old.len();
+            if let Some((_, old)) = self.cache.pop_lru() {
+                self.name_count -= old.names.len();
             }
         }
     }
 
+    /// Keeps the result of a read on another thread, unless it is outdated.
+    fn put_late(&mut self, key: Key, read: u64, names: Sorted) {
+        match self.oldest_valid.peek(&key) {
+            Some(oldest) if *oldest <= read => self.put(key, read, names),
+            _ => self.outdate(&key, read),
+        }
+    }
+
+    /// Drops the results of all reads of a directory that started before `read`, also of those that are still running.
+    fn outdate(&mut self, key: &Key, read: u64) {
+        if let Some(oldest) = self.oldest_valid.peek_mut(key) {
+            *oldest = read.max(*oldest);
+        }
+        if self.cache.peek(key).is_some_and(|kept| kept.read < read) {
+            self.remove(key);
+        }
+    }
+
     fn remove(&mut self, key: &(SetId, Gfid)) {
-        if let Some((_, old)) = self.cache.pop(key) {
-            self.name_count -= old.len();
+        if let Some(old) = self.cache.pop(key) {
+            self.name_count -= old.names.len();
         }
     }
 }
@@ -108,7 +159,7 @@ impl<S: BrickStore> Volume<S> {
             // Nothing comes behind it: a mount only wants to hear from this set.
             return Ok(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done(request) });
         }
-        let names = self.lock().sorted_names(set, directory.gfid, after)?;
+        let names = self.sorted_names(set, directory.gfid, after).await?;
         let next = names.partition_point(|(cookie, _)| *cookie <= after);
         let mut listing = Page {
             set,
@@ -136,32 +187,47 @@ impl<S: BrickStore> Volume<S> {
         let attr = page.1.then_some(attr);
         Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
     }
+
+    /// The names of a directory in the order of their cookies. A large one is read and sorted on another thread.
+    async fn sorted_names(&self, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Errno> {
+        let (read, reader) = match self.lock().find_names(set, directory, after)? {
+            Names::Ready(names) => return Ok(names),
+            Names::ToRead(read, reader) => (read, reader),
+        };
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        self.world.run_blocking(Box::new(move || drop(sender.send(reader().map(sort_by_cookie)))));
+        let names = receiver.await.map_err(|_| Errno::EIO)??;
+        self.lock().snapshots.put_late((set, directory), read, names.clone());
+        Ok(names)
+    }
 }
 
 impl<S: BrickStore> State<S> {
     /// Drops the cached listings that lack an object which has arrived from another set.
     pub(super) fn forget_grown(&mut self, set: SetId) {
         let grown = self.set(set).map(|engine| std::mem::take(&mut engine.transit.grown)).unwrap_or_default();
-        grown.into_iter().for_each(|dir| self.snapshots.remove(&(set, dir)));
+        grown.into_iter().for_each(|dir| self.snapshots.outdate(&(set, dir), next_read()));
     }
 
     /// A first page (`after` 0) reads the directory; later pages go on in what that found.
-    fn sorted_names(&mut self, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Errno> {
+    fn find_names(&mut self, set: SetId, directory: Gfid, after: u64) -> Result<Names, Errno> {
         let key = (set, directory);
         self.forget_grown(set);
         if after != 0
-            && let Some((read_at, names)) = self.snapshots.cache.get(&key)
-            && read_at.elapsed() < SNAPSHOT_AGE
+            && let Some(kept) = self.snapshots.cache.get(&key)
+            && kept.kept_at.elapsed() < SNAPSHOT_AGE
         {
-            return Ok(names.clone());
+            return Ok(Names::Ready(kept.names.clone()));
         }
-        self.snapshots.remove(&key);
-        let names = self.set(set)?.store.names(&directory)?;
-        let mut sorted: Vec<_> = names.into_iter().map(|name| (readdir_cookie(&name), name)).collect();
-        sorted.sort_unstable();
-        let sorted = Arc::new(sorted);
-        self.snapshots.put(key, sorted.clone());
-        Ok(sorted)
+        let read = next_read();
+        let store = &mut self.set(set)?.store;
+        if let Some(reader) = store.large_dir_reader(&directory)? {
+            self.snapshots.oldest_valid.get_or_insert(key, || read);
+            return Ok(Names::ToRead(read, reader));
+        }
+        let sorted = sort_by_cookie(store.names(&directory)?);
+        self.snapshots.put(key, read, sorted.clone());
+        Ok(Names::Ready(sorted))
     }
 
     /// Lists some more names of a page; whether there are more in it.
@@ -208,5 +274,25 @@ impl<S: BrickStore> State<S> {
         let (set, place) = (self.dentry_set(&parent, name), Place::new(parent, name));
         let Some(tx) = self.set(set).ok().and_then(|engine| engine.held.name_holder(&place)) else { return false };
         matches!(self.committed_claim(set, tx, &place), Ok(Some(claim)) if claim.gfid != gfid.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_that_finishes_late_never_replaces_newer_names() {
+        let (mut snapshots, key) = (Snapshots::new(), (SetId(0), Gfid::ROOT));
+        let kept = |snapshots: &Snapshots| snapshots.cache.peek(&key).map(|kept| kept.read);
+        snapshots.oldest_valid.put(key, 1);
+        snapshots.put_late(key, 2, Sorted::default());
+        snapshots.put_late(key, 1, Sorted::default());
+        assert_eq!(kept(&snapshots), Some(2));
+        snapshots.outdate(&key, 4);
+        snapshots.put_late(key, 3, Sorted::default());
+        assert_eq!(kept(&snapshots), None);
+        snapshots.put_late(key, 4, Sorted::default());
+        assert_eq!(kept(&snapshots), Some(4));
     }
 }

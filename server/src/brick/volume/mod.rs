@@ -42,6 +42,7 @@ mod rename;
 pub mod replay;
 mod rescue;
 mod room;
+mod shrinking;
 #[cfg(test)]
 pub mod sim;
 pub mod stand_in;

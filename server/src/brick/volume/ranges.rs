@@ -65,7 +65,7 @@ impl State<PosixStore> {
         if ask.uid != 0 {
             self.kill_priv(object, ask.asker)?;
         }
-        let piece = length.min(self.set(object.home)?.store.allocation_piece(allocation));
+        let piece = length.min(self.set(object.home)?.store.allocation_piece(&file, allocation, offset)?);
         // What is all done says no more than that.
         let written = u32::try_from(piece).ok().filter(|_| piece < length).map(|count| (count, offset));
         let time = self.now();

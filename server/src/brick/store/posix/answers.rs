@@ -230,11 +230,19 @@ impl BrickStore for PosixStore {
     }
 
     fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        self.dir_names(gfid, OFlags::empty())
+        self.dir_names(gfid, OFlags::empty(), usize::MAX)
+    }
+
+    fn first_names(&mut self, gfid: &Gfid, count: usize) -> Result<Vec<Vec<u8>>, Errno> {
+        self.dir_names(gfid, OFlags::empty(), count)
+    }
+
+    fn large_dir_reader(&mut self, gfid: &Gfid) -> Result<Option<super::NameReader>, Errno> {
+        self.reader_if_large(gfid)
     }
 
     fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        self.dir_names(gfid, OFlags::NOATIME)
+        self.dir_names(gfid, OFlags::NOATIME, usize::MAX)
     }
 
     fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno> {

@@ -39,7 +39,7 @@ mod transactions;
 mod wiped;
 mod xattr_at;
 
-use super::BrickStore;
+use super::{BrickStore, NameReader};
 use crate::brick::effect::Stamp;
 use crate::brick::format::DOT_DIR;
 use crate::brick::log::EffectLog;
@@ -73,6 +73,8 @@ const FILE_CACHE: NonZeroUsize = NonZeroUsize::new(2048).expect("not zero");
 const META_CACHE: NonZeroUsize = NonZeroUsize::new(65536).expect("not zero");
 /// Longest value, and longest list of names, of extended attributes (XATTR_SIZE_MAX, XATTR_LIST_MAX).
 const XATTR_VALUE_MAX: usize = 65536;
+/// A larger directory, of some thousand names, is listed on another thread.
+const LARGE_DIR_BYTES: i64 = 128 << 10;
 
 /// A rustix error as ours.
 pub fn errno(error: rustix::io::Errno) -> Errno {
@@ -302,36 +304,49 @@ impl PosixStore {
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
-    /// The names in a directory of the volume, which is opened with further `flags`.
-    fn dir_names(&mut self, gfid: &Gfid, flags: OFlags) -> Result<Vec<Vec<u8>>, Errno> {
+    /// Up to `most` names in a directory of the volume, which is opened with further `flags`.
+    fn dir_names(&mut self, gfid: &Gfid, flags: OFlags, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
+        match self.dir(gfid) {
+            Ok(dir) => read_names(dir.as_fd(), flags, *gfid == Gfid::ROOT, most),
+            Err(Errno::ENOENT) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// See `BrickStore::large_dir_reader`.
+    fn reader_if_large(&mut self, gfid: &Gfid) -> Result<Option<NameReader>, Errno> {
         let dir = match self.dir(gfid) {
             Ok(dir) => dir,
-            Err(Errno::ENOENT) => return Ok(Vec::new()),
+            Err(Errno::ENOENT) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let mut names = self.read_names(dir.as_fd(), flags)?;
-        if *gfid == Gfid::ROOT {
-            names.retain(|name| name != DOT_DIR.as_bytes());
+        if rustix::fs::fstat(&*dir).map_err(errno)?.st_size <= LARGE_DIR_BYTES {
+            return Ok(None);
         }
-        Ok(names)
+        let is_root = *gfid == Gfid::ROOT;
+        Ok(Some(Box::new(move || read_names(dir.as_fd(), OFlags::empty(), is_root, usize::MAX))))
     }
 
     /// The names in one of our own directories.
     fn own_names(&self, dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
-        self.read_names(dir, OFlags::empty())
+        read_names(dir, OFlags::empty(), false, usize::MAX)
     }
+}
 
-    fn read_names(&self, dir: BorrowedFd<'_>, flags: OFlags) -> Result<Vec<Vec<u8>>, Errno> {
-        let listing = open_beneath(dir, &b"."[..], OFlags::RDONLY | OFlags::DIRECTORY | flags)?;
-        let mut names = Vec::new();
-        for entry in rustix::fs::Dir::new(listing).map_err(errno)? {
-            let name = entry.map_err(errno)?.file_name().to_bytes().to_vec();
-            if name != b"." && name != b".." {
-                names.push(name);
-            }
+/// Up to `most` names in a directory. In the brick's root, `.brickfs` is left out.
+fn read_names(dir: BorrowedFd<'_>, flags: OFlags, is_root: bool, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
+    let listing = open_beneath(dir, &b"."[..], OFlags::RDONLY | OFlags::DIRECTORY | flags)?;
+    let mut names = Vec::new();
+    for entry in rustix::fs::Dir::new(listing).map_err(errno)? {
+        let name = entry.map_err(errno)?.file_name().to_bytes().to_vec();
+        if name != b"." && name != b".." && !(is_root && name == DOT_DIR.as_bytes()) {
+            names.push(name);
         }
-        Ok(names)
+        if names.len() == most {
+            break;
+        }
     }
+    Ok(names)
 }
 
 /// An object's record from the xattr that `read` gives; `None` if there is no such object.

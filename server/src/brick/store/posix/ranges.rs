@@ -11,6 +11,10 @@ use std::os::fd::OwnedFd;
 const EXTENTS_PIECE_BYTES: u64 = 256 << 20;
 /// Most bytes that are allocated at once where each page or block is written: some ten milliseconds.
 const WRITTEN_PIECE_BYTES: u64 = 16 << 20;
+/// Most bytes of data that one effect frees: dropping their pages and blocks takes some ten milliseconds.
+const FREED_PIECE_BYTES: u64 = 32 << 20;
+/// Most bytes that one effect punches, holes included. The reply counts them in 32 bits.
+const PUNCHED_PIECE_BYTES: u64 = 2 << 30;
 /// Bytes of one write or read here.
 const CHUNK_BYTES: usize = 128 << 10;
 /// What is looked at as one.
@@ -104,13 +108,49 @@ impl PosixStore {
         self.disk.seek(file, to)
     }
 
-    /// Most bytes that one effect allocates, so that nobody waits for long.
-    pub fn allocation_piece(&self, allocation: Allocation) -> u64 {
+    /// How many bytes from `offset` on one effect may allocate or punch, so that nobody waits for long.
+    pub fn allocation_piece(&self, file: &OwnedFd, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
         match allocation {
-            _ if self.writes_out => WRITTEN_PIECE_BYTES,
-            Allocation::Punch => u64::MAX,
-            _ if self.disk != Disk::Other => EXTENTS_PIECE_BYTES,
-            _ => WRITTEN_PIECE_BYTES,
+            _ if self.writes_out => Ok(WRITTEN_PIECE_BYTES),
+            Allocation::Punch => self.punch_piece(file, offset),
+            _ if self.disk != Disk::Other => Ok(EXTENTS_PIECE_BYTES),
+            _ => Ok(WRITTEN_PIECE_BYTES),
+        }
+    }
+
+    fn punch_piece(&self, file: &OwnedFd, offset: u64) -> Result<u64, Errno> {
+        if !has_many_blocks(file)? {
+            return Ok(u64::MAX);
+        }
+        let Some(data) = self.next_data(file, offset)? else { return Ok(u64::MAX) };
+        // Pieces end between blocks, or the block at each seam would stay allocated.
+        let end = (data + FREED_PIECE_BYTES).min(offset + PUNCHED_PIECE_BYTES);
+        Ok(end - end % FREED_PIECE_BYTES - offset)
+    }
+
+    /// The next size on the way to truncating a file to `target`, chosen so that the step frees one piece of data.
+    /// `None` if the file can be truncated at once.
+    pub fn truncation_step(&self, file: &OwnedFd, target: u64) -> Result<Option<u64>, Errno> {
+        let size = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
+        if size.saturating_sub(target) <= FREED_PIECE_BYTES || !has_many_blocks(file)? {
+            return Ok(None);
+        }
+        // Binary search for the piece with the last data. The holes behind it cost nothing.
+        let (mut low, mut high) = (target / FREED_PIECE_BYTES, (size - 1) / FREED_PIECE_BYTES);
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            match self.next_data(file, middle * FREED_PIECE_BYTES)? {
+                Some(_) => low = middle,
+                None => high = middle - 1,
+            }
+        }
+        Ok(Some(low * FREED_PIECE_BYTES).filter(|step| *step > target))
+    }
+
+    fn next_data(&self, file: &OwnedFd, offset: u64) -> Result<Option<u64>, Errno> {
+        match self.seek(file, SeekFrom::Data(offset)) {
+            Err(Errno::ENXIO) => Ok(None),
+            found => found.map(Some),
         }
     }
 
@@ -133,6 +173,11 @@ impl PosixStore {
         self.writes_out = true;
         write_out(file, allocation, offset, length)
     }
+}
+
+/// Whether freeing all blocks of a file is more than one piece of work.
+fn has_many_blocks(file: &OwnedFd) -> Result<bool, Errno> {
+    Ok(rustix::fs::fstat(file).map_err(errno)?.st_blocks as u64 * 512 > 2 * FREED_PIECE_BYTES)
 }
 
 fn fallocate(file: &OwnedFd, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {

@@ -6,6 +6,7 @@ use crate::brick::effect::Place;
 use crate::brick::meta::{META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::unless;
+use crate::brick::store::posix::freeing::unlink_last;
 use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -322,7 +323,7 @@ impl PosixStore {
         self.files.pop(gfid);
         self.metas.pop(gfid);
         let dir = if is_orphan { &self.orphans } else { &self.handles };
-        unless(rustix::fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)?;
+        unless(unlink_last(dir, &name), Sys::NOENT)?;
         self.orphaned.remove(gfid);
         Ok(())
     }
