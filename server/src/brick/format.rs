@@ -70,6 +70,8 @@ struct FormatFile {
 
 /// The feature of a brick whose log and records may have handovers in them.
 const ELASTIC: &str = "elastic";
+/// The feature of a brick whose objects may have compact metadata (`Meta::encode_compact`). Every new brick has it.
+const COMPACT_META: &str = "compact-meta";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -95,9 +97,18 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
         None if map.elastic.is_none() => return Ok(()),
         Some(_) | None => {}
     }
-    (file.features, file.layout) = (vec![ELASTIC.to_owned()], Some(layout));
+    if !file.features.iter().any(|feature| feature == ELASTIC) {
+        file.features.push(ELASTIC.to_owned());
+    }
+    file.layout = Some(layout);
     write_file(&dot, &file)?;
     Ok(std::fs::File::open(&dot)?.sync_all()?)
+}
+
+/// Whether the brick's format allows compact metadata. The full form is valid on every brick, so any doubt means no.
+pub fn has_compact_meta(brick_dir: &Path) -> bool {
+    let text = std::fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
+    serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == COMPACT_META))
 }
 
 /// Makes `brick_dir`, an empty directory, a brick.
@@ -117,6 +128,7 @@ pub fn make_dot_dir(dot: &Path) -> anyhow::Result<()> {
     for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
         std::fs::create_dir(dot.join(name))?;
     }
+    crate::brick::requirements::check(&dot.join("tmp"))?;
     EffectLog::create(&dot.join("log"))
 }
 
@@ -150,10 +162,8 @@ pub fn mark_root(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) ->
 
 /// Writes whose brick it is, whole or not at all.
 pub fn write_format(dot: &Path, identity: &BrickIdentity) -> anyhow::Result<()> {
-    write_file(
-        dot,
-        &FormatFile { version: FORMAT_VERSION, features: Vec::new(), layout: None, identity: identity.clone() },
-    )
+    let features = vec![COMPACT_META.to_owned()];
+    write_file(dot, &FormatFile { version: FORMAT_VERSION, features, layout: None, identity: identity.clone() })
 }
 
 fn write_file(dot: &Path, file: &FormatFile) -> anyhow::Result<()> {
@@ -196,7 +206,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
         bail!("{} has format version {version}, this brickd reads version {FORMAT_VERSION}", brick_dir.display());
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
-    if let Some(feature) = file.features.iter().find(|feature| *feature != ELASTIC) {
+    if let Some(feature) = file.features.iter().find(|feature| ![ELASTIC, COMPACT_META].contains(&feature.as_str())) {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }
     Ok(file.identity)
@@ -220,7 +230,9 @@ mod tests {
 
     const GOLDEN: &str = r#"{
   "version": 1,
-  "features": [],
+  "features": [
+    "compact-meta"
+  ],
   "cluster": "01010101-0101-0101-0101-010101010101",
   "volume": "02020202-0202-0202-0202-020202020202",
   "volume_name": "demo",
@@ -242,7 +254,7 @@ mod tests {
         std::fs::write(&path, text.replace("\"version\": 1", "\"version\": 2")).unwrap();
         let error = read_identity(dir.path()).unwrap_err().to_string();
         assert!(error.contains("version 2") && error.contains("version 1"), "{error}");
-        std::fs::write(&path, text.replace("\"features\": []", "\"features\": [\"x\"]")).unwrap();
+        std::fs::write(&path, text.replace("compact-meta", "x")).unwrap();
         assert!(read_identity(dir.path()).unwrap_err().to_string().contains("feature 'x'"));
     }
 }

@@ -1,8 +1,9 @@
 //! The record that every object on a brick carries in `trusted.brickfs.meta`: its gfid and what a local
 //! file system cannot keep for us. Little endian; the layout is fixed in `docs/internals/formats.md`.
 //!
-//! 64 bytes: with its name the record then fits beside the inode of an ext4 with 256-byte inodes, which
-//! keeps a create at one block less. Directories may have more behind it, see `Meta::spread`.
+//! The record has 64 bytes, and directories may have more behind it, see `Meta::spread`. That is 4 bytes too many for the
+//! 256-byte inodes of a default ext4, where it takes a block of its own. New bricks therefore store a compact form
+//! without the project number. Messages between nodes always carry the full form.
 
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::elastic::SET_IDS_MAX;
@@ -27,6 +28,10 @@ const VERSION: u8 = 1;
 /// A record with more entries packs them as varints, usually two bytes each. On ext4 all extended attributes of a directory
 /// share one block, and 255 plain entries would take half of it from ACLs and users' attributes.
 const PACKED_VERSION: u8 = 2;
+/// Version 1 without the bytes of `PROJECT_AT`, for a record that has project 0 and no spread entries.
+const COMPACT_VERSION: u8 = 3;
+const PROJECT_AT: std::ops::Range<usize> = 4..8;
+const COMPACT_LEN: usize = META_LEN - 4;
 const CRC_AT: usize = 60;
 
 /// `security.capability` is set.
@@ -72,7 +77,7 @@ pub enum MetaError {
     #[error("the record is damaged")]
     Damaged,
     /// Written by a later version.
-    #[error("the record has version {0}, this brickd reads versions 1 and 2")]
+    #[error("the record has version {0}, this brickd reads versions 1 to 3")]
     Newer(u8),
 }
 
@@ -113,10 +118,21 @@ impl Meta {
         b
     }
 
-    /// Reads a record.
+    /// The bytes of the record in the compact form, if it has one, else as `encode` gives them.
+    pub fn encode_compact(&self) -> Vec<u8> {
+        let mut b = self.encode();
+        if self.project == 0 && self.spread.is_empty() {
+            b.drain(PROJECT_AT);
+            b[0] = COMPACT_VERSION;
+        }
+        b
+    }
+
+    /// Reads a record of any version.
     pub fn decode(b: &[u8]) -> Result<Meta, MetaError> {
         match b.first() {
-            Some(version) if *version > PACKED_VERSION => return Err(MetaError::Newer(*version)),
+            Some(&COMPACT_VERSION) if b.len() == COMPACT_LEN => return Meta::decode(&expand(b)),
+            Some(version) if *version > COMPACT_VERSION => return Err(MetaError::Newer(*version)),
             Some(_) if b.len() >= META_LEN => {}
             _ => return Err(MetaError::Damaged),
         }
@@ -163,6 +179,15 @@ impl Meta {
     pub fn subdirs_everywhere(&self) -> u32 {
         self.spread.iter().fold(self.subdirs, |sum, (_, count)| sum.saturating_add(*count))
     }
+}
+
+/// The record of version 1 that a compact one stands for. Both have the same checksum.
+fn expand(compact: &[u8]) -> [u8; META_LEN] {
+    let mut b = [0; META_LEN];
+    b[..PROJECT_AT.start].copy_from_slice(&compact[..PROJECT_AT.start]);
+    b[PROJECT_AT.end..].copy_from_slice(&compact[PROJECT_AT.start..]);
+    b[0] = VERSION;
+    b
 }
 
 fn version_for(spread_len: usize) -> u8 {
@@ -245,6 +270,21 @@ mod tests {
     }
 
     #[test]
+    fn the_compact_form_is_version_1_without_the_project() {
+        let meta = Meta { project: 0, ..example() };
+        let (full, compact) = (meta.encode(), meta.encode_compact());
+        assert_eq!((compact.len(), hex(&compact)), (60, format!("03020200{}", hex(&full[8..]))));
+        assert_eq!(Meta::decode(&compact), Ok(meta.clone()));
+        for at in 0..compact.len() {
+            let mut damaged = compact.clone();
+            damaged[at] ^= 1;
+            assert_eq!(Meta::decode(&damaged), Err(MetaError::Damaged), "byte {at}");
+        }
+        let spread = Meta { kind: Kind::Directory, spread: vec![(SetId(1), 2)], ..meta };
+        assert_eq!((example().encode_compact(), spread.encode_compact()), (example().encode(), spread.encode()));
+    }
+
+    #[test]
     fn more_than_64_spread_entries_are_packed() {
         let dir = |sets: u16, count: u32| {
             let spread = (1..=sets).map(|set| (SetId(set), count)).collect();
@@ -266,8 +306,8 @@ mod tests {
         assert_eq!(Meta::decode(&bytes), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(&bytes[..10]), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(b""), Err(MetaError::Damaged));
-        bytes[0] = 3;
-        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(3)));
+        bytes[0] = 4;
+        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(4)));
         let mut dir = Meta { kind: Kind::Directory, spread: vec![(SetId(1), 2)], ..example() }.encode();
         dir[70] ^= 1;
         assert_eq!(Meta::decode(&dir), Err(MetaError::Damaged));

@@ -16,6 +16,7 @@ pub mod notes;
 pub mod open;
 pub mod renew;
 pub mod replica;
+mod requirements;
 pub mod session;
 pub mod set;
 pub mod slots;

@@ -43,14 +43,16 @@ fn check_directory(dir: &Path, expected: &BTreeSet<String>) -> anyhow::Result<()
 fn spread_directories(volume: &Copies, sets: usize, top: &Path) -> anyhow::Result<BTreeSet<String>> {
     let on_bricks = || (0..sets).map(|set| volume.members(set)[0].1.join("top"));
     let mut record = [0; 64];
-    rustix::fs::getxattr(
+    let length = rustix::fs::getxattr(
         on_bricks().find(|dir| dir.exists()).context("no brick has it")?,
         META_XATTR,
         &mut record[..],
     )?;
+    // The gfid starts 56 bytes before the end, in the full and in the compact form.
+    let gfid = &record[length - 56..][..16];
     let mut by_range = BTreeMap::new();
     for name in (0..100_000).map(|number| format!("s{number}")) {
-        let slot = xxh3_64(&[&record[8..24], name.as_bytes()].concat()) % SLOTS;
+        let slot = xxh3_64(&[gfid, name.as_bytes()].concat()) % SLOTS;
         by_range.entry(slot / RANGE).or_insert(name);
     }
     let names: BTreeSet<String> = by_range.into_values().chain((0..=12).map(|number| format!("d{number}"))).collect();

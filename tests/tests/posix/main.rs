@@ -2,6 +2,7 @@
 
 mod attributes;
 mod big_directories;
+mod brick_file_systems;
 mod data_checker;
 mod deferred_attributes;
 mod files;

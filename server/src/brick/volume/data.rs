@@ -260,7 +260,7 @@ type Flusher = Box<dyn FnOnce() -> Result<(), Errno> + Send>;
 struct FlushPlan {
     own: Arc<OwnedFd>,
     is_directory: bool,
-    /// Other file systems with effects that no barrier has passed.
+    /// File systems with effects that no barrier has passed, and that the object's fsync would not cover.
     others: Vec<DeviceFlush>,
 }
 
@@ -357,7 +357,7 @@ impl State<PosixStore> {
         if engine.failed.is_some() {
             return Err(Errno::EIO);
         }
-        let own_device = engine.store.device();
+        let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
         let kind = engine.store.meta(&object.gfid)?.kind;
         let own = match kind {
             Kind::Directory => engine.store.dir(&object.gfid)?,
@@ -374,7 +374,7 @@ impl State<PosixStore> {
             let (device, covered) = (engine.store.device(), (engine.id, engine.applied));
             match others.iter_mut().find(|other| other.device == device) {
                 Some(other) => other.covered.push(covered),
-                None if device == own_device => {}
+                None if device == own_device && (commits_all || engine.id == object.home) => {}
                 None => {
                     let flush = engine.store.flusher();
                     others.push(DeviceFlush { device, covered: vec![covered], flush });

@@ -197,7 +197,7 @@ impl PosixStore {
                 rustix::fs::fchmod(&fd, mode).map_err(errno)?;
             }
         }
-        rustix::fs::fsetxattr(&fd, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)?;
+        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
         if let Some(acl) = &object.access_acl {
             rustix::fs::fsetxattr(&fd, ACCESS_ACL, acl, XattrFlags::empty()).map_err(errno)?;
         }
@@ -213,7 +213,7 @@ impl PosixStore {
         unless(rustix::fs::symlinkat(&object.target[..], &self.handles, path.as_str()), Sys::EXIST)?;
         chown_at(self.handles.as_fd(), &path, object.uid, object.gid)?;
         let full = proc_path(self.handles.as_fd(), path.as_bytes());
-        rustix::fs::lsetxattr(full, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)?;
+        rustix::fs::lsetxattr(full, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
         self.link_handle(&path, place, meta.gfid)
     }
 
@@ -246,7 +246,7 @@ impl PosixStore {
         if object.perm & 0o6000 != 0 {
             rustix::fs::fchmod(&fd, mode).map_err(errno)?;
         }
-        rustix::fs::fsetxattr(&fd, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)?;
+        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
         for (xattr, acl) in [(ACCESS_ACL, &object.access_acl), (DEFAULT_ACL, &object.default_acl)] {
             if let Some(acl) = acl {
                 rustix::fs::fsetxattr(&fd, xattr, acl, XattrFlags::empty()).map_err(errno)?;
@@ -422,7 +422,7 @@ impl PosixStore {
     pub(super) fn rewrite_meta(&mut self, gfid: &Gfid, change: impl FnOnce(&mut Meta)) -> Result<(), Errno> {
         let mut meta = self.meta(gfid)?;
         change(&mut meta);
-        let bytes = meta.encode();
+        let bytes = self.stored_meta(&meta);
         if meta.kind == Kind::Directory {
             let dir = self.dir(gfid)?;
             rustix::fs::fsetxattr(&*dir, META_XATTR, &bytes, XattrFlags::empty()).map_err(errno)?;

@@ -41,7 +41,7 @@ mod xattr_at;
 
 use super::{BrickStore, NameReader};
 use crate::brick::effect::Stamp;
-use crate::brick::format::DOT_DIR;
+use crate::brick::format::{DOT_DIR, has_compact_meta};
 use crate::brick::log::EffectLog;
 use crate::brick::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
 use brickfs_client::open_files;
@@ -92,6 +92,8 @@ pub struct PosixStore {
     /// The limits of that file system.
     pub limits: FsLimits,
     ballast: ballast::Ballast,
+    /// The brick's format allows the compact form of object metadata.
+    has_compact_meta: bool,
     /// See `mounted`.
     lost_power: bool,
     /// See `mounted`.
@@ -199,6 +201,7 @@ impl PosixStore {
             device,
             limits: fs_limits::probe(&dot).map_err(errno)?,
             ballast,
+            has_compact_meta: has_compact_meta(path),
             log,
             lost_power: false,
             is_unseen: mounted::is_unseen(path),
@@ -253,6 +256,11 @@ impl PosixStore {
     /// The brick's root directory.
     pub fn root_fd(&self) -> Arc<OwnedFd> {
         self.root.clone()
+    }
+
+    /// The value of `META_XATTR` for an object on this brick.
+    fn stored_meta(&self, meta: &Meta) -> Vec<u8> {
+        if self.has_compact_meta { meta.encode_compact() } else { meta.encode() }
     }
 
     fn read_meta_at(&self, path: &[u8]) -> Result<Option<Meta>, ReadError> {

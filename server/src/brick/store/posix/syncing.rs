@@ -55,6 +55,12 @@ fn sync(objects: &[Arc<OwnedFd>], log: &File) -> rustix::io::Result<()> {
 }
 
 impl PosixStore {
+    /// Whether an fsync of one file also makes all earlier changes of names on this file system durable. That holds
+    /// with a journal, but not on btrfs, whose log tree takes the one file alone.
+    pub fn fsync_commits_all_names(&self) -> bool {
+        self.syncing.keeps_order
+    }
+
     /// Work that puts objects on the disk as they are now, with their names and the log; may sleep.
     pub fn syncer(&mut self, objects: &[Gfid]) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
         let (opened, root) = (self.open_to_sync(objects), self.syncing.root.clone());

@@ -73,7 +73,7 @@ impl PosixStore {
         let (btime, ctime, position, spread) = (at.time, at.time, at.position, Vec::new());
         let meta = Meta { gfid, kind, flags: 0, project: 0, btime, ctime, position, home, rdev: 0, subdirs: 0, spread };
         let path = proc_path(self.tmp.as_fd(), name.as_bytes());
-        rustix::fs::lsetxattr(path, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)?;
+        rustix::fs::lsetxattr(path, META_XATTR, &self.stored_meta(&meta), XattrFlags::empty()).map_err(errno)?;
         // A crash in the middle of an earlier departure or heal can leave a handle without a name.
         unless(rustix::fs::unlinkat(&self.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
         self.files.pop(&gfid);

@@ -241,7 +241,7 @@ impl PosixStore {
     }
 
     fn write_record(&mut self, path: &[u8], meta: &Meta) -> Result<(), Errno> {
-        rustix::fs::lsetxattr(path, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)
+        rustix::fs::lsetxattr(path, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)
     }
 
     /// The links of a file below `parked`: exactly these.

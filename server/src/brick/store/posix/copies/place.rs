@@ -110,7 +110,7 @@ impl PosixStore {
         let name = meta.gfid.hex();
         unless(rustix::fs::mkdirat(&self.tmp, name.as_str(), Mode::RWXU), Sys::EXIST)?;
         let fd = open_dir(self.tmp.as_fd(), name.as_bytes())?;
-        rustix::fs::fsetxattr(&fd, META_XATTR, &meta.encode(), XattrFlags::empty()).map_err(errno)?;
+        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
         self.put_dir_handle(&meta.gfid, &limbo_gfid(), name.as_bytes())?;
         rustix::fs::renameat(&self.tmp, name.as_str(), &self.limbo, name.as_str()).map_err(errno)?;
         self.dirs.put(meta.gfid, Arc::new(fd));
