@@ -96,13 +96,21 @@ pub fn describe_progress(job: &HealJob) -> String {
 pub fn describe_compare(report: &CompareReport) -> String {
     let count: u64 = report.sets.iter().map(|set| set.differences_count).sum();
     let healed: u64 = report.sets.iter().map(|set| set.healed_count).sum();
+    let faults = report.stripe_faults.as_deref().unwrap_or_default();
+    let has_no_replicas = report.sets.iter().all(|set| set.compared.is_empty() && set.notes.is_empty());
+    let is_only_striped = report.stripe_faults.is_some() && has_no_replicas;
     let mut text = match (report.equal, count) {
+        _ if !faults.is_empty() => {
+            format!("Volume {}: {} faults in striped files, {count} differences\n", report.volume, faults.len())
+        }
+        _ if is_only_striped => format!("Volume {}: all striped files have all their parts\n", report.volume),
         (true, 0) => format!("Volume {}: all replicas are identical\n", report.volume),
         (true, _) => format!("Volume {}: {healed} differences healed, all replicas are identical\n", report.volume),
         (false, 0) => format!("Volume {}: no difference found, but not all replicas were compared\n", report.volume),
         (false, _) => format!("Volume {}: {count} differences, {healed} of them healed\n", report.volume),
     };
-    for set in &report.sets {
+    text.extend(faults.iter().map(|fault| format!("{fault}\n")));
+    for set in report.sets.iter().filter(|_| !is_only_striped) {
         let compared = if set.compared.len() < 2 { "none".to_owned() } else { set.compared.join(", ") };
         let _ = writeln!(text, "set {}: {} objects, compared: {compared}", set.set, set.objects_count);
         for note in &set.notes {
@@ -200,7 +208,8 @@ mod tests {
             differences_count: 3,
             healed_count: 0,
         };
-        let text = describe_compare(&CompareReport { volume: "v".into(), equal: false, sets: vec![set] });
+        let text =
+            describe_compare(&CompareReport { volume: "v".into(), equal: false, sets: vec![set], stripe_faults: None });
         assert!(text.starts_with("Volume v: 3 differences, 0 of them healed\n"), "{text}");
         assert!(text.contains("set 0: /a: mode: 0644 on n1:/b, 0600 on n2:/b\n"), "{text}");
         assert!(text.ends_with("set 0: and 2 more differences\n"), "{text}");

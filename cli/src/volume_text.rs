@@ -22,9 +22,13 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
         1 if replica > 1 => writeln!(text, "Number of Bricks: {groups} x {replica} = {count}"),
         _ => writeln!(text, "Number of Bricks: {groups} x {stripe} x {replica} = {count}"),
     };
+    if let Some(bytes) = info.block_bytes {
+        let _ = writeln!(text, "Block Size: {}", size(bytes));
+    }
     let _ = writeln!(text, "Bricks:");
     for (i, brick) in info.bricks.iter().enumerate() {
-        let _ = writeln!(text, "Brick{}: {}:{} (set {})", i + 1, brick.node, brick.path, brick.set);
+        let group = if stripe > 1 { format!("group {}, ", u64::from(brick.set.0) / stripe) } else { String::new() };
+        let _ = writeln!(text, "Brick{}: {}:{} ({group}set {})", i + 1, brick.node, brick.path, brick.set);
     }
     if !info.options.is_empty() {
         let _ = writeln!(text, "Options Reconfigured:");
@@ -185,6 +189,7 @@ mod tests {
             status: "started".into(),
             replica: 2,
             stripe: 1,
+            block_bytes: None,
             generation: 1,
             bricks: Vec::new(),
             options: std::collections::BTreeMap::new(),

@@ -23,6 +23,7 @@ pub mod security;
 mod session;
 mod shared;
 pub mod signals;
+mod stripes;
 mod told;
 pub mod volume;
 pub mod write_behind;

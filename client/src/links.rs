@@ -22,6 +22,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
@@ -277,18 +278,36 @@ impl Links {
             return self.stat_fs(caller, done, SPACE_TRIES);
         }
         let (set, lead) = self.client.told.choose(&fop);
-        self.submit_by(lead, set, caller, fop, done);
+        self.submit_by(lead, (set, None), caller, fop, done);
     }
 
     /// Sends an operation to a set.
     pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
-        self.submit_by(self.client.told.lead(set), set, caller, fop, done);
+        self.submit_by(self.client.told.lead(set), (set, None), caller, fop, done);
     }
 
-    fn submit_by(&self, lead: Lead, set: SetId, caller: Caller, mut fop: Fop, mut done: Done) {
+    /// Sends an operation that fails with EIO after `limit`, and is not sent again from then on.
+    pub fn submit_within(&self, limit: Duration, caller: Caller, fop: Fop, done: Done) {
+        let (set, lead) = self.client.told.choose(&fop);
+        self.submit_by(lead, (set, Some(limit)), caller, fop, done);
+    }
+
+    /// Whether this client has an object open.
+    pub fn is_open(&self, gfid: &brickfs_common::ids::Gfid) -> bool {
+        self.all().any(|link| link.shared.has_open(gfid))
+    }
+
+    fn submit_by(
+        &self,
+        lead: Lead,
+        (set, limit): (SetId, Option<Duration>),
+        caller: Caller,
+        mut fop: Fop,
+        mut done: Done,
+    ) {
         let mut place = lead.place;
         // Given back only where the set has moved since it was looked at, or a node stands in.
-        while let Some(back) = self.at(place).shared.submit_to(set, caller, fop, done) {
+        while let Some(back) = self.at(place).shared.submit_within((set, limit), caller, fop, done) {
             (fop, done) = back;
             let set = self.client.told.route(set, &mut fop);
             place = self.client.told.place(set).session_of(&fop);

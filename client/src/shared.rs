@@ -30,7 +30,7 @@ use crate::told::{Placed, Told};
 use crate::volume::{Caller, ConnectOptions};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, ObjectRef};
-use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_proto::convert::fops::call_to_wire;
 use brickfs_proto::v1::{self, Op};
 use bytes::Bytes;
@@ -248,7 +248,18 @@ impl Shared {
     /// Numbers, keeps and sends a call to a set. Gives it back if that set's primary is another session's.
     ///
     /// The order of numbers is the order on the stream for calls on one object, see `outgoing`.
-    pub(crate) fn submit_to(&self, set: SetId, caller: Caller, mut fop: Fop, done: Done) -> Option<(Fop, Done)> {
+    pub(crate) fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) -> Option<(Fop, Done)> {
+        self.submit_within((set, None), caller, fop, done)
+    }
+
+    /// The same, and with a limit the call is given up after that time at the latest.
+    pub(crate) fn submit_within(
+        &self,
+        (set, limit): (SetId, Option<Duration>),
+        caller: Caller,
+        mut fop: Fop,
+        done: Done,
+    ) -> Option<(Fop, Done)> {
         let state = self.lock();
         let set = self.told.route(set, &mut fop);
         // With the lock held: a call that is here when the set moves moves with it.
@@ -261,16 +272,25 @@ impl Shared {
             done(FopReply::failed(0, errno));
             return None;
         }
-        self.send(state, NewCall { set, placed, caller, fop }, done);
+        self.send_within(state, NewCall { set, placed, caller, fop }, limit, done);
         None
     }
 
-    fn send(&self, mut state: MutexGuard<'_, State>, new: NewCall, done: Done) {
+    /// Whether this session counts an object as open.
+    pub(crate) fn has_open(&self, gfid: &Gfid) -> bool {
+        self.lock().opens.is_open(gfid)
+    }
+
+    fn send(&self, state: MutexGuard<'_, State>, new: NewCall, done: Done) {
+        self.send_within(state, new, None, done);
+    }
+
+    fn send_within(&self, mut state: MutexGuard<'_, State>, new: NewCall, limit: Option<Duration>, done: Done) {
         let lock = LockCall::of(&new.fop);
         // A release is owed for as long as it takes: given up, the object would stay open on the server. Who waits for
         // a lock waits as long as there is a server.
         let is_patient = matches!(new.fop, Fop::Release { .. }) || lock.is_some_and(|call| call.waits);
-        let timeout = self.options.timeout.filter(|_| !is_patient);
+        let timeout = self.options.timeout.into_iter().chain(limit).min().filter(|_| !is_patient);
         if state.is_shut_down || state.pending.len().max(state.outgoing.len()) >= PENDING_MAX {
             drop(state);
             return done(FopReply::failed(0, Errno::EIO));

@@ -3,6 +3,7 @@
 use crate::away::Away;
 use crate::links::Links;
 pub use crate::pending::Done;
+use crate::stripes::Striper;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
@@ -111,12 +112,16 @@ pub enum ConnectError {
 #[derive(Clone)]
 pub struct Volume {
     links: Arc<Links>,
+    /// Operations on a striped volume go through it.
+    striper: Option<Arc<Striper>>,
 }
 
 impl Volume {
     /// Connects and greets; fails at once when no server answers or it refuses.
     pub fn connect(options: ConnectOptions) -> Result<Volume, ConnectError> {
-        Ok(Volume { links: Links::connect(options)? })
+        let (timeout, links) = (options.timeout, Links::connect(options)?);
+        let striper = links.map().stripes.map(|stripes| Striper::new(links.clone(), stripes, timeout));
+        Ok(Volume { links, striper })
     }
 
     /// The newest volume map.
@@ -170,13 +175,21 @@ impl Volume {
     /// Sends an operation to the set that it belongs to; never blocks. `done` runs on the thread that
     /// drives the session, or here if the call fails at once, and must not block either. The operation
     /// goes out when somebody drives: who submits and is not called by the session calls `drive` after it.
+    ///
+    /// A lookup or a link of a striped file whose parts do not answer has attributes for which `stripes::is_partial` holds.
     pub fn submit(&self, caller: Caller, fop: Fop, done: Done) {
-        self.links.submit(caller, fop, done);
+        match &self.striper {
+            Some(striper) => striper.submit(None, caller, fop, done),
+            None => self.links.submit(caller, fop, done),
+        }
     }
 
     /// Sends an operation to a set.
     pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
-        self.links.submit_to(set, caller, fop, done);
+        match &self.striper {
+            Some(striper) => striper.submit(Some(set), caller, fop, done),
+            None => self.links.submit_to(set, caller, fop, done),
+        }
     }
 
     /// Whether small operations share a set's session with bulk, so that writes to it should be sent in pieces of
@@ -227,7 +240,11 @@ impl Volume {
     /// Runs `on_locks_lost` with the files of which the locks are lost because this client was away for longer than its
     /// lease: what was written or is to be written under them fails. It must not block. The first one stays.
     pub fn on_locks_lost(&self, on_locks_lost: impl Fn(&[ObjectRef]) + Send + Sync + 'static) {
-        self.links.set_on_locks_lost(Arc::new(on_locks_lost));
+        let striper = self.striper.as_ref().map(Arc::downgrade).unwrap_or_default();
+        self.links.set_on_locks_lost(Arc::new(move |objects: &[ObjectRef]| {
+            striper.upgrade().iter().for_each(|striper| striper.lose_locks(objects));
+            on_locks_lost(objects);
+        }));
     }
 
     /// Ends the session; calls that wait fail with EIO.

@@ -73,7 +73,7 @@ pub struct Attr {
     pub size: u64,
     /// Allocated units of 512 bytes.
     pub blocks: u64,
-    /// Device number (Linux `new_encode_dev` as FUSE carries it); 0 unless a device.
+    /// Device number (Linux `new_encode_dev` as FUSE carries it); 0 unless a device. Of a file see `stripes::Marker`.
     pub rdev: u32,
     /// Last access.
     pub atime: Timestamp,

@@ -594,6 +594,8 @@ pub const FEATURE_STAND_IN: u64 = 2;
 pub const FEATURE_RINGS: u64 = 4;
 /// Feature of a client: it follows layout changes and objects that move.
 pub const FEATURE_ELASTIC: u64 = 8;
+/// Feature of a client: it reads and writes striped files.
+pub const FEATURE_STRIPES: u64 = 16;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Largest file that comes with the answer to its open, in bytes: sending so much in vain costs about one round trip.

@@ -20,4 +20,5 @@ pub mod name;
 pub mod replicate;
 #[cfg(test)]
 mod sim;
+pub mod stripes;
 pub mod volume_spec;

@@ -61,7 +61,14 @@ impl Bricks {
         manager.serve_bricks();
         let bricks = (1..=count).map(|number| format!("{NODE}:{}", dir.join(format!("b{number}")).display())).collect();
         let name = VOLUME.to_owned();
-        let create = AdminCall::VolumeCreate { name: name.clone(), replica: 1, stripe: 1, force: true, bricks };
+        let create = AdminCall::VolumeCreate {
+            name: name.clone(),
+            replica: 1,
+            stripe: 1,
+            block_bytes: None,
+            force: true,
+            bricks,
+        };
         manager.run(Some(rand::random()), create, NODE)?;
         manager.run(Some(rand::random()), AdminCall::VolumeStart { name }, NODE)?;
         let map = manager.state()?.volumes.get(VOLUME).context("the volume is not there")?.map.clone();

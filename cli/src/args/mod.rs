@@ -102,15 +102,25 @@ pub enum VolumeCommand {
         /// Replica count, 1 to 5; every R consecutive bricks form one replica set and must be on different nodes
         #[arg(long, default_value_t = 1, value_name = "R")]
         replica: u16,
-        /// Replica sets per stripe group; only 1 is supported
+        /// Stripe count, 1 to 32; every S consecutive replica sets form one stripe group, over which a large file is spread
         #[arg(long, default_value_t = 1, value_name = "S")]
         stripe: u16,
+        /// Block size of a striped volume, a multiple of 64KiB up to 64MiB; 1MiB if not given
+        #[arg(long, value_name = "SIZE", value_parser = brickfs_common::stripes::parse_block_size)]
+        block_size: Option<u64>,
         /// Allow bricks on the root file system (two replicas on one node are never allowed)
         #[arg(long)]
         force: bool,
         /// The bricks in order, each as NODE:/PATH; the last path component is created
         #[arg(required = true, value_name = "BRICK")]
         bricks: Vec<String>,
+    },
+    /// Show on which bricks the data of a file is stored
+    Locate {
+        /// The volume
+        name: String,
+        /// The file or directory, as a path from the root of the volume
+        path: String,
     },
     /// Start a volume, so that it can be mounted
     Start {

@@ -81,9 +81,12 @@ pub struct PlaygroundStart {
     /// Replica count, at most 5 and at most the number of nodes
     #[arg(long, default_value_t = 1, value_name = "R")]
     pub replica: u16,
-    /// Replica sets per stripe group; only 1 is supported
+    /// Stripe count: a large file is spread over this many replica sets
     #[arg(long, default_value_t = 1, value_name = "S")]
     pub stripe: u16,
+    /// Block size of a striped volume, a multiple of 64KiB up to 64MiB; 1MiB if not given
+    #[arg(long, value_name = "SIZE", value_parser = brickfs_common::stripes::parse_block_size)]
+    pub block_size: Option<u64>,
     /// Name of the volume
     #[arg(long, default_value = "demo", value_name = "V")]
     pub volume: String,

@@ -5,6 +5,7 @@ pub mod bricks;
 pub mod client;
 pub mod cluster;
 pub mod heal;
+mod locate;
 pub mod peer;
 pub mod replicas;
 pub mod resize;

@@ -18,12 +18,13 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
     let door = playground::door_of(global)?;
     let ask = |request: AdminCall| call(&door, &request);
     match command {
-        VolumeCommand::Create { name, replica, stripe, force, bricks } => {
+        VolumeCommand::Create { name, replica, stripe, block_size, force, bricks } => {
             let (name, bricks) = (name.clone(), bricks.clone());
-            let (replica, stripe, force) = (*replica, *stripe, *force);
-            let info = volume_of(ask(AdminCall::VolumeCreate { name, replica, stripe, force, bricks })?)?;
+            let (replica, stripe, block_bytes, force) = (*replica, *stripe, *block_size, *force);
+            let info = volume_of(ask(AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks })?)?;
             print_created(global, &info)?;
         }
+        VolumeCommand::Locate { name, path } => return super::locate::run(global, &door, name, path),
         VolumeCommand::Start { name } => start(global, ask(AdminCall::VolumeStart { name: name.clone() })?)?,
         VolumeCommand::Stop { name } => {
             confirm(global, &format!("Stopping volume '{name}' makes all I/O on its mounts fail. Continue?"))?;

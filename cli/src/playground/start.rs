@@ -217,7 +217,7 @@ fn next_commands(dir: &Path, volume: &str, options: &PlaygroundStart) -> Vec<(St
         commands.push(("playground start-node 2".to_owned(), "restart it: its bricks heal in the background"));
     }
     // In `bricks`, so that `playground stop` removes them with the others.
-    let added = (1..=options.replica).map(|i| volume::brick(dir, options.bricks + i, options.nodes));
+    let added = (1..=options.replica * options.stripe).map(|i| volume::brick(dir, options.bricks + i, options.nodes));
     commands.push((format!("volume add-brick {volume} --force {}", added.collect::<Vec<_>>().join(" ")), ""));
     commands.push((format!("volume rebalance {volume} start"), "moves a share of the files to the new bricks"));
     if options.nodes > 1 {

@@ -26,6 +26,7 @@ pub fn make(dir: &Path, options: &PlaygroundStart) -> anyhow::Result<()> {
         name: options.volume.clone(),
         replica: options.replica,
         stripe: options.stripe,
+        block_bytes: options.block_size,
         force: true,
         bricks: (1..=options.bricks).map(|number| brick(dir, number, options.nodes)).collect(),
     };

@@ -43,6 +43,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;
+use brickfs_common::stripes::is_partial;
 use contents::Contents;
 pub use data::Writing;
 use dir_sync::UnsyncedDirs;
@@ -292,7 +293,10 @@ impl Fs {
         };
         let (ino, done) = (lock(&self.tables).ino(&attr.gfid), self.behind_drops(done));
         let is_busy = attr.kind == Kind::File && self.is_busy(ino);
-        if !is_busy && lock(&self.tables).is_current(&attr, asked) {
+        // The kernel must not get a size that leaves out a part while it reads or maps the file.
+        let lacks_size =
+            is_partial(&attr) && !lock(&self.files).numbers_of(|it| it.object.gfid == attr.gfid).is_empty();
+        if !is_busy && !lacks_size && lock(&self.tables).is_current(&attr, asked) {
             return done(Ok(self.told(parent, name, attr, asked)));
         }
         // Decided before a write of ours, or older than what the kernel has been told: newer ones first.
@@ -312,12 +316,17 @@ impl Fs {
         let key = tables.key(parent, name);
         let ino = tables.enter(key, &attr, asked);
         let ttl = tables.tell(ino, &attr, Some((parent, name)), asked, now);
+        if is_partial(&attr) {
+            // It is good for this one use of the name. A stat asks again, and waits for all parts.
+            tables.changed(ino);
+            return Told { ino, ttl: std::time::Duration::ZERO, attr: Attr { rdev: 0, ..attr } };
+        }
         Told { ino, ttl, attr }
     }
 
     /// Keeps what a reply says of an object beside its answer.
     fn learn(&self, attr: Option<&Attr>, asked: Asked) {
-        let Some(attr) = attr else { return };
+        let Some(attr) = attr.filter(|attr| !is_partial(attr)) else { return };
         let ino = lock(&self.tables).ino(&attr.gfid);
         if attr.kind == Kind::File && self.is_busy(ino) {
             return; // decided before a write that is not done

@@ -39,7 +39,7 @@ impl Shared {
     }
 
     /// Fails the calls that have waited too long, or in vain.
-    fn expire(&self, now: Instant) {
+    pub(super) fn expire(&self, now: Instant) {
         let (expired, trouble) = {
             let mut state = self.lock();
             let mut expired = state.pending.take_expired(now);

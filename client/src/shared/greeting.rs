@@ -6,8 +6,8 @@ use crate::volume::ConnectError;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FopReply, Hello, PROTOCOL_VERSION, VolumeNews,
-    Welcome,
+    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply, Hello,
+    PROTOCOL_VERSION, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1;
@@ -48,7 +48,7 @@ impl Shared {
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | stand_in,
+            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | FEATURE_STRIPES | stand_in,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),
@@ -132,6 +132,8 @@ impl Shared {
     /// Sends all that waits again, in order, and lets new calls follow; false if the node has to be greeted once more,
     /// because a set moved since this greeting was made.
     pub(crate) fn resume(&self) -> bool {
+        // A write to a part must not go out after its time (`stripes::file`).
+        self.expire(Instant::now());
         {
             let mut state = self.lock();
             if state.is_to_greet {

@@ -32,6 +32,8 @@ pub enum AdminCall {
         name: String,
         replica: u16,
         stripe: u16,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        block_bytes: Option<u64>,
         force: bool,
         bricks: Vec<String>,
     },
@@ -136,6 +138,11 @@ pub enum AdminCall {
         is_force: bool,
         job: u64,
     },
+    /// Where the object at `path` is stored.
+    VolumeLocate {
+        name: String,
+        path: String,
+    },
     /// Raises the replica count. `bricks` are in set order. Answers the volume.
     VolumeAddReplicas {
         name: String,
@@ -213,6 +220,7 @@ impl AdminCall {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } => true,
+            AdminCall::VolumeLocate { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
         }
     }
@@ -242,6 +250,8 @@ pub enum AdminResult {
     Resize(Box<ResizeStatus>),
     /// To `VolumeSurvey`.
     Survey(SurveyAnswer),
+    /// To `VolumeLocate`.
+    Location(crate::stripes::Location),
     /// To `ClusterStatus`.
     Cluster(ClusterReport),
     /// To `ClusterRaft`.
@@ -373,6 +383,9 @@ pub struct VolumeInfo {
     pub replica: u16,
     /// Sets of a stripe group.
     pub stripe: u16,
+    /// The block size of a striped volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_bytes: Option<u64>,
     /// Generation of its layout.
     pub generation: u64,
     /// Its bricks in order.
@@ -486,6 +499,7 @@ impl From<&VolumeState> for VolumeInfo {
             status: if volume.started { "started" } else { "stopped" }.to_owned(),
             replica: volume.replica,
             stripe: volume.stripe,
+            block_bytes: volume.map.stripes.map(|stripes| stripes.block_bytes),
             generation: volume.map.layout.generation,
             bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
             options: volume.map.options.clone(),

@@ -78,6 +78,9 @@ pub struct Run {
     pub state: RunState,
     /// It is the repair that follows `remove-brick force`. It moves nothing, and goes from `Stopping` to `Stopped`.
     pub is_forced: bool,
+    /// In a striped volume: all sets have moved their files, and now move the parts after them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moves_parts: bool,
 }
 
 /// The state of a run.

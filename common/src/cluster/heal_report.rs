@@ -128,6 +128,9 @@ pub struct CompareReport {
     pub equal: bool,
     /// Its sets in order.
     pub sets: Vec<SetCompare>,
+    /// Of a striped volume: one line for each missing part and each part without a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stripe_faults: Option<Vec<String>>,
 }
 
 /// One set of it.

@@ -5,6 +5,7 @@ use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
 use crate::layout::generation::Layout;
 use crate::membership::left::Left;
 use crate::membership::set::{LeaveReason, SetReset};
+use crate::stripes::Stripes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +29,9 @@ pub struct VolumeMap {
     /// The state of add-brick, rebalance and remove-brick, once one of them has been used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elastic: Option<Elastic>,
+    /// How files are striped, if they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stripes: Option<Stripes>,
 }
 
 /// One replica set.

@@ -13,8 +13,10 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::VolumeNews;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
+use brickfs_common::stripes::{piece_of, with_piece};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Who root is for the volume where a client's root is nobody.
 pub const NOBODY: u32 = 65_534;
@@ -30,6 +32,11 @@ impl Access {
     pub fn new(grant: Arc<Grant>) -> Access {
         let cipher = grant.client.key.map(GfidCipher::new);
         Access { grant, cipher }
+    }
+
+    /// The session is with a striped volume. This has to be said before any gfid is translated.
+    pub fn note_striped(&self) {
+        self.cipher.iter().for_each(|cipher| cipher.keeps_piece.store(true, Ordering::Relaxed));
     }
 
     /// The grant.
@@ -131,23 +138,38 @@ fn kill_privileges(fop: &mut Fop) {
 }
 
 /// Gfids as one block of AES each: a permutation that nobody can compute without the key.
-struct GfidCipher(Aes128);
+struct GfidCipher {
+    aes: Aes128,
+    /// In a striped volume the number of a piece stays readable, so that the client can name the parts of a file.
+    keeps_piece: AtomicBool,
+}
 
 impl GfidCipher {
     fn new(key: GrantKey) -> GfidCipher {
-        GfidCipher(Aes128::new(&key.0.into()))
+        GfidCipher { aes: Aes128::new(&key.0.into()), keeps_piece: AtomicBool::new(false) }
     }
 
     fn encipher(&self, gfid: Gfid) -> Gfid {
-        let mut block = gfid.0.into();
-        self.0.encrypt_block(&mut block);
-        Gfid(block.into())
+        self.permute(gfid, |block| self.aes.encrypt_block(block))
     }
 
     fn decipher(&self, gfid: Gfid) -> Gfid {
-        let mut block = gfid.0.into();
-        self.0.decrypt_block(&mut block);
-        Gfid(block.into())
+        self.permute(gfid, |block| self.aes.decrypt_block(block))
+    }
+
+    /// Cycle walking restricts the permutation to the gfids of heads: it is repeated until one comes out, 64 times on
+    /// average. That always ends, since the cycle leads back to the head that it began with.
+    fn permute(&self, gfid: Gfid, step: impl Fn(&mut aes::Block)) -> Gfid {
+        let keeps_piece = self.keeps_piece.load(Ordering::Relaxed);
+        let mut block = if keeps_piece { with_piece(gfid, 0) } else { gfid }.0.into();
+        loop {
+            step(&mut block);
+            match Gfid(block.into()) {
+                next if !keeps_piece => return next,
+                next if piece_of(next) == 0 => return with_piece(next, piece_of(gfid)),
+                _ => {}
+            }
+        }
     }
 }
 

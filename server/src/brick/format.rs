@@ -72,6 +72,8 @@ struct FormatFile {
 const ELASTIC: &str = "elastic";
 /// The feature of a brick whose objects may have compact metadata (`Meta::encode_compact`). Every new brick has it.
 const COMPACT_META: &str = "compact-meta";
+/// The feature of a brick whose orphans may be parts of striped files, which must not be deleted.
+const STRIPES: &str = "stripes";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -80,7 +82,7 @@ struct NotedLayout {
     digest: u32,
 }
 
-/// Marks the brick of a resized volume, so that releases which cannot read its log refuse it. Refuses a map from before
+/// Marks the brick of a resized or striped volume, so that releases which cannot read its log refuse it. Refuses a map from before
 /// a layout change, such as that of an old backup, under which files would be missing.
 pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
     let dot = brick_dir.join(DOT_DIR);
@@ -94,13 +96,15 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
             "{} was in use after an add-brick, rebalance or remove-brick that this cluster state does not have: restore a newer backup",
             brick_dir.display()
         ),
-        None if map.elastic.is_none() => return Ok(()),
+        None if map.elastic.is_none() && map.stripes.is_none() => return Ok(()),
         Some(_) | None => {}
     }
-    if !file.features.iter().any(|feature| feature == ELASTIC) {
-        file.features.push(ELASTIC.to_owned());
-    }
     file.layout = Some(layout);
+    for feature in std::iter::once(ELASTIC).chain(map.stripes.map(|_| STRIPES)) {
+        if !file.features.iter().any(|known| known == feature) {
+            file.features.push(feature.to_owned());
+        }
+    }
     write_file(&dot, &file)?;
     Ok(std::fs::File::open(&dot)?.sync_all()?)
 }
@@ -206,7 +210,9 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
         bail!("{} has format version {version}, this brickd reads version {FORMAT_VERSION}", brick_dir.display());
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
-    if let Some(feature) = file.features.iter().find(|feature| ![ELASTIC, COMPACT_META].contains(&feature.as_str())) {
+    if let Some(feature) =
+        file.features.iter().find(|feature| ![ELASTIC, COMPACT_META, STRIPES].contains(&feature.as_str()))
+    {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }
     Ok(file.identity)

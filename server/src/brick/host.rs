@@ -16,12 +16,13 @@ use crate::brick::volume::dispatch::Outcome;
 use crate::brick::volume::elastic::locate::Address;
 use crate::brick::volume::elastic::{driver, holders};
 use crate::brick::volume::stand_in::{call_in_scope, in_scope};
+use crate::brick::volume::stripes;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    CallHeader, FEATURE_ELASTIC, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, OwnedLock, PROTOCOL_VERSION,
-    VolumeNews, Welcome,
+    CallHeader, FEATURE_ELASTIC, FEATURE_STAND_IN, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, OwnedLock,
+    PROTOCOL_VERSION, VolumeNews, Welcome,
 };
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
@@ -57,7 +58,7 @@ pub struct Host {
     /// See `note_voter_lost`.
     is_voter_lost: AtomicBool,
     /// Dropping them ends the ticking threads.
-    _tickers: [mpsc::Sender<()>; 5],
+    _tickers: [mpsc::Sender<()>; 6],
     /// The same for the threads that open bricks and resize volumes. A message makes them tick at once.
     followers: [mpsc::Sender<()>; 2],
 }
@@ -199,7 +200,8 @@ impl Host {
         let (flush_ticker, flush_ticks) = mpsc::channel::<()>();
         let (open_ticker, open_ticks) = mpsc::channel::<()>();
         let (settle_ticker, settle_ticks) = mpsc::channel::<()>();
-        let _tickers = [settle_ticker, ticker, barrier_ticker, member_ticker, flush_ticker];
+        let (reap_ticker, reap_ticks) = mpsc::channel::<()>();
+        let _tickers = [reap_ticker, settle_ticker, ticker, barrier_ticker, member_ticker, flush_ticker];
         let (resize_ticker, resize_ticks) = mpsc::channel::<()>();
         let followers = [open_ticker, resize_ticker];
         let (nodes, volumes) = (Mutex::default(), Mutex::new(HashMap::new()));
@@ -218,6 +220,7 @@ impl Host {
         let pass = |volume: &Arc<Volume<PosixStore>>| block_on(volume.pass_barriers());
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
         start_ticking("brick-barrier", &host, (barrier_ticks, TICK), pass);
+        start_ticking("brick-reap", &host, (reap_ticks, TICK), |volume| block_on(stripes::reaper::run(volume)));
         let settle = |volume: &Arc<Volume<PosixStore>>| block_on(volume.settle_unfinished());
         start_ticking("brick-settle", &host, (settle_ticks, TICK), settle);
         let this = Arc::downgrade(&host);
@@ -287,10 +290,11 @@ impl Host {
     /// Answers a set of another node. May sleep on the disk.
     pub async fn serve_peer(&self, id: VolumeId, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
         let volume = lock(&self.volumes).get(&id).map(|served| served.volume.clone());
-        match volume {
-            Some(volume) => volume.serve_peer(to, call).await,
+        match (volume, call) {
+            (Some(volume), PeerCall::Stripe(call)) => stripes::pieces::serve(&volume, to, *call).await,
+            (Some(volume), call) => volume.serve_peer(to, call).await,
             // Not yet, or not any more: who asks tries again.
-            None => Err(Errno::EHOSTDOWN),
+            (None, _) => Err(Errno::EHOSTDOWN),
         }
     }
 
@@ -388,6 +392,11 @@ impl Host {
         self.find_volume(hello).is_ok()
     }
 
+    /// Whether the volume that a handshake names is striped.
+    pub fn is_striped(&self, hello: &Hello) -> Result<bool, String> {
+        Ok(self.find_volume(hello)?.0.lock().map.stripes.is_some())
+    }
+
     fn find_volume(&self, hello: &Hello) -> Result<(Arc<Volume<PosixStore>>, watch::Receiver<Changes>), String> {
         let volumes = lock(&self.volumes);
         let mut named = volumes.values().filter(|served| {
@@ -457,6 +466,12 @@ impl Host {
         if is_too_old(hello) && state.map.elastic.is_some() {
             return Err(format!(
                 "volume '{}' has been resized, which this brickfs is too old for: upgrade it",
+                state.map.name
+            ));
+        }
+        if hello.features & FEATURE_STRIPES == 0 && state.map.stripes.is_some() {
+            return Err(format!(
+                "volume '{}' is striped, which this brickfs is too old for: upgrade it",
                 state.map.name
             ));
         }

@@ -1,14 +1,17 @@
-//! The questions that add-brick, rebalance and remove-brick put to all sets of a started volume. They can be asked on
+//! The questions that the operator's commands put to all sets of a started volume. They can be asked on
 //! any node, block until the answers are in, and change nothing. An error names the set that did not answer.
 
 use crate::brick::host::Host;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::Volume;
 use crate::brick::volume::elastic::inquiry::{self, Answered};
+use crate::brick::volume::stripes;
 use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::layout::generation::Layout;
+use brickfs_common::name::Name;
+use brickfs_common::stripes::Location;
 use futures::executor::block_on;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +34,16 @@ impl Host {
         leaving: &BTreeSet<SetId>,
     ) -> Answered<BTreeMap<SetId, Survey>> {
         block_on(inquiry::survey(&*self.started(id)?, layout, leaving))
+    }
+
+    /// One line for each missing part and each part without a file.
+    pub fn stripe_faults(&self, id: VolumeId) -> Result<Vec<String>, Errno> {
+        Ok(block_on(stripes::inquiry::check(&self.volume(id).ok_or(Errno::EHOSTDOWN)?)))
+    }
+
+    /// Where the object at a path is stored.
+    pub fn locate(&self, id: VolumeId, names: &[Name]) -> Result<Location, Errno> {
+        block_on(stripes::inquiry::locate(&self.volume(id).ok_or(Errno::EHOSTDOWN)?, names))
     }
 
     /// How many names the other sets know to lead to the `lost` ones, and the first of them.

@@ -22,6 +22,7 @@ pub mod set;
 pub mod slots;
 pub mod status;
 pub mod store;
+pub mod stripe_record;
 pub mod transit;
 pub mod visitors;
 pub mod volume;

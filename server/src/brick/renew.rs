@@ -135,6 +135,7 @@ mod tests {
             layout: Layout::first(&[1]),
             options: BTreeMap::new(),
             elastic: None,
+            stripes: None,
         }
     }
 

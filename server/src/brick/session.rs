@@ -313,7 +313,13 @@ impl FopsService {
         visitor.pay_for(hello);
         // Who names the volume by its id has been greeted before, by this node or another one.
         let has_root = hello.volume_id.is_some();
+        let granted = Hello { volume_id: access.grant().client.volume.or(hello.volume_id), ..hello.clone() };
+        let is_striped = self.host.is_striped(&granted);
+        if is_striped == Ok(true) {
+            access.note_striped();
+        }
         access.admit_hello(hello)?;
+        is_striped?;
         let root = match &access.grant().client.subdir {
             None => None,
             Some(path) => match self.host.find_dir(hello, path).await {
@@ -400,6 +406,7 @@ impl FopsService {
                     room = visitor.take_room(&call) => room,
                 },
             };
+            tracing::trace!(op = ?call.op(), "request");
             let bulk_bytes = call.data.len().max(if call.op() == Op::Read { call.length as usize } else { 0 });
             self.activity.message(bulk_bytes);
             match run_call(&self.host, session, call, replies, room, &refused) {

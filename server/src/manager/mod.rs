@@ -24,6 +24,7 @@ mod figures;
 mod follow;
 pub mod heal;
 mod join;
+mod locate;
 mod majority;
 pub mod node;
 mod old_store;
@@ -53,6 +54,7 @@ use crate::manager::join::Wish;
 use crate::manager::raft::ManagerThread;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
+use brickfs_common::cluster::command::check_block_size;
 use brickfs_common::cluster::command::{Command, Refusal};
 use brickfs_common::cluster::state::{ClusterState, NodeRole, VolumeState};
 use brickfs_common::ids::{NodeId, VolumeId};
@@ -148,9 +150,10 @@ impl Manager {
         }
         let Some(id) = id else { bail!("a change needs a command id of 16 bytes") };
         match &call {
-            AdminCall::VolumeCreate { name, replica, stripe, force, bricks } => {
+            AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks } => {
+                block_bytes.map_or(Ok(()), |bytes| check_block_size(*stripe, bytes))?;
                 let order = create::Order { name, replica: *replica, stripe: *stripe, force: *force, bricks };
-                self.create(&id, &order)?;
+                self.create(&id, &order, *block_bytes)?;
             }
             AdminCall::VolumeResetSet { name, set, from, accept_loss } => {
                 self.reset_set(id, &ResetOrder { volume: name, set: *set, from, accept_loss: *accept_loss })?;
@@ -247,7 +250,7 @@ impl Manager {
                 bail!("not a change")
             }
             AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => bail!("not a change"),
-            AdminCall::VolumeHealJob { .. } => bail!("not a change"),
+            AdminCall::VolumeHealJob { .. } | AdminCall::VolumeLocate { .. } => bail!("not a change"),
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => bail!("not a change"),
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
@@ -275,7 +278,7 @@ impl Manager {
         self.thread.block_on(future).context("brickd is stopping")
     }
 
-    fn create(&self, id: &CommandId, order: &create::Order<'_>) -> anyhow::Result<()> {
+    fn create(&self, id: &CommandId, order: &create::Order<'_>, block_bytes: Option<u64>) -> anyhow::Result<()> {
         // A panic in one call must not end administration: what a create leaves is put away by its record.
         let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
         self.settle_record(id)?;
@@ -285,7 +288,11 @@ impl Manager {
         }
         let (create, nodes) = self.prepare_create(&state, id, order)?;
         let (node, id) = (self.node.clone(), *id);
-        let outcome = self.block_on(async move { node.run(id, Command::CreateVolume(create)).await })?;
+        let command = match block_bytes {
+            Some(block_bytes) => Command::CreateWithBlockSize { create, block_bytes },
+            None => Command::CreateVolume(create),
+        };
+        let outcome = self.block_on(async move { node.run(id, command).await })?;
         match outcome {
             // Not known: the records stay, and are looked at again when the cluster answers.
             Err(error) => Err(error.into()),
@@ -314,6 +321,7 @@ impl Manager {
             AdminCall::VolumeStatus { name } | AdminCall::VolumeStart { name } => {
                 AdminResult::Status(self.volume_status(&*self.volume(&name)?)?)
             }
+            AdminCall::VolumeLocate { name, path } => AdminResult::Location(self.locate(&name, &path)?),
             AdminCall::VolumeHeal { name } => AdminResult::Heal(self.heal_info(&name)?),
             AdminCall::VolumeHealBegin { name, action, job } => {
                 AdminResult::HealJob(self.begin_heal(&name, action, job)?)
@@ -378,7 +386,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeResetBrick { .. } => true,
         AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
-        AdminCall::VolumeSurvey { .. } => true,
+        AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => false,
         AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => false,
         AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } | AdminCall::ClientRemove { .. } => false,

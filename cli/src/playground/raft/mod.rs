@@ -156,6 +156,7 @@ fn start_temporary(global: &Global) -> anyhow::Result<PathBuf> {
         bricks: 1,
         replica: 1,
         stripe: 1,
+        block_size: None,
         volume: "demo".to_owned(),
         mount: PathBuf::new(),
         no_mount: true,

@@ -70,6 +70,10 @@ pub enum ResizeRefusal {
         "volume '{name}' has {replica} bricks in each replica set: give a multiple of {replica} bricks, not {bricks}"
     )]
     NotWholeSets { name: String, replica: u16, bricks: usize },
+    #[error("volume '{name}' has {group} bricks in each stripe group: give a multiple of {group} bricks, not {bricks}")]
+    NotWholeGroups { name: String, group: usize, bricks: usize },
+    #[error("remove-brick takes whole stripe groups: also give {missing} of volume '{name}'")]
+    PartOfGroup { name: String, missing: String },
     #[error("volume '{0}' has had {SET_IDS_MAX} replica sets, which is the limit: create a new volume")]
     NoSetIds(String),
     #[error("volume '{0}' has no replica set {1}: see 'brickctl volume info {0}'")]
@@ -128,6 +132,10 @@ fn check_no_run(map: &VolumeMap) -> Result<(), ResizeRefusal> {
 /// The checks of add-brick that need no look at the bricks themselves.
 pub fn check_addition(volume: &VolumeState, bricks: usize) -> Result<(), Refusal> {
     let (name, replica) = (volume.map.name.clone(), volume.replica);
+    let group = usize::from(replica) * usize::from(volume.stripe);
+    if volume.stripe > 1 && (bricks == 0 || !bricks.is_multiple_of(group)) {
+        return Err(ResizeRefusal::NotWholeGroups { name, group, bricks }.into());
+    }
     if bricks == 0 || !bricks.is_multiple_of(usize::from(replica)) {
         return Err(ResizeRefusal::NotWholeSets { name, replica, bricks }.into());
     }
@@ -141,10 +149,17 @@ pub fn check_addition(volume: &VolumeState, bricks: usize) -> Result<(), Refusal
     Ok(check_idle(&volume.map)?)
 }
 
-/// Refuses to remove sets that do not exist, or all sets.
+/// Refuses to remove sets that do not exist, a part of a stripe group, or all sets.
 pub fn check_leaving(map: &VolumeMap, leaving: &BTreeSet<SetId>) -> Result<(), ResizeRefusal> {
     if let Some(unknown) = leaving.iter().find(|id| map.live_sets().all(|set| set.id != **id)) {
         return Err(ResizeRefusal::NoSuchSet(map.name.clone(), *unknown));
+    }
+    let groups = map.stripes.iter().flat_map(|stripes| leaving.iter().flat_map(|set| stripes.group_with(*set)));
+    let rest: BTreeSet<SetId> = groups.filter(|set| !leaving.contains(set)).collect();
+    if !rest.is_empty() {
+        let missing: Vec<String> =
+            map.live_sets().filter(|set| rest.contains(&set.id)).flat_map(|set| set.brick_names()).collect();
+        return Err(ResizeRefusal::PartOfGroup { name: map.name.clone(), missing: missing.join(" ") });
     }
     match map.live_sets().all(|set| leaving.contains(&set.id)) {
         true => Err(ResizeRefusal::NothingLeft(map.name.clone())),
@@ -229,7 +244,8 @@ fn start(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], n
 fn begin_run(volume: &mut VolumeState, leaving: &BTreeSet<SetId>, weights: &[u64], now_ms: u64) -> Result<(), Refusal> {
     let elastic = elastic_of(&mut volume.map, weights)?;
     let id = elastic.run.as_ref().map_or(1, |run| run.id + 1);
-    elastic.run = Some(Run { id, leaving: leaving.clone(), state: RunState::Running, is_forced: false });
+    elastic.run =
+        Some(Run { id, leaving: leaving.clone(), state: RunState::Running, is_forced: false, moves_parts: false });
     if elastic.change.is_none() {
         elastic.next_step();
     }
@@ -338,7 +354,11 @@ fn advance(volume: &mut VolumeState) {
         return advance_change(map);
     }
     let has_failed = progress.iter().flat_map(|it| it.sets.values()).any(|set| set.report.has_failed);
+    let is_striped = map.stripes.is_some();
     let Some(run) = run_mut(map).filter(|run| run.is_active()) else { return };
+    if is_striped && run.state != RunState::Stopping && !std::mem::replace(&mut run.moves_parts, true) {
+        return map.elastic.iter_mut().for_each(Elastic::next_step);
+    }
     run.state = match run.state {
         RunState::Stopping => RunState::Stopped,
         _ if has_failed => RunState::Failed,

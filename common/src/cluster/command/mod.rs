@@ -23,7 +23,7 @@ pub use refusal::Refusal;
 pub use replace::{BrickAt, ReplaceBrick};
 pub use set::{ChangeSet, NodeLost, SetAt, cared_for};
 pub use token::AddToken;
-pub use volume::{CreateVolume, NewBrick, check_new_volume, check_nodes_of_sets};
+pub use volume::{CreateVolume, NewBrick, check_block_size, check_new_volume, check_nodes_of_sets};
 
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, NodeId, VolumeId};
@@ -148,6 +148,13 @@ pub enum Command {
     AddReplicas(replicas::AddReplicas),
     /// Lower the replica count of a volume.
     RemoveReplicas(replicas::RemoveReplicas),
+    /// A new striped volume with a block size of its own, stopped.
+    CreateWithBlockSize {
+        /// The volume.
+        create: CreateVolume,
+        /// The block size.
+        block_bytes: u64,
+    },
 }
 
 impl Command {
@@ -155,7 +162,8 @@ impl Command {
     /// supports less would not know it.
     pub fn needs_version(&self) -> u32 {
         match self {
-            Command::Resize(_) => 6,
+            Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
+            Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == MIN_FREE_DISK || key == REBALANCE_THROTTLE =>
@@ -190,7 +198,8 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
     }
     let mut next = state.clone();
     match command {
-        Command::CreateVolume(create) => volume::create(&mut next, create)?,
+        Command::CreateVolume(create) => volume::create(&mut next, create, None)?,
+        Command::CreateWithBlockSize { create, block_bytes } => volume::create(&mut next, create, Some(*block_bytes))?,
         Command::StartVolume { name } => volume::start(&mut next, name)?,
         Command::StopVolume { name } => volume::stop(&mut next, name)?,
         Command::DeleteVolume { name } => volume::delete(&mut next, name)?,

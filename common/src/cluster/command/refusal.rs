@@ -87,9 +87,15 @@ pub enum Refusal {
          stop it first with 'brickctl volume stop {0}'"
     )]
     LeaseWhileStarted(String),
-    /// Stripes do not exist yet.
-    #[error("--stripe {0} comes with striped volumes, which this version does not have: leave --stripe out")]
-    NoStripes(u16),
+    /// A stripe count above the limit.
+    #[error("--stripe {0} is too high: a stripe group has at most {max} replica sets", max = crate::stripes::COUNT_MAX)]
+    TooManyStripes(u16),
+    /// A block size that no volume can have.
+    #[error("{0} bytes: {rule}", rule = crate::stripes::BLOCK_SIZE_RULE)]
+    BadBlockSize(u64),
+    /// A block size for a volume without stripes.
+    #[error("--block-size is for striped volumes: add --stripe, or leave it out")]
+    BlockSizeWithoutStripes,
     /// A brick on an unknown node.
     #[error("brick {path}: node {node} is not in this cluster")]
     NoSuchNode {

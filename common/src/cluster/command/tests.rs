@@ -79,7 +79,7 @@ fn bad_shapes_are_refused() {
     let six: Vec<&str> = vec!["/1", "/2", "/3", "/4", "/5", "/6"];
     let six = CreateVolume { replica: 6, ..create("x", 20, &six) };
     assert_eq!(refusal_of(&state, six), Refusal::NoReplicas(6));
-    assert_eq!(refusal_of(&state, shaped(1, 2)), Refusal::NoStripes(2));
+    assert_eq!(super::check_new_volume(&state, "x", 1, 33, 33), Err(Refusal::TooManyStripes(33)));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use crate::layout::generation::Layout;
 use crate::membership::left::note_left;
 use crate::membership::spread::choose_primaries;
 use crate::membership::transition::apply_least;
+use crate::stripes::{self, Stripes};
 use crate::volume_spec::{self, LEASE, MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,8 +75,8 @@ pub fn check_new_volume(
     if replica > REPLICA_MAX {
         return Err(Refusal::NoReplicas(replica));
     }
-    if stripe > 1 {
-        return Err(Refusal::NoStripes(stripe));
+    if stripe > stripes::COUNT_MAX {
+        return Err(Refusal::TooManyStripes(stripe));
     }
     Ok(())
 }
@@ -183,7 +184,18 @@ pub(super) fn volume_mut<'a>(state: &'a mut ClusterState, name: &str) -> Result<
     Ok(Arc::make_mut(volume))
 }
 
-pub(super) fn create(state: &mut ClusterState, create: &CreateVolume) -> Result<(), Refusal> {
+/// Refuses a block size that a volume of this stripe count cannot have.
+pub fn check_block_size(stripe: u16, block_bytes: u64) -> Result<(), Refusal> {
+    match (stripe, stripes::is_block_size(block_bytes)) {
+        (1, _) => Err(Refusal::BlockSizeWithoutStripes),
+        (_, false) => Err(Refusal::BadBlockSize(block_bytes)),
+        (_, true) => Ok(()),
+    }
+}
+
+pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_bytes: Option<u64>) -> Result<(), Refusal> {
+    block_bytes.map_or(Ok(()), |bytes| check_block_size(create.stripe, bytes))?;
+    let block_bytes = block_bytes.unwrap_or(stripes::BLOCK_BYTES_DEFAULT);
     check_new_volume(state, &create.name, create.replica, create.stripe, create.bricks.len())?;
     if state.volumes.len() >= VOLUMES_MAX {
         return Err(Refusal::TooManyVolumes);
@@ -202,6 +214,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume) -> Result<
         layout: Layout::first(&weights),
         options: BTreeMap::new(),
         elastic: None,
+        stripes: (create.stripe > 1).then_some(Stripes { count: create.stripe, block_bytes }),
     };
     let volume = VolumeState {
         map,

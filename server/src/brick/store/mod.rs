@@ -215,6 +215,8 @@ pub trait BrickStore: Send + 'static {
     fn orphans(&self) -> Result<Vec<Gfid>, Errno>;
     /// Whether an object is one of them. Asked whenever a file is closed.
     fn is_orphan(&self, gfid: &Gfid) -> bool;
+    /// An orphan is a striped file, whose parts have to be freed. A store without stripes ignores it.
+    fn note_striped_orphan(&mut self, _gfid: Gfid) {}
     /// Deletes an orphan.
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno>;
     /// A name as a person finds it, for messages.

@@ -18,7 +18,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 /// Least size of a file that a write may reach: what ext4 with 4 KiB blocks takes.
-pub(super) const FILE_SIZE_MAX: u64 = 16 << 40;
+pub(super) const FILE_SIZE_MAX: u64 = brickfs_common::stripes::FILE_BYTES_MAX;
 
 /// What a call is answered with: at once, or by work that may sleep and runs elsewhere.
 #[allow(clippy::large_enum_variant)] // made and taken apart once a call: a box would cost more
@@ -229,7 +229,7 @@ impl State<PosixStore> {
         })
     }
 
-    fn drop_privileges(&mut self, object: ObjectRef) -> Result<(), Errno> {
+    pub(super) fn drop_privileges(&mut self, object: ObjectRef) -> Result<(), Errno> {
         let attr = self.attr_at_home(object)?;
         let time = self.now();
         let mut steps = Vec::new();

@@ -4,8 +4,10 @@ use super::data::Reply;
 use super::elastic::locate::{self, Address};
 use super::ranges::Span;
 use super::stand_in::is_without_lease;
+use super::stripes::gate::{self, Verdict};
 use super::turns::Called;
 use super::{Ask, BoxFuture, Ran, Stop, Volume};
+use crate::brick::set::Asker;
 use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
@@ -33,11 +35,15 @@ pub enum Outcome {
 impl Outcome {
     /// The same, and the reply says which loss of power its set's state comes from.
     fn with_loss(self, loss: u64) -> Outcome {
+        if loss == 0 { self } else { self.map(move |reply| FopReply { loss, ..reply }) }
+    }
+
+    /// The same with a changed reply.
+    fn map(self, change: impl FnOnce(FopReply) -> FopReply + Send + 'static) -> Outcome {
         match self {
-            outcome if loss == 0 => outcome,
-            Outcome::Reply(reply) => Outcome::Reply(FopReply { loss, ..reply }),
-            Outcome::Later(work) => Outcome::Later(Box::new(move || FopReply { loss, ..work() })),
-            Outcome::Waiting(reply) => Outcome::Waiting(Box::pin(async move { FopReply { loss, ..reply.await } })),
+            Outcome::Reply(reply) => Outcome::Reply(change(reply)),
+            Outcome::Later(work) => Outcome::Later(Box::new(move || change(work()))),
+            Outcome::Waiting(reply) => Outcome::Waiting(Box::pin(async move { change(reply.await) })),
             Outcome::SessionOver => Outcome::SessionOver,
         }
     }
@@ -108,11 +114,18 @@ impl Volume<PosixStore> {
     /// Decides an operation and runs it as far as it goes.
     pub(super) fn decide(self: &Arc<Self>, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
         let request = header.request;
+        let ask = Ask::new(client, header);
+        if gate::holds_back(self, &fop) {
+            return Outcome::Reply(FopReply::failed(request, Errno::EHOSTDOWN));
+        }
         match self.admit(client, session, header, &fop) {
             Admission::Run => {}
             Admission::Failed(errno) => return Outcome::Reply(FopReply::failed(request, errno)),
             Admission::SessionOver => return Outcome::SessionOver,
             Admission::Again(outcome) => {
+                if let Some(outcome) = gate::repeat(self, ask, &fop, &outcome) {
+                    return outcome;
+                }
                 return match &fop {
                     Fop::Write { object, flags, .. } if flags.sync => {
                         self.write_through_again(request, *object, outcome).into()
@@ -122,7 +135,16 @@ impl Volume<PosixStore> {
             }
             Admission::Join(receiver) => return join(request, receiver),
         }
-        let ask = Ask::new(client, header);
+        match gate::sort(self, ask, &fop) {
+            Verdict::Run(None) => self.execute(ask, fop),
+            Verdict::Run(attr) => self.execute(ask, fop).map(move |reply| FopReply { attr, ..reply }),
+            Verdict::Taken(outcome) => outcome,
+        }
+    }
+
+    /// Runs an admitted operation as far as it goes.
+    fn execute(self: &Arc<Self>, ask: Ask, fop: Fop) -> Outcome {
+        let Asker { client, request } = ask.asker;
         if let Some(outcome) = self.run_locks(&ask, &fop) {
             return outcome;
         }
@@ -258,7 +280,7 @@ impl Volume<PosixStore> {
     }
 
     /// Runs an operation as far as it goes now; usually to its end.
-    fn start(
+    pub(super) fn start(
         self: &Arc<Self>,
         client: ClientId,
         request: u64,

@@ -15,6 +15,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
+use brickfs_common::stripes::is_partial;
 
 /// A setgid directory hands its group on.
 const SETGID: u32 = 0o2000;
@@ -112,6 +113,10 @@ impl<S: BrickStore> Volume<S> {
         self.check_asked(ask, found.object.home)?;
         let attr = self.lock().set(found.object.home)?.store.attr(&found.object.gfid)?;
         if ask.uid != 0 && (ask.uid != attr.uid || attr.perm & 0o600 != 0o600) {
+            return Err(Errno::EEXIST.into());
+        }
+        // Only an `Open` truncates all pieces of a striped file.
+        if *truncate && is_partial(&attr) {
             return Err(Errno::EEXIST.into());
         }
         if *open {

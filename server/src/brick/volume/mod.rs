@@ -47,6 +47,7 @@ mod shrinking;
 pub mod sim;
 pub mod stand_in;
 mod streams;
+pub mod stripes;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -64,6 +65,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::stripes::Stripes;
 use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 use clients::Clients;
 pub use elastic::departure::restore as restore_transit;
@@ -203,6 +205,9 @@ pub struct Volume<S: BrickStore> {
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
     jobs: elastic::driver::Jobs,
+    /// `VolumeMap::stripes`, which never changes.
+    stripes: Option<Stripes>,
+    stripe_turns: stripes::Turns,
     me: Weak<Volume<S>>,
 }
 
@@ -221,7 +226,7 @@ impl<S: BrickStore> Volume<S> {
             Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => 0,
         };
         let losses = sets.iter().map(loss).collect();
-        let mut sets = sets;
+        let (mut sets, stripes) = (sets, map.stripes);
         sync::expect_unflushed(&mut sets);
         let mut state = State {
             map: Arc::new(map),
@@ -259,6 +264,8 @@ impl<S: BrickStore> Volume<S> {
             drive,
             stands_in,
             jobs: Default::default(),
+            stripes,
+            stripe_turns: Default::default(),
             me: me.clone(),
         })
     }

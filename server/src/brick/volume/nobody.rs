@@ -56,7 +56,11 @@ impl<S: BrickStore> Volume<S> {
                 check_open(&self.attr_to_check(*object).await?, who, false)
             }
             Fop::Write { object, .. } | Fop::Fallocate { object, .. } => {
-                check_open(&self.attr_to_check(*object).await?, who, true)
+                let attr = self.attr_to_check(*object).await?;
+                check_open(&attr, who, true)?;
+                // Only the home of a striped file can drop setuid. The client has to ask it before it writes to a part.
+                let gives_rights = brickfs_common::attr::without_suidgid(attr.perm).is_some() || attr.has_capability;
+                if gives_rights && attr.gfid != object.gfid { Err(Errno::EREMOTE) } else { Ok(()) }
             }
             Fop::CopyRange { object, source, .. } => {
                 check_open(&self.attr_to_check(*source).await?, who, false)?;
@@ -76,6 +80,10 @@ impl<S: BrickStore> Volume<S> {
 
     /// By the object's home: a copy of a directory has the mode of its making.
     async fn attr_to_check(&self, object: ObjectRef) -> Result<Attr, Errno> {
+        // A part is judged by the mode of its file, which is elsewhere than expected only after a move.
+        if let Some(stripes) = self.stripes.filter(|_| brickfs_common::stripes::piece_of(object.gfid) != 0) {
+            return self.sure_attr_of(stripes.file_of(object)).await?.ok_or(Errno::ESTALE);
+        }
         let is_root = object.gfid == Gfid::ROOT;
         let home = if is_root { self.lock().map.root_home } else { object.home };
         let question = PeerCall::GetAttr { gfid: object.gfid };

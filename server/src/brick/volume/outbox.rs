@@ -296,7 +296,7 @@ impl<S: BrickStore> SetEngine<S> {
             PeerCall::Release { .. } => Certainty::Naming,
             PeerCall::Await { .. } | PeerCall::Finish { .. } => Certainty::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Certainty::Asking,
-            PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) => Certainty::Asking,
+            PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Certainty::Asking,
         };
         let is_reached = match self.doubt.stage {
             Certainty::Settled => needed != Certainty::Settled || !self.transit.is_frozen(),

@@ -261,7 +261,7 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
         }
         PeerCall::Release { tx } => set.release_part(context, tx).map(|()| PeerReply::DoneIn { life: set.life }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
-        PeerCall::Barrier | PeerCall::Elastic(_) => Err(Errno::EPROTO),
+        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EPROTO),
         PeerCall::Ask { tx } if set.transit.withheld.get(tx) == Some(&Withheld::Recovered) => Err(Errno::EHOSTDOWN),
         PeerCall::Ask { tx } => Ok(PeerReply::Tx(match tx {
             tx if set.transit.withheld.contains_key(tx) => TxState::Undecided,

@@ -2,6 +2,7 @@
 //! variants and fields is the form.
 
 use super::elastic::calls::{Call, Reply};
+use super::stripes::pieces;
 use crate::brick::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::meta::Position;
 use crate::brick::store::TouchedAt;
@@ -60,6 +61,8 @@ pub enum PeerCall {
     MakeLostAndFound { denied: Option<(Claim, u64)> },
     /// A part of add-brick, rebalance or remove-brick.
     Elastic(Box<Call>),
+    /// A call about one piece of a striped file.
+    Stripe(Box<pieces::Call>),
 }
 
 impl PeerCall {
@@ -74,7 +77,7 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
-            PeerCall::Elastic(_) => false,
+            PeerCall::Elastic(_) | PeerCall::Stripe(_) => false,
         }
     }
 
@@ -134,4 +137,6 @@ pub enum PeerReply {
     Made { gfid: Gfid },
     /// To `Elastic`.
     Elastic(Box<Reply>),
+    /// To `Stripe`.
+    Piece(Box<pieces::Found>),
 }

@@ -3,6 +3,7 @@
 
 use super::elastic::{Site, departure};
 use super::peer_call::TxState;
+use super::stripes::reaper;
 use super::{PeerCall, PeerReply, State, Volume};
 use crate::brick::effect::{Effect, Item, Outcome, Step};
 use crate::brick::set::Stage;
@@ -404,14 +405,15 @@ impl<S: BrickStore> State<S> {
         for home in self.set_ids().collect::<Vec<_>>() {
             let found = self.set(home).and_then(|engine| engine.store.orphans()).unwrap_or_default();
             let left = found.into_iter().filter(|gfid| !opens.is_open(gfid));
-            orphans.extend(left.map(|gfid| ObjectRef { gfid, home }));
+            let left = left.map(|gfid| ObjectRef { gfid, home });
+            orphans.extend(left.filter(|orphan| !reaper::keeps(self, *orphan)));
         }
         orphans
     }
 
     /// Deletes an orphan that nobody has open, or may still say so.
     pub fn delete_if_orphan(&mut self, object: ObjectRef) {
-        if self.clients.opens().is_open(&object.gfid) {
+        if self.clients.opens().is_open(&object.gfid) || reaper::keeps(self, object) {
             return;
         }
         let now = self.now();

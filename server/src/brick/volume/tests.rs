@@ -43,6 +43,7 @@ fn map(brick: &Path) -> VolumeMap {
         layout: Layout::first(&[1]),
         options: BTreeMap::from([("read-only".to_owned(), "on".to_owned())]),
         elastic: None,
+        stripes: None,
     }
 }
 

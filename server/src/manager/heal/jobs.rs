@@ -1,6 +1,7 @@
 //! Compares that go on: each has a thread and a number that who asked for it has chosen. One ends when nobody asks for it any
 //! more: a `brickctl` that was interrupted leaves nothing behind.
 
+use super::Asker;
 use super::compare::Comparing;
 use super::find_volume;
 use crate::manager::Manager;
@@ -91,13 +92,16 @@ impl Manager {
         action: HealAction,
         number: u64,
     ) -> anyhow::Result<HealJob> {
-        let volume = find_volume(&*self.state()?, name)?;
+        // The parts of striped files are checked also where there are no replicas.
+        let striped = self.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
+        let volume = striped.map_or_else(|| find_volume(&*self.state()?, name), Ok)?;
         let (job, is_new) = self.heals.begin(number, name)?;
         if is_new {
             let (asker, run) = (self.asker(), job.clone());
             let compare = move || {
                 let begin = |set| Comparing::new(asker.clone(), volume.map.id, set, action, run.clone());
-                let ended = catch_unwind(AssertUnwindSafe(|| compare_all(&volume, begin)));
+                let ended =
+                    catch_unwind(AssertUnwindSafe(|| check_stripes(&asker, &volume, compare_all(&volume, begin)?)));
                 let ended = ended.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
                 let mut now = lock(&run.now);
                 match ended {
@@ -126,7 +130,16 @@ fn compare_all(volume: &VolumeState, begin: impl Fn((SetId, BrickId)) -> Compari
         sets.push(compared);
     }
     let is_equal = |set: &SetCompare| set.notes.is_empty() && set.differences_count == set.healed_count;
-    Ok(CompareReport { volume: volume.map.name.clone(), equal: sets.iter().all(is_equal), sets })
+    Ok(CompareReport { volume: volume.map.name.clone(), equal: sets.iter().all(is_equal), sets, stripe_faults: None })
+}
+
+fn check_stripes(asker: &Asker, volume: &VolumeState, report: CompareReport) -> anyhow::Result<CompareReport> {
+    if volume.map.stripes.is_none() {
+        return Ok(report);
+    }
+    let host = asker.bricks.upgrade().context("brickd is stopping")?.host().clone();
+    let faults = host.stripe_faults(volume.map.id).map_err(|_| anyhow!("the volume was stopped meanwhile"))?;
+    Ok(CompareReport { equal: report.equal && faults.is_empty(), stripe_faults: Some(faults), ..report })
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl BrickStore for PosixStore {
         self.bucket.1 += 1;
         let mut id: [u8; 16] = rand::random();
         id[..2].copy_from_slice(&self.bucket.0);
-        Gfid(id)
+        brickfs_common::stripes::with_piece(Gfid(id), 0)
     }
 
     fn entry(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno> {
@@ -326,6 +326,10 @@ impl BrickStore for PosixStore {
         self.orphaned.contains(gfid)
     }
 
+    fn note_striped_orphan(&mut self, gfid: Gfid) {
+        self.striped_orphans.insert(gfid);
+    }
+
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
         if !self.orphaned.contains(gfid) {
             return Ok(());
@@ -334,6 +338,7 @@ impl BrickStore for PosixStore {
         self.metas.pop(gfid);
         apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
         self.orphaned.remove(gfid);
+        self.striped_orphans.remove(gfid);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
 use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::store::{BrickStore as _, TouchedAt};
+use crate::brick::stripe_record::{IS_STRIPED, flags_after};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -304,7 +305,12 @@ impl PosixStore {
     /// What follows the loss of a name.
     pub(super) fn settle_rest(&mut self, gfid: &Gfid, rest: Rest, at: &Stamp) -> Result<(), Errno> {
         let path = handle_path(gfid);
-        match rest {
+        // A striped file stays as an orphan until its parts are freed.
+        let is_striped = rest != Rest::Linked && self.meta(gfid).is_ok_and(|meta| meta.flags & IS_STRIPED != 0);
+        if is_striped {
+            self.striped_orphans.insert(*gfid);
+        }
+        match if is_striped { Rest::Orphan } else { rest } {
             // A name may have to be given back: what becomes of the file is seen when that is let go.
             _ if self.parked_links.contains_key(gfid) => self.mark(gfid, at),
             Rest::Linked => self.mark(gfid, at),
@@ -508,6 +514,7 @@ impl PosixStore {
         self.rewrite_meta(&gfid, |meta| {
             (meta.ctime, meta.position) = (at.time, at.position);
             meta.flags = if value.is_some() { meta.flags | bit } else { meta.flags & !bit };
+            meta.flags = flags_after(meta.flags, name, value);
         })
     }
 }

@@ -1,6 +1,7 @@
 //! What stat(2) shows of an object, from its record and the brick's file.
 
 use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Meta};
+use crate::brick::stripe_record::marker_of;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use rustix::fs::Stat;
 
@@ -25,7 +26,7 @@ pub(super) fn compute_attr(meta: &Meta, stat: &Stat, names: u32, change: u64) ->
         nlink: if is_dir { 2 + meta.subdirs_everywhere() } else { names },
         size: if is_dir { 4096 } else { stat.st_size as u64 },
         blocks: stat.st_blocks as u64,
-        rdev: meta.rdev,
+        rdev: if meta.kind == Kind::File { marker_of(meta.flags) as u32 } else { meta.rdev },
         atime: time(stat.st_atime, stat.st_atime_nsec),
         mtime,
         ctime,

@@ -132,6 +132,8 @@ pub struct PosixStore {
     seen: Seen,
     /// What may be in `orphans`.
     orphaned: HashSet<Gfid>,
+    /// Those of them that are striped files, as far as that has been noticed.
+    striped_orphans: HashSet<Gfid>,
     made_buckets: HashSet<[u8; 2]>,
     bucket: ([u8; 2], u32),
     /// The ctime that the root directory had when `was_emptied` found it empty last.
@@ -139,7 +141,7 @@ pub struct PosixStore {
 }
 
 /// Relative path of an object's handle below `handles`.
-fn handle_path(gfid: &Gfid) -> String {
+pub fn handle_path(gfid: &Gfid) -> String {
     format!("{:02x}/{:02x}/{}", gfid.0[0], gfid.0[1], gfid.hex())
 }
 
@@ -230,6 +232,7 @@ impl PosixStore {
             touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),
             orphaned: HashSet::new(),
+            striped_orphans: HashSet::new(),
             made_buckets: HashSet::new(),
             bucket: (rand::random(), 0),
             empty_at: Default::default(),

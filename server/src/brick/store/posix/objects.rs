@@ -12,6 +12,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 impl PosixStore {
+    /// The striped files that have lost their last name.
+    pub fn striped_orphans(&mut self) -> Vec<Gfid> {
+        self.striped_orphans.retain(|gfid| self.orphaned.contains(gfid));
+        self.striped_orphans.iter().copied().collect()
+    }
+
     /// stat(2) of an object of this brick.
     pub(super) fn stat_raw(&mut self, gfid: &Gfid, meta: &Meta) -> Result<Stat, Errno> {
         if meta.kind == Kind::Directory {

@@ -1,7 +1,7 @@
 //! What sets ask each other when a volume is resized. It travels as postcard, so the order of variants and fields is the
 //! format. A set that is asked never asks a third one.
 
-use super::{Site, arrival, inquiry, locate, overflow, owner, steps, sweep};
+use super::{Site, arrival, inquiry, locate, overflow, owner, parts, steps, sweep};
 use crate::brick::effect::{Item, Old, Place};
 use crate::brick::handover::{Image, Piece};
 use crate::brick::meta::Position;
@@ -45,6 +45,10 @@ pub enum Call {
     NamesOn { after: Option<Gfid>, sets: BTreeSet<SetId> },
     /// The directory's home has lost power, and is to be told again how many subdirectories the set has in it.
     Recount { dir: Gfid },
+    /// A page of the striped files that are homed on the set.
+    StripedFiles { from: Cursor },
+    /// A page of the parts that the set holds.
+    Parts { after: Option<Gfid> },
 }
 
 /// A change of a staged file's data.
@@ -92,12 +96,16 @@ pub enum Reply {
     Survey(Survey, Option<Cursor>),
     /// To `NamesOn`: how many there are, the paths of the first ones, and where the next page starts.
     Names { count: u64, paths: Vec<String>, next: Option<Gfid> },
+    /// To `StripedFiles`: the files with their paths, and where the next page starts.
+    StripedFiles(Vec<(Gfid, String)>, Option<Cursor>),
+    /// To `Parts`.
+    Parts(Vec<(Gfid, u64)>),
 }
 
 impl Call {
     /// Whether the answer takes a walk over the brick, which must not run on the thread that serves clients.
     pub fn is_slow(&self) -> bool {
-        matches!(self, Call::Survey { .. } | Call::NamesOn { .. })
+        matches!(self, Call::Survey { .. } | Call::NamesOn { .. } | Call::StripedFiles { .. } | Call::Parts { .. })
     }
 }
 
@@ -118,6 +126,8 @@ pub fn serve<S: BrickStore>(site: Site<'_, S>, call: &Call) -> Result<Reply, Err
         Call::Remains { dir } => sweep::answer_remains(site, dir).map(Reply::Presence),
         Call::Recount { dir } => arrival::recount(site, dir),
         Call::Survey { from, layout, is_leaving } => inquiry::survey_page(site, *from, layout, *is_leaving),
+        Call::StripedFiles { from } => parts::files_page(site, *from),
+        Call::Parts { after } => parts::parts_page(site, *after),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }
 }

@@ -63,6 +63,7 @@ pub(super) async fn survey_set<S: BrickStore>(
         sum.hard_linked += page.hard_linked;
         page.moves.into_iter().for_each(|(to, amount)| *sum.moves.entry(to).or_default() += amount);
     }
+    Box::pin(super::parts::survey(volume, (set, is_leaving), layout, &mut sum)).await?;
     Ok(sum)
 }
 

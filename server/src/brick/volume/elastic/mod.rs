@@ -13,6 +13,7 @@
 //! | `inquiry` | answers `plan` and the checks of the commands |
 //! | `retired` | answers in place of a set that was removed |
 //! | `overflow` | makes new files elsewhere when their set is nearly full |
+//! | `parts` | where the parts of striped files belong |
 //! | `calls` | what sets ask each other for all this |
 //! | `driver` | the threads that run the steps on real bricks |
 //!
@@ -30,6 +31,7 @@ pub mod locate;
 mod mover;
 pub(super) mod overflow;
 pub(super) mod owner;
+pub(super) mod parts;
 pub(super) mod retired;
 pub(super) mod steps;
 mod sweep;

@@ -28,6 +28,6 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Errno> {
         // Its slots and its root are about to get other owners.
         PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Errno::EHOSTDOWN),
         PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Errno::EHOSTDOWN),
-        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) => Err(Errno::EHOSTDOWN),
+        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EHOSTDOWN),
     }
 }

@@ -2,11 +2,11 @@
 //! the brick, and a worker that starts after a crash simply walks it again.
 //!
 //! A rebalance moves each file with one name to its dentry set. A leaving set also moves files with several names, then
-//! its directories, then files that are unlinked but open.
+//! its directories, then files that are unlinked but open. In a striped volume a second worker then moves the parts.
 
 use super::mover::{Candidate, Refused, move_all};
 use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, flush, inquiry, overflow, steps};
+use super::{Site, flush, inquiry, overflow, parts, steps};
 use crate::brick::effect::Place;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind};
@@ -15,6 +15,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
+use brickfs_common::stripes::is_partial;
 use brickfs_common::volume_spec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -195,7 +196,13 @@ impl Pass {
                         }
                     }
                 }
-                None if self.queue.is_empty() => self.scan = if is_leaving { Scan::Handles(0) } else { Scan::End },
+                None if self.queue.is_empty() => {
+                    self.scan = match is_leaving {
+                        true => Scan::Handles(0),
+                        false if moves_parts(map) => Scan::Orphans,
+                        false => Scan::End,
+                    }
+                }
                 None => {}
             },
             Scan::Handles(bucket) => {
@@ -207,7 +214,7 @@ impl Pass {
             }
             Scan::Orphans if self.queue.is_empty() => {
                 for gfid in site.with(|engine, _| engine.store.orphans())? {
-                    self.see_orphan(site, map, gfid)?;
+                    self.see_orphan(site, map, gfid, is_leaving)?;
                 }
                 self.scan = Scan::End;
             }
@@ -269,15 +276,38 @@ impl Pass {
         Ok(())
     }
 
-    fn see_orphan<S: BrickStore>(&mut self, site: Site<'_, S>, map: &VolumeMap, gfid: Gfid) -> Result<(), Errno> {
+    fn see_orphan<S: BrickStore>(
+        &mut self,
+        site: Site<'_, S>,
+        map: &VolumeMap,
+        gfid: Gfid,
+        is_leaving: bool,
+    ) -> Result<(), Errno> {
         let is_open = site.volume.lock().clients.opens().is_open(&gfid);
-        if let Ok(attr) = site.with(|engine, _| Ok(engine.store.attr(&gfid)))?
-            && attr.home == site.set
-            && is_open
-        {
-            self.queue.push_back(candidate(map, &attr, Vec::new())?);
+        let attr = match site.with(|engine, _| Ok(engine.store.attr(&gfid)))? {
+            Ok(attr) if attr.home == site.set => attr,
+            Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error),
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        let what = candidate(map, &attr, Vec::new())?;
+        match (map.is_part(gfid), is_leaving) {
+            (true, _) => self.queue.extend(moves_parts(map).then_some(what)),
+            (false, true) if is_open => self.queue.push_back(what),
+            // It is deleted, and its parts are about to be freed.
+            (false, true) if is_partial(&attr) => self.skip(site, &what, Refused::Busy),
+            (false, _) => {}
         }
         Ok(())
+    }
+
+    /// A candidate with its destination: that of a part depends on where its file is now. `None` if it stays.
+    async fn place<S: BrickStore>(&mut self, site: Site<'_, S>, map: &VolumeMap, what: Candidate) -> Option<Candidate> {
+        if !map.is_part(what.gfid) {
+            return Some(what);
+        }
+        let to = parts::destination(site, map, what.gfid).await;
+        let to = to.inspect_err(|_| self.skip(site, &what, Refused::Unavailable)).ok()??;
+        (to != site.set).then_some(Candidate { to, ..what })
     }
 
     /// The next objects, each with a destination that has room for it.
@@ -297,10 +327,9 @@ impl Pass {
             map.sets.get(usize::from(set.0)).is_some_and(|set| set.is_whole()) && !map.is_leaving(*set)
         });
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < BATCH_FILES
-            && bytes < BATCH_BYTES
-            && let Some(what) = self.queue.pop_front()
-        {
+        for _ in 0..BATCH_FILES {
+            let Some(what) = self.queue.pop_front_if(|_| bytes < BATCH_BYTES) else { break };
+            let Some(what) = Box::pin(self.place(site, map, what)).await else { continue };
             match destination(map, &room, (&own, is_leaving), &what) {
                 Ok(to) => {
                     let take = |facts: &mut SetFacts| {
@@ -339,6 +368,10 @@ impl Pass {
             self.skipped.push(Skipped { path, reason: why.to_string() });
         }
     }
+}
+
+fn moves_parts(map: &VolumeMap) -> bool {
+    map.run().is_some_and(|run| run.moves_parts)
 }
 
 /// An object with the dentry set of its first name as its destination.

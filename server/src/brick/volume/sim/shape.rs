@@ -41,6 +41,7 @@ pub fn volume_map(shape: &Shape) -> VolumeMap {
         layout: Layout::first(&vec![1; shape.node_of.len()]),
         options: BTreeMap::new(),
         elastic: None,
+        stripes: None,
     }
 }
 

@@ -9,6 +9,7 @@ use crate::brick::meta::{META_XATTR, Meta, Position};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};
+use crate::brick::stripe_record::STRIPE_XATTR;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
@@ -170,6 +171,7 @@ impl PosixStore {
     }
 }
 
+/// Whether an extended attribute stays on its brick. The stripe record moves with its file.
 fn is_reserved(name: &[u8]) -> bool {
-    name.starts_with(RESERVED_XATTR_PREFIX)
+    name.starts_with(RESERVED_XATTR_PREFIX) && name != STRIPE_XATTR
 }

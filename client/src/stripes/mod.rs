@@ -1,0 +1,175 @@
+//! The client's part in striped volumes: it turns operations on a striped file into calls on its pieces.
+//! `docs/internals/stripes.md` describes the protocol. A file within its first block costs no additional call.
+//!
+//! | module | job |
+//! |---|---|
+//! | `order` | keeps the operations on one file in the order that their callers rely on |
+//! | `file` | reads, writes, allocates, seeks and syncs across the pieces |
+//! | `attrs` | combines the attributes of the pieces |
+//! | `task` | runs these futures on the threads that deliver replies |
+
+mod attrs;
+mod file;
+mod order;
+mod task;
+
+use crate::links::Links;
+use crate::volume::{Caller, Done};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::stripes::Stripes;
+use futures::channel::oneshot;
+use order::{Kind, Lanes};
+use std::collections::{HashMap, HashSet};
+use std::future::Future;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// With this many files remembered as striped or plain, all are forgotten. That costs each of them one call.
+const HINTS_MAX: usize = 1 << 16;
+
+/// See the file's head.
+pub(crate) struct Striper {
+    links: Arc<Links>,
+    stripes: Stripes,
+    /// How long an operation waits for its sets; `None` for ever.
+    timeout: Option<Duration>,
+    lanes: Lanes,
+    /// Held for a few lines, and no other lock is taken under it.
+    files: Mutex<Files>,
+}
+
+#[derive(Default)]
+struct Files {
+    /// Files that are striped. A striped file never becomes plain again.
+    striped: HashSet<Gfid>,
+    /// Files whose home took a write beyond the first block last time.
+    plain: HashSet<Gfid>,
+    /// Open files that this client has locked, and how often it has lost its locks on them.
+    locked: HashMap<Gfid, u64>,
+}
+
+impl Striper {
+    pub fn new(links: Arc<Links>, stripes: Stripes, timeout: Option<Duration>) -> Arc<Striper> {
+        Arc::new(Striper { links, stripes, timeout, lanes: Lanes::default(), files: Mutex::default() })
+    }
+
+    fn files(&self) -> MutexGuard<'_, Files> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_striped(&self, gfid: &Gfid) -> bool {
+        self.files().striped.contains(gfid)
+    }
+
+    fn note(&self, gfid: Gfid, is_striped: bool) {
+        let mut files = self.files();
+        let hints = if is_striped { &mut files.striped } else { &mut files.plain };
+        if hints.len() >= HINTS_MAX {
+            hints.clear();
+        }
+        hints.insert(gfid);
+    }
+
+    /// Writes to the parts of these files that are under way must not be sent again.
+    pub fn lose_locks(&self, objects: &[ObjectRef]) {
+        let mut files = self.files();
+        for object in objects {
+            files.locked.entry(object.gfid).and_modify(|losses| *losses += 1);
+        }
+    }
+
+    /// As `Volume::submit`, or `Volume::submit_to` with a set.
+    pub fn submit(self: &Arc<Self>, set: Option<SetId>, caller: Caller, mut fop: Fop, done: Done) {
+        match &mut fop {
+            // A passed descriptor would show the end of the head as the end of a file that is striped later.
+            Fop::Open { wants_descriptor, .. } | Fop::Read { wants_descriptor, .. } => *wants_descriptor = false,
+            Fop::Lock { object, kind: Some(_), .. } => drop(self.files().locked.entry(object.gfid).or_default()),
+            _ => {}
+        }
+        let me = self.clone();
+        let Some((gfid, kind)) = self.kind_of(&fop) else {
+            return task::spawn(async move { done(me.run(set, caller, fop).await) });
+        };
+        let start = move |turn: order::Turn| {
+            task::spawn(async move {
+                let reply = me.run(set, caller, fop).await;
+                me.lanes.end(turn);
+                done(reply);
+            });
+        };
+        self.lanes.begin(gfid, kind, Box::new(start));
+    }
+
+    /// How an operation is ordered among the others on its file; `None` if it is not.
+    fn kind_of(&self, fop: &Fop) -> Option<(Gfid, Kind)> {
+        let gfid = fop.objects()[0]?.gfid;
+        let (is_striped, is_plain) = {
+            let files = self.files();
+            (files.striped.contains(&gfid), files.plain.contains(&gfid))
+        };
+        let change = |offset: u64, length: u64| match self.stripes.is_in_head(offset, length) {
+            true => Kind::HeadWrite,
+            false if is_striped || is_plain => Kind::PartWrite,
+            false => Kind::Probe,
+        };
+        let kind = match fop {
+            Fop::Write { flags, .. } if flags.append => Kind::HeadWrite,
+            Fop::Write { offset, data, .. } => change(*offset, data.len() as u64),
+            Fop::Fallocate { offset, length, .. } => change(*offset, *length),
+            Fop::SetAttr { .. } => Kind::Setting { is_striped },
+            Fop::Fsync { .. } => Kind::Sync { is_striped },
+            _ => return None,
+        };
+        Some((gfid, kind))
+    }
+
+    async fn run(&self, set: Option<SetId>, caller: Caller, fop: Fop) -> FopReply {
+        let object = fop.objects()[0];
+        let mut reply = match (self.on_file(caller, &fop), &fop) {
+            (Some(file), Fop::Read { offset, size, .. }) => file.read(*offset, *size).await,
+            (Some(file), Fop::Write { .. } | Fop::Fallocate { .. }) => file.change(&fop).await,
+            (Some(file), Fop::Seek { offset, whence, .. }) => file.seek(*offset, *whence).await,
+            (Some(file), Fop::Fsync { data_only, .. }) => file.fsync(*data_only).await,
+            (Some(file), Fop::SetAttr { set, .. }) => file.set_attr(*set).await,
+            (Some(file), Fop::GetAttr { .. }) if self.is_striped(&file.object.gfid) => file.stat(None).await,
+            _ => {
+                let reply = self.call_at(set, caller, fop.clone(), None).await;
+                self.complete_attrs(caller, &fop, reply).await
+            }
+        };
+        if let Some(object) = object.filter(|it| matches!(fop, Fop::Release { .. }) && !self.links.is_open(&it.gfid)) {
+            self.files().locked.remove(&object.gfid);
+        }
+        reply.descriptor = None;
+        reply
+    }
+
+    fn on_file(&self, caller: Caller, fop: &Fop) -> Option<file::File<'_>> {
+        fop.objects()[0].map(|object| file::File { striper: self, caller, object })
+    }
+
+    /// Sends a call now. With `limit` it fails with EIO after that time, and is not sent again.
+    ///
+    /// A file's changes lie on several sets, so the reply's `loss` counts the power losses of all sets.
+    fn call_at(
+        &self,
+        set: Option<SetId>,
+        caller: Caller,
+        fop: Fop,
+        limit: Option<Duration>,
+    ) -> impl Future<Output = FopReply> + use<> {
+        let (sender, reply) = oneshot::channel();
+        let told = self.links.first().told.clone();
+        let done = Box::new(move |reply: FopReply| {
+            sender.send(FopReply { loss: told.losses_count(), answered_by: None, ..reply }).ok();
+        });
+        match (set, limit) {
+            (Some(set), _) => self.links.submit_to(set, caller, fop, done),
+            (None, Some(limit)) => self.links.submit_within(limit, caller, fop, done),
+            (None, None) => self.links.submit(caller, fop, done),
+        }
+        async move { reply.await.unwrap_or_else(|_| FopReply::failed(0, Errno::EIO)) }
+    }
+}

@@ -1,0 +1,100 @@
+//! Appends to striped files. The home takes them one at a time: it computes the size from the pieces, stores the chosen
+//! range together with the request's result, and then writes the data in ascending order. So records of several clients
+//! never overlap, a reader never sees the end move ahead of the data, and a repeated request writes to the same range.
+
+use super::Home;
+use super::pieces::{self, Action, Found};
+use super::resize::moved_meanwhile;
+use crate::brick::effect::Outcome;
+use crate::brick::stripe_record::Record;
+use crate::brick::volume::attrs::of;
+use crate::brick::volume::{Ask, done};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, FopReply};
+use brickfs_common::stripes::{FILE_BYTES_MAX, piece_of};
+use bytes::Bytes;
+
+impl Home {
+    /// Runs an append that has not run before.
+    pub(super) async fn append(&self, ask: &Ask, data: &Bytes, kill_priv: bool) -> Result<FopReply, Errno> {
+        let _turn = self.turn().await;
+        let all = self.all_pieces(self.complete().await?).await?;
+        let before = all[0].record;
+        let size = all.iter().map(|piece| self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size)).max();
+        let offset = size.unwrap_or(0).max(before.append_end);
+        let record = Record { append_end: offset + data.len() as u64, ..before };
+        if record.append_end > FILE_BYTES_MAX {
+            return Err(Errno::EFBIG);
+        }
+        let outcome = Outcome { written: Some((data.len() as u32, offset)), ..of(self.file) };
+        if kill_priv {
+            self.with(|state| state.drop_privileges(self.file))?;
+        }
+        self.replace_record(ask, (before, record), outcome)?;
+        if !self.volume.settle_reply(self.file.home).await {
+            return Err(Errno::EHOSTDOWN);
+        }
+        self.write_reserved(ask, &all, (offset, data), record).await
+    }
+
+    /// Answers an append that has a result, which says where its data goes and not that it has arrived.
+    pub(super) async fn append_again(&self, ask: &Ask, offset: u64, data: &Bytes) -> Result<FopReply, Errno> {
+        let _turn = self.turn().await;
+        // The file may have moved, or have been deleted.
+        let head = pieces::find(&self.volume, self.file).await?;
+        match head {
+            Some(head) if head.record.append_end >= offset + data.len() as u64 => {
+                let record = head.record;
+                self.write_reserved(ask, &self.all_pieces(head).await?, (offset, data), record).await
+            }
+            // It ran while the file was plain, or a truncation has come after it.
+            _ => Ok(written(ask, head, (offset, data))),
+        }
+    }
+
+    /// The head and the parts. EIO if a part is missing, because the size is not known then.
+    async fn all_pieces(&self, head: Found) -> Result<Vec<Found>, Errno> {
+        let parts = pieces::find_parts(&self.volume, self.stripes, head.object()).await?;
+        std::iter::once(Some(head)).chain(parts).map(|found| found.ok_or(Errno::EIO)).collect()
+    }
+
+    async fn write_reserved(
+        &self,
+        ask: &Ask,
+        all: &[Found],
+        (offset, data): (u64, &Bytes),
+        record: Record,
+    ) -> Result<FopReply, Errno> {
+        for extent in self.stripes.split(offset, data.len() as u64) {
+            let start = (extent.offset - offset) as usize;
+            let bytes = data.slice(start..start + extent.length as usize);
+            let write = Action::Write { number: record.number, offset: extent.local, data: bytes };
+            let piece = all[usize::from(extent.piece)].object();
+            let Err(error) = pieces::ask(&self.volume, piece, write).await.map_err(moved_meanwhile) else { continue };
+            if error != Errno::EHOSTDOWN && record.append_end == offset + data.len() as u64 {
+                // The client will not ask again, and the next append must not leave a hole.
+                let given_back = Record { append_end: offset, ..record };
+                self.replace_record(ask, (record, given_back), Outcome { aborted: true, ..Outcome::default() }).ok();
+            }
+            return Err(error);
+        }
+        Ok(written(ask, all.first().cloned(), (offset, data)))
+    }
+
+    /// Stores the head's record with the request's result, if the record is still `before`.
+    fn replace_record(&self, ask: &Ask, (before, after): (Record, Record), outcome: Outcome) -> Result<(), Errno> {
+        self.with(|state| {
+            if pieces::read(state, self.file)?.record != before {
+                return Err(Errno::EHOSTDOWN);
+            }
+            let now = state.now();
+            state.commit(self.file.home, Some(ask.asker), now, vec![after.step(self.file.gfid)?], outcome).map(drop)
+        })
+    }
+}
+
+/// The head's attributes only tell the client that the file is striped. It asks all pieces for the new ones.
+fn written(ask: &Ask, head: Option<Found>, (offset, data): (u64, &Bytes)) -> FopReply {
+    let result = Ok(Answer::Written { count: data.len() as u32, offset });
+    FopReply { result, attr: head.map(|head| head.attr), ..done(ask.asker.request) }
+}

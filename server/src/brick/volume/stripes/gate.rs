@@ -1,0 +1,151 @@
+//! Sorts the calls of clients on a striped volume. Most run as on any other volume, since a part is an ordinary file and
+//! the head holds the first block at its own offsets. The others are refused, or run on all pieces.
+//!
+//! Calls are decided, and intents stored, on the thread that serves clients. So a file does not become striped between a
+//! decision here and the operation that it lets through.
+
+use super::Home;
+use crate::brick::effect::Outcome as Kept;
+use crate::brick::store::BrickStore as _;
+use crate::brick::store::posix::{Allocation, PosixStore};
+use crate::brick::stripe_record::marker_of;
+use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::{Ask, Volume, done};
+use brickfs_common::attr::{Attr, Kind, SetAttr};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::stripes::{FILE_BYTES_MAX, Marker, Stripes, is_partial, piece_of};
+use std::future::Future;
+use std::sync::Arc;
+
+/// What becomes of a call that has been admitted.
+#[allow(clippy::large_enum_variant)] // made and taken apart once a call
+pub enum Verdict {
+    /// It runs as usual. With attributes, its reply carries them, which tells the client that the file is striped.
+    Run(Option<Attr>),
+    /// It has been answered, or will be.
+    Taken(Outcome),
+}
+
+fn home_of(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> Option<Home> {
+    let file = fop.objects()[0].filter(|_| fop.goes_to_home())?;
+    Some(Home { volume: volume.clone(), stripes: volume.stripes?, file })
+}
+
+/// Whether a call has to be sent again later, because its file is being widened or truncated. This comes before the look
+/// at kept results: a truncation has its result as soon as its intent is stored.
+pub fn holds_back(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
+    let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
+        || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
+    let Some(home) = volume.stripes.filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else { return false };
+    let meta = home.with(|state| state.set(home.file.home)?.store.meta(&home.file.gfid));
+    let is_resizing = meta.is_ok_and(|meta| meta.home == home.file.home && marker_of(meta.flags) == Marker::Resizing);
+    if is_resizing {
+        home.complete_later();
+    }
+    is_resizing
+}
+
+/// Takes over an append that ran before.
+pub fn repeat(volume: &Arc<Volume<PosixStore>>, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Outcome> {
+    let (Fop::Write { data, flags, .. }, Some((_, offset))) = (fop, kept.written) else { return None };
+    let (home, data) = (home_of(volume, fop).filter(|_| flags.append)?, data.clone());
+    let head = home.with(|state| state.set(home.file.home)?.store.attr(&home.file.gfid));
+    let is_plain = head.is_ok_and(|head| !is_partial(&head));
+    (!is_plain).then(|| start(volume, ask, async move { home.append_again(&ask, offset, &data).await }))
+}
+
+/// Decides a call that has not run before.
+pub fn sort(volume: &Arc<Volume<PosixStore>>, ask: Ask, fop: &Fop) -> Verdict {
+    let Some(stripes) = volume.stripes else { return Verdict::Run(None) };
+    let refuse = |errno| Verdict::Taken(Outcome::Reply(FopReply::failed(ask.asker.request, errno)));
+    if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
+        return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM) };
+    }
+    let Some(home) = home_of(volume, fop) else { return Verdict::Run(None) };
+    // An error is the usual path's to report.
+    let Some(head) = attr_of(volume, home.file) else { return Verdict::Run(None) };
+    sort_for_file(home, ask, fop, (stripes, head)).unwrap_or_else(refuse)
+}
+
+/// A part has data and times, and nothing else that a client may see or change.
+fn is_for_parts(fop: &Fop) -> bool {
+    match fop {
+        Fop::Write { flags, .. } => !flags.append,
+        Fop::SetAttr { set, .. } => *set == SetAttr { atime: set.atime, mtime: set.mtime, ..SetAttr::default() },
+        Fop::Read { .. } | Fop::Fallocate { .. } | Fop::Seek { .. } | Fop::Fsync { .. } | Fop::GetAttr { .. } => true,
+        _ => false,
+    }
+}
+
+fn attr_of(volume: &Volume<PosixStore>, file: ObjectRef) -> Option<Attr> {
+    volume.lock().attr_at_home(file).ok().filter(|attr| attr.kind == Kind::File)
+}
+
+fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Attr)) -> Result<Verdict, Errno> {
+    let (volume, is_striped) = (home.volume.clone(), is_partial(&head));
+    let is_deleted = is_striped && head.nlink == 0 && !volume.lock().clients.opens().is_open(&head.gfid);
+    if is_deleted && !matches!(fop, Fop::Release { .. }) {
+        // Its parts may be gone already.
+        return Err(Errno::ESTALE);
+    }
+    // A file that appends have taken beyond its first block stays plain.
+    let may_stripe = is_striped || head.size <= stripes.block_bytes;
+    let is_beyond = |offset, length| may_stripe && !stripes.is_in_head(offset, length);
+    let outcome = match *fop {
+        Fop::Write { ref data, flags, .. } if is_striped && flags.append => {
+            let data = data.clone();
+            start(&volume, ask, async move { home.append(&ask, &data, flags.kill_priv).await })
+        }
+        // It stands for a write to the parts, which needs the client's lease here and may have to drop setuid.
+        Fop::Write { ref data, offset, flags, .. } if is_striped && data.is_empty() => {
+            if flags.kill_priv {
+                home.with(|state| state.kill_priv(home.file, ask.asker))?;
+            }
+            Outcome::Reply(FopReply { result: Ok(Answer::Written { count: 0, offset }), ..done(ask.asker.request) })
+        }
+        Fop::Write { ref data, offset, flags, .. } if !flags.append && is_beyond(offset, data.len() as u64) => {
+            send_to_parts(home, ask, offset.saturating_add(data.len() as u64))?
+        }
+        Fop::Fallocate { mode, offset, length, .. } if length > 0 && is_beyond(offset, length) => {
+            Allocation::of(mode)?;
+            send_to_parts(home, ask, offset.saturating_add(length))?
+        }
+        Fop::CopyRange { offset, source, source_offset, length, .. } => {
+            let Some(source) = attr_of(&volume, source) else { return Ok(Verdict::Run(None)) };
+            let length = length.min(source.size.saturating_sub(source_offset));
+            // The kernel then reads and writes the bytes.
+            let spans_sets = is_partial(&source) || is_beyond(offset, length);
+            return if spans_sets { Err(Errno::EOPNOTSUPP) } else { Ok(Verdict::Run(None)) };
+        }
+        Fop::SetAttr { set: set @ SetAttr { size: Some(size), .. }, .. } if is_striped || is_beyond(0, size) => {
+            check_size(size)?;
+            start(&volume, ask, async move { home.truncate(&ask, set, size, false).await })
+        }
+        Fop::Open { truncate: true, .. } if is_striped => {
+            let set = SetAttr { size: Some(0), kill_suidgid: ask.uid != 0, ..SetAttr::default() };
+            start(&volume, ask, async move { home.truncate(&ask, set, 0, true).await })
+        }
+        Fop::Read { .. } | Fop::Seek { .. } | Fop::Fsync { .. } => return Ok(Verdict::Run(is_striped.then_some(head))),
+        _ => return Ok(Verdict::Run(None)),
+    };
+    Ok(Verdict::Taken(outcome))
+}
+
+fn check_size(size: u64) -> Result<(), Errno> {
+    if size > FILE_BYTES_MAX { Err(Errno::EFBIG) } else { Ok(()) }
+}
+
+/// Answers EREMOTE once the file is striped: the client has to split the call.
+fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Outcome, Errno> {
+    check_size(end)?;
+    Ok(start(&home.volume.clone(), ask, async move { home.widen().await.and(Err(Errno::EREMOTE)) }))
+}
+
+fn start(
+    volume: &Arc<Volume<PosixStore>>,
+    ask: Ask,
+    work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static,
+) -> Outcome {
+    volume.start(ask.asker.client, ask.asker.request, async move { Ok(work.await?) })
+}

@@ -1,0 +1,148 @@
+//! Answers `heal check`, which looks for missing parts and for parts without a file, and `volume locate`. Both can be
+//! asked on any node, and change nothing.
+
+use super::pieces::{self, Found};
+use crate::brick::store::posix::{PosixStore, handle_path};
+use crate::brick::volume::Volume;
+use crate::brick::volume::elastic::parts;
+use crate::brick::volume::names::Seen;
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::name::Name;
+use brickfs_common::stripes::{Location, Marker, Piece, PieceLocation, Stripes, is_partial, piece_of};
+use futures::future::try_join_all;
+use std::sync::Arc;
+
+/// Most faults that a check lists.
+const FAULTS_MAX: usize = 1000;
+/// Files or parts that are checked at once.
+const AT_ONCE: usize = 32;
+
+/// One line for each fault in the striped files of a volume.
+pub async fn check(volume: &Arc<Volume<PosixStore>>) -> Vec<String> {
+    let Some(stripes) = volume.stripes else { return Vec::new() };
+    let sets: Vec<SetId> = volume.lock().map.sets_in_use().collect();
+    let mut faults = Vec::new();
+    for set in sets {
+        if let Err(error) = check_set(volume, stripes, set, &mut faults).await {
+            faults.push(format!(
+                "the striped files of set {set} were not all checked, because a set did not answer: {error}"
+            ));
+        }
+    }
+    if faults.len() > FAULTS_MAX {
+        faults.truncate(FAULTS_MAX);
+        faults.push(format!("the check of striped files stopped after {FAULTS_MAX} faults"));
+    }
+    faults
+}
+
+async fn check_set(
+    volume: &Arc<Volume<PosixStore>>,
+    stripes: Stripes,
+    set: SetId,
+    faults: &mut Vec<String>,
+) -> Result<(), Errno> {
+    let mut cursor = Some(parts::FIRST_FILE);
+    while let Some(from) = cursor.filter(|_| faults.len() <= FAULTS_MAX) {
+        let files;
+        (files, cursor) = parts::ask_files(volume, set, from).await?;
+        for some in files.chunks(AT_ONCE) {
+            let check = some.iter().map(|(gfid, path)| check_file(volume, stripes, (*gfid, set), path));
+            faults.extend(try_join_all(check).await?.into_iter().flatten());
+        }
+    }
+    let mut after = None;
+    while faults.len() <= FAULTS_MAX {
+        let page = parts::ask_parts(volume, set, after).await?;
+        for some in page.chunks(AT_ONCE) {
+            let check = some.iter().map(|(gfid, _)| check_part(volume, stripes, ObjectRef { gfid: *gfid, home: set }));
+            faults.extend(try_join_all(check).await?.into_iter().flatten());
+        }
+        let Some((last, _)) = page.last() else { break };
+        after = Some(*last);
+    }
+    Ok(())
+}
+
+async fn check_file(
+    volume: &Arc<Volume<PosixStore>>,
+    stripes: Stripes,
+    (gfid, home): (Gfid, SetId),
+    path: &str,
+) -> Result<Vec<String>, Errno> {
+    let file = ObjectRef { gfid, home };
+    let found = pieces::find_parts(volume, stripes, file).await?;
+    let missing: Vec<Piece> = stripes.parts().zip(found).filter(|(_, it)| it.is_none()).map(|(part, _)| part).collect();
+    // It may have been deleted since it was listed.
+    if missing.is_empty() || pieces::find(volume, file).await?.is_none_or(|head| head.attr.nlink == 0) {
+        return Ok(Vec::new());
+    }
+    let line = |part: Piece| {
+        let set = stripes.piece(file, part).home;
+        format!(
+            "{path}: part {part} is missing from set {set}, and its blocks give EIO: restore the file from a backup"
+        )
+    };
+    Ok(missing.into_iter().map(line).collect())
+}
+
+async fn check_part(
+    volume: &Arc<Volume<PosixStore>>,
+    stripes: Stripes,
+    part: ObjectRef,
+) -> Result<Option<String>, Errno> {
+    if pieces::find(volume, stripes.file_of(part)).await?.is_some() {
+        return Ok(None);
+    }
+    let line = |found: Found| {
+        let (gfid, set, bytes) = (part.gfid, part.home, found.attr.blocks.saturating_mul(512));
+        format!("part {gfid} on set {set} belongs to no file and takes {bytes} bytes: a rebalance frees it")
+    };
+    // Its file may have been deleted since it was listed.
+    Ok(pieces::look(volume, part).await?.map(line))
+}
+
+/// Where the object at a path is stored. Symbolic links are not followed.
+pub async fn locate(volume: &Arc<Volume<PosixStore>>, names: &[Name]) -> Result<Location, Errno> {
+    let object = match names.split_last() {
+        None => volume.find_dir(&[]).await?,
+        Some((name, dirs)) => match volume.see(volume.find_dir(dirs).await?.gfid, name, false).await? {
+            Seen::Found(found) => found.object,
+            Seen::Absent(_) => return Err(Errno::ENOENT),
+        },
+    };
+    let attr = volume.sure_attr_of(object).await?.ok_or(Errno::ENOENT)?;
+    let object = ObjectRef { home: if attr.gfid == Gfid::ROOT { object.home } else { attr.home }, ..object };
+    if Marker::of(&attr) == Marker::Resizing {
+        return Err(Errno::EBUSY);
+    }
+    let path: String = names.iter().map(|name| format!("/{}", String::from_utf8_lossy(name.as_bytes()))).collect();
+    // A brick may still have a renamed directory under its old name, but a file's handle is always in place.
+    let on_brick = match attr.kind {
+        Kind::Directory => path.clone(),
+        _ => format!("/.brickfs/handles/{}", handle_path(&attr.gfid)),
+    };
+    let map = volume.lock().map.clone();
+    let stored = |piece: Piece, set: SetId, bytes: u64, on_brick: &str| {
+        let bricks = map.sets.get(usize::from(set.0)).map(|set| set.brick_names()).unwrap_or_default();
+        let files = bricks.into_iter().map(|brick| brick + on_brick).collect();
+        PieceLocation { piece, set: Some(set), bytes, files }
+    };
+    let mut all = vec![stored(0, object.home, attr.size, &on_brick)];
+    let stripes = volume.stripes.filter(|_| is_partial(&attr));
+    if let Some(stripes) = stripes {
+        for (piece, found) in stripes.parts().zip(pieces::find_parts(volume, stripes, object).await?) {
+            all.push(match found.map(|found| found.attr) {
+                Some(it) => {
+                    stored(piece_of(it.gfid), it.home, it.size, &format!("/.brickfs/orphans/{}", it.gfid.hex()))
+                }
+                None => PieceLocation { piece, set: None, bytes: 0, files: Vec::new() },
+            });
+        }
+    }
+    let path = if path.is_empty() { "/".to_owned() } else { path };
+    Ok(Location { path, gfid: attr.gfid, block_bytes: stripes.map(|stripes| stripes.block_bytes), pieces: all })
+}

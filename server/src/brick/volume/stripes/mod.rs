@@ -1,0 +1,69 @@
+//! The brick's part in striped volumes. `docs/internals/stripes.md` describes the protocol, and `common::stripes` the
+//! geometry. Clients read and write the parts of a file directly. The file's home does whatever needs one decision for
+//! all pieces.
+//!
+//! | module | job |
+//! |---|---|
+//! | `gate` | sorts the calls of clients: run as usual, refuse, or hand to one of the next two |
+//! | `resize` | widens and truncates files, and completes that after a crash |
+//! | `append` | appends to striped files |
+//! | `reaper` | frees the parts of deleted files |
+//! | `pieces` | what the home asks the sets that hold the parts |
+//! | `inquiry` | answers `heal check` and `volume locate` |
+
+mod append;
+pub(super) mod gate;
+pub mod inquiry;
+pub mod pieces;
+pub mod reaper;
+mod resize;
+
+use super::{State, Volume};
+use crate::brick::store::posix::PosixStore;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::Gfid;
+use brickfs_common::stripes::Stripes;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tokio::sync::OwnedMutexGuard;
+
+/// A file of a striped volume, at its home.
+#[derive(Clone)]
+struct Home {
+    volume: Arc<Volume<PosixStore>>,
+    stripes: Stripes,
+    file: ObjectRef,
+}
+
+impl Home {
+    /// Runs `work` under the volume's lock.
+    fn with<T>(&self, work: impl FnOnce(&mut State<PosixStore>) -> Result<T, Errno>) -> Result<T, Errno> {
+        work(&mut self.volume.lock())
+    }
+
+    /// Waits until no other operation works on all pieces of the file.
+    async fn turn(&self) -> OwnedMutexGuard<()> {
+        self.volume.stripe_turns.of(self.file.gfid).lock_owned().await
+    }
+}
+
+/// One queue for each file that is being widened, truncated, appended to or deleted. A turn is taken before the volume's
+/// lock, never under it.
+#[derive(Default)]
+pub struct Turns(Mutex<HashMap<Gfid, Weak<tokio::sync::Mutex<()>>>>);
+
+impl Turns {
+    fn of(&self, gfid: Gfid) -> Arc<tokio::sync::Mutex<()>> {
+        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(queue) = queues.get(&gfid).and_then(Weak::upgrade) {
+            return queue;
+        }
+        if queues.len() == queues.capacity() {
+            queues.retain(|_, queue| queue.strong_count() > 0);
+        }
+        let queue = Arc::default();
+        queues.insert(gfid, Arc::downgrade(&queue));
+        queue
+    }
+}

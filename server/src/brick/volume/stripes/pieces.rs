@@ -1,0 +1,257 @@
+//! What the home of a striped file asks the sets that hold its pieces. The calls travel as postcard, so the order of
+//! variants and fields is the format. Each can be repeated, and a late one changes nothing that is newer.
+
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::handover::HandoverStep;
+use crate::brick::set::Asker;
+use crate::brick::store::BrickStore as _;
+use crate::brick::store::posix::PosixStore;
+use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR};
+use crate::brick::volume::elastic::locate;
+use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
+use brickfs_common::attr::{Attr, Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{ObjectRef, WriteFlags};
+use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::stripes::{Marker, Stripes, is_partial, piece_of};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// The asker of a write that no client has sent to this set. No result is kept for it.
+const NO_CLIENT: Asker = Asker { client: ClientId([0; 16]), request: 0 };
+
+/// A question or an order about one piece. ESTALE: the set does not hold it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Call {
+    /// The piece.
+    pub gfid: Gfid,
+    /// What to do with it.
+    pub action: Action,
+}
+
+/// What a `Call` asks for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Its attributes and its record.
+    Look,
+    /// Gives a part its share of intent `number`, and syncs it. With `create_in`, a missing part is created, unless the
+    /// layout generation is another one by now.
+    Resize { number: u64, share: Intent, create_in: Option<u64> },
+    /// Writes appended data, unless the piece has seen a later intent than `number`.
+    Write { number: u64, offset: u64, data: Bytes },
+    /// Deletes a part.
+    Delete,
+}
+
+/// A piece as its set has it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Found {
+    /// Its attributes.
+    pub attr: Attr,
+    /// Its record; the default one if it has none.
+    pub record: Record,
+}
+
+impl Found {
+    pub(super) fn object(&self) -> ObjectRef {
+        ObjectRef { gfid: self.attr.gfid, home: self.attr.home }
+    }
+}
+
+/// Asks the set that `piece` names. Only `Look` is answered with the piece.
+pub(super) async fn ask(
+    volume: &Arc<Volume<PosixStore>>,
+    piece: ObjectRef,
+    action: Action,
+) -> Result<Option<Found>, Errno> {
+    if volume.lock().map.is_retired(piece.home) {
+        return Err(Errno::ESTALE);
+    }
+    let call = Call { gfid: piece.gfid, action };
+    let reply = match volume.is_here(piece.home) {
+        true => serve(volume, piece.home, call).await?,
+        false => volume.world.send(piece.home, PeerCall::Stripe(Box::new(call))).await?,
+    };
+    match reply {
+        PeerReply::Piece(found) => Ok(Some(*found)),
+        PeerReply::Done => Ok(None),
+        _ => Err(Errno::EPROTO),
+    }
+}
+
+/// A piece, if it is on the set that `piece` names.
+pub(super) async fn look(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+    ask(volume, piece, Action::Look).await.or_else(|error| if error == Errno::ESTALE { Ok(None) } else { Err(error) })
+}
+
+/// A piece, wherever it is. `None` only if every set that could have it has denied that.
+pub(super) async fn find(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+    let found = look(volume, piece).await?;
+    if found.is_some() || !volume.lock().map.has_moves() {
+        return Ok(found);
+    }
+    let Some(home) = locate::find(volume, piece.gfid, None).await? else { return Ok(None) };
+    look(volume, ObjectRef { home, ..piece }).await?.map(Some).ok_or(Errno::EHOSTDOWN)
+}
+
+/// The parts of a file, in order.
+pub(super) async fn find_parts(
+    volume: &Arc<Volume<PosixStore>>,
+    stripes: Stripes,
+    file: ObjectRef,
+) -> Result<Vec<Option<Found>>, Errno> {
+    try_join_all(stripes.parts().map(|part| find(volume, stripes.piece(file, part)))).await
+}
+
+/// Answers a call to a set of this node, once all its replicas have what the answer stands on.
+pub async fn serve(volume: &Arc<Volume<PosixStore>>, set: SetId, call: Call) -> Result<PeerReply, Errno> {
+    let piece = ObjectRef { gfid: call.gfid, home: set };
+    let answer = act(volume, piece, &call.action);
+    if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
+        sync(volume, piece).await?;
+    }
+    if volume.settle_reply(set).await { answer } else { Err(Errno::EHOSTDOWN) }
+}
+
+fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
+    let state = &mut *volume.lock();
+    if usize::from(piece.home.0) >= state.map.sets.len() || !state.is_here(piece.home) {
+        return Err(Errno::EHOSTDOWN);
+    }
+    if matches!(action, Action::Resize { .. } | Action::Delete) && !state.map.is_part(piece.gfid) {
+        return Err(Errno::EPROTO);
+    }
+    let found = match (read(state, piece), action) {
+        (Err(Errno::ESTALE), Action::Resize { create_in: Some(generation), .. }) => create(state, piece, *generation)?,
+        (found, _) => found?,
+    };
+    match action {
+        Action::Look => return Ok(PeerReply::Piece(Box::new(found))),
+        Action::Resize { number, share, .. } if found.record.number < *number => {
+            // The record comes last, so a crash in between repeats the truncation.
+            truncate(volume, state, &found, *share)?;
+            store(state, piece, Record { number: *number, ..Record::default() })?;
+        }
+        Action::Write { number, offset, data } if found.record.number <= *number => {
+            check_overwrite(volume, state, piece, (*offset, offset.saturating_add(data.len() as u64)))?;
+            state.write(NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
+        }
+        Action::Resize { .. } | Action::Write { .. } => {}
+        Action::Delete => {
+            let now = state.now();
+            let engine = state.set(piece.home)?;
+            engine.delete_orphan(now, &piece.gfid)?;
+            if engine.store.is_orphan(&piece.gfid) {
+                return Err(Errno::EHOSTDOWN);
+            }
+        }
+    }
+    Ok(PeerReply::Done)
+}
+
+/// A piece that is homed on a set of this node. EHOSTDOWN while it is being handed over.
+pub(super) fn read(state: &mut State<PosixStore>, piece: ObjectRef) -> Result<Found, Errno> {
+    let engine = state.set(piece.home)?;
+    if engine.transit.is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
+        return Err(Errno::EHOSTDOWN);
+    }
+    let attr = engine.store.attr(&piece.gfid)?;
+    if attr.home != piece.home {
+        return Err(Errno::ESTALE);
+    }
+    // The flags are written after the record, so they say whether it counts.
+    let record = match is_partial(&attr) {
+        true => Record::decode(&engine.store.xattr(&piece.gfid, STRIPE_XATTR)?)?,
+        false => Record::default(),
+    };
+    let intent = record.intent.filter(|_| Marker::of(&attr) == Marker::Resizing);
+    Ok(Found { attr, record: Record { intent, ..record } })
+}
+
+/// Stores the record of a piece, for no client.
+pub(super) fn store(state: &mut State<PosixStore>, piece: ObjectRef, record: Record) -> Result<(), Errno> {
+    commit(state, piece.home, record.step(piece.gfid)?)
+}
+
+pub(super) fn commit(state: &mut State<PosixStore>, set: SetId, step: Step) -> Result<(), Errno> {
+    let now = state.now();
+    state.commit(set, None, now, vec![step], Outcome::default()).map(drop)
+}
+
+/// A part is an orphan that is its own set's from the start. It takes no room that the reserve could not spare.
+fn create(state: &mut State<PosixStore>, part: ObjectRef, generation: u64) -> Result<Found, Errno> {
+    // A set that is being removed may have reported already that it is empty.
+    if generation != state.map.layout.generation || state.map.is_leaving(part.home) {
+        return Err(Errno::EHOSTDOWN);
+    }
+    let stage = HandoverStep::Stage { gfid: part.gfid, kind: Kind::File, from: part.home, target: Vec::new() };
+    commit(state, part.home, Step::Handover(stage))?;
+    read(state, part)
+}
+
+/// Gives a piece its size and modification time.
+pub(super) fn truncate(
+    volume: &Arc<Volume<PosixStore>>,
+    state: &mut State<PosixStore>,
+    found: &Found,
+    Intent { size, mtime }: Intent,
+) -> Result<(), Errno> {
+    let piece = found.object();
+    check_overwrite(volume, state, piece, (size, TO_END))?;
+    // The file's access time is the latest of its pieces', and a new part has not been read.
+    let atime = (found.record.number == 0 && piece_of(piece.gfid) != 0).then(Timestamp::default);
+    let (gfid, size, mtime) = (piece.gfid.0, Some(size), Some(mtime));
+    commit(state, piece.home, Step::SetAttr { gfid, perm: None, uid: None, gid: None, size, atime, mtime })?;
+    state.clients.changers.note(NO_CLIENT.client, &piece.gfid);
+    Ok(())
+}
+
+/// EHOSTDOWN until the log of a replicated set names the piece as one whose old data changes (`replica::overwrites`).
+fn check_overwrite(
+    volume: &Arc<Volume<PosixStore>>,
+    state: &mut State<PosixStore>,
+    piece: ObjectRef,
+    (start, end): (u64, u64),
+) -> Result<(), Errno> {
+    if state.set(piece.home)?.may_write_over(&[Key::Data { gfid: piece.gfid, start, end }]) {
+        return Ok(());
+    }
+    volume.name_overwritten(state, piece.home);
+    Err(Errno::EHOSTDOWN)
+}
+
+/// Makes one piece durable on all replicas of a set that is led here.
+pub(super) async fn sync(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<(), Errno> {
+    let waiting = {
+        let mut state = volume.lock();
+        let engine = state.set(piece.home)?;
+        if engine.failed.is_some() {
+            return Err(if engine.replica.is_some() { Errno::EHOSTDOWN } else { Errno::EIO });
+        }
+        if let Some(replica) = &mut engine.replica {
+            let waiting = replica.sync(piece.gfid);
+            volume.drive(&mut state, piece.home);
+            waiting
+        } else {
+            let (syncer, me, (sender, waiting)) =
+                (engine.store.syncer(&[piece.gfid]), volume.clone(), oneshot::channel());
+            volume.world.run_blocking(Box::new(move || {
+                let synced = syncer();
+                if let (Err(error), Ok(engine)) = (synced, me.lock().set(piece.home)) {
+                    engine.fail("a flush", error);
+                }
+                sender.send(synced.is_ok()).ok();
+            }));
+            Some(waiting)
+        }
+    };
+    let is_synced = match waiting {
+        Some(waiting) => waiting.await.unwrap_or(false),
+        None => true,
+    };
+    if is_synced { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+}

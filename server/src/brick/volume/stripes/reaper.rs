@@ -1,0 +1,105 @@
+//! Frees the parts of deleted files. A striped file that loses its last name stays as an orphan until all its parts are
+//! gone, so a crash or a node that is down only delays this.
+//!
+//! ```text
+//! find the parts ─▶ flush the home ─▶ delete the parts ─▶ flush their sets ─▶ delete the file
+//! ```
+//!
+//! Without the first flush, a power loss could bring back a name whose parts are gone. Without the second, it could bring
+//! back parts that nobody owns.
+
+use super::Home;
+use super::pieces::{self, Action};
+use crate::brick::store::BrickStore;
+use crate::brick::store::posix::PosixStore;
+use crate::brick::stripe_record::IS_STRIPED;
+use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::stripes::Stripes;
+use futures::future::{join_all, try_join_all};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Files that share their flushes.
+const BATCH_FILES: usize = 128;
+
+/// Whether an orphan that nobody has open has to stay: a part belongs to its file, and a striped file is the reaper's.
+pub(in crate::brick::volume) fn keeps<S: BrickStore>(state: &mut State<S>, orphan: ObjectRef) -> bool {
+    if state.map.stripes.is_none() || state.map.is_part(orphan.gfid) {
+        return state.map.stripes.is_some();
+    }
+    let Ok(engine) = state.set(orphan.home) else { return true };
+    if !engine.store.is_orphan(&orphan.gfid) {
+        return false;
+    }
+    let is_plain = engine.store.meta(&orphan.gfid).is_ok_and(|meta| meta.flags & IS_STRIPED == 0);
+    if !is_plain {
+        engine.store.note_striped_orphan(orphan.gfid);
+    }
+    !is_plain
+}
+
+/// Frees what can be freed now on the sets that are led here. It waits for disks and for other nodes.
+pub async fn run(volume: &Arc<Volume<PosixStore>>) {
+    let Some(stripes) = volume.stripes else { return };
+    let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+    for set in led {
+        let files = unused(&mut volume.lock(), set);
+        for batch in files.chunks(BATCH_FILES) {
+            if let Err(error) = reap(volume, stripes, set, batch).await {
+                tracing::debug!(%set, "the parts of deleted files cannot be freed yet: {error}");
+            }
+        }
+    }
+}
+
+/// The striped files of a set that have neither a name nor an opener.
+fn unused(state: &mut State<PosixStore>, set: SetId) -> Vec<Gfid> {
+    let opens = state.clients.opens();
+    let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.in_doubt) else {
+        return Vec::new();
+    };
+    let mut files = engine.store.striped_orphans();
+    // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
+    files.retain(|gfid| !opens.is_open(gfid) && engine.store.meta(gfid).is_ok_and(|meta| meta.home == set));
+    files
+}
+
+async fn reap(volume: &Arc<Volume<PosixStore>>, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Errno> {
+    let life = volume.lock().set(set)?.life;
+    let find = async |gfid: &Gfid| {
+        let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
+        let turn = volume.stripe_turns.of(*gfid).try_lock_owned().ok()?;
+        let parts = pieces::find_parts(volume, stripes, home.file).await.ok()?;
+        Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect::<Vec<ObjectRef>>()))
+    };
+    let found: Vec<_> = join_all(batch.iter().map(find)).await.into_iter().flatten().collect();
+    if found.is_empty() {
+        return Ok(());
+    }
+    if flush(volume, set).await? != life {
+        return Err(Errno::EHOSTDOWN);
+    }
+    let parts = || found.iter().flat_map(|(_, _, parts)| parts).copied();
+    let deleted = join_all(parts().map(|part| pieces::ask(volume, part, Action::Delete))).await;
+    deleted.into_iter().try_for_each(|answer| answer.map(drop))?;
+    // The whole group, because an attempt that was interrupted may have deleted parts without flushing.
+    let sets: BTreeSet<SetId> = parts().map(|part| part.home).chain(stripes.group_with(set)).collect();
+    try_join_all(sets.into_iter().map(|set| flush(volume, set))).await?;
+    found.iter().try_for_each(|(home, _, _)| {
+        home.with(|state| {
+            let now = state.now();
+            state.set(set)?.delete_orphan(now, &home.file.gfid)
+        })
+    })
+}
+
+/// Returns the set's life.
+async fn flush(volume: &Volume<PosixStore>, set: SetId) -> Result<u64, Errno> {
+    match volume.peer(set, PeerCall::Barrier).await? {
+        PeerReply::DoneIn { life } => Ok(life),
+        _ => Err(Errno::EPROTO),
+    }
+}

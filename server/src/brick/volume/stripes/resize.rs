@@ -1,0 +1,181 @@
+//! Widens and truncates files. Both are the same operation: the home stores a numbered intent, syncs it, applies it to
+//! every piece, and clears it. Nothing is ever undone. While an intent is stored, the home answers no call on the file,
+//! and each such call sets the completion going again.
+//!
+//! ```text
+//!           intent 1                all parts created and synced
+//!   plain ───────────▶ resizing ──────────────────────────────────▶ striped
+//!                         ▲               intent n + 1                 │
+//!                         └────────────────────────────────────────────┘
+//! ```
+
+use super::Home;
+use super::pieces::{self, Action, Found};
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::store::posix::PosixStore;
+use crate::brick::stripe_record::{Intent, Record};
+use crate::brick::volume::attrs::{check_owner, of};
+use crate::brick::volume::{Ask, State, done};
+use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::FopReply;
+use brickfs_common::stripes::{Marker, is_partial};
+use futures::future::{join_all, try_join_all};
+
+/// The parts of a file in order, as they were found just now.
+type Parts = Vec<Option<Found>>;
+
+impl Home {
+    /// Stripes a file that has at most one block. Does nothing if it is striped already.
+    pub(super) async fn widen(&self) -> Result<(), Errno> {
+        let _turn = self.turn().await;
+        if is_partial(&self.complete().await?.attr) {
+            return Ok(());
+        }
+        let parts = self.prepare(None).await?;
+        self.with(|state| {
+            let head = self.resizable(state, 0)?;
+            let intent = Some(Intent { size: head.attr.size, mtime: head.attr.mtime });
+            pieces::store(state, self.file, Record { number: 1, append_end: 0, intent })
+        })?;
+        self.apply(parts).await
+    }
+
+    /// Runs a `SetAttr` that sets the size, and opens the file if `opens`.
+    pub(super) async fn truncate(&self, ask: &Ask, set: SetAttr, size: u64, opens: bool) -> Result<FopReply, Errno> {
+        let _turn = self.turn().await;
+        let before = self.complete().await?;
+        let parts = self.prepare(is_partial(&before.attr).then_some(size)).await?;
+        self.with(|state| {
+            let head = self.resizable(state, before.record.number)?;
+            let now = state.now();
+            self.set_other_attributes(state, ask, (&head.attr, now), set)?;
+            let intent = Some(Intent { size, mtime: time_of(set.mtime, now).unwrap_or(now) });
+            let record = Record { number: head.record.number + 1, append_end: 0, intent };
+            // The result is kept with the intent, so a repeated request truncates once.
+            state.commit(self.file.home, Some(ask.asker), now, vec![record.step(self.file.gfid)?], of(self.file))
+        })?;
+        self.apply(parts).await?;
+        self.with(|state| {
+            let attr = pieces::read(state, self.file)?.attr;
+            if opens {
+                state.clients.count_open(ask.asker.client, self.file.gfid, self.file.home, 1);
+            }
+            Ok(FopReply { attr: Some(attr), ..done(ask.asker.request) })
+        })
+    }
+
+    /// Completes a stored intent beside the caller, unless somebody is at it.
+    pub(super) fn complete_later(self) {
+        let Ok(turn) = self.volume.stripe_turns.of(self.file.gfid).try_lock_owned() else { return };
+        self.volume.world.clone().spawn(Box::pin(async move {
+            if let Err(error) = self.complete().await {
+                tracing::debug!(gfid = %self.file.gfid, "a striped file cannot be resized yet: {error}");
+            }
+            drop(turn);
+        }));
+    }
+
+    /// Completes a stored intent, if there is one, and returns the head. The caller has the file's turn.
+    pub(super) async fn complete(&self) -> Result<Found, Errno> {
+        let head = self.with(|state| pieces::read(state, self.file))?;
+        if Marker::of(&head.attr) != Marker::Resizing {
+            return Ok(head);
+        }
+        self.apply(pieces::find_parts(&self.volume, self.stripes, self.file).await?).await?;
+        self.with(|state| pieces::read(state, self.file))
+    }
+
+    /// Finds the parts of a striped file that is to get `size`, or the sets for the parts of a plain one. An intent
+    /// blocks the file, so none is stored unless every set has just answered.
+    async fn prepare(&self, size: Option<u64>) -> Result<Parts, Errno> {
+        let Some(size) = size else {
+            let map = self.volume.lock().map.clone();
+            let look = |part| pieces::look(&self.volume, map.place_of_part(self.stripes, self.file, part));
+            return try_join_all(self.stripes.parts().map(look)).await;
+        };
+        let parts = pieces::find_parts(&self.volume, self.stripes, self.file).await?;
+        let mut missing = self.stripes.parts().zip(&parts).filter(|(_, found)| found.is_none());
+        // Its lost data would turn into zeros.
+        if missing.any(|(part, _)| self.stripes.share(part, size) > 0) { Err(Errno::EIO) } else { Ok(parts) }
+    }
+
+    /// The head, if it still has intent `number` as its last one. EHOSTDOWN, which makes the client ask again, if it has
+    /// not, or if an append has made a plain file too large to be striped.
+    fn resizable(&self, state: &mut State<PosixStore>, number: u64) -> Result<Found, Errno> {
+        let head = pieces::read(state, self.file)?;
+        let is_same = head.record.number == number && head.record.intent.is_none();
+        if is_same && head.attr.size <= self.stripes.block_bytes { Ok(head) } else { Err(Errno::EHOSTDOWN) }
+    }
+
+    /// Applies what a `SetAttr` changes beside the size and the modification time. Repeating it does no harm.
+    fn set_other_attributes(
+        &self,
+        state: &mut State<PosixStore>,
+        ask: &Ask,
+        (before, now): (&Attr, Timestamp),
+        set: SetAttr,
+    ) -> Result<(), Errno> {
+        if set.perm.is_some() || set.uid.is_some() || set.gid.is_some() {
+            check_owner(ask, before)?;
+        }
+        let without_rights = || without_suidgid(before.perm).filter(|_| set.kill_suidgid);
+        let (perm, atime) = (set.perm.map(|perm| perm & 0o7777).or_else(without_rights), time_of(set.atime, now));
+        if perm.is_none() && set.uid.is_none() && set.gid.is_none() && atime.is_none() {
+            return Ok(());
+        }
+        let gfid = self.file.gfid.0;
+        let step = Step::SetAttr { gfid, perm, uid: set.uid, gid: set.gid, size: None, atime, mtime: None };
+        state.commit(self.file.home, None, now, vec![step], Outcome::default()).map(drop)
+    }
+
+    /// Applies the stored intent to all pieces, and clears it.
+    async fn apply(&self, parts: Parts) -> Result<(), Errno> {
+        let record = self.with(|state| pieces::read(state, self.file))?.record;
+        if let Some(intent) = record.intent {
+            // Otherwise a power loss could leave a file that is cut in its parts only, or parts that nobody owns.
+            pieces::sync(&self.volume, self.file).await?;
+            let share = |piece| Intent { size: self.stripes.share(piece, intent.size), ..intent };
+            let head = self.with(|state| {
+                let head = self.unchanged(state, record)?;
+                pieces::truncate(&self.volume, state, &head, share(0))
+            });
+            let (map, number) = (self.volume.lock().map.clone(), record.number);
+            let resize = self.stripes.parts().zip(&parts).filter_map(|(part, found)| {
+                let share = share(part);
+                let (piece, create_in) = match found {
+                    Some(found) => (found.object(), None),
+                    // A part that was lost stays missing as long as data is missing with it.
+                    None if number > 1 && share.size > 0 => return None,
+                    None => (map.place_of_part(self.stripes, self.file, part), Some(map.layout.generation)),
+                };
+                Some(pieces::ask(&self.volume, piece, Action::Resize { number, share, create_in }))
+            });
+            for answer in join_all(resize).await {
+                answer.map_err(moved_meanwhile)?;
+            }
+            head?;
+        }
+        self.with(|state| {
+            self.unchanged(state, record)?;
+            pieces::store(state, self.file, Record { intent: None, ..record })
+        })
+    }
+
+    /// The head, unless another primary has changed its record in the meantime.
+    fn unchanged(&self, state: &mut State<PosixStore>, record: Record) -> Result<Found, Errno> {
+        Some(pieces::read(state, self.file)?).filter(|head| head.record == record).ok_or(Errno::EHOSTDOWN)
+    }
+}
+
+fn time_of(time: Option<SetTime>, now: Timestamp) -> Option<Timestamp> {
+    time.map(|time| match time {
+        SetTime::Now => now,
+        SetTime::At(at) => at,
+    })
+}
+
+/// A part that was found a moment ago and is gone from its set has moved. The next attempt finds it.
+pub(super) fn moved_meanwhile(error: Errno) -> Errno {
+    if error == Errno::ESTALE { Errno::EHOSTDOWN } else { error }
+}
