@@ -11,7 +11,6 @@ use brickfs_tests::tree::{Detail, Tree};
 use rustix::process::Signal;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 
 /// Writes through an open descriptor, overwrites a file, and creates, renames and deletes others, whatever fails. It
 /// counts its rounds on the tmpfs /dev, and needs no path for that or to pause, so it runs on when its root is gone.
@@ -176,9 +175,8 @@ fn a_container_survives_a_killed_server_and_leaves_a_partitioned_host() {
         world.alpha.launch("web", "")?;
         let rounds = start_writer(&world.alpha, "web")?;
         // The server that holds the container's lock: the primary of the set that has the state file.
-        let has_state =
-            |brick: &Path| brick.join("lxc/containers/web/state").metadata().is_ok_and(|meta| meta.len() > 0);
-        let set = world.bricks.iter().position(|brick| has_state(brick)).context("no brick has the state")? / 2;
+        let state = world.nodes.json(1, &["volume", "locate", VOLUME, "/lxc/containers/web/state"])?;
+        let set = usize::try_from(state["pieces"][0]["set"].as_u64().context("no set has the state")?)?;
         let status = world.nodes.json(1, &["volume", "status", VOLUME])?;
         let primary = status["sets"][set]["primary"].as_str().context("no primary")?;
         let server =
