@@ -28,6 +28,8 @@ pub struct Bricks {
     pub claims: Vec<(usize, PathBuf)>,
     /// Gfids that have a handle.
     pub handles: BTreeSet<String>,
+    /// The parts of striped files.
+    pub parts: Vec<PathBuf>,
     /// Anything else that lies below `.brickfs`: orphans, temporary files, transactions.
     pub unfinished: Vec<PathBuf>,
     /// Files with a handle and no name beside it.
@@ -64,6 +66,8 @@ impl Bricks {
                 }
                 let gfid = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 self.handles.insert(gfid);
+            } else if place == "orphans" && is_part(&path) {
+                self.parts.push(dot.join(&path));
             } else if LASTING.iter().all(|name| place != *name) {
                 self.unfinished.push(dot.join(&path));
             }
@@ -90,9 +94,16 @@ impl Bricks {
     pub fn check_empty(&self) -> anyhow::Result<()> {
         self.check_settled()?;
         ensure!(self.files.is_empty() && self.directories.is_empty(), "left on the bricks: {:#?}", self.directories);
+        ensure!(self.parts.is_empty(), "parts are left: {:#?}", self.parts);
         ensure!(self.claims.is_empty(), "claims are left: {:#?}", &self.claims[..self.claims.len().min(SHOWN)]);
         Ok(())
     }
+}
+
+/// Whether an orphan's name has the number of a part in the low six bits of its eighth byte.
+fn is_part(path: &Path) -> bool {
+    let byte = path.file_name().and_then(|name| u8::from_str_radix(name.to_str()?.get(14..16)?, 16).ok());
+    byte.is_some_and(|byte| byte & 0x3f != 0)
 }
 
 /// Waits until the bricks are settled and gives what lies there then.

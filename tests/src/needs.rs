@@ -17,6 +17,8 @@ pub enum Need {
     Loop,
     /// A program in PATH, or in /sbin or /usr/sbin.
     Program(&'static str),
+    /// A file or directory, such as an interface of the kernel.
+    Path(&'static str),
     /// PostgreSQL's server.
     Postgres,
     /// Network namespaces, and being allowed to make them.
@@ -68,6 +70,7 @@ impl Need {
             Need::Loop => {
                 (!Path::new("/dev/loop-control").exists()).then(|| "there is no /dev/loop-control".to_owned())
             }
+            Need::Path(path) => (!Path::new(path).exists()).then(|| format!("there is no {path}")),
             Need::Postgres => (!crate::postgres::is_here()).then(|| "PostgreSQL is not installed".to_owned()),
             Need::NetNamespaces => {
                 let made = Command::new("unshare").args(["--net", "true"]).stderr(Stdio::null()).status();

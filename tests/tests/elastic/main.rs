@@ -13,3 +13,4 @@ mod refusals;
 mod released_volume;
 mod replica_count;
 mod space;
+mod striped_files;

@@ -19,7 +19,8 @@ use std::time::Duration;
 /// How long anything but a whole run may take.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The nodes and the volume. Member `m` of set `s` is on node `(s + m) % nodes + 1`.
+/// The nodes and the volume. Member `m` of set `s` is on node `(s + m) % nodes + 1`. In a striped volume, a set here is a
+/// whole stripe group, and its members are all bricks of the group.
 pub struct Pool {
     pub nodes: Nodes,
     /// Holds the bricks, the mounts and the nodes' state.
@@ -27,12 +28,18 @@ pub struct Pool {
     /// The ids of the volume's sets, oldest first.
     pub sets: Vec<usize>,
     replica: usize,
+    stripe: usize,
     next_set: usize,
 }
 
 impl Pool {
     pub fn start(case: &Case, nodes: usize, sets: usize, replica: usize) -> anyhow::Result<Pool> {
-        Pool::start_in(case.in_memory()?, nodes, sets, replica)
+        Pool::start_striped(case, nodes, sets, (1, replica))
+    }
+
+    /// With `stripe` sets in each of `groups` groups, and blocks of 64 KiB.
+    pub fn start_striped(case: &Case, nodes: usize, groups: usize, shape: (usize, usize)) -> anyhow::Result<Pool> {
+        Pool::start_in(case.in_memory()?, nodes, groups, shape)
     }
 
     /// One node with `sets` bricks. `disks` gives the sets, added ones too, a tmpfs of so many MiB each.
@@ -43,15 +50,24 @@ impl Pool {
             shell(r#"mkdir "$1" && mount -t tmpfs -o size="$2"m,nr_inodes=1m tmpfs "$1""#, &[&disk, &mib.to_string()])?
                 .ok()?;
         }
-        Pool::start_in(dir, 1, sets, 1)
+        Pool::start_in(dir, 1, sets, (1, 1))
     }
 
-    fn start_in(dir: PathBuf, nodes: usize, sets: usize, replica: usize) -> anyhow::Result<Pool> {
+    fn start_in(dir: PathBuf, nodes: usize, sets: usize, (stripe, replica): (usize, usize)) -> anyhow::Result<Pool> {
         fs::create_dir(dir.join("bricks")).at(&dir)?;
-        let pool =
-            Pool { nodes: Nodes::cluster(&dir, nodes)?, dir, sets: (0..sets).collect(), replica, next_set: sets };
+        let pool = Pool {
+            nodes: Nodes::cluster(&dir, nodes)?,
+            dir,
+            sets: (0..sets).collect(),
+            replica,
+            stripe,
+            next_set: sets,
+        };
         let bricks: Vec<String> = (0..sets).flat_map(|set| pool.bricks(set)).collect();
-        pool.volume("create", &with(&bricks, &["--force", "--replica", &replica.to_string()]))?.ok()?;
+        let (replica, stripes) = (format!("--replica={replica}"), format!("--stripe={stripe}"));
+        let mut create = with(&bricks, &["--force", &replica, &stripes]);
+        create.extend((stripe > 1).then_some("--block-size=64K"));
+        pool.volume("create", &create)?.ok()?;
         pool.volume("start", &[])?.ok()?;
         pool.throttle("aggressive")?;
         Ok(pool)
@@ -73,7 +89,9 @@ impl Pool {
 
     /// The bricks of a set as `brickctl` takes them.
     pub fn bricks(&self, set: usize) -> Vec<String> {
-        (0..self.replica).map(|member| brick_on(self.node_of(set, member), &self.path(set, member))).collect()
+        (0..self.stripe * self.replica)
+            .map(|member| brick_on(self.node_of(set, member), &self.path(set, member)))
+            .collect()
     }
 
     /// `brickctl -y volume COMMAND vol ARGS...` on the first node that runs.
@@ -143,10 +161,11 @@ impl Pool {
 
     /// Commits a removal, after a look at the bricks: no file may be left on them.
     pub fn commit(&mut self, set: usize) -> anyhow::Result<()> {
-        for member in 0..self.replica {
+        for member in 0..self.stripe * self.replica {
             let path = self.path(set, member);
             eventually_ok("the drained brick is empty", PATIENCE, || {
-                let left = Bricks::look(std::slice::from_ref(&path))?.files;
+                let Bricks { files: left, parts, .. } = Bricks::look(std::slice::from_ref(&path))?;
+                ensure!(parts.is_empty(), "parts are left: {parts:?}");
                 ensure!(
                     left.is_empty(),
                     "{} files are left on {}: {:?}",
@@ -232,11 +251,15 @@ impl Pool {
     pub fn check_bricks(&self, files: usize) -> anyhow::Result<()> {
         self.wait_healthy()?;
         for member in 0..self.replica {
-            let paths: Vec<PathBuf> = self.sets.iter().map(|set| self.path(*set, member)).collect();
+            let paths: Vec<PathBuf> = self
+                .sets
+                .iter()
+                .flat_map(|set| (0..self.stripe).map(|at| self.path(*set, at * self.replica + member)))
+                .collect();
             let count = bricks::settled(&paths)?.file_count();
             ensure!(count == files, "replica {member} has {count} files, not {files}");
         }
-        if self.replica > 1 {
+        if self.stripe * self.replica > 1 {
             let report = self.json("heal", &["check"])?;
             ensure!(report["equal"] == true, "{report:#}");
         }

@@ -120,17 +120,19 @@ fn count_heads(pool: &Pool, residents: &Residents, others: &Files) -> anyhow::Re
     mount.unmount()
 }
 
-fn census(case: &Case, replica: usize) -> anyhow::Result<()> {
+fn census(case: &Case, stripe: usize, replica: usize) -> anyhow::Result<()> {
     let (count, rounds) = if is_soak() { (20_000, 4) } else { (2500, 1) };
-    let mut pool = Pool::start(case, 3, 2, replica)?;
+    // In a striped volume the large residents and the rewritten files cross several blocks.
+    let (mut pool, large_bytes) =
+        (Pool::start_striped(case, 3, 2, (stripe, replica))?, if stripe > 1 { 300_000 } else { 0 });
     let (caching, strict) =
         (mount_remotely(&pool, "caching", "timeout=120")?, mount_remotely(&pool, "strict", "strict,timeout=120")?);
-    let residents = Residents::create(caching.path(), count)?;
+    let residents = Residents::create(caching.path(), count, large_bytes)?;
     let mut workers: [Box<dyn Worker + '_>; 5] = [
         Box::new(Reader { residents: &residents, roots: [caching.path(), strict.path()] }),
         Box::new(Lister { residents: &residents, roots: [caching.path(), strict.path()] }),
         Box::new(Renamer::create(caching.path(), strict.path())?),
-        Box::new(Writer::create(caching.path(), strict.path())?),
+        Box::new(Writer::create(caching.path(), strict.path(), large_bytes.max(60_000))?),
         Box::new(Appender::create(caching.path(), strict.path())?),
     ];
     let (crew, mut rng) = (Crew::default(), case.rng(0));
@@ -156,10 +158,15 @@ fn census(case: &Case, replica: usize) -> anyhow::Result<()> {
 
 #[test]
 fn no_file_is_missing_doubled_or_wrong_on_a_distributed_replicate_volume() {
-    case(MOUNT, |case| census(case, 2));
+    case(MOUNT, |case| census(case, 1, 2));
 }
 
 #[test]
 fn no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
-    case(MOUNT, |case| census(case, 1));
+    case(MOUNT, |case| census(case, 1, 1));
+}
+
+#[test]
+fn no_file_is_missing_doubled_or_wrong_on_a_distributed_striped_replicate_volume() {
+    case(MOUNT, |case| census(case, 2, 2));
 }

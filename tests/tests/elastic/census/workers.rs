@@ -77,7 +77,8 @@ impl Resident {
 }
 
 impl Residents {
-    pub fn create(root: &Path, count: usize) -> anyhow::Result<Residents> {
+    /// Every 30th has `large_bytes` more.
+    pub fn create(root: &Path, count: usize, large_bytes: usize) -> anyhow::Result<Residents> {
         (0..DIRECTORIES).try_for_each(|number| fs::create_dir_all(root.join(directory(number))).at(root))?;
         let mut all: Vec<Resident> = Vec::new();
         for number in 0..count {
@@ -89,7 +90,8 @@ impl Residents {
                 }
                 None => {
                     let hole = if number % 50 == 0 { HOLE_BYTES } else { 0 };
-                    let data = format!("{number} ").repeat(number % 900).into_bytes();
+                    let (word, more) = (format!("{number} "), if number % 30 == 2 { large_bytes } else { 0 });
+                    let data = word.repeat(number % 900 + more / word.len()).into_bytes();
                     let file = File::create_new(root.join(&path)).at(&path)?;
                     file.set_len(hole as u64).at(&path)?;
                     file.write_all_at(&data, hole as u64).at(&path)?;
@@ -195,12 +197,14 @@ impl Worker for Renamer<'_> {
 pub struct Writer<'a> {
     root: &'a Path,
     observer: &'a Path,
+    /// Writes start below this offset.
+    span: usize,
     files: Vec<(PathBuf, Vec<u8>)>,
 }
 
 impl<'a> Writer<'a> {
-    pub fn create(root: &'a Path, observer: &'a Path) -> anyhow::Result<Writer<'a>> {
-        Ok(Writer { root, observer, files: create_files(root, "rewritten", 100)? })
+    pub fn create(root: &'a Path, observer: &'a Path, span: usize) -> anyhow::Result<Writer<'a>> {
+        Ok(Writer { root, observer, span, files: create_files(root, "rewritten", 100)? })
     }
 }
 
@@ -208,7 +212,7 @@ impl Worker for Writer<'_> {
     fn step(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         let index = rng.random_range(0..self.files.len());
         let (path, content) = &mut self.files[index];
-        let (offset, data) = (rng.random_range(0..60_000), vec![rng.random::<u8>(); rng.random_range(1..9000)]);
+        let (offset, data) = (rng.random_range(0..self.span), vec![rng.random::<u8>(); rng.random_range(1..9000)]);
         let file = File::options().write(true).open(self.root.join(&*path)).at(&*path)?;
         file.write_all_at(&data, offset as u64).at(&*path)?;
         close(file).at(&*path)?;

@@ -1,0 +1,9 @@
+//! Striped volumes. Those that are resized are tested in `elastic`.
+
+mod commands;
+mod conformance;
+mod failures;
+mod files;
+mod power_loss;
+mod speed;
+mod striped;
