@@ -64,7 +64,7 @@ impl Volume<PosixStore> {
             }
             tokio::time::sleep(PAUSE).await;
             // A client whose lease has expired may have lost its lock on the file (PROTOCOL 16).
-            if !self.lock().clients.by_id.get(&ask.asker.client).is_some_and(|client| client.session > 0) {
+            if self.lock().clients.by_id.get(&ask.asker.client).is_none_or(|client| client.session == 0) {
                 return Err(Errno::EHOSTDOWN);
             }
         }
