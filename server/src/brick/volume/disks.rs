@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// How often the disks are examined. Other programs may fill or free them, and a full set exchanges no effects whose
 /// answers would show that.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// An unchanged report is repeated, because messages can be lost.
+/// A report is repeated to all replicas, because messages can be lost.
 const REPEAT_EVERY: Duration = Duration::from_secs(5);
 /// A brick that stays at its limit is not logged more often than this.
 const WARN_EVERY: Duration = Duration::from_secs(600);
@@ -25,7 +25,8 @@ const WARN_EVERY: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub(super) struct DiskWatch {
     watched_at: Option<Instant>,
-    reported: HashMap<SetId, (Instant, DiskReport)>,
+    last_report: HashMap<SetId, DiskReport>,
+    repeated_at: HashMap<SetId, Instant>,
     warned_at: HashMap<SetId, Instant>,
 }
 
@@ -56,12 +57,16 @@ impl DiskWatch {
             );
         }
         let Some(replica) = &engine.replica else { return };
-        let report = report_of(engine, &space, reserve_percent);
-        if self.reported.get(&engine.id).is_none_or(|(at, last)| *last != report || at.elapsed() >= REPEAT_EVERY) {
-            self.reported.insert(engine.id, (Instant::now(), report));
-            let others = replica.member.map().bricks().filter(|other| other.brick != replica.me);
-            others.for_each(|other| replica.tell(other.brick, Message::Disk(report)));
+        let (report, map) = (report_of(engine, &space, reserve_percent), replica.member.map());
+        let has_changed = self.last_report.insert(engine.id, report) != Some(report);
+        let is_for_all = self.repeated_at.get(&engine.id).is_none_or(|at| at.elapsed() >= REPEAT_EVERY);
+        if is_for_all {
+            self.repeated_at.insert(engine.id, Instant::now());
         }
+        // Only the primary needs current figures. They are sent under the volume's lock, in order with the answers.
+        let is_due = |brick: &BrickId| *brick != replica.me && (is_for_all || (has_changed && *brick == map.primary));
+        let due = map.bricks().map(|member| member.brick).filter(is_due);
+        due.for_each(|brick| replica.tell(brick, Message::Disk(report)));
     }
 }
 
