@@ -54,7 +54,8 @@ pub fn file_attr(ino: u64, a: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(ino),
         size: a.size,
-        blocks: a.blocks,
+        // A brick holds only a part of a directory, and its blocks change when copies of subdirectories come and go.
+        blocks: if a.kind == Kind::Directory { a.size.div_ceil(512) } else { a.blocks },
         atime: system_time(a.atime),
         mtime: system_time(a.mtime),
         ctime: system_time(a.ctime),

@@ -395,6 +395,10 @@ impl Tables {
 
     /// It was answered: `attr` is the directory's, `removes` a name that is gone if it succeeded.
     pub fn end_change(&mut self, parent: u64, outcome: Outcome, adds: Option<DentryKey>, removes: Option<DentryKey>) {
+        if !matches!(outcome, Outcome::Refused) {
+            // The reply may lack the new attributes, or have a ctime from a slower clock, which `learn` ignores.
+            self.attrs.remove(parent);
+        }
         self.known.end(parent, outcome, adds, removes);
     }
 

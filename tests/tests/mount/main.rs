@@ -4,6 +4,7 @@ mod appended_files;
 mod bad_input;
 mod concurrency;
 mod consistency;
+mod directory_times;
 mod helper_conventions;
 mod inode_numbers;
 mod kernel_caches;

@@ -7,7 +7,7 @@ use crate::brick::effect::{Effect, Place, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Touch};
 use crate::brick::store::{BrickStore, TouchedAt};
-use brickfs_common::attr::Attr;
+use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
@@ -86,7 +86,58 @@ impl<S: BrickStore> Volume<S> {
         if let Ok(engine) = self.lock().set(set) {
             engine.note_touches(effect, false);
         }
-        self.tell_touches(set).await
+        let (mut away, mut attrs) = (HashSet::new(), Vec::new());
+        for (dir, _) in touched(effect) {
+            let begun = self.lock().begin_touch(set, dir, &away);
+            attrs.extend(match begun {
+                Some(told) => self.send_touch((set, dir), told, false, &mut away).await,
+                None => self.send_time((set, dir), effect.time, &away).await,
+            });
+        }
+        self.tell_touches_later(set);
+        attrs
+    }
+
+    /// Sends the time of a change while another operation's touch is in flight, so that the directory has this time before
+    /// the client gets its reply. The subdirectory count follows later, because counts must arrive in order.
+    async fn send_time(&self, (set, dir): (SetId, Gfid), time: Timestamp, away: &HashSet<SetId>) -> Option<Attr> {
+        let home = self.lock().foreign_home(set, dir).filter(|home| !away.contains(home))?;
+        let touch = TouchedAt { time: Some(time), is_late: false };
+        // If this fails, the pending touch still has the time.
+        let PeerReply::Attr(attr) =
+            self.tell(set, home, PeerCall::Touch { dir, set, touch, subdirs: None }).await.ok()?
+        else {
+            return None;
+        };
+        if let Some(pending) = self.lock().set(set).ok()?.touches.get_mut(&dir).filter(|pending| pending.time == time) {
+            pending.time = Timestamp::default();
+        }
+        attr.map(|attr| *attr)
+    }
+
+    /// Sends a touch that `begin_touch` has begun. One that no client waits for `is_late`: a program may have set the
+    /// directory's times since, and these must stay.
+    async fn send_touch(
+        &self,
+        (set, dir): (SetId, Gfid),
+        (home, touch, subdirs): Told,
+        is_late: bool,
+        away: &mut HashSet<SetId>,
+    ) -> Option<Attr> {
+        let time = Some(touch.time).filter(|time| *time != Timestamp::default());
+        let at = TouchedAt { time, is_late: is_late || touch.is_late };
+        let told = self.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
+        if let Err(error) = &told {
+            tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
+            away.extend((*error == Errno::EHOSTDOWN).then_some(home));
+        }
+        if let Ok(engine) = self.lock().set(set) {
+            engine.end_touch(&dir, &touch, told.is_ok());
+        }
+        match told {
+            Ok(PeerReply::Attr(attr)) => attr.map(|attr| *attr),
+            _ => None,
+        }
     }
 
     /// Tells what homes have to be told of recent changes on a set, if it is of this node. Answers what they say of the
@@ -98,27 +149,13 @@ impl<S: BrickStore> Volume<S> {
     /// The same, `with_late` also what could not be told in its time, which no program is to wait for. Each directory is told
     /// once: what others change meanwhile is told beside the caller, whose reply would else wait for as long as they go on.
     pub(super) async fn tell_homes(&self, set: SetId, with_late: bool) -> Vec<Attr> {
-        let (mut away, mut attrs, mut has_more) = (HashSet::new(), Vec::new(), false);
+        let (mut away, mut attrs) = (HashSet::new(), Vec::new());
         let dirs = self.lock().set(set).map(|engine| engine.to_be_told(with_late)).unwrap_or_default();
         for dir in dirs {
-            let Some((home, touch, subdirs)) = self.lock().begin_touch(set, dir, &away) else { continue };
-            let at = TouchedAt { time: Some(touch.time), is_late: touch.is_late };
-            let told = self.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
-            if let Err(error) = &told {
-                tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
-                away.extend((*error == Errno::EHOSTDOWN).then_some(home));
-            }
-            if let Ok(engine) = self.lock().set(set) {
-                engine.end_touch(&dir, &touch, told.is_ok());
-                has_more |= told.is_ok() && engine.touches.contains_key(&dir);
-            }
-            if let Ok(PeerReply::Attr(Some(attr))) = told {
-                attrs.push(*attr);
-            }
+            let Some(told) = self.lock().begin_touch(set, dir, &away) else { continue };
+            attrs.extend(self.send_touch((set, dir), told, true, &mut away).await);
         }
-        if has_more {
-            self.tell_touches_later(set);
-        }
+        self.tell_touches_later(set);
         attrs
     }
 }
@@ -127,6 +164,12 @@ impl<S: BrickStore> Volume<S> {
 type Told = (SetId, Touch, Option<u32>);
 
 impl<S: BrickStore> State<S> {
+    /// The home of a directory of which `set` has a copy.
+    fn foreign_home(&mut self, set: SetId, dir: Gfid) -> Option<SetId> {
+        let home = if dir == Gfid::ROOT { self.map.root_home } else { self.set(set).ok()?.store.meta(&dir).ok()?.home };
+        (home != set).then_some(home)
+    }
+
     /// The home of a directory is going to be told of changes on a set, unless it is `away` or somebody else does so.
     fn begin_touch(&mut self, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Told> {
         let root_home = self.map.root_home;
@@ -156,10 +199,25 @@ impl<S: BrickStore> SetEngine<S> {
             // A handover changes a count of subdirectories and no time.
             if !effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
                 touch.is_late &= is_late;
-                touch.time = touch.time.max(effect.time);
+                // So does a participant of a transaction: see `recount_steps`.
+                if !effect.steps.iter().any(|step| matches!(step, Step::TouchFrom { .. })) {
+                    touch.time = touch.time.max(effect.time);
+                }
             }
             touch.changes += 1;
         }
+    }
+
+    /// The steps by which a participant of a transaction updates subdirectory counts. The directories keep their times:
+    /// the coordinator has set these before its reply, and a participant may finish much later.
+    pub(super) fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Errno> {
+        let mut steps = Vec::new();
+        for step in self.touch_steps(changes)? {
+            let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };
+            let touch = TouchedAt { time: Some(self.store.attr(&Gfid(gfid))?.mtime), is_late: false };
+            steps.extend([step, Step::TouchFrom { gfid, set: self.id, touch, subdirs: None }]);
+        }
+        Ok(steps)
     }
 
     /// The directories whose homes nobody is telling yet.

@@ -400,7 +400,7 @@ impl<S: BrickStore> SetEngine<S> {
             steps.push(Step::Release { tx: *tx, parts: 0, parked: late });
         }
         steps.push(Step::Finish { tx: *tx, is_committed, items, rests, parts, is_parked });
-        steps.extend(self.touch_steps(&changes)?);
+        steps.extend(self.recount_steps(&changes)?);
         self.name_changes += 1;
         let effect = self.commit(None, context.now, steps, Default::default())?;
         self.note_touches(&effect, false);

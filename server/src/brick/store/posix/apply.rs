@@ -253,6 +253,7 @@ impl PosixStore {
                 rustix::fs::fsetxattr(&fd, xattr, acl, XattrFlags::empty()).map_err(errno)?;
             }
         }
+        super::times::set_initial(fd.as_fd(), meta.btime)?;
         self.put_dir_handle(&meta.gfid, &place.parent(), &place.name)?;
         let parent = self.dir(&place.parent())?;
         self.seen.clear();

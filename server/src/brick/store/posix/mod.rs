@@ -35,6 +35,7 @@ mod records;
 mod redo;
 mod seen;
 mod syncing;
+mod times;
 mod transactions;
 mod wiped;
 mod xattr_at;

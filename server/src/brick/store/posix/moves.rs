@@ -38,9 +38,12 @@ impl PosixStore {
 
     pub(super) fn move_to_limbo(&mut self, gfid: &Gfid, parent: &Gfid, physical: &[u8]) -> Result<(), Errno> {
         let name = gfid.hex();
-        let parent = self.dir(parent)?;
+        let dir = self.dir(parent)?;
         self.seen.clear();
-        rustix::fs::renameat(&*parent, physical, &self.limbo, name.as_str()).map_err(errno)?;
+        // Programs do not see the copy in this directory, so its departure is no change for them.
+        self.keeping_mtimes(&[*parent], |store| {
+            rustix::fs::renameat(&*dir, physical, &store.limbo, name.as_str()).map_err(errno)
+        })?;
         self.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
     }
 

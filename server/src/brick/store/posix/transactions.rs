@@ -56,7 +56,9 @@ impl PosixStore {
                 let how = Finishing { tx, is_parked: *is_parked, at };
                 for (index, item) in items.iter().enumerate() {
                     if *is_committed {
-                        self.finish_item(&how, index, item, rests.get(index).copied().flatten())?;
+                        // The coordinator has set the directories' times, and a program may have changed them since.
+                        let (parents, rest) = (self.changed_parents(item)?, rests.get(index).copied().flatten());
+                        self.keeping_mtimes(&parents, |store| store.finish_item(&how, index, item, rest))?;
                     } else {
                         self.undo_item(&how, index, item)?;
                     }
@@ -99,6 +101,19 @@ impl PosixStore {
         }
         let finished = format!("{}{FINISHED}", pending_name(tx, 0));
         unless(rustix::fs::unlinkat(&self.pending, finished, AtFlags::empty()), Sys::NOENT)
+    }
+
+    /// The directories whose physical entries `finish_item` changes.
+    fn changed_parents(&self, item: &Item) -> Result<Vec<Gfid>, Errno> {
+        Ok(match item {
+            Item::Name { place, old: Old::Native(..), .. } | Item::Drop { place, .. } => vec![place.parent()],
+            Item::Move { from, to, .. } => vec![from.parent(), to.parent()],
+            Item::Close { gfid } => {
+                let parent = self.dir_place(&Gfid(*gfid))?.map(|(parent, _)| parent);
+                parent.filter(|parent| *parent != limbo_gfid()).into_iter().collect()
+            }
+            Item::Name { .. } | Item::Handover { .. } => Vec::new(),
+        })
     }
 
     fn finish_item(&mut self, how: &Finishing<'_>, index: usize, item: &Item, rest: Option<Rest>) -> Result<(), Errno> {
