@@ -12,3 +12,4 @@ mod power_loss;
 mod remote_clients;
 mod returning_nodes;
 mod security;
+mod squashed_acls;

@@ -9,6 +9,7 @@
 //! `data`, `ranges`, `listing`: the operations; `clients`: who asks; `recover`: the start and the barriers; `compare`,
 //! `read_check`: members compared; `stand_in`: reads without a lease.
 
+mod acl_rights;
 mod actions;
 mod attrs;
 mod changers;

@@ -1,20 +1,19 @@
 //! What a client may do whose root is to be nobody here. Permissions are the clients' kernels' affair, and theirs lets
 //! root do everything; so the calls of such a client are judged again, by the mode of what they concern. For nobody, whom
-//! root's calls come from, that is exact, as ext4 would for the user and group 65534 without further groups; an object
-//! with an ACL is judged by its mode as well: the entry for others is in it, an entry for the user 65534 by name is not
-//! looked at. For other users, whose groups are not known here, what no group could allow is refused: so root's own files
-//! are closed also to one who claims to be somebody.
+//! root's calls come from, that is exact, as ext4 would for the user and group 65534 without further groups. For other
+//! users, whose groups are not known here, what no group could allow is refused: so root's own files are closed also to one
+//! who claims to be somebody. An access ACL counts like the mode (`acl_rights`).
 //!
 //! What is open is not remembered: each read and write is judged by the mode of now, and the owner's never refused.
 
 use super::names::Seen;
-use super::{PeerCall, PeerReply, Volume};
+use super::{PeerCall, PeerReply, Volume, acl_rights};
 use crate::brick::access::NOBODY;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
-use brickfs_common::ids::Gfid;
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 
 const READ: u32 = 4;
@@ -30,9 +29,9 @@ impl<S: BrickStore> Volume<S> {
     pub async fn judge(&self, who: u32, fop: &Fop) -> Checked {
         match fop {
             Fop::Lookup { parent, .. } | Fop::LookupOpen { parent, .. } => {
-                may(&self.attr_to_check(*parent).await?, who, EXECUTE)
+                may(&self.attr_to_check(who, *parent).await?, who, EXECUTE)
             }
-            Fop::ReadDir { directory, .. } => may(&self.attr_to_check(*directory).await?, who, READ),
+            Fop::ReadDir { directory, .. } => may(&self.attr_to_check(who, *directory).await?, who, READ),
             Fop::Make { parent, name, making, perm, .. } => self.check_make(who, *parent, name, (making, *perm)).await,
             Fop::Unlink { parent, name } | Fop::Rmdir { parent, name } => self.check_removal(who, *parent, name).await,
             Fop::Rename { parent, name, new_parent, new_name, flags } => {
@@ -46,31 +45,31 @@ impl<S: BrickStore> Volume<S> {
                 self.check_removal(who, *new_parent, new_name).await
             }
             Fop::Link { object, new_parent, .. } => {
-                check_open(&self.attr_to_check(*object).await?, who, true)?;
-                may(&self.attr_to_check(*new_parent).await?, who, WRITE | EXECUTE)
+                check_open(&self.attr_to_check(who, *object).await?, who, true)?;
+                may(&self.attr_to_check(who, *new_parent).await?, who, WRITE | EXECUTE)
             }
             Fop::Open { object, truncate, writes, .. } => {
-                check_open(&self.attr_to_check(*object).await?, who, *truncate || *writes)
+                check_open(&self.attr_to_check(who, *object).await?, who, *truncate || *writes)
             }
             Fop::Read { object, .. } | Fop::Seek { object, .. } => {
-                check_open(&self.attr_to_check(*object).await?, who, false)
+                check_open(&self.attr_to_check(who, *object).await?, who, false)
             }
             Fop::Write { object, .. } | Fop::Fallocate { object, .. } => {
-                let attr = self.attr_to_check(*object).await?;
+                let attr = self.attr_to_check(who, *object).await?;
                 check_open(&attr, who, true)?;
                 // Only the home of a striped file can drop setuid. The client has to ask it before it writes to a part.
                 let gives_rights = brickfs_common::attr::without_suidgid(attr.perm).is_some() || attr.has_capability;
                 if gives_rights && attr.gfid != object.gfid { Err(Errno::EREMOTE) } else { Ok(()) }
             }
             Fop::CopyRange { object, source, .. } => {
-                check_open(&self.attr_to_check(*source).await?, who, false)?;
-                check_open(&self.attr_to_check(*object).await?, who, true)
+                check_open(&self.attr_to_check(who, *source).await?, who, false)?;
+                check_open(&self.attr_to_check(who, *object).await?, who, true)
             }
-            Fop::SetAttr { object, set } => check_change(&self.attr_to_check(*object).await?, who, set),
+            Fop::SetAttr { object, set } => check_change(&self.attr_to_check(who, *object).await?, who, set),
             Fop::SetXattr { object, name, .. } | Fop::RemoveXattr { object, name } => {
-                check_xattr(&self.attr_to_check(*object).await?, who, name, true)
+                check_xattr(&self.attr_to_check(who, *object).await?, who, name, true)
             }
-            Fop::GetXattr { object, name } => check_xattr(&self.attr_to_check(*object).await?, who, name, false),
+            Fop::GetXattr { object, name } => check_xattr(&self.attr_to_check(who, *object).await?, who, name, false),
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs | Fop::Renew => Ok(()),
             Fop::Release { .. } | Fop::Fsync { .. } => Ok(()),
             Fop::Lock { .. } | Fop::TestLock { .. } => Ok(()),
@@ -78,32 +77,49 @@ impl<S: BrickStore> Volume<S> {
         }
     }
 
-    /// By the object's home: a copy of a directory has the mode of its making.
-    async fn attr_to_check(&self, object: ObjectRef) -> Result<Attr, Errno> {
+    /// By the object's home: a copy of a directory has the mode of its making. If the object has an access ACL, the bits for
+    /// group and others are replaced by the rights that it gives to `who`.
+    async fn attr_to_check(&self, who: u32, object: ObjectRef) -> Result<Attr, Errno> {
         // A part is judged by the mode of its file, which is elsewhere than expected only after a move.
         if let Some(stripes) = self.stripes.filter(|_| brickfs_common::stripes::piece_of(object.gfid) != 0) {
-            return self.sure_attr_of(stripes.file_of(object)).await?.ok_or(Errno::ESTALE);
+            let attr = self.sure_attr_of(stripes.file_of(object)).await?.ok_or(Errno::ESTALE)?;
+            return self.with_acl(who, attr.home, attr).await;
         }
         let is_root = object.gfid == Gfid::ROOT;
         let home = if is_root { self.lock().map.root_home } else { object.home };
-        let question = PeerCall::GetAttr { gfid: object.gfid };
-        // Here the answer is there at once, so that calls are judged in their order. What it stands on is waited for before a
-        // reply goes.
-        let answer = match self.is_here(home) {
-            true => self.answer_here(home, &question).await,
-            false => self.peer(home, question).await,
+        let attr = match self.ask_in_order(home, PeerCall::GetAttr { gfid: object.gfid }).await? {
+            PeerReply::Attr(Some(attr)) if attr.home == home || is_root => *attr,
+            _ => return Err(Errno::ESTALE),
         };
-        match answer? {
-            PeerReply::Attr(Some(attr)) if attr.home != home && !is_root => Err(Errno::ESTALE),
-            PeerReply::Attr(Some(attr)) => Ok(*attr),
-            _ => Err(Errno::ESTALE),
+        self.with_acl(who, home, attr).await
+    }
+
+    async fn with_acl(&self, who: u32, home: SetId, attr: Attr) -> Result<Attr, Errno> {
+        if !attr.has_acl || attr.uid == who {
+            return Ok(attr);
+        }
+        let PeerReply::AccessAcl(acl) = self.ask_in_order(home, PeerCall::AccessAcl { gfid: attr.gfid }).await? else {
+            return Err(Errno::EPROTO);
+        };
+        // Without one, `has_acl` stood for a default ACL.
+        let Some(acl) = acl else { return Ok(attr) };
+        let rights = acl_rights::rights_of(&acl, who, attr.gid);
+        Ok(Attr { perm: attr.perm & !0o77 | rights << 3 | rights, ..attr })
+    }
+
+    /// A set of this node answers at once, so that calls are judged in their order. What the answer stands on is waited for
+    /// before a reply goes.
+    async fn ask_in_order(&self, set: SetId, question: PeerCall) -> Result<PeerReply, Errno> {
+        match self.is_here(set) {
+            true => self.answer_here(set, &question).await,
+            false => self.peer(set, question).await,
         }
     }
 
     /// What a name leads to, with its attributes.
-    async fn named(&self, parent: ObjectRef, name: &Name) -> Result<Option<Attr>, Errno> {
+    async fn named(&self, who: u32, parent: ObjectRef, name: &Name) -> Result<Option<Attr>, Errno> {
         match self.see(parent.gfid, name, false).await? {
-            Seen::Found(found) => Ok(Some(self.attr_to_check(found.object).await?)),
+            Seen::Found(found) => Ok(Some(self.attr_to_check(who, found.object).await?)),
             Seen::Absent(_) => Ok(None),
         }
     }
@@ -112,9 +128,9 @@ impl<S: BrickStore> Volume<S> {
         if matches!(making, Making::Record(Kind::CharDevice | Kind::BlockDevice, _)) {
             return Err(Errno::EPERM); // root's alone
         }
-        let directory = self.attr_to_check(parent).await?;
+        let directory = self.attr_to_check(who, parent).await?;
         if let Making::File { exclusive: false, truncate, .. } = making
-            && let Some(there) = self.named(parent, name).await?
+            && let Some(there) = self.named(who, parent, name).await?
         {
             // It is opened instead; for writing too, which each write asks again.
             may(&directory, who, EXECUTE)?;
@@ -131,18 +147,18 @@ impl<S: BrickStore> Volume<S> {
 
     /// For what gets another parent: of a directory `..` changes.
     async fn check_move(&self, who: u32, parent: ObjectRef, name: &Name) -> Checked {
-        let moved = self.named(parent, name).await?.filter(|moved| moved.kind == Kind::Directory);
+        let moved = self.named(who, parent, name).await?.filter(|moved| moved.kind == Kind::Directory);
         moved.map_or(Ok(()), |moved| may(&moved, who, WRITE))
     }
 
     /// For a name that goes, or is replaced.
     async fn check_removal(&self, who: u32, parent: ObjectRef, name: &Name) -> Checked {
-        let directory = self.attr_to_check(parent).await?;
+        let directory = self.attr_to_check(who, parent).await?;
         may(&directory, who, WRITE | EXECUTE)?;
         if directory.perm & STICKY == 0 || directory.uid == who {
             return Ok(());
         }
-        match self.named(parent, name).await? {
+        match self.named(who, parent, name).await? {
             Some(there) if there.uid != who => Err(Errno::EPERM),
             _ => Ok(()),
         }
@@ -159,8 +175,7 @@ fn may(attr: &Attr, who: u32, wanted: u32) -> Checked {
     let has = |shift: u32| attr.perm >> shift & wanted == wanted;
     let is_allowed = match (attr.uid == who, who == NOBODY) {
         (true, _) => has(6),
-        // With an ACL these bits are its mask, which may be wider than the group's entry.
-        (false, true) if attr.gid == NOBODY => has(3) && (has(0) || !attr.has_acl),
+        (false, true) if attr.gid == NOBODY => has(3),
         (false, true) => has(0),
         // Nobody is of root's group.
         (false, false) => has(0) || attr.gid != 0 && has(3),
@@ -222,7 +237,6 @@ fn check_xattr(attr: &Attr, who: u32, name: &[u8], writes: bool) -> Checked {
 mod tests {
     use super::*;
     use brickfs_common::attr::Timestamp;
-    use brickfs_common::ids::SetId;
 
     fn attr(uid: u32, gid: u32, perm: u32) -> Attr {
         Attr { perm, uid, gid, ..Attr::empty(Gfid([1; 16]), SetId(0), Kind::File) }
@@ -236,8 +250,6 @@ mod tests {
         assert_eq!(may(&attr(NOBODY, 0, 0o077), NOBODY, READ), Err(Errno::EACCES), "the owner's class counts");
         assert_eq!(may(&attr(0, NOBODY, 0o640), NOBODY, READ), Ok(()));
         assert_eq!(may(&attr(0, NOBODY, 0o604), NOBODY, READ), Err(Errno::EACCES), "the group's class counts");
-        let with_acl = Attr { has_acl: true, ..attr(0, NOBODY, 0o660) };
-        assert_eq!(may(&with_acl, NOBODY, READ), Err(Errno::EACCES), "a mask grants nothing");
     }
 
     #[test]

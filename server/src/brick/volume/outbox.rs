@@ -294,6 +294,7 @@ impl<S: BrickStore> SetEngine<S> {
             PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Inherit { .. } => Certainty::Asking,
             // What was let go would look like lost, were it asked for before and answered after that.
             PeerCall::Release { .. } => Certainty::Naming,
+            PeerCall::AccessAcl { .. } => Certainty::Asking,
             PeerCall::Await { .. } | PeerCall::Finish { .. } => Certainty::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Certainty::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Certainty::Asking,

@@ -300,6 +300,7 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
             set.commit(None, context.now, vec![step], Default::default())?;
             Ok(PeerReply::Done)
         }
+        PeerCall::AccessAcl { gfid } => super::acl_rights::read(&mut set.store, gfid),
         PeerCall::Inherit { copy } => set.inherit(context.now, copy),
         PeerCall::Follow { dir, to, position } => {
             set.follow(context.now, dir, to, *position)?;

@@ -63,6 +63,8 @@ pub enum PeerCall {
     Elastic(Box<Call>),
     /// A call about one piece of a striped file.
     Stripe(Box<pieces::Call>),
+    /// The access ACL of an object; of its home.
+    AccessAcl { gfid: Gfid },
 }
 
 impl PeerCall {
@@ -78,6 +80,7 @@ impl PeerCall {
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
             PeerCall::Elastic(_) | PeerCall::Stripe(_) => false,
+            PeerCall::AccessAcl { .. } => false,
         }
     }
 
@@ -139,4 +142,6 @@ pub enum PeerReply {
     Elastic(Box<Reply>),
     /// To `Stripe`.
     Piece(Box<pieces::Found>),
+    /// To `AccessAcl`: the value of the extended attribute, if the object has it.
+    AccessAcl(Option<Vec<u8>>),
 }

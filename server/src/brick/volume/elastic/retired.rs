@@ -16,6 +16,7 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Errno> {
         }
         PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Confirm { .. } => Ok(PeerReply::Attr(None)),
         PeerCall::Describe { .. } => Err(Errno::ENOENT),
+        PeerCall::AccessAcl { .. } => Err(Errno::ESTALE),
         PeerCall::HasDir { .. } => Ok(PeerReply::HasDir { has_it: false, closings: 0 }),
         PeerCall::Prepare { items, .. } if items.iter().all(|item| matches!(item, Item::Close { .. })) => {
             Ok(PeerReply::Prepared { olds: Vec::new(), is_held: false })
