@@ -12,9 +12,11 @@ use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -151,6 +153,7 @@ fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::Back
     let session = session.spawn().context("cannot start the FUSE session")?;
     invalidate_as_asked(fs.clone(), session.notifier(), device)?;
     drop_passed_pages(fs.clone(), session.notifier())?;
+    invalidate_moved_dirs(&fs, session.notifier())?;
     obey_signals(signals, point.clone(), &fs)?;
     // Only for a waiting parent: in the foreground somebody may be unmounting by now, and would find the mount busy.
     if status.is_some() {
@@ -180,6 +183,15 @@ fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier, device: File) -> 
         .spawn(run)
         .context("cannot start a cache invalidation thread")?;
     Ok(())
+}
+
+/// Lets `fs::moved_dirs` reach the kernel.
+fn invalidate_moved_dirs(fs: &Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
+    let invalidate = move |parent: u64, name: &[u8]| {
+        // An error says that the kernel has dropped the dentry by itself.
+        notifier.inval_entry(fuser::INodeNo(parent), OsStr::from_bytes(name)).ok();
+    };
+    fs.invalidate_moved_dirs(invalidate).context("cannot start a cache invalidation thread")
 }
 
 /// The message that has the kernel look a name up again (linux/fuse.h). fuser's lacks the flag, without which the name is thrown

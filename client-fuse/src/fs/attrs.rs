@@ -41,7 +41,11 @@ impl Fs {
                 Err(errno) => return done(Err(errno)),
             };
             fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, asked| {
-                fs.tell_attr(ino, reply, asked, done);
+                let pinned = reply.result.is_err().then(|| lock(&fs.retries).link(object)).flatten();
+                match pinned.filter(|_| reply.result == Err(Errno::ESTALE)) {
+                    Some((attr, _)) => done(Ok(Told { ino, attr, ttl: Duration::ZERO })),
+                    None => fs.tell_attr(ino, reply, asked, done),
+                }
             });
         });
     }
@@ -120,7 +124,10 @@ impl Fs {
 
     /// The target of a symbolic link.
     pub fn read_link(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Bytes>) {
-        self.about(caller, ino, |object| Fop::ReadLink { object }, done);
+        match self.object(ino).ok().and_then(|object| lock(&self.retries).link(object)) {
+            Some((_, target)) => done(Ok(target)),
+            None => self.about(caller, ino, |object| Fop::ReadLink { object }, done),
+        }
     }
 
     /// An extended attribute's value. What a write takes away, it has taken before it is asked for.

@@ -105,7 +105,7 @@ impl Fs {
     }
 
     /// A reply has opened a file, and the kernel is about to be told its attributes.
-    fn hear_with_entry(&self, object: ObjectRef, reply: &FopReply) {
+    pub(super) fn hear_with_entry(&self, object: ObjectRef, reply: &FopReply) {
         lock(&self.holds).hear(object.gfid, Heard { others: reply.others, is_size_told: true });
     }
 
@@ -148,6 +148,7 @@ impl Fs {
         self.make_with(caller, (parent, name), (making, perm, umask), move |fs, name, reply, asked| {
             if matches!(reply.result, Err(Errno::EEXIST)) && flags & libc::O_EXCL == 0 {
                 // Another mount has made it. On this the kernel walks the path again, and checks who may open what it finds.
+                lock(&fs.retries).note_stale(caller.pid);
                 return done(Err(Errno::ESTALE));
             }
             fs.created(caller, (parent, name), (reply, asked), flags, done);
@@ -202,7 +203,7 @@ impl Fs {
     }
 
     /// A descriptor is gone.
-    fn let_go(&self, object: ObjectRef) {
+    pub(super) fn let_go(&self, object: ObjectRef) {
         lock(&self.contents).forget(&object.gfid);
         let due = lock(&self.holds).closed(&object.gfid, Instant::now());
         self.send_releases(due);

@@ -3,8 +3,8 @@
 //!
 //! No method but `end` blocks: an answer that is not known here goes out where the session is driven.
 //!
-//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners`, `appends` and
-//! `vouched` are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
+//! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners`, `appends`,
+//! `retries` and `vouched` are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
 
 mod appends;
 mod attrs;
@@ -19,10 +19,12 @@ mod invalidations;
 mod listing;
 mod locks;
 mod losses;
+mod moved_dirs;
 mod names;
 mod pages;
 mod ranges;
 mod removing;
+mod retries;
 #[cfg(test)]
 mod tests;
 mod unlocks;
@@ -119,6 +121,8 @@ pub struct Fs {
     unlocks: Mutex<unlocks::Unlocks>,
     vouched: Mutex<Vouched>,
     appends: Mutex<Appends>,
+    retries: Mutex<retries::Retries>,
+    moved_dirs: moved_dirs::MovedDirs,
     /// Some descriptors have lost the locks of their files.
     has_cut_off: AtomicBool,
     /// What the kernel has cached and is wrong.
@@ -155,6 +159,8 @@ impl Fs {
             unlocks: Mutex::default(),
             vouched: Mutex::default(),
             appends: Mutex::default(),
+            retries: Mutex::default(),
+            moved_dirs: moved_dirs::MovedDirs::default(),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
             pages: Pages::default(),
@@ -164,6 +170,23 @@ impl Fs {
     /// Limits inode numbers to 32 bits. To be called before the kernel's first request.
     pub fn use_32_bit_inodes(&self) {
         lock(&self.tables).use_32_bit_inodes();
+    }
+
+    /// Starts the thread that invalidates the old dentries of moved directories (`moved_dirs`). It ends with the process.
+    pub fn invalidate_moved_dirs(
+        self: &Arc<Self>,
+        invalidate: impl Fn(u64, &[u8]) + Send + 'static,
+    ) -> std::io::Result<()> {
+        let fs = self.clone();
+        let run = move || {
+            loop {
+                fs.moved_dirs.serve_next(&invalidate);
+                fs.backend.drive();
+            }
+        };
+        std::thread::Builder::new().name("brickfs-moved".into()).spawn(run)?;
+        self.moved_dirs.connect();
+        Ok(())
     }
 
     fn object(&self, ino: u64) -> Result<ObjectRef, Errno> {
@@ -217,7 +240,10 @@ impl Fs {
             tables.reaches(ino, offset.saturating_add(*length));
         }
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
-        let done = Box::new(move |reply| {
+        let done = Box::new(move |reply: FopReply| {
+            if reply.result == Err(Errno::ESTALE) {
+                lock(&fs.retries).note_stale(caller.pid);
+            }
             if outdates {
                 lock(&fs.contents).forget_all(Instant::now());
             }
@@ -375,6 +401,7 @@ impl Fs {
         }
         self.await_all(sender, &answers, LAST_WRITES_TIMEOUT);
         let (sender, answers) = mpsc::channel();
+        self.end_pins();
         let releases = lock(&self.holds).take_idle();
         self.release_all(releases, || {
             let sender = sender.clone();
@@ -397,6 +424,8 @@ impl Fs {
     pub fn tick(self: &Arc<Self>, now: Instant) {
         self.send_deferred();
         self.mind_lease(now);
+        self.moved_dirs.expire(now);
+        self.expire_pins(now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };

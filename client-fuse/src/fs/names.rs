@@ -1,6 +1,6 @@
 //! Names that come: lookup, the makes, link.
 
-use super::{Fs, Reply, Told, lock};
+use super::{Fs, Reply, Told, lock, retries};
 use crate::tables::{Asked, DentryKey, Outcome};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -13,6 +13,17 @@ use std::time::Instant;
 impl Fs {
     /// Finds the object of a name.
     pub fn look_up(self: &Arc<Self>, caller: Caller, parent: u64, name: &[u8], done: Reply<Told>) {
+        self.try_look_up((caller, retries::TRIES), parent, name, done);
+    }
+
+    /// The same; it may start again `tries` times.
+    pub(super) fn try_look_up(
+        self: &Arc<Self>,
+        (caller, tries): (Caller, u32),
+        parent: u64,
+        name: &[u8],
+        done: Reply<Told>,
+    ) {
         let (object, wire_name) = match self.named(parent, name) {
             Ok(named) => named,
             Err(errno) => return done(Err(errno)),
@@ -37,13 +48,12 @@ impl Fs {
             false => Fop::Lookup { parent: parent_ref, name: name.clone() },
         };
         self.submit(caller, fop, move |fs, mut reply, asked| {
-            let name = name.as_bytes();
             fs.opened_ahead(&mut reply);
             fs.keep_content(caller, &reply, asked);
-            {
+            let old = {
                 let mut tables = lock(&fs.tables);
                 if reply.result.is_ok() {
-                    let key = tables.key(parent, name);
+                    let key = tables.key(parent, name.as_bytes());
                     tables.saw_name(key);
                 }
                 if let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) {
@@ -52,8 +62,16 @@ impl Fs {
                 if let Some(attr) = &reply.parent {
                     tables.saw_directory(attr, asked);
                 }
-            }
-            fs.enter(caller, (parent, name), (reply, asked), done);
+                reply.attr.as_ref().and_then(|attr| tables.moved_from(attr, parent))
+            };
+            let theirs = fs.clone();
+            fs.moved_dirs.wait(caller.pid, old, move || {
+                let is_retrying = lock(&theirs.retries).is_retrying(caller.pid);
+                match is_retrying {
+                    true => theirs.enter_pinned((caller, tries), (parent, name.as_bytes()), (reply, asked), done),
+                    false => theirs.enter(caller, (parent, name.as_bytes()), (reply, asked), done),
+                }
+            });
         });
     }
 

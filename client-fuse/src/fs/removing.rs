@@ -79,6 +79,7 @@ impl Fs {
     /// Releases objects that are about to lose a name and are only held; all that are held where one of
     /// them is not known.
     fn end_holds(&self, objects: &[Option<ObjectRef>]) {
+        objects.iter().flatten().for_each(|object| self.unpin(*object));
         let releases = {
             let mut holds = lock(&self.holds);
             match objects.iter().all(Option::is_some) {
@@ -166,8 +167,13 @@ impl Fs {
             (source.and_then(|ino| tables.object(ino)), target.map(|ino| tables.object(ino)))
         };
         self.end_holds(targets.as_slice());
+        let names = match &fop {
+            Fop::Rename { name, new_name, .. } => vec![(old_key, name.clone()), (new_key, new_name.clone())],
+            _ => Vec::new(),
+        };
         self.submit_at(moved.map(|object| object.home), caller, fop, move |fs, reply, asked| {
             fs.renamed((old_key, new_key), flags, &reply, asked);
+            names.iter().for_each(|(key, name)| lock(&fs.tables).spell(*key, name.as_bytes()));
             done(reply.result.map(|_| ()));
         });
     }

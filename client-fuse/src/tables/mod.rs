@@ -36,6 +36,7 @@ use made::MadeFiles;
 use names::Dentries;
 pub use names::DentryKey;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 pub use told::ToldFile;
 use told::ToldFiles;
@@ -64,6 +65,8 @@ pub struct Tables {
     /// FIFOs, devices and sockets whose last name this mount has removed, until the kernel forgets them. It opens these without a
     /// word, so no brick has kept them.
     nameless: HashMap<u64, Attr>,
+    /// The last name under which the kernel was told of each directory, for `moved_from`.
+    dir_names: HashMap<u64, Arc<[u8]>>,
     ttl: Duration,
 }
 
@@ -87,6 +90,7 @@ impl Tables {
             clock: 0,
             forgotten_at: 0,
             nameless: HashMap::new(),
+            dir_names: HashMap::new(),
             ttl,
         }
     }
@@ -114,6 +118,9 @@ impl Tables {
             std::mem::take(&mut inode.has_old_acl)
         });
         let ttl = if gives_rights(attr) || has_old_acl { Duration::ZERO } else { self.remaining(asked, now) };
+        if let Some((_, name)) = name.filter(|_| attr.kind == Kind::Directory) {
+            self.name_directory(ino, name);
+        }
         let parent = name.map(|(parent, _)| parent).or_else(|| self.parent(ino));
         let Some(parent) = parent.filter(|_| attr.kind != Kind::Directory && !ttl.is_zero()) else { return ttl };
         if self.is_beside_locks(ino, parent) {
@@ -122,6 +129,28 @@ impl Tables {
         let name = name.map(|(_, name)| name.into());
         self.told.note(ToldFile { parent, ino, name }, now, self.ttl);
         ttl
+    }
+
+    fn name_directory(&mut self, ino: u64, name: &[u8]) {
+        if self.dir_names.get(&ino).is_none_or(|known| **known != *name) {
+            self.dir_names.insert(ino, name.into());
+        }
+    }
+
+    /// This mount has renamed something to this name.
+    pub fn spell(&mut self, key: DentryKey, name: &[u8]) {
+        if let Some(ino) = self.find(key).filter(|ino| self.dir_names.contains_key(ino)) {
+            self.name_directory(ino, name);
+        }
+    }
+
+    /// The parent and name under which the kernel knows a directory that a lookup has found in another `parent`.
+    pub fn moved_from(&self, attr: &Attr, parent: u64) -> Option<(u64, Arc<[u8]>)> {
+        let ino = self.ino(&attr.gfid);
+        let name = self.dir_names.get(&ino)?;
+        let old = self.inodes.get(ino)?.name().filter(|old| old.parent != parent)?;
+        // If the old name has been reused, its dentry is another object's.
+        (self.find(old) == Some(ino)).then(|| (old.parent, name.clone()))
     }
 
     fn parent(&self, ino: u64) -> Option<u64> {
@@ -452,6 +481,9 @@ impl Tables {
         let Some(inode) = self.inodes.forget(ino, count) else { return };
         self.forgotten_at = self.forgotten_at.max(inode.changed_at);
         self.nameless.remove(&ino);
+        if self.dir_names.remove(&ino).is_some() && self.dir_names.len() < self.dir_names.capacity() / 8 {
+            self.dir_names.shrink_to(self.dir_names.len() * 2);
+        }
         self.attrs.remove(ino);
         self.made.forget(ino);
         self.known.forget(ino);

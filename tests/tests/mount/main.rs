@@ -14,3 +14,4 @@ mod pasted_credentials;
 mod resource_limits;
 mod rings;
 mod server_startup;
+mod shared_trees;
