@@ -152,6 +152,11 @@ pub enum VolumeCommand {
         #[arg(long)]
         check: bool,
     },
+    /// Flush all changes that the volume has acknowledged to its disks; 'sync' on a mount does not
+    Sync {
+        /// The volume
+        name: String,
+    },
     /// Show the heal backlog, or compare and repair the replicas
     Heal {
         /// The volume

@@ -10,3 +10,4 @@ pub mod peer;
 pub mod replicas;
 pub mod resize;
 pub mod volume;
+pub mod volume_sync;

@@ -55,6 +55,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
             let status = status_of(ask(AdminCall::VolumeStatus { name: name.clone() })?)?;
             return print_status(global, &status, *check);
         }
+        VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what } => return heal::run(global, name, *what),
         VolumeCommand::Set { name, key, value } => {
             let (name, key, value) = (name.clone(), key.clone(), value.clone());

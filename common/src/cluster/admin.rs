@@ -73,6 +73,10 @@ pub enum AdminCall {
         from: String,
         accept_loss: bool,
     },
+    /// Flushes the in-sync bricks of all sets.
+    VolumeSync {
+        name: String,
+    },
     /// What is left to be healed.
     VolumeHeal {
         name: String,
@@ -203,7 +207,7 @@ impl AdminCall {
     pub fn is_change(&self) -> bool {
         match self {
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => false,
-            AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } => false,
+            AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::VolumeSync { .. } => false,
             // Nothing of it is in the cluster state.
             AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeHealJob { .. } => false,
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => false,

@@ -231,7 +231,10 @@ impl Host {
             this.upgrade().into_iter().for_each(|host| host.look_at_stand_in(volume));
         };
         start_ticking("brick-members", &host, (member_ticks, MEMBER_TICK), members);
-        start_ticking("brick-flush", &host, (flush_ticks, FLUSH_TICK), Volume::flush_members);
+        start_ticking("brick-flush", &host, (flush_ticks, FLUSH_TICK), |volume| {
+            volume.flush_members();
+            volume.flush_unreplicated();
+        });
         let (this, started) = (Arc::downgrade(&host), Instant::now());
         let open = move |volume: &Arc<Volume<PosixStore>>| {
             let is_late = started.elapsed().as_secs().is_multiple_of(LATE_S);
@@ -278,7 +281,7 @@ impl Host {
     }
 
     /// A volume that is served, for questions to all its sets.
-    pub(super) fn volume(&self, id: VolumeId) -> Option<Arc<Volume<PosixStore>>> {
+    pub(crate) fn volume(&self, id: VolumeId) -> Option<Arc<Volume<PosixStore>>> {
         lock(&self.volumes).get(&id).map(|served| served.volume.clone())
     }
 

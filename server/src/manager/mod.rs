@@ -44,6 +44,7 @@ mod set_care;
 mod standstill;
 pub mod startup;
 mod ticks;
+mod volume_sync;
 
 pub use brick_orders::BrickOrder;
 pub use certificates::CERTIFICATE_LIFE_S;
@@ -251,6 +252,7 @@ impl Manager {
             }
             AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => bail!("not a change"),
             AdminCall::VolumeHealJob { .. } | AdminCall::VolumeLocate { .. } => bail!("not a change"),
+            AdminCall::VolumeSync { .. } => bail!("not a change"),
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => bail!("not a change"),
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
@@ -322,6 +324,7 @@ impl Manager {
                 AdminResult::Status(self.volume_status(&*self.volume(&name)?)?)
             }
             AdminCall::VolumeLocate { name, path } => AdminResult::Location(self.locate(&name, &path)?),
+            AdminCall::VolumeSync { name } => self.sync_volume(&name).map(|()| AdminResult::Done {})?,
             AdminCall::VolumeHeal { name } => AdminResult::Heal(self.heal_info(&name)?),
             AdminCall::VolumeHealBegin { name, action, job } => {
                 AdminResult::HealJob(self.begin_heal(&name, action, job)?)
@@ -387,6 +390,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
+        AdminCall::VolumeSync { .. } => true,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => false,
         AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => false,
         AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } | AdminCall::ClientRemove { .. } => false,

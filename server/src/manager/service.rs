@@ -104,7 +104,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => return None,
         AdminCall::ClientList {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
-        AdminCall::VolumeHealJob { .. } => return None,
+        AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
     })
 }
 

@@ -7,3 +7,4 @@ mod power_loss;
 mod renames;
 mod restarts;
 mod unsynced_renames;
+mod volume_sync;

@@ -35,6 +35,7 @@ mod nobody;
 pub mod outbox;
 mod peer;
 mod peer_call;
+mod periodic_flush;
 mod ranges;
 mod read_check;
 mod recover;
@@ -179,6 +180,7 @@ pub struct State<S> {
     are_orphans_swept: bool,
     last_time: Timestamp,
     snapshots: Snapshots,
+    periodic_flushes: periodic_flush::PeriodicFlushes,
     room: Room,
     disk_watch: disks::DiskWatch,
     overflow: Overflow,
@@ -245,6 +247,7 @@ impl<S: BrickStore> Volume<S> {
             are_orphans_swept: false,
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
+            periodic_flushes: Default::default(),
             room: Room::default(),
             disk_watch: disks::DiskWatch::default(),
             overflow: Overflow::default(),

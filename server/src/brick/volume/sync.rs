@@ -22,6 +22,12 @@ pub(super) fn expect_unflushed<S>(sets: &mut [Slot<S>]) {
 }
 
 impl<S: BrickStore> Volume<S> {
+    /// Flushes the in-sync bricks of these sets, for `volume sync`. Answers the sets that failed. May sleep on the disk.
+    pub async fn flush_all(&self, sets: &[SetId]) -> Vec<(SetId, Errno)> {
+        let flush = |set: SetId| async move { Some((set, self.peer(set, PeerCall::Barrier).await.err()?)) };
+        join_all(sets.iter().copied().map(flush)).await.into_iter().flatten().collect()
+    }
+
     /// Flushes the sets of other nodes on which an object of `set` depends; of a directory, all of them. Those of this node
     /// are flushed by who calls.
     pub(super) async fn flush_elsewhere(&self, set: SetId, is_directory: bool) -> Result<(), Errno> {

@@ -1,0 +1,13 @@
+//! `brickctl volume sync`.
+
+use crate::admin::call;
+use crate::args::Global;
+use crate::door::Door;
+use crate::output::print_done;
+use brickfs_common::cluster::admin::AdminCall;
+
+/// Returns when all changes that the volume has acknowledged are on its disks.
+pub fn run(global: &Global, door: &Door, name: &str) -> anyhow::Result<()> {
+    call(door, &AdminCall::VolumeSync { name: name.to_owned() })?;
+    print_done(global, &format!("Volume '{name}' is synced."))
+}
