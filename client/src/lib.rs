@@ -6,6 +6,7 @@ pub mod descriptors;
 mod driving;
 pub mod lent;
 mod links;
+mod lock_use;
 mod locks;
 pub mod log_filter;
 mod mapping;

@@ -209,6 +209,13 @@ impl Links {
         }
     }
 
+    /// Finds out whether the client still has locks.
+    pub fn look_at_locks(&self, now: Instant) {
+        // No lock moves from one session to another meanwhile.
+        let _following = self.lock_following();
+        self.client.told.lock_use.update(self.all().any(|link| link.shared.has_locks()), now);
+    }
+
     fn lock_following(&self) -> MutexGuard<'_, Following> {
         self.following.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -305,6 +312,9 @@ impl Links {
         mut fop: Fop,
         mut done: Done,
     ) {
+        if matches!(fop, Fop::Lock { kind: Some(_), .. }) && self.client.told.lock_use.begin(Instant::now()) {
+            self.all().for_each(|link| link.shared.renew(Instant::now()));
+        }
         let mut place = lead.place;
         // Given back only where the set has moved since it was looked at, or a node stands in.
         while let Some(back) = self.at(place).shared.submit_within((set, limit), caller, fop, done) {

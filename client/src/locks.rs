@@ -65,6 +65,11 @@ pub struct HeldLocks {
 }
 
 impl HeldLocks {
+    /// Whether no lock is held or asked for.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.asking.is_empty()
+    }
+
     /// A call is made.
     pub fn asked(&mut self, call: &LockCall) {
         self.comes(call);

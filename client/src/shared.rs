@@ -81,6 +81,8 @@ struct State {
     expired: Vec<ObjectRef>,
     /// When the lease was last renewed by a call of its own.
     renewed: Option<Instant>,
+    /// The node was last told that this client may have locks.
+    has_told_locks: bool,
     lease: Duration,
     /// What the node has passed over this session is not to be read any more.
     are_files_void: bool,
@@ -325,7 +327,7 @@ impl Shared {
             deadline_ms: timeout.map_or(0, |t| t.as_millis() as u32),
             uid: caller.uid,
             gid: caller.gid,
-            fence: 0,
+            fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { 0 },
         };
         let call = call_to_wire(&header, self.without_descriptor(fop, lead));
         state.outgoing.push(call.clone());

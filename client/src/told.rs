@@ -2,6 +2,7 @@
 //! each greeting tells it, and a node tells it again as soon as it changes. What is older than what is known is not taken
 //! over: a node may be behind the others.
 
+use crate::lock_use::LockUse;
 use crate::placing::{Lead, choose_set};
 use crate::security::tls::Credentials;
 use brickfs_common::cluster::map::VolumeMap;
@@ -25,6 +26,8 @@ pub(crate) struct Told {
     asked_again: AtomicU64,
     /// How often a set has named another loss of power than before.
     losses_count: AtomicU64,
+    /// Whether the client has locks.
+    pub lock_use: LockUse,
 }
 
 #[derive(Default)]

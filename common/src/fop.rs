@@ -596,6 +596,10 @@ pub const FEATURE_RINGS: u64 = 4;
 pub const FEATURE_ELASTIC: u64 = 8;
 /// Feature of a client: it reads and writes striped files.
 pub const FEATURE_STRIPES: u64 = 16;
+/// Feature of a session: its client holds no lock on any node and waits for none. Each `Fop::Renew` says whether that is still so.
+pub const FEATURE_NO_LOCKS: u64 = 1 << 32;
+/// `CallHeader::fence` of a `Fop::Renew` that says the same.
+pub const FENCE_NO_LOCKS: u64 = u64::MAX;
 /// Longest piece of data in one message, in bytes.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Largest file that comes with the answer to its open, in bytes: sending so much in vain costs about one round trip.

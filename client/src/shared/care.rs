@@ -5,12 +5,19 @@ use crate::pending::PendingCall;
 use crate::signals;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply};
+use brickfs_common::fop::{FENCE_NO_LOCKS, Fop, FopReply};
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
+
+impl State {
+    /// The `fence` of a renewal, which says whether the client has locks.
+    pub(super) fn renewal_fence(&self) -> u64 {
+        if self.has_told_locks { 0 } else { FENCE_NO_LOCKS }
+    }
+}
 
 impl Shared {
     /// Looks after the calls that have waited long, keeps the lease, and lets the volume's user do the same.
@@ -20,6 +27,9 @@ impl Shared {
         self.send_later();
         self.note_trouble(now);
         self.look_at_stand_in(now);
+        if let Some(siblings) = self.siblings().filter(|_| self.place == 0) {
+            siblings.look_at_locks(now);
+        }
         self.renew(now);
         if let Some(on_tick) = self.on_tick.get() {
             on_tick(now);
@@ -109,13 +119,21 @@ impl Shared {
         self.ask_for_locks(state, to_ask);
     }
 
-    /// Any message keeps the client's lease, and any success says so; a client that lacks either sends one.
-    fn renew(self: &Arc<Self>, now: Instant) {
+    /// Whether this session holds a lock or asks for one.
+    pub(crate) fn has_locks(&self) -> bool {
+        !self.lock().locks.is_empty()
+    }
+
+    /// Any message keeps the client's lease, and any success says so; a client that lacks either sends one. So does a client
+    /// whose use of locks has begun or ended, if the volume has replicas.
+    pub(crate) fn renew(self: &Arc<Self>, now: Instant) {
         let mut state = self.lock();
         let is_old = |at: Instant| now.saturating_duration_since(at) > state.lease / 3;
         let is_due = state.last_sent.is_none_or(is_old) || state.confirmed.max(state.renewed).is_some_and(is_old);
-        if is_due && state.outgoing.is_open() {
-            state.renewed = Some(now);
+        let has_locks = self.told.lock_use.has_locks();
+        let has_news = has_locks != state.has_told_locks && self.told.leads().iter().any(|lead| !lead.is_alone);
+        if (is_due || has_news) && state.outgoing.is_open() {
+            (state.renewed, state.has_told_locks) = (Some(now), has_locks);
             // For the node, whether or not it leads any set.
             let (set, caller) = (SetId(0), Caller::default());
             let new = NewCall { set, placed: self.told.place(set), caller, fop: Fop::Renew };

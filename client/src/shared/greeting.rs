@@ -6,8 +6,8 @@ use crate::volume::ConnectError;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
-    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply, Hello,
-    PROTOCOL_VERSION, VolumeNews, Welcome,
+    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_NO_LOCKS, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply,
+    Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1;
@@ -45,10 +45,12 @@ impl Shared {
         state.is_to_greet = false;
         state.greeted = Some(Instant::now());
         let stand_in = if self.told.stand_in() == Some(self.place) { FEATURE_STAND_IN } else { 0 };
+        state.has_told_locks = self.told.lock_use.has_locks() || !state.locks.is_empty();
+        let no_locks = if state.has_told_locks { 0 } else { FEATURE_NO_LOCKS };
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | FEATURE_STRIPES | stand_in,
+            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | FEATURE_STRIPES | stand_in | no_locks,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),
@@ -142,9 +144,16 @@ impl Shared {
             let epochs = self.told.epochs();
             let epoch_of = |set: SetId| epochs.get(usize::from(set.0)).copied().unwrap_or(0);
             self.told.note_asked_again();
+            // An old renewal must not contradict the handshake.
+            let renewal_fence = state.renewal_fence();
+            let fence_of = |call: &v1::Call| if call.op() == v1::Op::Renew { renewal_fence } else { call.fence };
             let State { pending, outgoing, trouble, later, .. } = &mut *state;
             let generation = self.told.place(SetId(0)).generation;
-            outgoing.open(pending.resend(epoch_of).map(|call| v1::Call { generation, ..call.clone() }));
+            outgoing.open(pending.resend(epoch_of).map(|call| v1::Call {
+                generation,
+                fence: fence_of(call),
+                ..call.clone()
+            }));
             trouble.clear();
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);

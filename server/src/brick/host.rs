@@ -117,6 +117,9 @@ impl SessionHandle {
     }
 
     fn call(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        if matches!(fop, Fop::Renew) {
+            self.volume.lock().clients.note_renewal(self.client, self.session, header);
+        }
         let address = Address::of(self.client, header, &fop);
         call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
             .with_new_homes(&self.volume, address)
@@ -178,6 +181,7 @@ fn take_announced(state: &mut State<PosixStore>, hello: &Hello, owner: Option<No
     let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
     let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
     state.locks.announce(hello.client, &locks);
+    state.clients.note_handshake(hello);
     holders::note_announced(state, hello.client, &hello.open_objects);
     if state.has_begun_to_lead_since(&epochs) {
         // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
@@ -491,7 +495,7 @@ impl Host {
             identity_path: String::new(),
             root: None,
         };
-        if !is_known && !hello.locks.is_empty() {
+        if state.clients.refuses_reclaim(hello) || !is_known && !hello.locks.is_empty() {
             let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
             let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
             let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));

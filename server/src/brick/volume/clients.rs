@@ -51,6 +51,12 @@ pub struct Client {
     pub results: BTreeMap<u64, Kept>,
     /// It is of a release that cannot follow a layout change.
     pub is_too_old: bool,
+    /// Its first handshake since it last had no lease.
+    pub leased_since: Option<Instant>,
+    /// It has said that it holds no lock and waits for none (`lock_grace`).
+    pub(super) has_no_locks: bool,
+    /// The sets whose locks were granted to others without waiting for it, each with the epoch of that failover.
+    pub(super) unawaited: HashMap<SetId, u64>,
     /// It is known by results alone that were kept or copied: it may be long gone, and is not waited for.
     is_hearsay: bool,
 }
@@ -79,6 +85,10 @@ pub struct Clients {
     compared: HashSet<Gfid>,
     /// Clients of an earlier process that have not announced what they have open (PROTOCOL 16).
     expected: HashSet<ClientId>,
+    /// Those of them that may hold locks.
+    pub(super) awaited: HashSet<ClientId>,
+    /// When this process began to serve the volume.
+    pub served_since: Instant,
     /// Until then they may.
     grace_until: Instant,
     /// When somebody last looked who has been silent.
@@ -107,6 +117,8 @@ impl Clients {
             by_id: HashMap::new(),
             ended: Vec::new(),
             expected: HashSet::new(),
+            awaited: HashSet::new(),
+            served_since: Instant::now(),
             open_counts: Arc::new(HashMap::new()),
             compared: HashSet::new(),
             grace_until: Instant::now() + CLIENT_LEASE,
@@ -116,14 +128,32 @@ impl Clients {
 
     /// Clients of an earlier process may come back within a lease.
     pub fn expect(&mut self, ids: impl IntoIterator<Item = ClientId>) {
-        self.expected.extend(ids);
+        for id in ids {
+            self.expected.insert(id);
+            self.awaited.insert(id);
+        }
         self.grace_until = Instant::now() + CLIENT_LEASE;
+    }
+
+    /// A set is led here since an epoch. Its clients may announce their open files within a lease, but locks wait only for
+    /// those that may hold some.
+    pub fn expect_at_failover(&mut self, set: SetId, since_epoch: u64) {
+        let behind = self.behind(set, since_epoch).into_iter();
+        let (lockless, others): (Vec<_>, Vec<_>) = behind.partition(|id| self.by_id[id].has_no_locks);
+        for id in lockless {
+            self.client(id).unawaited.insert(set, since_epoch);
+            self.expected.insert(id);
+        }
+        self.expect(others);
     }
 
     /// A client that has greeted will do so once more, as long as there is time for it.
     pub fn expect_again(&mut self, id: ClientId) {
         if Instant::now() < self.grace_until {
             self.expected.insert(id);
+            if !self.client(id).has_no_locks {
+                self.awaited.insert(id);
+            }
         }
     }
 
@@ -265,7 +295,9 @@ impl Clients {
             self.add_open(*gfid, i64::from(*count));
         }
         let before = std::mem::replace(&mut self.client(id).opens, opens);
+        self.client(id).leased_since.get_or_insert_with(Instant::now);
         self.expected.remove(&id);
+        self.awaited.remove(&id);
         self.close_all(before)
     }
 
@@ -279,12 +311,18 @@ impl Clients {
         if now >= self.grace_until {
             // Who is there still has what it has; it was told of another epoch than this node, and did not greet again.
             let is_there = |id: &ClientId| self.by_id.get(id).is_some_and(|c| c.session > 0 && !c.is_silent(now));
+            self.awaited.clear();
             self.ended.extend(self.expected.drain().filter(|id| !is_there(id)));
         }
         for id in ended {
             self.ended.push(id);
             tracing::info!(client = %id, "a client's lease has expired");
             let Some(mut client) = self.by_id.remove(&id) else { continue };
+            if !client.unawaited.is_empty() {
+                // Others may have its locks. It must not come back as a client whose reclaims are believed.
+                self.expected.remove(&id);
+                self.awaited.remove(&id);
+            }
             closed.extend(self.close_all(std::mem::take(&mut client.opens)));
             let has_room = self.by_id.values().map(|other| other.results.len()).sum::<usize>() < RESULTS_MAX;
             let left = if has_room { RESULTS_LEFT.0 } else { RESULTS_LEFT.1 };

@@ -74,6 +74,7 @@ impl<S: BrickStore> State<S> {
         if self.map.has_moves() && self.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
             return Asked::Now(Err(Errno::EHOSTDOWN));
         }
+        self.clients.note_lock_request(owner.client, object.home);
         let Some(kind) = kind else {
             return Asked::Now(self.locks.unlock(object.gfid, owner, range));
         };
@@ -94,7 +95,7 @@ impl<S: BrickStore> State<S> {
     /// Whether clients may still announce locks that they had before the start. Those whose time is over are first
     /// forgotten on the bricks.
     pub fn look_at_grace(&mut self) {
-        self.locks.set_grace(self.clients.is_grace() || !self.clients.ended.is_empty());
+        self.locks.set_grace(self.clients.is_lock_grace() || !self.clients.ended.is_empty());
         // What is removed meanwhile may be open and is kept; it is looked at again after that.
         self.are_orphans_swept &= !self.clients.is_grace();
     }

@@ -275,8 +275,7 @@ impl Volume<PosixStore> {
         }
         state.tell_cut_write(set);
         // What they have open and locked here they say when they greet again (PROTOCOL 16).
-        let behind = state.clients.behind(set, since_epoch);
-        state.clients.expect(behind);
+        state.clients.expect_at_failover(set, since_epoch);
         state.look_at_grace();
         state.are_orphans_swept = false;
         expect_unflushed(&mut state.sets);

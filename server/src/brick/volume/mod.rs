@@ -25,6 +25,7 @@ mod heirs;
 mod link;
 mod list;
 mod listing;
+mod lock_grace;
 mod lock_table;
 mod locks;
 mod make;
