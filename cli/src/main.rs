@@ -11,6 +11,7 @@ mod heal_text;
 mod image;
 mod members;
 mod output;
+mod path_text;
 mod playground;
 mod raft_table;
 mod resize_text;

@@ -60,6 +60,7 @@ pub fn describe_status(status: &VolumeStatus) -> String {
         text.push_str(&describe_sets(&status.sets));
     }
     text.push_str(&describe_no_majority(status.no_majority.as_ref()));
+    text.extend(status.broken_paths.iter().map(crate::path_text::describe_broken_path));
     for brick in &status.bricks {
         if let Some(error) = &brick.error {
             let _ = writeln!(text, "{}:{}: {error}", brick.node, brick.path);
@@ -163,6 +164,7 @@ mod tests {
             bricks: Vec::new(),
             sets: vec![set.clone()],
             no_majority: None,
+            broken_paths: Vec::new(),
         };
         let text = describe_status(&status);
         assert!(text.contains("1    degraded  7      n1:/b    1 of 2   0            1\n"), "{text}");

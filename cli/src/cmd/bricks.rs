@@ -175,6 +175,7 @@ mod tests {
             bricks,
             sets,
             no_majority: None,
+            broken_paths: Vec::new(),
         };
         assert_eq!(progress_of(&status, "n1:/a"), Progress::InSync);
         assert_eq!(progress_of(&status, "n1:/b"), Progress::OnItsWay("is catching up".into(), Some(7)));

@@ -1,6 +1,7 @@
 //! What `brickctl` asks of `brickd` and what it gets: the JSON inside the unary admin call.
 
 use crate::cluster::backup::{BackupText, Restored};
+use crate::cluster::client_paths::BrokenPath;
 use crate::cluster::heal_report::{HealAction, HealInfo, HealJob};
 use crate::cluster::report::{ClusterReport, NoMajority, RaftReport};
 use crate::cluster::resize_plan::SurveyAnswer;
@@ -436,6 +437,9 @@ pub struct VolumeStatus {
     /// Too few voters are there for anybody to lead the cluster: nobody decides how its sets go on.
     #[serde(default)]
     pub no_majority: Option<NoMajority>,
+    /// Mounts that cannot reach the primaries of some sets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_paths: Vec<BrokenPath>,
 }
 
 /// How one brick is.

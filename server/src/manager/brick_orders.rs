@@ -118,6 +118,11 @@ pub enum BrickOrder {
         /// How many commands made that state.
         applied: u64,
     },
+    /// Answers the `Contacts` of a volume, if it is served.
+    Contacts {
+        /// The volume.
+        volume: VolumeId,
+    },
 }
 
 impl BrickOrder {
@@ -126,7 +131,7 @@ impl BrickOrder {
         match self {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
-            BrickOrder::CheckComplete { .. } => None,
+            BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -176,6 +181,7 @@ impl Manager {
                 create::end_create(&self.records, volume, is_done || is_there)?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::Contacts { volume } => serde_json::to_vec(&self.contacts_here(volume))?,
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow(&*self.state_of(applied)?);
                 serde_json::to_vec(&self.bricks.status(volume))?

@@ -17,6 +17,7 @@ mod brick_path;
 mod bricks;
 mod care;
 mod certificates;
+mod client_paths;
 mod clients;
 pub mod cluster_db;
 mod create;

@@ -222,14 +222,16 @@ impl Manager {
         let node = self.node.clone();
         let no_majority = self.block_on(async move { node.no_majority().await })?;
         let is_whole = volume.map.sets.iter().all(SetMap::is_whole);
+        let broken_paths = self.broken_paths(volume, &silent)?;
         Ok(VolumeStatus {
             name: volume.map.name.clone(),
             started: volume.started,
-            healthy: volume.started && are_well && is_whole && no_majority.is_none(),
+            healthy: volume.started && are_well && is_whole && no_majority.is_none() && broken_paths.is_empty(),
             may_be_old: false,
             sets: set_reports(volume, &bricks, no_majority.is_some(), self.bricks.stands_in(volume.map.id)),
             bricks,
             no_majority,
+            broken_paths,
         })
     }
 }

@@ -2,6 +2,7 @@
 
 mod brick_replacement;
 mod catch_up;
+mod client_failures;
 mod conformance;
 mod failover;
 mod fault_sequences;

@@ -15,6 +15,7 @@ mod attrs;
 mod changers;
 pub mod clients;
 pub mod compare;
+pub mod contacts;
 mod data;
 mod directories;
 mod disks;
