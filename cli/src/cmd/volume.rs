@@ -32,10 +32,8 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
             print_done(global, &format!("Volume '{name}' is stopped."))?;
         }
         VolumeCommand::Delete { name } => {
-            confirm(
-                global,
-                &format!("Deleting volume '{name}' cannot be undone (its bricks keep their files). Continue?"),
-            )?;
+            let text = format!("Deleting volume '{name}' cannot be undone (its bricks keep their files). Continue?");
+            confirm(global, &text)?;
             ask(AdminCall::VolumeDelete { name: name.clone() })?;
             print_done(
                 global,
@@ -52,8 +50,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         }
         VolumeCommand::Info { name: None } => print_all(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
         VolumeCommand::Status { name, check } => {
-            let status = status_of(ask(AdminCall::VolumeStatus { name: name.clone() })?)?;
-            return print_status(global, &status, *check);
+            return print_status(global, &status_of(ask(AdminCall::VolumeStatus { name: name.clone() })?)?, *check);
         }
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what } => return heal::run(global, name, *what),
