@@ -45,12 +45,12 @@ fn a_directory_that_another_mount_has_moved_can_be_renamed() {
 }
 
 #[test]
-fn an_open_directory_follows_a_move_by_another_mount() {
+fn a_working_directory_and_a_submount_follow_a_move_by_another_mount() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let (mover, other) = (cluster.second_mount("mover", STRICT)?, cluster.second_mount("other", CACHED)?);
-        let script = r#"mkdir -p "$1/a/x" "$1/b" && cd "$2/a/x" && mv "$1/a/x" "$1/b/x" && test -d "$2/b/x" &&
-            touch file && test -f "$2/b/x/file" && env pwd -P"#;
+        let script = r#"mkdir -p "$1/a/x/sub" "$1/b" && cd "$2/a/x" && mount -t tmpfs tmpfs sub && touch sub/file &&
+            mv "$1/a/x" "$1/b/x" && ls "$2/b/x/sub/file" && umount "$2/b/x/sub" && env pwd -P"#;
         let cwd = shell(script, &[&mover.path(), &other.path()])?.ok()?;
         ensure!(cwd.trim_end().ends_with("/b/x"), "{cwd}");
         Ok(())
