@@ -101,7 +101,7 @@ pub fn describe_compare(report: &CompareReport) -> String {
     let is_only_striped = report.stripe_faults.is_some() && has_no_replicas;
     let mut text = match (report.equal, count) {
         _ if !faults.is_empty() => {
-            format!("Volume {}: {} faults in striped files, {count} differences\n", report.volume, faults.len())
+            format!("Volume {}: faults in striped files: {}, differences: {count}\n", report.volume, faults.len())
         }
         _ if is_only_striped => format!("Volume {}: all striped files have all their parts\n", report.volume),
         (true, 0) => format!("Volume {}: all replicas are identical\n", report.volume),

@@ -11,6 +11,7 @@
 use crate::away::Away;
 use crate::driving;
 use crate::numbers::LINKS_MAX;
+use crate::pending::Limit;
 use crate::pending::PendingCall;
 use crate::placing::{Lead, choose_beside, choose_leads, nodes_of};
 use crate::session;
@@ -22,7 +23,6 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
-use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
@@ -285,18 +285,18 @@ impl Links {
             return self.stat_fs(caller, done, SPACE_TRIES);
         }
         let (set, lead) = self.client.told.choose(&fop);
-        self.submit_by(lead, (set, None), caller, fop, done);
+        self.submit_by(lead, (set, Limit::None), caller, fop, done);
     }
 
     /// Sends an operation to a set.
     pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
-        self.submit_by(self.client.told.lead(set), (set, None), caller, fop, done);
+        self.submit_by(self.client.told.lead(set), (set, Limit::None), caller, fop, done);
     }
 
-    /// Sends an operation that fails with EIO after `limit`, and is not sent again from then on.
-    pub fn submit_within(&self, limit: Duration, caller: Caller, fop: Fop, done: Done) {
+    /// As `submit`, with a limit.
+    pub fn submit_within(&self, limit: Limit, caller: Caller, fop: Fop, done: Done) {
         let (set, lead) = self.client.told.choose(&fop);
-        self.submit_by(lead, (set, Some(limit)), caller, fop, done);
+        self.submit_by(lead, (set, limit), caller, fop, done);
     }
 
     /// Whether this client has an object open.
@@ -304,14 +304,7 @@ impl Links {
         self.all().any(|link| link.shared.has_open(gfid))
     }
 
-    fn submit_by(
-        &self,
-        lead: Lead,
-        (set, limit): (SetId, Option<Duration>),
-        caller: Caller,
-        mut fop: Fop,
-        mut done: Done,
-    ) {
+    fn submit_by(&self, lead: Lead, (set, limit): (SetId, Limit), caller: Caller, mut fop: Fop, mut done: Done) {
         if matches!(fop, Fop::Lock { kind: Some(_), .. }) && self.client.told.lock_use.begin(Instant::now()) {
             self.all().for_each(|link| link.shared.renew(Instant::now()));
         }

@@ -14,6 +14,17 @@ use std::time::Instant;
 /// Called once with the reply, on the thread that drives the session; must not block.
 pub type Done = Box<dyn FnOnce(FopReply) + Send>;
 
+/// A limit of one call, beside the volume's timeout.
+#[derive(Clone, Copy, Debug)]
+pub enum Limit {
+    /// None.
+    None,
+    /// It fails with EIO if it has no answer after this time.
+    Answer(std::time::Duration),
+    /// See `PendingCall::resend_until`.
+    ResendUntil(Instant),
+}
+
 /// A call without an answer.
 pub struct PendingCall {
     /// The call as it was sent, kept to send it again after a lost session.
@@ -24,6 +35,8 @@ pub struct PendingCall {
     pub since: Instant,
     /// When to give up; `None` for never.
     pub deadline: Option<Instant>,
+    /// After this the call fails with ETIMEDOUT where it would be sent again.
+    pub resend_until: Option<Instant>,
     /// The thread that waits for the answer, 0 if none does.
     pub pid: u32,
     /// What its success does to the objects that are open.
@@ -190,6 +203,13 @@ impl PendingTable {
         self.take_where(|pending| pending.deadline.is_some_and(|deadline| deadline <= now))
     }
 
+    /// Takes those of the calls that `is_due` to be sent again for which it is too late.
+    pub fn take_too_late(&mut self, now: Instant, is_due: impl Fn(u64) -> bool) -> Vec<PendingCall> {
+        self.take_where(|pending| {
+            pending.resend_until.is_some_and(|until| until <= now) && is_due(pending.call.request)
+        })
+    }
+
     /// Takes the calls that somebody waits for; a release is owed for as long as it takes.
     pub fn take_all_but_releases(&mut self) -> Vec<PendingCall> {
         self.take_where(|pending| pending.call.op() != Op::Release)
@@ -252,6 +272,7 @@ mod tests {
             pid,
             open_effect: OpenEffect::None,
             lock: None,
+            resend_until: None,
             hops: 0,
         });
         request

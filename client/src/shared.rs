@@ -23,7 +23,7 @@ use crate::locks::{HeldLocks, LockCall};
 use crate::numbers::{Numbers, Row};
 use crate::opens::{OpenEffect, Opens};
 use crate::outgoing::Outgoing;
-use crate::pending::{Done, PendingCall, PendingTable};
+use crate::pending::{Done, Limit, PendingCall, PendingTable};
 use crate::placing::Lead;
 use crate::polling::{Activity, CLIENT_QUIET_MAX};
 use crate::told::{Placed, Told};
@@ -251,13 +251,13 @@ impl Shared {
     ///
     /// The order of numbers is the order on the stream for calls on one object, see `outgoing`.
     pub(crate) fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) -> Option<(Fop, Done)> {
-        self.submit_within((set, None), caller, fop, done)
+        self.submit_within((set, Limit::None), caller, fop, done)
     }
 
-    /// The same, and with a limit the call is given up after that time at the latest.
+    /// The same with a limit.
     pub(crate) fn submit_within(
         &self,
-        (set, limit): (SetId, Option<Duration>),
+        (set, limit): (SetId, Limit),
         caller: Caller,
         mut fop: Fop,
         done: Done,
@@ -284,20 +284,25 @@ impl Shared {
     }
 
     fn send(&self, state: MutexGuard<'_, State>, new: NewCall, done: Done) {
-        self.send_within(state, new, None, done);
+        self.send_within(state, new, Limit::None, done);
     }
 
-    fn send_within(&self, mut state: MutexGuard<'_, State>, new: NewCall, limit: Option<Duration>, done: Done) {
+    fn send_within(&self, mut state: MutexGuard<'_, State>, new: NewCall, limit: Limit, done: Done) {
         let lock = LockCall::of(&new.fop);
         // A release is owed for as long as it takes: given up, the object would stay open on the server. Who waits for
         // a lock waits as long as there is a server.
         let is_patient = matches!(new.fop, Fop::Release { .. }) || lock.is_some_and(|call| call.waits);
-        let timeout = self.options.timeout.into_iter().chain(limit).min().filter(|_| !is_patient);
+        let (patience, resend_until) = match limit {
+            Limit::None => (None, None),
+            Limit::Answer(patience) => (Some(patience), None),
+            Limit::ResendUntil(until) => (None, Some(until)),
+        };
+        let timeout = self.options.timeout.into_iter().chain(patience).min().filter(|_| !is_patient);
         if state.is_shut_down || state.pending.len().max(state.outgoing.len()) >= PENDING_MAX {
             drop(state);
             return done(FopReply::failed(0, Errno::EIO));
         }
-        let waker = self.push(&mut state, new, timeout, done);
+        let waker = self.push(&mut state, new, (timeout, resend_until), done);
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -313,7 +318,13 @@ impl Shared {
     }
 
     /// Numbers and keeps a call; answers whom to wake to have it sent.
-    fn push(&self, state: &mut State, new: NewCall, timeout: Option<Duration>, done: Done) -> Option<Waker> {
+    fn push(
+        &self,
+        state: &mut State,
+        new: NewCall,
+        (timeout, resend_until): (Option<Duration>, Option<Instant>),
+        done: Done,
+    ) -> Option<Waker> {
         let NewCall { set, placed: Placed { generation, epoch, lead, .. }, caller, fop } = new;
         let (open_effect, lock) = (OpenEffect::of(&fop), LockCall::of(&fop));
         let since = Instant::now();
@@ -340,7 +351,17 @@ impl Shared {
             self.quiet.notify_one(); // the session's thread looks when it has waited long enough
         }
         let lock = lock.map(Box::new);
-        state.pending.insert(PendingCall { call, done, since, deadline, pid: caller.pid, open_effect, lock, hops: 0 });
+        state.pending.insert(PendingCall {
+            call,
+            done,
+            since,
+            deadline,
+            resend_until,
+            pid: caller.pid,
+            open_effect,
+            lock,
+            hops: 0,
+        });
         self.set_going(state)
     }
 }

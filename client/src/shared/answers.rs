@@ -107,7 +107,7 @@ impl Shared {
             let set = object.home;
             let placed = self.told.place(set);
             let new = NewCall { set, placed, caller: Caller::default(), fop };
-            waker = self.push(&mut state, new, None, Box::new(|_| ())).or(waker);
+            waker = self.push(&mut state, new, (None, None), Box::new(|_| ())).or(waker);
         }
         drop(state);
         if let Some(waker) = waker {

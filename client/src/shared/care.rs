@@ -24,6 +24,7 @@ impl Shared {
     pub(crate) fn tick(self: &Arc<Self>, now: Instant) {
         self.expire(now);
         self.interrupt(now);
+        self.give_up_late(true);
         self.send_later();
         self.note_trouble(now);
         self.look_at_stand_in(now);
@@ -49,7 +50,7 @@ impl Shared {
     }
 
     /// Fails the calls that have waited too long, or in vain.
-    pub(super) fn expire(&self, now: Instant) {
+    fn expire(&self, now: Instant) {
         let (expired, trouble) = {
             let mut state = self.lock();
             let mut expired = state.pending.take_expired(now);
@@ -72,6 +73,18 @@ impl Shared {
             tracing::warn!(volume = %self.options.volume, set, calls, "operations failed with EIO: {reason}");
         }
         answer_all(expired, Errno::EIO);
+    }
+
+    /// Fails the calls that are about to be sent again and must not be any more: those that a set has put off, or all.
+    pub(super) fn give_up_late(&self, are_put_off: bool) {
+        let mut state = self.lock();
+        if are_put_off && state.later.is_empty() {
+            return;
+        }
+        let State { pending, later, .. } = &mut *state;
+        let late = pending.take_too_late(Instant::now(), |request| !are_put_off || later.contains(&request));
+        self.abandon(state, &late);
+        answer_all(late, Errno::ETIMEDOUT);
     }
 
     /// Gives up the calls whose threads have a signal to act on. Such a call may have run, or run later:

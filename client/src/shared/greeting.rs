@@ -134,8 +134,7 @@ impl Shared {
     /// Sends all that waits again, in order, and lets new calls follow; false if the node has to be greeted once more,
     /// because a set moved since this greeting was made.
     pub(crate) fn resume(&self) -> bool {
-        // A write to a part must not go out after its time (`stripes::file`).
-        self.expire(Instant::now());
+        self.give_up_late(false);
         {
             let mut state = self.lock();
             if state.is_to_greet {

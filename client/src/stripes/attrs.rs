@@ -3,6 +3,7 @@
 
 use super::Striper;
 use super::file::File;
+use crate::pending::Limit;
 use crate::volume::Caller;
 use brickfs_common::attr::{Attr, SetAttr};
 use brickfs_common::errno::Errno;
@@ -90,6 +91,7 @@ impl File<'_> {
 
     /// Asks the parts, and the head unless its reply is given.
     pub(super) async fn gather(&self, head: Option<FopReply>, limit: Option<Duration>) -> Result<Gathered, Errno> {
+        let limit = limit.map_or(Limit::None, Limit::Answer);
         let ask = |piece| self.striper.call_at(None, self.caller, Fop::GetAttr { object: self.piece(piece) }, limit);
         let ask_parts = || join_all(self.striper.stripes.parts().map(ask));
         let (head, parts) = match head {

@@ -2,6 +2,7 @@
 //! home runs it, or says that the file is striped: with EREMOTE for a change, and with the head's attributes otherwise.
 
 use super::Striper;
+use crate::pending::Limit;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
@@ -11,8 +12,8 @@ use futures::future::{join_all, try_join_all};
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// Locks are kept at the home, and the parts know nothing of them. So a change under a lock reaches a part within this
-/// time after the home has confirmed the client's lease, or is not sent any more. It is a third of that lease.
+/// Locks are kept at the home, and the parts know nothing of them. So a change under a lock is sent to a part only within
+/// this time after the home has confirmed the client's lease. It is a third of that lease.
 const FENCE: Duration = Duration::from_secs(5);
 
 /// A file, and on whose behalf it is used.
@@ -42,7 +43,7 @@ impl File<'_> {
     }
 
     pub(super) fn call(&self, fop: Fop) -> impl Future<Output = FopReply> + use<> {
-        self.striper.call_at(None, self.caller, fop, None)
+        self.striper.call_at(None, self.caller, fop, Limit::None)
     }
 
     fn is_striped(&self) -> bool {
@@ -133,13 +134,7 @@ impl File<'_> {
         if offset.saturating_add(length) > FILE_BYTES_MAX {
             return FopReply::failed(0, Errno::EFBIG);
         }
-        let changed = match self.change_fenced(fop, flags.kill_priv).await {
-            // The servers do not take this client's root for root, and the file is setuid.
-            Err(Errno::EREMOTE) => self.change_fenced(fop, true).await,
-            changed => changed,
-        };
-        match changed {
-            Err(Errno::EREMOTE) => FopReply::failed(0, Errno::EPERM),
+        match self.change_pieces(fop, flags.kill_priv).await {
             Ok(loss) if matches!(fop, Fop::Fallocate { .. }) => FopReply { loss, ..FopReply::done(0) },
             Ok(loss) => FopReply { loss, ..answered(Answer::Written { count: length as u32, offset }) },
             Err(errno) => FopReply::failed(0, self.explain(errno).await),
@@ -157,36 +152,8 @@ impl File<'_> {
         FopReply { loss: reply.loss, ..self.striper.complete_attrs(self.caller, fop, reply.clone()).await }
     }
 
-    /// Changes the pieces, after asking the home if the file is locked or may have to lose setuid. Returns the `loss`.
-    async fn change_fenced(&self, fop: &Fop, kill_priv: bool) -> Result<u64, Errno> {
-        let lock_losses = || self.striper.files().locked.get(&self.object.gfid).copied();
-        let (began, losses) = (Instant::now(), lock_losses());
-        loop {
-            let asked = Instant::now();
-            if kill_priv || losses.is_some() {
-                let flags = WriteFlags { kill_priv, ..WriteFlags::default() };
-                self.call(Fop::Write { object: self.object, offset: 0, data: Bytes::new(), flags }).await.result?;
-            }
-            if losses.is_none() {
-                return self.change_pieces(fop, None).await;
-            }
-            if lock_losses().is_some_and(|now| Some(now) != losses) {
-                return Err(Errno::EIO);
-            }
-            let changed = if asked.elapsed() < FENCE {
-                self.change_pieces(fop, Some(asked + FENCE)).await
-            } else {
-                Err(Errno::EIO)
-            };
-            let has_timed_out = changed == Err(Errno::EIO) && asked.elapsed() >= FENCE;
-            if !has_timed_out || self.striper.timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
-                return changed;
-            }
-        }
-    }
-
     /// Returns the lowest `loss` among the replies, so that a power loss between two of them is noticed.
-    async fn change_pieces(&self, fop: &Fop, deadline: Option<Instant>) -> Result<u64, Errno> {
+    async fn change_pieces(&self, fop: &Fop, kill_priv: bool) -> Result<u64, Errno> {
         let stripes = self.striper.stripes;
         let calls: Vec<Fop> = match *fop {
             Fop::Write { offset, ref data, flags, .. } => {
@@ -208,19 +175,47 @@ impl File<'_> {
             _ => return Err(Errno::EINVAL),
         };
         // All are waited for, also after an error: the next change of this range must not overtake one of them.
-        let changed = join_all(calls.into_iter().map(|call| self.change_piece(call, deadline))).await;
+        let changed = join_all(calls.into_iter().map(|call| self.change_piece(call, kill_priv))).await;
         changed.into_iter().try_fold(u64::MAX, |least, loss| Ok(least.min(loss?)))
     }
 
-    /// A brick allocates a long range a piece at a time, and is asked for the rest.
-    async fn change_piece(&self, mut call: Fop, deadline: Option<Instant>) -> Result<u64, Errno> {
-        let mut loss = u64::MAX;
-        loop {
-            let limit = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if limit == Some(Duration::ZERO) {
-                return Err(Errno::EIO);
+    /// Sends one change to a piece, after asking the home if the file is locked or may have to lose setuid. `lock_losses`
+    /// is what `Files::locked` had when the operation began.
+    async fn call_fenced(&self, call: &Fop, mut kill_priv: bool, lock_losses: Option<u64>) -> Result<FopReply, Errno> {
+        let began = Instant::now();
+        while self.striper.timeout.is_none_or(|timeout| began.elapsed() < timeout) {
+            let until = Instant::now() + FENCE;
+            if kill_priv || lock_losses.is_some() {
+                let flags = WriteFlags { kill_priv, ..WriteFlags::default() };
+                self.call(Fop::Write { object: self.object, offset: 0, data: Bytes::new(), flags }).await.result?;
             }
+            let limit = match lock_losses {
+                None => Limit::None,
+                Some(before) if self.lock_losses().is_some_and(|now| now != before) => break,
+                Some(_) if Instant::now() >= until => continue,
+                Some(_) => Limit::ResendUntil(until),
+            };
             let reply = self.striper.call_at(None, self.caller, call.clone(), limit).await;
+            match reply.result {
+                Err(Errno::ETIMEDOUT) if lock_losses.is_some() => {}
+                // The file is setuid, and the servers do not take this client's root for root.
+                Err(Errno::EREMOTE) if kill_priv => return Err(Errno::EPERM),
+                Err(Errno::EREMOTE) => kill_priv = true,
+                _ => return Ok(reply),
+            }
+        }
+        Err(Errno::EIO)
+    }
+
+    fn lock_losses(&self) -> Option<u64> {
+        self.striper.files().locked.get(&self.object.gfid).copied()
+    }
+
+    /// A brick allocates a long range a piece at a time, and is asked for the rest.
+    async fn change_piece(&self, mut call: Fop, kill_priv: bool) -> Result<u64, Errno> {
+        let (mut loss, lock_losses) = (u64::MAX, self.lock_losses());
+        loop {
+            let reply = self.call_fenced(&call, kill_priv, lock_losses).await?;
             loss = loss.min(reply.loss);
             match (reply.result?, &mut call) {
                 (Answer::Written { count, .. }, Fop::Fallocate { offset, length, .. })

@@ -14,6 +14,7 @@ mod order;
 mod task;
 
 use crate::links::Links;
+use crate::pending::Limit;
 use crate::volume::{Caller, Done};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
@@ -119,7 +120,7 @@ impl Striper {
             Fop::Write { offset, data, .. } => change(*offset, data.len() as u64),
             Fop::Fallocate { offset, length, .. } => change(*offset, *length),
             Fop::SetAttr { .. } => Kind::Setting { is_striped },
-            Fop::Fsync { .. } => Kind::Sync { is_striped },
+            Fop::Fsync { .. } | Fop::GetAttr { .. } | Fop::GetXattr { .. } => Kind::Sync { is_striped },
             _ => return None,
         };
         Some((gfid, kind))
@@ -135,7 +136,7 @@ impl Striper {
             (Some(file), Fop::SetAttr { set, .. }) => file.set_attr(*set).await,
             (Some(file), Fop::GetAttr { .. }) if self.is_striped(&file.object.gfid) => file.stat(None).await,
             _ => {
-                let reply = self.call_at(set, caller, fop.clone(), None).await;
+                let reply = self.call_at(set, caller, fop.clone(), Limit::None).await;
                 self.complete_attrs(caller, &fop, reply).await
             }
         };
@@ -150,7 +151,7 @@ impl Striper {
         fop.objects()[0].map(|object| file::File { striper: self, caller, object })
     }
 
-    /// Sends a call now. With `limit` it fails with EIO after that time, and is not sent again.
+    /// Sends a call now.
     ///
     /// A file's changes lie on several sets, so the reply's `loss` counts the power losses of all sets.
     fn call_at(
@@ -158,7 +159,7 @@ impl Striper {
         set: Option<SetId>,
         caller: Caller,
         fop: Fop,
-        limit: Option<Duration>,
+        limit: Limit,
     ) -> impl Future<Output = FopReply> + use<> {
         let (sender, reply) = oneshot::channel();
         let told = self.links.first().told.clone();
@@ -167,8 +168,8 @@ impl Striper {
         });
         match (set, limit) {
             (Some(set), _) => self.links.submit_to(set, caller, fop, done),
-            (None, Some(limit)) => self.links.submit_within(limit, caller, fop, done),
-            (None, None) => self.links.submit(caller, fop, done),
+            (None, Limit::None) => self.links.submit(caller, fop, done),
+            (None, limit) => self.links.submit_within(limit, caller, fop, done),
         }
         async move { reply.await.unwrap_or_else(|_| FopReply::failed(0, Errno::EIO)) }
     }

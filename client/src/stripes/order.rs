@@ -1,5 +1,5 @@
 //! The order of the changes and syncs of one file. Callers rely on calls to one object running in the order in which they
-//! were submitted: an fsync goes out right behind the writes that it has to cover. The session keeps that order for calls
+//! were submitted: an fsync or a stat goes out right behind the writes that it has to cover. The session keeps that order for calls
 //! to the head, so those never wait here for each other. An operation that takes several calls has to end before one
 //! that depends on it starts.
 
@@ -18,7 +18,7 @@ pub enum Kind {
     Probe,
     /// A change of attributes.
     Setting { is_striped: bool },
-    /// An fsync.
+    /// An fsync, or a look at the attributes: it has to see all earlier changes.
     Sync { is_striped: bool },
 }
 

@@ -183,6 +183,7 @@ fn take_announced(state: &mut State<PosixStore>, hello: &Hello, owner: Option<No
     state.locks.announce(hello.client, &locks);
     state.clients.note_handshake(hello);
     holders::note_announced(state, hello.client, &hello.open_objects);
+    stripes::reaper::note_announced(state, &hello.open_objects);
     if state.has_begun_to_lead_since(&epochs) {
         // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
         state.clients.expect_again(hello.client);

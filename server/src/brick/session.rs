@@ -406,7 +406,6 @@ impl FopsService {
                     room = visitor.take_room(&call) => room,
                 },
             };
-            tracing::trace!(op = ?call.op(), "request");
             let bulk_bytes = call.data.len().max(if call.op() == Op::Read { call.length as usize } else { 0 });
             self.activity.message(bulk_bytes);
             match run_call(&self.host, session, call, replies, room, &refused) {
@@ -491,6 +490,7 @@ fn run_call(
     room: Room,
     refused: impl Fn(),
 ) -> Ran {
+    tracing::trace!(op = ?call.op(), "request");
     let (mut header, mut fop) = match ClientMessage::try_from(call) {
         Ok(ClientMessage::Call(header, fop)) => (header, fop),
         Ok(ClientMessage::Hello(_)) => return Ran::Reply(FopReply::failed(0, Errno::EPROTO), room),

@@ -18,10 +18,13 @@ pub const IS_RESIZING: u16 = 16;
 /// See the file's head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Record {
-    /// Counts the intents of the file, from 1 for the widening. In a part it is the last one that was applied there.
+    /// Rises with each intent, from 1 for the widening, and when an append is given up. In a part it is the number of
+    /// the last intent that was applied there.
     pub number: u64,
     /// In the head: the end of the last append since that intent. Its data may not have reached the parts yet.
     pub append_end: u64,
+    /// In the head: the last number under which an append was given up without its data; 0 if none was.
+    pub abandoned: u64,
     /// In the head: the intent that may not have been applied to all pieces.
     pub intent: Option<Intent>,
 }
@@ -73,11 +76,11 @@ mod tests {
     #[test]
     fn the_record_keeps_its_golden_bytes_and_sets_the_flags() {
         let intent = Some(Intent { size: 300, mtime: Timestamp { sec: 1, nsec: 2 } });
-        let resizing = [3, 4, 1, 0xac, 2, 2, 2];
-        assert_eq!(Record::decode(&resizing), Ok(Record { number: 3, append_end: 4, intent }));
+        let resizing = [3, 4, 2, 1, 0xac, 2, 2, 2];
+        assert_eq!(Record::decode(&resizing), Ok(Record { number: 3, append_end: 4, abandoned: 2, intent }));
         let flags = flags_after(1, STRIPE_XATTR, Some(&resizing));
         assert_eq!(marker_of(flags), Marker::Resizing);
-        assert_eq!(flags_after(flags, b"user.x", Some(&[3, 4, 0])), flags);
-        assert_eq!(flags_after(flags, STRIPE_XATTR, Some(&[3, 4, 0])), 1 | IS_STRIPED);
+        assert_eq!(flags_after(flags, b"user.x", Some(&[3, 4, 2, 0])), flags);
+        assert_eq!(flags_after(flags, STRIPE_XATTR, Some(&[3, 4, 2, 0])), 1 | IS_STRIPED);
     }
 }

@@ -89,7 +89,7 @@ fn a_file_is_deleted_while_a_node_is_down_and_freed_after_its_home_has_died_too(
         let deleted = volume.create_on(mount.path(), 0, &data)?;
         let kept = mount.path().join(volume.create_on(mount.path(), 0, &data[..6 * BLOCK])?);
         volume.nodes.kill(3)?;
-        fs::remove_file(mount.path().join(&deleted))?;
+        brickfs_tests::run::shell(r#"rm "$1""#, &[&mount.path().join(&deleted)])?.ok()?;
         ensure!(is_eio(&fs::metadata(&kept)), "a size was reported without one part");
         volume.nodes.kill(1)?;
         volume.nodes.launch(1).and_then(|()| volume.nodes.launch(3))?;

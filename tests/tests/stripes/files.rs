@@ -70,6 +70,26 @@ fn size_holes_and_times_are_exact_on_another_mount() {
 }
 
 #[test]
+fn the_end_of_a_file_is_behind_the_last_write_while_it_is_widened_or_locked() {
+    case(MOUNT, |case| {
+        let volume = Striped::start(case, 3, 1)?;
+        let mount = volume.mount_as("m", &[], "rw")?;
+        for number in 0..10 {
+            let mut file = open(&mount.path().join(format!("file-{number}")))?;
+            if number % 2 == 1 {
+                locks::set(&file, Lock::Exclusive, (0, 0))?;
+            }
+            for count in 1..=6 {
+                file.write_all(&pattern(number, 40_000))?;
+                let end = seek(&file, SeekFrom::End(0))?;
+                ensure!(end == count * 40_000 && file.metadata()?.len() == end, "file {number}, write {count}: {end}");
+            }
+        }
+        mount.unmount()
+    });
+}
+
+#[test]
 fn the_parts_stay_as_long_as_the_file_has_a_name_or_is_open() {
     case(MOUNT, |case| {
         let volume = Striped::start(case, 2, 2)?;
@@ -232,7 +252,7 @@ fn requests_for_small_files(case: &Case, name: &str, stripe: &str) -> anyhow::Re
     for number in 0..10 {
         let path = mount.path().join(format!("small-{number}"));
         let file = open(&path)?;
-        file.write_all_at(&pattern(number, 5000), number as u64 * 100_000)?;
+        file.write_all_at(&pattern(number, 4096), number as u64 * B)?;
         file.sync_all().and_then(|()| file.set_len(7000))?;
         file.set_modified(SystemTime::UNIX_EPOCH)?;
         ensure!(file.read_at(&mut [0; 8000], 0)? == 7000 && fs::metadata(&path)?.len() == 7000);

@@ -50,6 +50,11 @@ impl Powered {
         operation: impl FnOnce() -> std::io::Result<()> + Send,
         is_halfway: impl FnMut() -> bool,
     ) -> anyhow::Result<()> {
+        // A node writes to its brick when a client comes or goes, and would block on that instead of the operation.
+        fs::read_dir(mount.path())?.try_for_each(|entry| entry.map(drop))?;
+        let clients = self.volume.sets[2][0].join(".brickfs/clients");
+        let is_alone = || fs::read_dir(&clients).is_ok_and(|records| records.count() == 1);
+        eventually("node 3 has forgotten the earlier mounts", PATIENCE, is_alone)?;
         let frozen = self.disks[2].freeze()?;
         std::thread::scope(|scope| {
             scope.spawn(|| operation().ok());
@@ -93,11 +98,8 @@ fn an_interrupted_widening_truncation_and_unlink_are_each_completed() {
         must_contain(&path, &data[..2 * BLOCK + 7])?;
         open()?.set_len(12 * B)?;
         must_contain(&path, &[&data[..2 * BLOCK + 7], &vec![0; 10 * BLOCK - 7]].concat())?;
-        // The restarted nodes no longer wait for the killed mount, which had the file open.
-        mount.unmount()?;
         powered.volume.must_hold(1)?;
 
-        let mount = powered.volume.mount("m")?;
         powered.interrupt(mount, || fs::remove_file(&path), || parts_on_second() == Some(0))?;
         let mount = powered.volume.mount("m")?;
         ensure!(!path.try_exists()?, "the name has come back without its parts");

@@ -3,6 +3,7 @@
 
 use crate::brick::effect::{Effect, Note, Step};
 use crate::brick::replica::keys::keys_of;
+use crate::brick::stripe_record::STRIPE_XATTR;
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
@@ -211,6 +212,8 @@ pub fn find_lost(mut in_doubt: Vec<&Effect>, mut is_here: impl FnMut(&Effect) ->
             Step::SetAttr { gfid, size: None, .. } if again.contains(gfid) => Some(*gfid),
             Step::Write { gfid, append: true, .. } | Step::SetAttr { gfid, .. } => (!is_here(effect)).then_some(*gfid),
             Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(*gfid),
+            // The truncation of a striped file, or an append to one.
+            Step::Xattr { gfid, name, .. } if name == STRIPE_XATTR => (!is_here(effect)).then_some(*gfid),
             _ => None,
         });
         if let Some(gfid) = lost {

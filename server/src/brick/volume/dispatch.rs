@@ -152,6 +152,9 @@ impl Volume<PosixStore> {
             let me = self.clone();
             return self.start(client, request, async move {
                 me.shrink(&ask, truncation).await?;
+                if gate::is_striped(&me, &fop) {
+                    return Err(Errno::EHOSTDOWN.into());
+                }
                 match me.run_at_once(&ask, &fop) {
                     Some(reply) => Ok(super::turns::reply_of(request, reply.into()).await),
                     None => me.run(ask, fop).await,

@@ -516,7 +516,9 @@ impl PosixStore {
             (meta.ctime, meta.position) = (at.time, at.position);
             meta.flags = if value.is_some() { meta.flags | bit } else { meta.flags & !bit };
             meta.flags = flags_after(meta.flags, name, value);
-        })
+        })?;
+        self.note_if_resizing(gfid);
+        Ok(())
     }
 }
 

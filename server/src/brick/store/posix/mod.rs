@@ -135,6 +135,8 @@ pub struct PosixStore {
     orphaned: HashSet<Gfid>,
     /// Those of them that are striped files, as far as that has been noticed.
     striped_orphans: HashSet<Gfid>,
+    /// Striped files that have an intent, as far as that has been noticed.
+    resizing: HashSet<Gfid>,
     made_buckets: HashSet<[u8; 2]>,
     bucket: ([u8; 2], u32),
     /// The ctime that the root directory had when `was_emptied` found it empty last.
@@ -234,6 +236,7 @@ impl PosixStore {
             seen: Seen::default(),
             orphaned: HashSet::new(),
             striped_orphans: HashSet::new(),
+            resizing: HashSet::new(),
             made_buckets: HashSet::new(),
             bucket: (rand::random(), 0),
             empty_at: Default::default(),

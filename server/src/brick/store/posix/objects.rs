@@ -3,6 +3,7 @@
 use super::{PosixStore, XATTR_VALUE_MAX, errno, gone, handle_path, open_beneath, proc_path};
 use crate::brick::meta::Meta;
 use crate::brick::store::BrickStore as _;
+use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -12,6 +13,20 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 impl PosixStore {
+    /// Remembers a file while it is being widened or truncated.
+    pub fn note_if_resizing(&mut self, gfid: Gfid) {
+        match self.meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0 && meta.home == self.set) {
+            true => self.resizing.insert(gfid),
+            false => self.resizing.remove(&gfid),
+        };
+    }
+
+    /// The files that are being widened or truncated.
+    pub fn resizing(&mut self) -> Vec<Gfid> {
+        std::mem::take(&mut self.resizing).into_iter().for_each(|gfid| self.note_if_resizing(gfid));
+        self.resizing.iter().copied().collect()
+    }
+
     /// The striped files that have lost their last name.
     pub fn striped_orphans(&mut self) -> Vec<Gfid> {
         self.striped_orphans.retain(|gfid| self.orphaned.contains(gfid));

@@ -163,7 +163,7 @@ impl PosixStore {
                 let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
                 Ok(size >= offset + u64::from(*length))
             }
-            Step::SetAttr { gfid, .. } => Ok(!self.is_before(&Gfid(*gfid), at)?),
+            Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!self.is_before(&Gfid(*gfid), at)?),
             _ => Ok(true),
         }
     }

@@ -12,7 +12,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::generation::Layout;
-use brickfs_common::stripes::{Marker, piece_of};
+use brickfs_common::stripes::{is_partial, piece_of};
 use std::collections::BTreeSet;
 
 /// Where a listing of striped files starts.
@@ -87,8 +87,7 @@ pub(super) fn files_page<S: BrickStore>(site: Site<'_, S>, from: Cursor) -> Resu
     for _ in 0..PAGE_TURNS {
         let Some(found) = walk.next(site)? else { return Ok(Reply::StripedFiles(files, None)) };
         for found in found {
-            // A file that is being widened may not have its parts yet.
-            let Some(attr) = found.attr.ok().filter(|attr| Marker::of(attr) == Marker::Partial) else { continue };
+            let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
             files.push((attr.gfid, site.with(|engine, _| Ok(path_of(&engine.store, &found.place)))?));
         }
     }

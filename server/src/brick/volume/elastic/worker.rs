@@ -328,7 +328,7 @@ impl Pass {
         });
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for _ in 0..BATCH_FILES {
-            let Some(what) = self.queue.pop_front_if(|_| bytes < BATCH_BYTES) else { break };
+            let Some(what) = (bytes < BATCH_BYTES).then(|| self.queue.pop_front()).flatten() else { break };
             let Some(what) = Box::pin(self.place(site, map, what)).await else { continue };
             match destination(map, &room, (&own, is_leaving), &what) {
                 Ok(to) => {

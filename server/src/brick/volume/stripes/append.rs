@@ -11,8 +11,12 @@ use crate::brick::volume::attrs::of;
 use crate::brick::volume::{Ask, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply};
+use brickfs_common::ids::SetId;
 use brickfs_common::stripes::{FILE_BYTES_MAX, piece_of};
 use bytes::Bytes;
+
+/// How long appends wait for the data of one that a crash or a failover has interrupted, in seconds.
+const RETRY_WITHIN_S: u64 = 15;
 
 impl Home {
     /// Runs an append that has not run before.
@@ -20,13 +24,13 @@ impl Home {
         let _turn = self.turn().await;
         let all = self.all_pieces(self.complete().await?).await?;
         let before = all[0].record;
-        let size = all.iter().map(|piece| self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size)).max();
-        let offset = size.unwrap_or(0).max(before.append_end);
-        let record = Record { append_end: offset + data.len() as u64, ..before };
+        let offset = self.size_after_appends(&all[0], &all[1..])?;
+        let record = Record { append_end: offset + data.len() as u64, ..closed(before, offset) };
         if record.append_end > FILE_BYTES_MAX {
             return Err(Errno::EFBIG);
         }
-        let outcome = Outcome { written: Some((data.len() as u32, offset)), ..of(self.file) };
+        let outcome =
+            Outcome { written: Some((data.len() as u32, offset)), parent: keep(record.number), ..of(self.file) };
         if kill_priv {
             self.with(|state| state.drop_privileges(self.file))?;
         }
@@ -37,18 +41,39 @@ impl Home {
         self.write_reserved(ask, &all, (offset, data), record).await
     }
 
+    /// The size of the file. EHOSTDOWN while the client of an interrupted append is about to repeat it: an append or a
+    /// truncation that went ahead would show zeros in its place.
+    pub(super) fn size_after_appends<'a>(
+        &self,
+        head: &'a Found,
+        parts: impl IntoIterator<Item = &'a Found>,
+    ) -> Result<u64, Errno> {
+        let size_by = |piece: &Found| self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size);
+        let size = parts.into_iter().map(size_by).fold(size_by(head), u64::max);
+        let age_s = self.volume.world.now().sec.abs_diff(head.attr.ctime.sec);
+        if size < head.record.append_end && age_s < RETRY_WITHIN_S { Err(Errno::EHOSTDOWN) } else { Ok(size) }
+    }
+
     /// Answers an append that has a result, which says where its data goes and not that it has arrived.
-    pub(super) async fn append_again(&self, ask: &Ask, offset: u64, data: &Bytes) -> Result<FopReply, Errno> {
+    pub(super) async fn append_again(
+        &self,
+        ask: &Ask,
+        (number, offset): (u64, u64),
+        data: &Bytes,
+    ) -> Result<FopReply, Errno> {
         let _turn = self.turn().await;
+        // The first attempt was still running, and has given its range back.
+        self.with(|state| state.clients.set_of_result(ask.asker.client, ask.asker.request).ok_or(Errno::EHOSTDOWN))?;
         // The file may have moved, or have been deleted.
-        let head = pieces::find(&self.volume, self.file).await?;
-        match head {
-            Some(head) if head.record.append_end >= offset + data.len() as u64 => {
+        match pieces::find(&self.volume, self.file).await? {
+            Some(head) if head.record.number == number && head.record.append_end == offset + data.len() as u64 => {
                 let record = head.record;
                 self.write_reserved(ask, &self.all_pieces(head).await?, (offset, data), record).await
             }
-            // It ran while the file was plain, or a truncation has come after it.
-            _ => Ok(written(ask, head, (offset, data))),
+            // It may be the one that was given up.
+            Some(head) if number <= head.record.abandoned => Err(Errno::EIO),
+            // Whatever came after it has found its data in place.
+            head => Ok(written(ask, head, (offset, data))),
         }
     }
 
@@ -71,7 +96,7 @@ impl Home {
             let write = Action::Write { number: record.number, offset: extent.local, data: bytes };
             let piece = all[usize::from(extent.piece)].object();
             let Err(error) = pieces::ask(&self.volume, piece, write).await.map_err(moved_meanwhile) else { continue };
-            if error != Errno::EHOSTDOWN && record.append_end == offset + data.len() as u64 {
+            if error != Errno::EHOSTDOWN {
                 // The client will not ask again, and the next append must not leave a hole.
                 let given_back = Record { append_end: offset, ..record };
                 self.replace_record(ask, (record, given_back), Outcome { aborted: true, ..Outcome::default() }).ok();
@@ -91,6 +116,25 @@ impl Home {
             state.commit(self.file.home, Some(ask.asker), now, vec![after.step(self.file.gfid)?], outcome).map(drop)
         })
     }
+}
+
+/// The record with which a file of `size` bytes goes on. An append whose data has not arrived is given up, and a new number
+/// keeps its client from writing it late.
+pub(super) fn closed(record: Record, size: u64) -> Record {
+    match size < record.append_end {
+        true => Record { number: record.number + 1, abandoned: record.number, ..record },
+        false => record,
+    }
+}
+
+/// The result of an append has no parent directory, so it keeps the record's number in that field.
+fn keep(number: u64) -> Option<([u8; 16], SetId)> {
+    Some((u128::from(number).to_le_bytes(), SetId(0)))
+}
+
+/// The number and the offset in the result of an append; `None` if the file was plain then.
+pub(super) fn kept(result: &Outcome) -> Option<(u64, u64)> {
+    Some((u128::from_le_bytes(result.parent?.0) as u64, result.written?.1))
 }
 
 /// The head's attributes only tell the client that the file is striped. It asks all pieces for the new ones.

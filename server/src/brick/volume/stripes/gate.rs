@@ -4,7 +4,7 @@
 //! Calls are decided, and intents stored, on the thread that serves clients. So a file does not become striped between a
 //! decision here and the operation that it lets through.
 
-use super::Home;
+use super::{Home, append};
 use crate::brick::effect::Outcome as Kept;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::{Allocation, PosixStore};
@@ -48,11 +48,14 @@ pub fn holds_back(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
 
 /// Takes over an append that ran before.
 pub fn repeat(volume: &Arc<Volume<PosixStore>>, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Outcome> {
-    let (Fop::Write { data, flags, .. }, Some((_, offset))) = (fop, kept.written) else { return None };
-    let (home, data) = (home_of(volume, fop).filter(|_| flags.append)?, data.clone());
-    let head = home.with(|state| state.set(home.file.home)?.store.attr(&home.file.gfid));
-    let is_plain = head.is_ok_and(|head| !is_partial(&head));
-    (!is_plain).then(|| start(volume, ask, async move { home.append_again(&ask, offset, &data).await }))
+    let (Fop::Write { data, .. }, Some(range)) = (fop, append::kept(kept)) else { return None };
+    let (home, data) = (home_of(volume, fop)?, data.clone());
+    Some(start(volume, ask, async move { home.append_again(&ask, range, &data).await }))
+}
+
+/// Whether the file of a call is striped by now.
+pub fn is_striped(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
+    home_of(volume, fop).and_then(|home| attr_of(volume, home.file)).is_some_and(|head| is_partial(&head))
 }
 
 /// Decides a call that has not run before.

@@ -17,6 +17,8 @@ use std::sync::Arc;
 
 /// Most faults that a check lists.
 const FAULTS_MAX: usize = 1000;
+/// A file that has been resizing for longer than this is reported, in seconds.
+const RESIZE_WITHIN_S: u64 = 30;
 /// Files or parts that are checked at once.
 const AT_ONCE: usize = 32;
 
@@ -74,6 +76,14 @@ async fn check_file(
     path: &str,
 ) -> Result<Vec<String>, Errno> {
     let file = ObjectRef { gfid, home };
+    let Some(head) = pieces::find(volume, file).await? else { return Ok(Vec::new()) };
+    if head.record.intent.is_some() {
+        // It may not have its parts yet.
+        let is_stuck = volume.world.now().sec.abs_diff(head.attr.ctime.sec) > RESIZE_WITHIN_S;
+        let line =
+            format!("{path}: it cannot be used until all its sets take changes again: see 'brickctl volume status'");
+        return Ok(is_stuck.then_some(line).into_iter().collect());
+    }
     let found = pieces::find_parts(volume, stripes, file).await?;
     let missing: Vec<Piece> = stripes.parts().zip(found).filter(|(_, it)| it.is_none()).map(|(part, _)| part).collect();
     // It may have been deleted since it was listed.

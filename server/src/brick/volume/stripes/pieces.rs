@@ -1,5 +1,5 @@
 //! What the home of a striped file asks the sets that hold its pieces. The calls travel as postcard, so the order of
-//! variants and fields is the format. Each can be repeated, and a late one changes nothing that is newer.
+//! variants and fields is the format. Each can be repeated, and one of an earlier intent changes nothing.
 
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::HandoverStep;
@@ -19,10 +19,14 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The asker of a write that no client has sent to this set. No result is kept for it.
 const NO_CLIENT: Asker = Asker { client: ClientId([0; 16]), request: 0 };
+
+/// Other requests have the thread for this long after each step of a large truncation.
+const SHORTEN_PAUSE: Duration = Duration::from_millis(1);
 
 /// A question or an order about one piece. ESTALE: the set does not hold it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,6 +47,8 @@ pub enum Action {
     Resize { number: u64, share: Intent, create_in: Option<u64> },
     /// Writes appended data, unless the piece has seen a later intent than `number`.
     Write { number: u64, offset: u64, data: Bytes },
+    /// Whether the set takes changes now, and has room for a new part if it `creates` one.
+    Check { creates: bool },
     /// Deletes a part.
     Delete,
 }
@@ -110,11 +116,31 @@ pub(super) async fn find_parts(
 /// Answers a call to a set of this node, once all its replicas have what the answer stands on.
 pub async fn serve(volume: &Arc<Volume<PosixStore>>, set: SetId, call: Call) -> Result<PeerReply, Errno> {
     let piece = ObjectRef { gfid: call.gfid, home: set };
+    if let Action::Resize { number, share, .. } = call.action {
+        while shorten(volume, piece, number, share) == Ok(true) {
+            if !volume.settle_reply(set).await {
+                return Err(Errno::EHOSTDOWN);
+            }
+            tokio::time::sleep(SHORTEN_PAUSE).await;
+        }
+    }
     let answer = act(volume, piece, &call.action);
     if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
         sync(volume, piece).await?;
     }
     if volume.settle_reply(set).await { answer } else { Err(Errno::EHOSTDOWN) }
+}
+
+/// Frees the end of a large part, as `truncation` does for plain files. False once the rest can be freed in one go. An
+/// error is left to `act`, which meets it too.
+fn shorten(volume: &Arc<Volume<PosixStore>>, part: ObjectRef, number: u64, share: Intent) -> Result<bool, Errno> {
+    let state = &mut *volume.lock();
+    let found = read(state, part)?;
+    let is_due = state.map.is_part(part.gfid) && found.record.number < number;
+    let store = &mut state.set(part.home)?.store;
+    let file = store.file(&part.gfid)?;
+    let Some(size) = store.truncation_step(&file, share.size)?.filter(|_| is_due) else { return Ok(false) };
+    truncate(volume, state, &found, Intent { size, ..share }).map(|()| true)
 }
 
 fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
@@ -124,6 +150,9 @@ fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> R
     }
     if matches!(action, Action::Resize { .. } | Action::Delete) && !state.map.is_part(piece.gfid) {
         return Err(Errno::EPROTO);
+    }
+    if let Action::Check { creates } = action {
+        return check(state, piece.home, *creates).map(|()| PeerReply::Done);
     }
     let found = match (read(state, piece), action) {
         (Err(Errno::ESTALE), Action::Resize { create_in: Some(generation), .. }) => create(state, piece, *generation)?,
@@ -140,7 +169,7 @@ fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> R
             check_overwrite(volume, state, piece, (*offset, offset.saturating_add(data.len() as u64)))?;
             state.write(NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
         }
-        Action::Resize { .. } | Action::Write { .. } => {}
+        Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } => {}
         Action::Delete => {
             let now = state.now();
             let engine = state.set(piece.home)?;
@@ -151,6 +180,17 @@ fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> R
         }
     }
     Ok(PeerReply::Done)
+}
+
+fn check(state: &mut State<PosixStore>, set: SetId, creates: bool) -> Result<(), Errno> {
+    let engine = state.set(set)?;
+    match (&engine.replica, &engine.failed) {
+        (None, Some(_)) => return Err(Errno::EROFS),
+        (Some(_), Some(_)) => return Err(Errno::EHOSTDOWN),
+        (Some(replica), None) => replica.admit(&[], true)?,
+        (None, None) => {}
+    }
+    if creates { state.check_space(set, 0) } else { Ok(()) }
 }
 
 /// A piece that is homed on a set of this node. EHOSTDOWN while it is being handed over.
@@ -182,7 +222,7 @@ pub(super) fn commit(state: &mut State<PosixStore>, set: SetId, step: Step) -> R
     state.commit(set, None, now, vec![step], Outcome::default()).map(drop)
 }
 
-/// A part is an orphan that is its own set's from the start. It takes no room that the reserve could not spare.
+/// A part is an orphan that is its own set's from the start. Its room was checked before the intent was stored.
 fn create(state: &mut State<PosixStore>, part: ObjectRef, generation: u64) -> Result<Found, Errno> {
     // A set that is being removed may have reported already that it is empty.
     if generation != state.map.layout.generation || state.map.is_leaving(part.home) {

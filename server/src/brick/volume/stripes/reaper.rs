@@ -41,16 +41,34 @@ pub(in crate::brick::volume) fn keeps<S: BrickStore>(state: &mut State<S>, orpha
     !is_plain
 }
 
-/// Frees what can be freed now on the sets that are led here. It waits for disks and for other nodes.
+/// Frees what can be freed now on the sets that are led here, and restarts their interrupted truncations. It waits for
+/// disks and for other nodes.
 pub async fn run(volume: &Arc<Volume<PosixStore>>) {
     let Some(stripes) = volume.stripes else { return };
     let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
     for set in led {
+        let resizing = volume.lock().set(set).map(|engine| engine.store.resizing()).unwrap_or_default();
+        for gfid in resizing {
+            Home { volume: volume.clone(), stripes, file: ObjectRef { gfid, home: set } }.complete_later();
+        }
         let files = unused(&mut volume.lock(), set);
         for batch in files.chunks(BATCH_FILES) {
             if let Err(error) = reap(volume, stripes, set, batch).await {
                 tracing::debug!(%set, "the parts of deleted files cannot be freed yet: {error}");
             }
+        }
+    }
+}
+
+/// A client with an open file writes to its parts without asking the home. So an intent that a restart has interrupted
+/// is completed as soon as somebody announces the file, and not only at the next call here.
+pub fn note_announced(state: &mut State<PosixStore>, open: &[(ObjectRef, u32)]) {
+    if state.map.stripes.is_some() {
+        for engine in state.bricks() {
+            let set = engine.id;
+            open.iter()
+                .filter(|(file, _)| file.home == set)
+                .for_each(|(file, _)| engine.store.note_if_resizing(file.gfid));
         }
     }
 }
@@ -64,6 +82,8 @@ fn unused(state: &mut State<PosixStore>, set: SetId) -> Vec<Gfid> {
     let mut files = engine.store.striped_orphans();
     // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
     files.retain(|gfid| !opens.is_open(gfid) && engine.store.meta(gfid).is_ok_and(|meta| meta.home == set));
+    // One that has just arrived has openers that have not announced themselves here yet.
+    files.retain(|gfid| !engine.transit.is_sealed(gfid) && !engine.held.hands_over(gfid));
     files
 }
 

@@ -1,6 +1,6 @@
 //! Widens and truncates files. Both are the same operation: the home stores a numbered intent, syncs it, applies it to
-//! every piece, and clears it. Nothing is ever undone. While an intent is stored, the home answers no call on the file,
-//! and each such call sets the completion going again.
+//! every piece, and clears it. Nothing is ever undone. While an intent is stored, the home holds back calls on the data
+//! and attributes of the file. Each such call, and the reaper's tick, sets the completion going again.
 //!
 //! ```text
 //!           intent 1                all parts created and synced
@@ -10,6 +10,7 @@
 //! ```
 
 use super::Home;
+use super::append::closed;
 use super::pieces::{self, Action, Found};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::store::posix::PosixStore;
@@ -18,7 +19,7 @@ use crate::brick::volume::attrs::{check_owner, of};
 use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::FopReply;
+use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::stripes::{Marker, is_partial};
 use futures::future::{join_all, try_join_all};
 
@@ -36,7 +37,7 @@ impl Home {
         self.with(|state| {
             let head = self.resizable(state, 0)?;
             let intent = Some(Intent { size: head.attr.size, mtime: head.attr.mtime });
-            pieces::store(state, self.file, Record { number: 1, append_end: 0, intent })
+            pieces::store(state, self.file, Record { number: 1, intent, ..Record::default() })
         })?;
         self.apply(parts).await
     }
@@ -46,12 +47,17 @@ impl Home {
         let _turn = self.turn().await;
         let before = self.complete().await?;
         let parts = self.prepare(is_partial(&before.attr).then_some(size)).await?;
+        // With a part missing the size is not known, and no append is accepted.
+        let is_complete = parts.iter().all(Option::is_some);
+        let size_before =
+            if is_complete { self.size_after_appends(&before, parts.iter().flatten())? } else { u64::MAX };
         self.with(|state| {
             let head = self.resizable(state, before.record.number)?;
             let now = state.now();
             self.set_other_attributes(state, ask, (&head.attr, now), set)?;
             let intent = Some(Intent { size, mtime: time_of(set.mtime, now).unwrap_or(now) });
-            let record = Record { number: head.record.number + 1, append_end: 0, intent };
+            let record =
+                Record { number: head.record.number + 1, append_end: 0, intent, ..closed(head.record, size_before) };
             // The result is kept with the intent, so a repeated request truncates once.
             state.commit(self.file.home, Some(ask.asker), now, vec![record.step(self.file.gfid)?], of(self.file))
         })?;
@@ -86,18 +92,27 @@ impl Home {
         self.with(|state| pieces::read(state, self.file))
     }
 
-    /// Finds the parts of a striped file that is to get `size`, or the sets for the parts of a plain one. An intent
-    /// blocks the file, so none is stored unless every set has just answered.
+    /// Finds the parts of a striped file that is to get `size`; a plain file has none. An intent blocks the file, so none is
+    /// stored unless every set has just said that it can do its share.
     async fn prepare(&self, size: Option<u64>) -> Result<Parts, Errno> {
-        let Some(size) = size else {
-            let map = self.volume.lock().map.clone();
-            let look = |part| pieces::look(&self.volume, map.place_of_part(self.stripes, self.file, part));
-            return try_join_all(self.stripes.parts().map(look)).await;
+        let parts = match size {
+            Some(_) => pieces::find_parts(&self.volume, self.stripes, self.file).await?,
+            None => vec![None; self.stripes.count.into()],
         };
-        let parts = pieces::find_parts(&self.volume, self.stripes, self.file).await?;
-        let mut missing = self.stripes.parts().zip(&parts).filter(|(_, found)| found.is_none());
-        // Its lost data would turn into zeros.
-        if missing.any(|(part, _)| self.stripes.share(part, size) > 0) { Err(Errno::EIO) } else { Ok(parts) }
+        let map = self.volume.lock().map.clone();
+        let check = self.stripes.parts().zip(&parts).map(|(part, found)| match found {
+            Some(found) => Ok((found.object(), false)),
+            // Its lost data would turn into zeros.
+            None if size.is_some_and(|size| self.stripes.share(part, size) > 0) => Err(Errno::EIO),
+            None => Ok((map.place_of_part(self.stripes, self.file, part), true)),
+        });
+        let places: Vec<(ObjectRef, bool)> = check.collect::<Result<_, Errno>>()?;
+        try_join_all(
+            places.into_iter().map(|(place, creates)| pieces::ask(&self.volume, place, Action::Check { creates })),
+        )
+        .await
+        .map_err(moved_meanwhile)?;
+        Ok(parts)
     }
 
     /// The head, if it still has intent `number` as its last one. EHOSTDOWN, which makes the client ask again, if it has
