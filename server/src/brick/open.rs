@@ -21,6 +21,7 @@ use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings}
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::PosixStore;
+use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::volume::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume, World};
 use anyhow::{Context as _, bail};
@@ -228,6 +229,7 @@ pub(super) fn open_set(
         bail!(reason);
     }
     find_brick(map, set, member, now())?;
+    check_copy(path)?;
     crate::brick::format::note_layout(path, map)?;
     let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
@@ -331,7 +333,8 @@ fn open_member(
     let now = now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let now_us = u64::try_from(now_us).unwrap_or(0);
-    let (run, first_seq) = begin_run(&dot_dir, reading.last(), now_us, note.noted().run)?;
+    // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
+    let (run, first_seq) = begin_run(&dot_dir, reading.last(), now_us, note.noted().run.max(now_us))?;
     note.note_run(run).context("cannot write the brick's progress record")?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;

@@ -1,5 +1,6 @@
 //! Recovery of volumes without replicas from crashes, power loss and damaged bricks.
 
+mod copied_bricks;
 mod crashes;
 mod damaged_bricks;
 mod node_power_loss;

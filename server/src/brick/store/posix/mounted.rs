@@ -10,19 +10,17 @@
 //! Clients are told which loss the brick's state comes from: an extended attribute of its root directory says it, so that
 //! who is made equal to another member takes that over with the directory (see `docs/internals/replication.md`).
 
+use super::mount_identity::mount_identity;
 use super::{DOT_DIR, PosixStore, errno};
 use crate::brick::meta::Position;
 use brickfs_common::errno::Errno;
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, StatxFlags, XattrFlags};
+use rustix::fs::XattrFlags;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 
 const CLEAN: &str = "clean\n";
-/// `STATX_MNT_ID_UNIQUE` of linux/stat.h: a number that no later mount gets. A kernel before 6.8 answers with
-/// one that may be used again.
-const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 /// On the root directory: the number of the loss that the state of this brick comes from. It stands there for the other
 /// members too, so it is none of the attributes that `copies` leaves out.
 const LOSS_XATTR: &str = "trusted.brickfs.loss";
@@ -34,8 +32,7 @@ fn file(brick: &Path) -> PathBuf {
 /// What the brick is used under now.
 fn this_mount(root: impl AsFd) -> io::Result<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    let wanted = StatxFlags::MNT_ID | MNT_ID_UNIQUE;
-    let mount = rustix::fs::statx(root, c"", AtFlags::EMPTY_PATH, wanted)?.stx_mnt_id;
+    let mount = mount_identity(root)?;
     Ok(format!("{} {mount}\n", boot.trim()))
 }
 
