@@ -47,6 +47,7 @@ impl Bricks {
             name: Some(NODE.to_owned()),
             default_name: NODE.to_owned(),
             addresses: Vec::new(),
+            is_address_guessed: false,
             connect_from: None,
             certificate_life: Duration::from_secs(CERTIFICATE_LIFE_S),
         };

@@ -116,6 +116,8 @@ pub struct Config {
     pub listen: Option<SocketAddr>,
     /// `host:port` where they reach this node; none where it does not listen.
     pub addresses: Vec<String>,
+    /// `addresses` is only the host name, because none was configured and there is no default route.
+    pub is_address_guessed: bool,
     /// Own address of connections to other nodes.
     pub connect_from: Option<IpAddr>,
     /// What this node is for in a cluster that it joins.
@@ -149,9 +151,12 @@ fn merge(args: Args, file: File) -> anyhow::Result<Config> {
     let listen = parse_listen(args.listen.or(file.listen).as_deref())?;
     let advertise = if args.advertise.is_empty() { file.advertise } else { args.advertise };
     let life_s = args.certificate_life_s.or(file.certificate_life_s).unwrap_or(CERTIFICATE_LIFE_S);
+    let is_configured = !advertise.is_empty();
+    let addresses = addresses_of(listen, advertise)?;
     let config = Config {
         listen,
-        addresses: addresses_of(listen, advertise)?,
+        is_address_guessed: !is_configured && addresses.iter().any(|address| address.parse::<SocketAddr>().is_err()),
+        addresses,
         connect_from: args.connect_from.or(file.connect_from),
         role: if args.witness || file.witness { NodeRole::Witness } else { NodeRole::Server },
         certificate_life: Duration::from_secs(life_s),

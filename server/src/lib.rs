@@ -98,7 +98,7 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
     opened.node.peers.deliver_to(&host);
     let manager = {
         let _inside = runtime.enter();
-        Manager::start(&opened, host.clone(), config.role, config.addresses.clone())
+        Manager::start(&opened, host.clone(), config.role, opened.node.addresses.clone())
     };
     let result = runtime.block_on(serve(config, &opened, manager.clone(), host, activity));
     // Connections end before volumes do, so that a mount sees a lost server and waits for the next one.
@@ -139,7 +139,8 @@ fn lock_state(state: &Path) -> anyhow::Result<File> {
         }
     }
     file.set_len(0)?;
-    writeln!(file, "{}", std::process::id())?;
+    // Only the message above needs the number, so a full disk must not stop the start here.
+    drop(writeln!(file, "{}", std::process::id()));
     Ok(file)
 }
 

@@ -12,13 +12,13 @@ pub enum PeerCommand {
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = parse_duration)]
         valid: Duration,
     },
-    /// Join this node to the cluster that issued a token
+    /// Join this node to the cluster that issued a token, or reconnect it to its own cluster after addresses have changed
     Join {
         /// A node of that cluster, HOST or HOST:PORT [default: the addresses in the token]
         host: Option<String>,
-        /// The token; '-' reads it from standard input, where other users cannot see it
-        #[arg(long, value_name = "TOKEN")]
-        token: String,
+        /// The token; '-' reads it from standard input, where other users cannot see it. Not needed to reconnect
+        #[arg(long, value_name = "TOKEN", required_unless_present = "host")]
+        token: Option<String>,
     },
     /// List the nodes
     List,

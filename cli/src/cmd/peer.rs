@@ -21,7 +21,7 @@ const TOKEN_MAX_BYTES: u64 = 64 << 10;
 pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
     // Before a brickd is looked for: a wrong use is one whether or not it runs.
     let token = match command {
-        PeerCommand::Join { token, .. } => SecretText(read_token(token)?),
+        PeerCommand::Join { token: Some(token), .. } => SecretText(read_token(token)?),
         _ => SecretText(String::new()),
     };
     let door = playground::door_of(global)?;

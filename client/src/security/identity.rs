@@ -199,6 +199,11 @@ impl Identity {
         SystemTime::UNIX_EPOCH + Duration::from_secs(self.who.not_after_s)
     }
 
+    /// Whether the certificate has begun and not ended.
+    pub fn is_valid_at(&self, now: SystemTime) -> bool {
+        self.issued_s <= unix(now + BACKDATED).as_secs() && now < self.expires()
+    }
+
     /// Whether a third of the time, or less, is left.
     pub fn wants_renewal(&self, now: SystemTime) -> bool {
         let left = self.expires().duration_since(now).unwrap_or_default();

@@ -21,8 +21,7 @@ pub struct Options {
 impl Options {
     /// Those that go with a lease.
     pub fn for_lease(lease_ms: u64) -> Options {
-        let usual = Options::default();
-        Options { lost_ms: usual.lost_ms.min(lease_ms * 3 / 4), ..usual }
+        Options { lost_ms: lease_ms * 3 / 4, slow_ms: Options::default().slow_ms.max(lease_ms) }
     }
 }
 

@@ -7,6 +7,7 @@
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
 use crate::brick::status::BrickStatus;
+use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::create::{self, Order, Site};
 use crate::manager::node::now_ms;
@@ -111,6 +112,10 @@ pub enum BrickOrder {
         /// The node waits until its cluster state is at least this recent.
         applied: u64,
     },
+    /// Take note of these addresses. Answers the node's own `Announcement`.
+    Announce(Announcement),
+    /// Answers the node's cluster state, for a node that rebuilds the Raft log.
+    ClusterState {},
     /// Answers a `BrickStatus` for each brick of a volume, once the node follows a state that is new enough.
     Status {
         /// The volume.
@@ -132,6 +137,7 @@ impl BrickOrder {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
+            BrickOrder::Announce(_) | BrickOrder::ClusterState {} => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -176,6 +182,12 @@ impl Manager {
                 self.check_complete_here(&*self.state_of(applied)?, volume, &bricks)?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::Announce(announcement) => {
+                let node = self.node.clone();
+                self.block_on(async move { node.take_announcement(announcement) })??;
+                serde_json::to_vec(&self.node.announcement())?
+            }
+            BrickOrder::ClusterState {} => serde_json::to_vec(&*self.state()?)?,
             BrickOrder::End { volume, is_done } => {
                 let is_there = self.state()?.volume_by_id(volume).is_some();
                 create::end_create(&self.records, volume, is_done || is_there)?;

@@ -94,7 +94,7 @@ impl Node {
     pub async fn care(self: Arc<Self>) {
         let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
         loop {
-            let status = self.member.status().await;
+            let status = self.member.status();
             self.drop_key_without_vote(&status, &mut keyless_since);
             if let Some(fault) = &status.fault {
                 tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
@@ -145,7 +145,7 @@ impl Node {
     }
 
     async fn take_step(&self, step: &Step) -> Result<(), String> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
+        let deadline = Instant::now() + self.stretched(STEP_TIMEOUT);
         let text = |error: ChangeError| error.to_string();
         match step {
             Step::Follow(node) => self.member.add_learner(*node, deadline).await.map_err(text),

@@ -7,6 +7,7 @@
 //! asked for before it began. After a sync that failed nobody knows what is on the disk: every later one
 //! fails too.
 
+use crate::manager::reserve;
 use anyhow::Context as _;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -14,7 +15,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,19 @@ struct Inner {
     path: PathBuf,
     waiters: Option<mpsc::Sender<Waiter>>,
     thread: Option<JoinHandle<()>>,
+    times: Arc<Mutex<SyncTimes>>,
+}
+
+/// How long syncs take.
+#[derive(Default)]
+struct SyncTimes {
+    running_since: Option<Instant>,
+    /// The last few, newest first.
+    recent: [Duration; 4],
+}
+
+fn lock(times: &Mutex<SyncTimes>) -> MutexGuard<'_, SyncTimes> {
+    times.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ClusterDb {
@@ -52,13 +66,34 @@ impl ClusterDb {
         fs::set_permissions(path, Permissions::from_mode(0o700)).with_context(|| format!("cannot close {shown}"))?;
         sync_new_files(path).with_context(|| format!("cannot sync the cluster store {shown}"))?;
         let file = File::open(path.join("db")).with_context(|| format!("cannot open the log file of {shown}"))?;
-        let mut disk = Disk { db: db.clone(), file, value_dir: path.join("blobs"), synced: BTreeSet::new() };
+        let times = Arc::<Mutex<SyncTimes>>::default();
+        let (value_dir, state_dir) = (path.join("blobs"), path.parent().unwrap_or(path).to_owned());
+        let mut disk =
+            Disk { db: db.clone(), file, value_dir, state_dir, synced: BTreeSet::new(), times: times.clone() };
         let (waiters, queue) = mpsc::channel();
         let thread = thread::Builder::new()
             .name("cluster-sync".to_owned())
             .spawn(move || disk.serve(&queue))
             .context("cannot start the thread that syncs the cluster store")?;
-        Ok(ClusterDb(Arc::new(Inner { db, path: path.to_owned(), waiters: Some(waiters), thread: Some(thread) })))
+        Ok(ClusterDb(Arc::new(Inner {
+            db,
+            path: path.to_owned(),
+            waiters: Some(waiters),
+            thread: Some(thread),
+            times,
+        })))
+    }
+
+    /// The longest of the recent syncs and of the running one.
+    pub fn sync_time(&self) -> Duration {
+        let times = lock(&self.0.times);
+        let running = times.running_since.map(|since| since.elapsed());
+        times.recent.into_iter().chain(running).max().unwrap_or_default()
+    }
+
+    /// Whether a sync is running.
+    pub fn is_syncing(&self) -> bool {
+        lock(&self.0.times).running_since.is_some()
     }
 
     /// Where it is.
@@ -110,6 +145,8 @@ struct Disk {
     db: sled::Db,
     file: File,
     value_dir: PathBuf,
+    state_dir: PathBuf,
+    times: Arc<Mutex<SyncTimes>>,
     /// Names of the value files that are on the disk; sled never writes one twice.
     synced: BTreeSet<OsString>,
 }
@@ -132,10 +169,15 @@ impl Disk {
     }
 
     fn sync(&mut self) -> io::Result<()> {
+        let started = Instant::now();
+        lock(&self.times).running_since = Some(started);
+        reserve::release_if_needed(&self.state_dir);
         // The values first: the log that the flush writes names them.
-        self.sync_values()?;
-        self.db.flush()?;
-        self.file.sync_data()
+        let synced = self.sync_values().and_then(|()| Ok(self.db.flush()?)).and_then(|_| self.file.sync_data());
+        let mut times = lock(&self.times);
+        times.recent.rotate_right(1);
+        (times.recent[0], times.running_since) = (started.elapsed(), None);
+        synced
     }
 
     fn sync_values(&mut self) -> io::Result<()> {

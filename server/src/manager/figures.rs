@@ -29,7 +29,7 @@ impl Manager {
     }
 
     async fn cluster_figures(&self) -> ClusterFigures {
-        let look = self.node.look().await;
+        let look = self.node.look();
         let raft = look.raft;
         let (now, expires) = (SystemTime::now(), self.node.credentials.identity().expires());
         let seconds = |left: Duration| i64::try_from(left.as_secs()).unwrap_or(i64::MAX);

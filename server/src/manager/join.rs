@@ -126,19 +126,28 @@ impl Node {
     /// Makes this node a member of the cluster of a token. It has to be alone. Once it is, everything on it starts
     /// anew; asked again, it says what it is a member of.
     pub async fn join(&self, address: Option<&str>, text: &str, wish: Wish) -> anyhow::Result<Joined> {
+        if let Some(address) = address.filter(|_| text.is_empty()) {
+            return self.join_own_cluster(TypedHost::parse(address)?.address()).await;
+        }
         let token = Token::parse(text)?;
-        if self.credentials.identity().authority().hash() != token.authority_hash {
-            self.check_alone()?;
-        } else if let Ok(joined) = self.joined().await {
-            return Ok(joined);
-        }
-        if wish.addresses.is_empty() {
-            bail!("this node listens only on its Unix socket: start brickd with --listen ADDRESS:PORT first");
-        }
         let addresses = match address {
             None => token.addresses.clone(),
             Some(address) => vec![TypedHost::parse(address)?.address()],
         };
+        if self.credentials.identity().authority().hash() != token.authority_hash {
+            self.check_alone()?;
+        } else {
+            if address.is_some() {
+                // A node that was removed is refused here, and joins again below.
+                drop(self.reconnect(&addresses).await);
+            }
+            if let Ok(joined) = self.joined().await {
+                return Ok(joined);
+            }
+        }
+        if wish.addresses.is_empty() {
+            bail!("this node listens only on its Unix socket: start brickd with --listen ADDRESS:PORT first");
+        }
         let key = NewKey::make()?;
         let request = JoinRequest {
             version: JOIN_VERSION,
@@ -169,6 +178,22 @@ impl Node {
         self.set_rejoined();
         let (cluster, nodes) = (authority.cluster(), Vec::new());
         Ok(Joined { cluster, name: self.name(), nodes })
+    }
+
+    /// Reconnects to a member whose address has changed. Does not wait for a leader: a majority may need more such calls.
+    async fn join_own_cluster(&self, address: String) -> anyhow::Result<Joined> {
+        let state = self.state()?;
+        if state.nodes.len() == 1 {
+            bail!("joining another cluster needs --token: create one there with 'brickctl peer token'");
+        }
+        self.reconnect(&[address]).await.context("cannot reach a member of this node's cluster")?;
+        Ok(self.membership_in(&state))
+    }
+
+    fn membership_in(&self, state: &ClusterState) -> Joined {
+        let mut nodes: Vec<String> = state.nodes.values().map(|node| node.name.clone()).collect();
+        nodes.sort_unstable();
+        Joined { cluster: state.cluster, name: self.name(), nodes }
     }
 
     async fn ask_to_join(
@@ -218,9 +243,7 @@ impl Node {
             if let Some(state) = state.filter(|_| self.member.leader().is_some())
                 && self.leader_answers().await
             {
-                let mut nodes: Vec<String> = state.nodes.values().map(|node| node.name.clone()).collect();
-                nodes.sort_unstable();
-                return Ok(Joined { cluster: state.cluster, name: self.name(), nodes });
+                return Ok(self.membership_in(&state));
             }
             if Instant::now() >= deadline {
                 return Err(CommandError::NoState.into());

@@ -91,7 +91,15 @@ mod tests {
             reason: String::new(),
         };
         let sights = silent.iter().map(sight).collect();
-        Look { node: id(own), version: String::new(), has_key: false, raft, commands: 0, sights }
+        Look {
+            node: id(own),
+            version: String::new(),
+            has_key: false,
+            raft,
+            commands: 0,
+            sights,
+            store: Default::default(),
+        }
     }
 
     fn find(looks: Vec<Look>) -> Option<NoMajority> {

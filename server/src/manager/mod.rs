@@ -11,10 +11,12 @@
 //! What waits for a disk or for other nodes runs on the manager thread; the calls of `brickctl` on threads of the
 //! blocking pool.
 
+mod addresses;
 pub mod backup;
 mod brick_orders;
 mod brick_path;
 mod bricks;
+mod candidacy;
 mod care;
 mod certificates;
 mod client_paths;
@@ -33,9 +35,11 @@ pub mod peers;
 mod raft;
 mod read_index;
 mod records;
+mod recovery;
 mod replace;
 mod replicas;
 mod reports;
+mod reserve;
 mod reset_set;
 mod resize;
 mod restore;

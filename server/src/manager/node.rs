@@ -2,7 +2,7 @@
 //! to the leader and back.
 
 use crate::manager::CommandId;
-use crate::manager::peers::look::Look;
+use crate::manager::peers::look::{Look, StoreLook};
 use crate::manager::peers::{Peers, describe};
 use crate::manager::raft::{Outcome, Proposal, ProposeError, RaftMember};
 use crate::manager::set_asks::SetAsks;
@@ -62,6 +62,8 @@ pub struct Node {
     pub given_name: String,
     /// Its state directory.
     pub state_dir: PathBuf,
+    /// Where other nodes reach it.
+    pub addresses: Vec<String>,
     /// Its Raft member.
     pub member: RaftMember,
     /// The other nodes.
@@ -135,22 +137,34 @@ impl Node {
     }
 
     /// This node as it shows itself to others.
-    pub async fn look(&self) -> Look {
+    pub fn look(&self) -> Look {
         Look {
             node: self.id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             has_key: self.authority().is_some(),
-            raft: self.member.status().await,
+            raft: self.member.status(),
             commands: self.member.state().map_or(0, |state| state.applied),
             sights: self.peers.sights(),
+            store: StoreLook {
+                sync_ms: u64::try_from(self.member.db().sync_time().as_millis()).unwrap_or(u64::MAX),
+                is_recovering: self.member.is_recovering(),
+            },
         }
     }
 
     /// Has a command applied, whoever leads, and waits until this node's state has it. Sent again under its id until
     /// its outcome is known: it runs once.
     pub async fn run(&self, id: CommandId, command: Command) -> Result<Outcome, CommandError> {
-        let deadline = Instant::now() + COMMAND_TIMEOUT;
-        let outcome = self.find_outcome(id, command, deadline).await?;
+        let started = Instant::now();
+        let mut deadline = started + self.stretched(COMMAND_TIMEOUT);
+        let mut outcome = self.find_outcome(id, command.clone(), deadline).await;
+        // This command may have been the first to meet a disk that has become slow.
+        let extended = started + self.stretched(COMMAND_TIMEOUT);
+        if matches!(outcome, Err(CommandError::Unknown(_))) && extended > deadline {
+            deadline = extended;
+            outcome = self.find_outcome(id, command, deadline).await.or(outcome);
+        }
+        let outcome = outcome?;
         let mut watched = self.member.watch();
         let has_it = watched.wait_for(|state| state.as_ref().is_some_and(|state| state.applied >= outcome.number));
         // Done is done: a node that follows too slowly answers with an older state.

@@ -40,7 +40,7 @@ impl Node {
 
     /// Whether too few voters are there for anybody to lead.
     pub async fn no_majority(&self) -> Option<NoMajority> {
-        if self.member.status().await.led_by().is_some() {
+        if self.member.status().led_by().is_some() {
             return None;
         }
         let state = self.state().ok()?;
@@ -56,7 +56,7 @@ impl Node {
     pub(super) async fn look_at_all(&self) -> Looks {
         let mut looks = self.peers.look_at_all().await;
         // After the others, so that what they did not answer is in it.
-        looks.insert(self.id, self.look().await);
+        looks.insert(self.id, self.look());
         looks
     }
 

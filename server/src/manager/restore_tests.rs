@@ -26,6 +26,7 @@ impl Running {
             name: None,
             default_name: name.to_owned(),
             addresses: Vec::new(),
+            is_address_guessed: false,
             connect_from: None,
             certificate_life: Duration::from_secs(3_600),
         };

@@ -18,12 +18,14 @@ use crate::manager::ticks::every;
 use brickfs_common::cluster::command::{ChangeSet, Command};
 use brickfs_common::cluster::leads::Leads;
 use brickfs_common::cluster::set_care::{plan_own_loss, plan_set_care, refuse_ask};
-use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::membership::care::Heard;
+use brickfs_common::membership::lease::LEASE_MS;
 use brickfs_common::membership::transition::SetChange;
+use brickfs_common::volume_spec::lease_ms;
 use futures::future::join_all;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -69,7 +71,7 @@ impl Node {
             ticks.tick().await;
             // One thing after the other, until nothing is left to do or something could not be done.
             while self.care_once(&mut returns).await {}
-            if let Some((state, heard)) = self.heard_as_leader() {
+            if let Some((state, heard)) = self.heard_as_leader(LEASE_MS) {
                 self.propose_all(leads.plan(&state, &heard, now_ms()), &mut returns).await;
             }
             if self.member.fault().is_some() {
@@ -92,7 +94,7 @@ impl Node {
 
     /// Whether any of them was applied.
     async fn propose_all(&self, commands: Vec<Command>, returns: &mut Returns) -> bool {
-        let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        let deadline = Instant::now() + self.stretched(PROPOSE_TIMEOUT);
         let propose = |command: Command| async move {
             let outcome = self.propose_here(rand::random(), command.clone(), deadline).await;
             (command, outcome)
@@ -114,7 +116,18 @@ impl Node {
     }
 
     fn plan_care(&self, returns: &Returns) -> Vec<Command> {
-        let Some((state, heard)) = self.heard_as_leader() else { return Vec::new() };
+        let Ok(state) = self.state() else { return Vec::new() };
+        let leases: BTreeSet<u64> = state.volumes.values().map(|volume| lease_ms(&volume.map.options)).collect();
+        leases.into_iter().flat_map(|lease| self.plan_care_of(lease, returns)).collect()
+    }
+
+    /// The plan for the volumes with one lease, which decides how long a node may be silent.
+    fn plan_care_of(&self, lease: u64, returns: &Returns) -> Vec<Command> {
+        let Some((mut state, heard)) = self.heard_as_leader(lease) else { return Vec::new() };
+        let has_lease = |volume: &Arc<VolumeState>| lease_ms(&volume.map.options) == lease;
+        if !state.volumes.values().all(has_lease) {
+            Arc::make_mut(&mut state).volumes.retain(|_, volume| has_lease(volume));
+        }
         if let Some(own_loss) = plan_own_loss(&state, &heard, self.id, now_ms()) {
             return vec![own_loss];
         }
@@ -123,12 +136,12 @@ impl Node {
     }
 
     /// The state, and who is heard; none where this node does not lead, or cannot say yet.
-    fn heard_as_leader(&self) -> Option<(Arc<ClusterState>, Heard)> {
+    fn heard_as_leader(&self, lease_ms: u64) -> Option<(Arc<ClusterState>, Heard)> {
         if self.member.leader() != Some(self.id) {
             return None;
         }
         let state = self.state().ok()?;
-        let heard = self.peers.heard(state.nodes.keys().copied())?;
+        let heard = self.peers.heard(state.nodes.keys().copied(), lease_ms)?;
         Some((state, heard))
     }
 
@@ -137,7 +150,7 @@ impl Node {
         let Command::ChangeSet(ask @ ChangeSet { change: SetChange::StartCatchUp { .. }, .. }) = command else {
             return None;
         };
-        let (state, heard) = self.heard_as_leader()?;
+        let (state, heard) = self.heard_as_leader(LEASE_MS)?;
         refuse_ask(&state, &heard, ask)
     }
 

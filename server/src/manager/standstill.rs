@@ -38,7 +38,7 @@ impl Deafness {
 impl Node {
     /// Restrains the Raft member while nothing is served here, until it is dropped.
     pub async fn mind_standstill(self: Arc<Self>) {
-        let mut ticks = every(INTERVAL);
+        let (mut ticks, started) = (every(INTERVAL), Instant::now());
         let (mut deafness, mut was_still) = (Deafness::default(), false);
         loop {
             ticks.tick().await;
@@ -56,7 +56,8 @@ impl Node {
             was_still = is_still;
             // Who votes alone has nobody to leave the lead to.
             let may_lead = !is_still || self.member.voters() == BTreeSet::from([self.id]);
-            self.member.restrain(deafness.may_elect(silence, Instant::now()), may_lead);
+            let may_stand = self.review_candidacy(started.elapsed());
+            self.member.restrain(deafness.may_elect(silence, Instant::now()) && may_stand, may_lead);
         }
     }
 }

@@ -17,10 +17,13 @@ use crate::manager::cluster_db::ClusterDb;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::old_store::{self, OldStore};
 use crate::manager::peers::Peers;
-use crate::manager::raft::{ManagerThread, RaftMember, Timing, forget_cluster};
+use crate::manager::raft::{ManagerThread, Opening, RaftMember, Timing, forget_cluster};
 use crate::manager::records::{Own, Records};
+use crate::manager::recovery::{DB_NAME, JSON_NAME, open_store};
+use crate::manager::reserve;
 use crate::manager::restore::Restoring;
 use crate::manager::set_asks::SetAsks;
+use crate::manager::ticks::every;
 use crate::security::audit::Audit;
 use crate::security::authority::{Authority, Grant};
 use crate::security::grants::Grants;
@@ -30,6 +33,7 @@ use crate::security::role::{Holder, Role, Serial};
 use crate::security::tls::Credentials;
 use anyhow::{Context as _, bail};
 use brickfs_client::polling::Activity;
+use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::command::{Command, RenewCertificate};
 use brickfs_common::cluster::state::{CLUSTER_VERSION, ClusterState};
 use brickfs_common::ids::{ClusterId, NodeId};
@@ -38,14 +42,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-const DB_NAME: &str = "raft.sled";
 /// The first state of a cluster of one needs nobody else; a disk may be slow.
 const FOUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a member of a larger cluster waits at its start to hear from it, so that its volumes start by what the
 /// cluster says now and not by what it said when the node was stopped.
 const HEAR_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the certificate is compared with the clock.
+const CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// Between two tries to tell the cluster what has changed about this node.
 const TELL_AGAIN: Duration = Duration::from_secs(1);
 
@@ -70,6 +76,8 @@ pub struct Settings {
     pub default_name: String,
     /// `host:port` where other nodes reach it.
     pub addresses: Vec<String>,
+    /// `addresses` is only the host name, because no address was configured and there is no default route.
+    pub is_address_guessed: bool,
     /// The own address of connections to others.
     pub connect_from: Option<std::net::IpAddr>,
     /// How long the certificates last that it signs.
@@ -83,6 +91,7 @@ impl Settings {
             name: config.node_name.clone(),
             default_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             addresses: config.addresses.clone(),
+            is_address_guessed: config.is_address_guessed,
             connect_from: config.connect_from,
             certificate_life: config.certificate_life,
         }
@@ -91,21 +100,14 @@ impl Settings {
 
 /// Opens the node of a state directory; the first time it makes a cluster of this one node.
 pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
+    reserve::prepare(dir)?;
     let old = old_store::read(dir)?;
-    let db_path = dir.join(DB_NAME);
-    let (is_new, json) = (!db_path.exists() && old.is_none(), dir.join("cluster.json"));
-    if is_new && json.exists() {
-        bail!(
-            "{} has no cluster state but {} exists: restore the store from a backup, or move {} away to start a \
-             new, empty cluster",
-            db_path.display(),
-            json.display(),
-            json.display()
-        );
-    }
-    let db = ClusterDb::open(&db_path)?;
+    let (restoring, json) = (Restoring::load(dir)?, dir.join(JSON_NAME));
+    let (db, opening) = match restoring.is_some() || old.is_some() {
+        true => (ClusterDb::open(&dir.join(DB_NAME))?, Opening::default()),
+        false => open_store(dir)?,
+    };
     let records = Records::open(&db)?;
-    let restoring = Restoring::load(dir)?;
     if let Some(restoring) = &restoring {
         restoring.begin(dir, &db, &records)?;
     }
@@ -117,7 +119,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let peers = Peers::new(own.node, credentials.clone(), settings.connect_from, thread.handle());
     let member = {
         let (db, link, json) = (db.clone(), peers.clone(), json.clone());
-        let open = async move { RaftMember::open(&db, own.node, json, link, Timing::default()).await };
+        let open = async move { RaftMember::open(&db, own.node, json, link, Timing::default(), opening).await };
         thread.block_on(open).context("the manager thread stopped")??
     };
     let given_name = settings.name.clone().unwrap_or_else(|| settings.default_name.clone());
@@ -137,6 +139,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         id: own.node,
         given_name,
         state_dir: dir.to_owned(),
+        addresses: choose_addresses(settings, member.state().as_deref(), own.node),
         member,
         peers,
         credentials,
@@ -150,6 +153,18 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let opened = Opened { node, records, cluster: own.cluster, thread };
     opened.begin(settings)?;
     Ok(opened)
+}
+
+/// The addresses that this node advertises. A guess does not replace recorded addresses with the same port: the default route
+/// may only be late, and other nodes may be unable to resolve the host name.
+fn choose_addresses(settings: &Settings, state: Option<&ClusterState>, node: NodeId) -> Vec<String> {
+    let port = |addresses: &[String]| addresses.first().and_then(|address| Some(parse_address(address).ok()?.1));
+    match state.and_then(|state| state.nodes.get(&node)) {
+        Some(own) if settings.is_address_guessed && port(&own.addresses) == port(&settings.addresses) => {
+            own.addresses.clone()
+        }
+        _ => settings.addresses.clone(),
+    }
 }
 
 /// Who this node is; new ids at its first start.
@@ -191,17 +206,20 @@ fn open_identity(
             records.set_own(own)?;
             return Ok((own, identity));
         }
-        if identity.expires() > now {
+        if identity.is_valid_at(now) {
             return Ok((own, identity));
         }
-        let Some(authority) = Authority::open(dir)? else {
-            tracing::error!(
-                "the certificate of this node has expired, so other nodes reject it: remove the node and join it \
-                 again"
-            );
-            return Ok((own, identity));
+        let signed = Authority::open(dir)?.context("only a voter can sign its own");
+        return match signed.and_then(|authority| sign_own(dir, &authority, own.node, life)) {
+            Ok(signed) => Ok((own, signed)),
+            Err(error) => {
+                tracing::error!(
+                    "the certificate of this node has expired or is not valid yet ({error:#}): check the clock; if it \
+                     is right, remove the node and join it again"
+                );
+                Ok((own, identity))
+            }
         };
-        return Ok((own, sign_own(dir, &authority, own, life)?));
     }
     let authority = match Authority::open(dir)? {
         Some(authority) if authority.certificate().cluster() == own.cluster => authority,
@@ -213,13 +231,13 @@ fn open_identity(
         ),
         None => Authority::found(own.cluster, dir)?,
     };
-    let identity = sign_own(dir, &authority, own, life)?;
+    let identity = sign_own(dir, &authority, own.node, life)?;
     Ok((own, identity))
 }
 
-fn sign_own(dir: &Path, authority: &Authority, own: Own, lifetime: Duration) -> anyhow::Result<Identity> {
+fn sign_own(dir: &Path, authority: &Authority, node: NodeId, lifetime: Duration) -> anyhow::Result<Identity> {
     let (key, now) = (NewKey::make()?, SystemTime::now());
-    let holder = Holder { role: Role::Peer, id: own.node };
+    let holder = Holder { role: Role::Peer, id: node };
     let certificate = authority.sign(key.request(), &Grant { holder, serial: Serial::random(), lifetime }, now)?;
     Identity::install(dir, &key, &certificate, authority.certificate(), holder, now)
 }
@@ -246,6 +264,10 @@ impl Opened {
         drop(self.thread.run(node.clone().care()));
         drop(self.thread.run(node.clone().care_for_sets()));
         drop(self.thread.run(node.clone().keep_certificate()));
+        drop(self.thread.run(node.clone().follow_clock(settings.clone())));
+        drop(self.thread.run(node.clone().elect_on_slow_disks()));
+        drop(self.thread.run(node.clone().watch_store()));
+        drop(self.thread.run(node.clone().announce_addresses()));
         let tell = node.clone().tell(settings.clone());
         if node.is_alone() {
             // A setting that cannot be is said at once, by a start that fails.
@@ -305,8 +327,36 @@ impl Node {
         if self.is_alone() {
             return;
         }
-        if self.member.wait_leader(Instant::now() + HEAR_TIMEOUT).await.is_none() {
+        // The leader that this node remembers proves nothing: its state directory may have been restored.
+        let looks = self.peers.look_at_all().await;
+        let newest = looks.values().map(|look| look.commands).max();
+        let mut watched = self.member.watch();
+        let caught_up = watched.wait_for(|state| state.as_ref().is_some_and(|state| Some(state.applied) >= newest));
+        let is_current = timeout(HEAR_TIMEOUT, caught_up).await.is_ok();
+        let votes_alone = self.member.voters().iter().eq([&self.id]);
+        if !is_current || votes_alone && self.member.wait_leader(Instant::now() + HEAR_TIMEOUT).await.is_none() {
             tracing::warn!("no contact with the cluster: starting volumes from the last known state");
+        }
+    }
+
+    /// Replaces a voter's certificate when a change of the clock has made it invalid, until it is dropped. The ordinary renewal
+    /// cannot do that, because the other nodes reject such a certificate.
+    async fn follow_clock(self: Arc<Self>, settings: Settings) {
+        let mut ticks = every(CLOCK_CHECK);
+        let mut telling = JoinSet::new();
+        loop {
+            ticks.tick().await;
+            let is_valid = self.credentials.identity().is_valid_at(SystemTime::now());
+            let Some(authority) = self.authority().filter(|_| !is_valid) else { continue };
+            match sign_own(&self.state_dir, &authority, self.id, self.certificate_life) {
+                Ok(identity) => {
+                    tracing::warn!("the certificate of this node was not valid at the current time and was replaced");
+                    self.credentials.replace_identity(identity);
+                    telling.shutdown().await;
+                    telling.spawn(self.clone().keep_telling(settings.clone()));
+                }
+                Err(error) => tracing::debug!("cannot replace the certificate of this node: {error:#}"),
+            }
         }
     }
 
@@ -375,8 +425,8 @@ impl Node {
         if let Some(name) = settings.name.as_ref().filter(|name| **name != own.name) {
             return Ok(Some(Command::RenameNode { node, name: name.clone() }));
         }
-        if settings.addresses != own.addresses {
-            return Ok(Some(Command::SetAddresses { node, addresses: settings.addresses.clone() }));
+        if self.addresses != own.addresses {
+            return Ok(Some(Command::SetAddresses { node, addresses: self.addresses.clone() }));
         }
         if own.supports != CLUSTER_VERSION {
             return Ok(Some(Command::SetSupports { node, supports: CLUSTER_VERSION }));

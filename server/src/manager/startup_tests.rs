@@ -9,6 +9,7 @@ fn settings(name: Option<&str>) -> Settings {
         name: name.map(str::to_owned),
         default_name: "node-1".to_owned(),
         addresses: Vec::new(),
+        is_address_guessed: false,
         connect_from: None,
         certificate_life: Duration::from_secs(3_600),
     }
@@ -43,6 +44,7 @@ fn a_lost_store_is_not_taken_for_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path(), &settings(None)).unwrap().stop();
     fs::remove_dir_all(dir.path().join(DB_NAME)).unwrap();
+    fs::write(dir.path().join(JSON_NAME), "damaged too").unwrap();
     let error = open(dir.path(), &settings(None)).err().unwrap().to_string();
     assert!(error.contains("cluster.json"), "{error}");
 }

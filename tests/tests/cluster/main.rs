@@ -1,10 +1,13 @@
 //! Several nodes as one cluster: membership, elections, network partitions, security and remote clients.
 
+mod addresses;
 mod client_rights;
+mod clocks;
 mod distributed_volumes;
 mod elections;
 mod interrupted_creates;
 mod joins;
+mod lost_stores;
 mod membership;
 mod partitions;
 mod playground;
@@ -12,4 +15,5 @@ mod power_loss;
 mod remote_clients;
 mod returning_nodes;
 mod security;
+mod slow_disks;
 mod squashed_acls;

@@ -20,4 +20,17 @@ pub struct Look {
     pub commands: u64,
     /// How it sees the others.
     pub sights: Vec<Sight>,
+    /// How its cluster store is.
+    #[serde(default)]
+    pub store: StoreLook,
+}
+
+/// The condition of a node's cluster store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreLook {
+    /// How long its recent syncs took at most, in milliseconds.
+    pub sync_ms: u64,
+    /// It was lost, and the node has not caught up yet.
+    pub is_recovering: bool,
 }

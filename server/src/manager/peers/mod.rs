@@ -4,6 +4,7 @@
 //! mod.rs      the connections; Raft's messages go over them
 //! reach.rs    who answered, since when not, why (pure)
 //! detour.rs   ways around a cut between two nodes (pure)
+//! hints.rs    new addresses that the cluster state does not have yet (pure)
 //! look.rs     what nodes tell each other of themselves
 //! watch.rs    asks all others twice a second
 //! service.rs  the other side: what other nodes ask of this one
@@ -18,6 +19,7 @@
 
 mod detour;
 pub mod door;
+pub mod hints;
 pub mod line;
 pub mod look;
 mod members;
@@ -86,6 +88,10 @@ pub struct Peers {
     detours: Mutex<Detours>,
     /// The nodes that said last that they do not have the authority's key.
     keyless: Mutex<BTreeSet<NodeId>>,
+    /// The last answer of each reachable node; as `reach`.
+    looks: Mutex<HashMap<NodeId, look::Look>>,
+    /// Addresses that the cluster state does not have yet. Locked before `known`.
+    pub hints: Mutex<hints::Hints>,
     /// Told each time that a node does not answer.
     silence: Notify,
 }
@@ -124,22 +130,24 @@ impl Peers {
             reach: Mutex::default(),
             detours: Mutex::default(),
             keyless: Mutex::default(),
+            looks: Mutex::default(),
+            hints: Mutex::default(),
             silence: Notify::new(),
         })
     }
 
     /// Takes over who there is and where. Connections to addresses that stay are kept.
     pub fn follow(&self, state: &ClusterState) {
+        let addresses = lock(&self.hints).addresses(state);
         let mut known = lock(&self.known);
-        known.retain(|id, known| state.nodes.get(id).is_some_and(|node| node.addresses == known.addresses));
+        known.retain(|id, known| addresses.get(id) == Some(&known.addresses));
         lock(&self.to_sets).retain(|id, _| known.contains_key(id));
         lock(&self.to_members).retain(|id, _| known.contains_key(id));
-        for (id, node) in state.nodes.iter().filter(|(id, node)| **id != self.own && !node.addresses.is_empty()) {
-            if !known.contains_key(id) {
-                let client = self.make_client(*id, &node.addresses);
-                known.insert(*id, Known { addresses: node.addresses.clone(), client });
-            }
+        for (id, addresses) in addresses.into_iter().filter(|(id, addresses)| *id != self.own && !addresses.is_empty())
+        {
+            known.entry(id).or_insert_with(|| Known { client: self.make_client(Some(id), &addresses), addresses });
         }
+        lock(&self.looks).retain(|id, _| known.contains_key(id));
         drop(known);
         lock(&self.from_members).retain(|id, _| state.nodes.contains_key(id));
         lock(&self.reach).retain(|id| state.nodes.contains_key(&id));
@@ -228,8 +236,8 @@ impl Peers {
     }
 
     /// Who of these is heard and who is lost, as `Reach::heard` says.
-    pub fn heard(&self, members: impl IntoIterator<Item = NodeId>) -> Option<Heard> {
-        lock(&self.reach).heard(self.own, members, Instant::now())
+    pub fn heard(&self, members: impl IntoIterator<Item = NodeId>, lease_ms: u64) -> Option<Heard> {
+        lock(&self.reach).heard(self.own, members, lease_ms, Instant::now())
     }
 
     /// For how long the thread that serves files has been silent, as `Reach::own_silence` says.
@@ -242,13 +250,14 @@ impl Peers {
         &self.runtime
     }
 
-    fn make_client(&self, node: NodeId, addresses: &[String]) -> PeerClient {
+    /// A client of the node at these addresses: of a certain one, or of any member of the cluster.
+    pub fn make_client(&self, node: Option<NodeId>, addresses: &[String]) -> PeerClient {
         let _inside = self.runtime.enter();
         let (credentials, from, addresses) = (self.credentials.clone(), self.connect_from, addresses.to_vec());
         let connector = tower::service_fn(move |_| {
             let (credentials, addresses) = (credentials.clone(), addresses.clone());
             async move {
-                let tls = ClientTls::member(&credentials, Some(node)).map_err(io::Error::other)?;
+                let tls = ClientTls::member(&credentials, node).map_err(io::Error::other)?;
                 connect_to_any(&addresses, &tls, from).await
             }
         });
@@ -306,7 +315,7 @@ fn read_reply(to: NodeId, reply: Option<Result<Response<RaftReply>, Status>>) ->
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Nothing in these sections can leave the tables half changed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

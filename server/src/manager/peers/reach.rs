@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 
 /// An answer that is older than this does not say that a node is there; all are asked twice in this time.
 const FRESH: Duration = Duration::from_millis(1_000);
-/// Who has not answered for so long is lost to its sets. Less than a lease (2 s), so that a set goes on within one, and
-/// more than two questions take.
-const LOST_AFTER: Duration = Duration::from_millis(1_250);
+/// No node is lost sooner than this, which is longer than two probes take.
+const LOST_AFTER_MIN: Duration = Duration::from_millis(1_250);
 /// The questions are asked each 0.5 s. Where they were late by more, this process stood still, or had no turn: it is not
 /// the others that were silent.
 const TICK_LATE: Duration = Duration::from_millis(1_000);
@@ -89,10 +88,19 @@ impl Reach {
 
     /// Who is heard here, who is lost, and whom those hear that are; none while nobody can say, because this process has
     /// not asked for long enough, or stood still. A node that was not asked yet is silent since the asking began. The own
-    /// one is heard while it serves.
-    pub fn heard(&self, own: NodeId, members: impl IntoIterator<Item = NodeId>, now: Instant) -> Option<Heard> {
+    /// one is heard while it serves. The answer holds for volumes with this lease.
+    pub fn heard(
+        &self,
+        own: NodeId,
+        members: impl IntoIterator<Item = NodeId>,
+        lease_ms: u64,
+        now: Instant,
+    ) -> Option<Heard> {
         let asking = self.asking_now(now)?;
-        let serving = Some(own).filter(|_| self.own_silence(now) < STILL_AFTER);
+        // Both are less than the lease, so that detection does not lengthen a failover.
+        let lease = Duration::from_millis(lease_ms);
+        let (lost_after, still_after) = (LOST_AFTER_MIN.max(lease * 5 / 8), STILL_AFTER.max(lease * 3 / 4));
+        let serving = Some(own).filter(|_| self.own_silence(now) < still_after);
         let mut heard = Heard { heard: serving.into_iter().collect(), ..Heard::default() };
         for node in members.into_iter().filter(|node| *node != own) {
             let seen = self.nodes.get(&node);
@@ -101,7 +109,7 @@ impl Reach {
                 let at = seen.last_answer.filter(|_| seen.fault.is_none());
                 at.is_some_and(|at| now.saturating_duration_since(at) <= FRESH)
             };
-            if now.saturating_duration_since(last) >= LOST_AFTER {
+            if now.saturating_duration_since(last) >= lost_after {
                 heard.lost.insert(node);
             } else if let Some(seen) = seen.filter(is_fresh) {
                 heard.heard.insert(node);
@@ -202,15 +210,15 @@ mod tests {
     fn who_is_silent_for_long_enough_is_lost_and_what_others_hear_is_known() {
         let (start, mut reach) = (Instant::now(), Reach::default());
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(reach.heard(OWN, [A, B], start), None, "nobody was asked yet");
+        assert_eq!(reach.heard(OWN, [A, B], 2_000, start), None, "nobody was asked yet");
         ask(&mut reach, start, 0, 2000, 1000);
-        let early = reach.heard(OWN, [OWN, A, B], at(2100)).unwrap();
+        let early = reach.heard(OWN, [OWN, A, B], 2_000, at(2100)).unwrap();
         assert_eq!((early.heard.clone(), early.lost.len()), (BTreeSet::from([OWN, A]), 0), "neither here nor lost");
         assert_eq!((early.hears[&A].clone(), &early.hears[&OWN]), (BTreeSet::from([B]), &early.heard));
-        assert_eq!(reach.heard(OWN, [A, B], at(2250)).unwrap().lost, BTreeSet::from([B]));
+        assert_eq!(reach.heard(OWN, [A, B], 2_000, at(2250)).unwrap().lost, BTreeSet::from([B]));
         let strangers = NodeId([3; 16]);
         assert!(
-            reach.heard(OWN, [strangers], at(2250)).unwrap().lost.contains(&strangers),
+            reach.heard(OWN, [strangers], 2_000, at(2250)).unwrap().lost.contains(&strangers),
             "no address is known for it"
         );
     }
@@ -222,7 +230,7 @@ mod tests {
         let sight = |age_ms| Sight { node: B, is_reachable: true, age_ms, reason: String::new() };
         for (age_ms, hears) in [(Some(1000), true), (Some(1001), false), (None, false)] {
             reach.note_answer(A, start, &[sight(age_ms)]);
-            assert_eq!(reach.heard(OWN, [A, B], start).unwrap().hears[&A].contains(&B), hears);
+            assert_eq!(reach.heard(OWN, [A, B], 2_000, start).unwrap().hears[&A].contains(&B), hears);
         }
     }
 
@@ -233,9 +241,9 @@ mod tests {
         ask(&mut reach, start, 0, 2000, 2000);
         assert_eq!(reach.own_silence(at(2000)), Duration::ZERO, "it has not begun to");
         reach.note_beat(at(1000));
-        let busy = reach.heard(OWN, [OWN, A, B], at(2499)).unwrap();
+        let busy = reach.heard(OWN, [OWN, A, B], 2_000, at(2499)).unwrap();
         assert_eq!(busy.heard, BTreeSet::from([OWN, A, B]));
-        let hangs = reach.heard(OWN, [OWN, A, B], at(2500)).unwrap();
+        let hangs = reach.heard(OWN, [OWN, A, B], 2_000, at(2500)).unwrap();
         assert_eq!((hangs.heard, hangs.lost.len()), (BTreeSet::from([A, B]), 0));
         // Both threads stood still, and this one has its turn first.
         assert_eq!(reach.own_silence(at(9000)), Duration::ZERO);
@@ -248,12 +256,12 @@ mod tests {
         let (start, mut reach) = (Instant::now(), Reach::default());
         let at = |ms| start + Duration::from_millis(ms);
         ask(&mut reach, start, 0, 2000, 2000);
-        assert_eq!(reach.heard(OWN, [A, B], at(9000)), None, "before the next question");
+        assert_eq!(reach.heard(OWN, [A, B], 2_000, at(9000)), None, "before the next question");
         reach.note_tick(at(9000));
-        let woken = reach.heard(OWN, [A, B], at(9100)).unwrap();
+        let woken = reach.heard(OWN, [A, B], 2_000, at(9100)).unwrap();
         assert_eq!((woken.heard, woken.lost.len()), (BTreeSet::from([OWN]), 0));
         ask(&mut reach, start, 9500, 10_500, 0);
-        let later = reach.heard(OWN, [A, B], at(10_500)).unwrap();
+        let later = reach.heard(OWN, [A, B], 2_000, at(10_500)).unwrap();
         assert_eq!((later.heard, later.lost), (BTreeSet::from([OWN, A]), BTreeSet::from([B])));
     }
 }

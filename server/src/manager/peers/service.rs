@@ -107,7 +107,7 @@ impl Cluster for ClusterService {
     }
 
     async fn look(&self, _request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
-        let json = serde_json::to_vec(&self.node.look().await).map_err(|error| Status::internal(error.to_string()))?;
+        let json = serde_json::to_vec(&self.node.look()).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(LookReply { json: json.into() }))
     }
 
@@ -116,7 +116,7 @@ impl Cluster for ClusterService {
         let id = id.as_ref().try_into().map_err(|_| Status::invalid_argument("a command id has 16 bytes"))?;
         let command: Command = serde_json::from_slice(&command)
             .map_err(|error| Status::invalid_argument(format!("invalid command: {error}")))?;
-        let limit = Duration::from_millis(timeout_ms.into()).min(COMMAND_TIMEOUT);
+        let limit = Duration::from_millis(timeout_ms.into()).min(self.node.stretched(COMMAND_TIMEOUT));
         let deadline = Instant::now() + limit;
         let outcome = match may_pass_on {
             true => self.node.pass_on(id, command, deadline).await,

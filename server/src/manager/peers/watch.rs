@@ -62,6 +62,11 @@ impl Peers {
         asked.join_all().await.into_iter().flatten().map(|look| (look.node, look)).collect()
     }
 
+    /// The last answers of the nodes that are reachable.
+    pub fn last_looks(&self) -> Vec<Look> {
+        lock(&self.looks).values().cloned().collect()
+    }
+
     /// Asks one and notes whether it answers.
     async fn look(&self, node: NodeId) -> Option<Look> {
         let (client, since) = (self.client(node)?, Instant::now());
@@ -74,6 +79,7 @@ impl Peers {
                 lock(&self.reach).note_answer(node, Instant::now(), &look.sights);
                 let reached = look.sights.iter().filter(|sight| sight.is_reachable).map(|sight| sight.node);
                 lock(&self.detours).note_answer(node, since, reached.collect());
+                lock(&self.looks).insert(node, look.clone());
                 let mut keyless = lock(&self.keyless);
                 if look.has_key {
                     keyless.remove(&node)
@@ -89,6 +95,7 @@ impl Peers {
 
     fn note_fault(&self, node: NodeId, reason: String) -> Option<Look> {
         lock(&self.detours).note_silence(node);
+        lock(&self.looks).remove(&node);
         if lock(&self.reach).note_fault(node, reason.clone()) {
             tracing::info!(%node, reason, "the node is not reachable");
         }

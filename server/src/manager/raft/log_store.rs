@@ -94,6 +94,36 @@ impl LogStore {
         Ok(entries)
     }
 
+    /// The index of the last entry that is known to be committed.
+    pub fn committed(&self) -> Option<u64> {
+        self.get::<Option<LogId>>(COMMITTED_KEY).ok()??.map(|log_id| log_id.index)
+    }
+
+    /// Whether another entry is committed at the index of this one.
+    pub fn contradicts(&self, other: &LogId) -> bool {
+        let own = || decode::<Entry>(&self.log.get(other.index.to_be_bytes()).ok()??).ok();
+        Some(other.index) <= self.committed() && own().is_some_and(|own| own.log_id != *other)
+    }
+
+    /// Stores a vote before Raft starts. It is durable after the next sync.
+    pub fn put_vote(&self, vote: &Vote) -> anyhow::Result<()> {
+        self.put(VOTE_KEY, vote)
+    }
+
+    /// Makes a node that was the leader win an election again. openraft would resume its term, and with a restored log it
+    /// would then give different entries the IDs of those that it has forgotten.
+    pub fn resign(&self, node: NodeId) -> anyhow::Result<()> {
+        match self.get::<Vote>(VOTE_KEY)? {
+            Some(vote) if vote.leader_id.voted_for() == Some(node) => self.put_vote(&Vote { committed: false, ..vote }),
+            _ => Ok(()),
+        }
+    }
+
+    /// The ID of the last entry.
+    pub fn last_id(&self) -> Option<LogId> {
+        self.state().ok()?.last_log_id
+    }
+
     /// The term of the last entry, for those who look on.
     pub fn last_term(&self) -> Option<u64> {
         self.state().ok()?.last_log_id.map(|log_id| log_id.leader_id.term)

@@ -9,16 +9,17 @@ use crate::manager::raft::reset::finish_forgetting;
 use crate::manager::raft::state_machine::{Published, StateMachine};
 use crate::manager::raft::status::{LEADER_SILENCE_MS, RaftStatus, compute_status, known_leader};
 use crate::manager::raft::timing::{Timing, config_of};
-use crate::manager::raft::types::{Change, Outcome, Proposal, Types};
+use crate::manager::raft::types::{Change, Outcome, Proposal, Types, Vote};
 use anyhow::Context as _;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
 use bytes::Bytes;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, EmptyNode, Raft, RaftMetrics, ServerState};
+use openraft::raft::VoteRequest;
+use openraft::{ChangeMembers, Config, EmptyNode, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -40,6 +41,23 @@ pub struct RaftMember {
     heard: Arc<Mutex<Instant>>,
     /// See `restrain`.
     may_elect: Arc<AtomicBool>,
+    /// See `Opening::saved`.
+    is_recovering: Arc<AtomicBool>,
+    /// See `ReceiveError::Diverged`.
+    has_diverged: Arc<AtomicBool>,
+    /// See `allow_for`.
+    allowance_ms: Arc<AtomicU64>,
+    db: ClusterDb,
+    link: Arc<dyn PeerLink>,
+}
+
+/// How a member starts.
+#[derive(Default)]
+pub struct Opening {
+    /// There are other nodes: the member neither resumes its leadership nor starts an election until `restrain` allows it.
+    pub has_peers: bool,
+    /// The last known state of a node that has lost its store. The member does not vote until `end_recovery`.
+    pub saved: Published,
 }
 
 type Metrics = RaftMetrics<NodeId, EmptyNode>;
@@ -54,14 +72,24 @@ impl RaftMember {
         json_path: PathBuf,
         link: Arc<dyn PeerLink>,
         timing: Timing,
+        opening: Opening,
     ) -> anyhow::Result<RaftMember> {
         finish_forgetting(db).await?;
-        let config = Arc::new(config_of(timing)?);
+        let Opening { has_peers, saved } = opening;
+        let config = Arc::new(Config { enable_elect: !has_peers, ..config_of(timing)? });
         let log = LogStore::open(db)?;
-        let machine = StateMachine::open(db, json_path)?;
+        if has_peers {
+            log.resign(node)?;
+        }
+        let mut machine = StateMachine::open(db, json_path)?;
+        let is_recovering = Arc::new(AtomicBool::new(saved.is_some()));
+        if let Some(saved) = saved {
+            machine.publish_saved(saved);
+        }
         let published = machine.watch();
-        let raft =
-            Raft::new(node, config, Network::new(link), log.clone(), machine).await.context("cannot start Raft")?;
+        let raft = Raft::new(node, config, Network::new(link.clone()), log.clone(), machine)
+            .await
+            .context("cannot start Raft")?;
         let member = RaftMember {
             raft,
             node,
@@ -70,9 +98,16 @@ impl RaftMember {
             quorum_age_max_ms: 2 * timing.election_max_ms,
             lease: Duration::from_millis(timing.election_max_ms),
             heard: Arc::new(Mutex::new(Instant::now())),
-            may_elect: Arc::new(AtomicBool::new(true)),
+            may_elect: Arc::new(AtomicBool::new(!has_peers)),
+            is_recovering,
+            has_diverged: Arc::default(),
+            allowance_ms: Arc::default(),
+            db: db.clone(),
+            link,
         };
-        member.lead_if_alone().await?;
+        if !has_peers {
+            member.lead_if_alone().await?;
+        }
         Ok(member)
     }
 
@@ -170,14 +205,14 @@ impl RaftMember {
         let metrics = self.raft.metrics().borrow().clone();
         match metrics.running_state {
             Err(_) => ProposeError::Stopped,
-            Ok(()) if known_leader(&metrics, self.quorum_age_max_ms).is_none() => ProposeError::NoQuorum,
+            Ok(()) if known_leader(&metrics, self.quorum_age_max_ms()).is_none() => ProposeError::NoQuorum,
             Ok(()) => ProposeError::Deadline,
         }
     }
 
     /// The leader this member knows; itself only while a quorum answers it.
     pub fn leader(&self) -> Option<NodeId> {
-        known_leader(&self.raft.metrics().borrow(), self.quorum_age_max_ms)
+        known_leader(&self.raft.metrics().borrow(), self.quorum_age_max_ms())
     }
 
     /// Who votes.
@@ -213,11 +248,59 @@ impl RaftMember {
 
     /// Handles a message of another member. Who sent it was checked by the caller.
     pub async fn receive(&self, call: RaftCall, body: Bytes) -> Result<Bytes, ReceiveError> {
-        let reply = network::receive(&self.raft, call, &body).await;
         if call != RaftCall::Vote {
+            // On arrival: the leader stops waiting before a slow disk has finished.
             *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        } else if self.is_recovering() {
+            return Err(ReceiveError::Recovering);
         }
+        let reply = network::receive(&self.raft, &self.log, call, &body).await;
+        self.has_diverged.fetch_or(reply == Err(ReceiveError::Diverged), Ordering::Relaxed);
         reply
+    }
+
+    /// Whether this member has lost its store and has not caught up yet.
+    pub fn is_recovering(&self) -> bool {
+        self.is_recovering.load(Ordering::Relaxed)
+    }
+
+    /// The member has every committed entry again, and may vote.
+    pub fn end_recovery(&self) {
+        self.is_recovering.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether a leader has contradicted a committed entry of this member.
+    pub fn has_diverged(&self) -> bool {
+        self.has_diverged.load(Ordering::Relaxed)
+    }
+
+    /// The store.
+    pub fn db(&self) -> &ClusterDb {
+        &self.db
+    }
+
+    /// Sets how much longer than usual a member may be silent because it waits for its disk.
+    pub fn allow_for(&self, allowance: Duration) {
+        self.allowance_ms.store(u64::try_from(allowance.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// See `allow_for`. Zero while all disks are fast.
+    pub fn allowance(&self) -> Duration {
+        Duration::from_millis(self.allowance_ms.load(Ordering::Relaxed))
+    }
+
+    fn quorum_age_max_ms(&self) -> u64 {
+        self.quorum_age_max_ms.saturating_add(self.allowance_ms.load(Ordering::Relaxed))
+    }
+
+    /// The current vote.
+    pub(super) fn vote(&self) -> Vote {
+        self.raft.metrics().borrow().vote
+    }
+
+    /// Sends a vote request that openraft does not know of, and returns whether it was granted.
+    pub(super) async fn ask_for_vote(&self, voter: NodeId, vote: Vote, limit: Duration) -> bool {
+        network::ask_for_vote(&*self.link, voter, VoteRequest::new(vote, self.log.last_id()), limit).await
     }
 
     /// When a leader last sent something, or this member was opened.
@@ -252,22 +335,25 @@ impl RaftMember {
     pub fn restrain(&self, may_elect: bool, may_lead: bool) {
         self.may_elect.store(may_elect, Ordering::Relaxed);
         let config = self.raft.runtime_config();
-        config.elect(may_elect);
+        // With slow disks openraft's fixed timeouts would only interrupt elections: see `slow_election`.
+        config.elect(may_elect && self.allowance().is_zero());
         config.heartbeat(may_lead);
     }
 
     /// How the member stands.
-    pub async fn status(&self) -> RaftStatus {
-        let committed = self.raft.with_raft_state(|state| state.committed.map(|log_id| log_id.index)).await;
+    pub fn status(&self) -> RaftStatus {
         let metrics = self.raft.metrics().borrow().clone();
-        let status = self.status_of(&metrics, self.log.last_term(), committed.unwrap_or_default());
-        let silence = || u64::try_from(self.last_heard().elapsed().as_millis()).unwrap_or(u64::MAX);
+        // Not from openraft's core, which answers nothing while it waits for the disk.
+        let committed = self.log.committed().max(metrics.last_applied.map(|log_id| log_id.index));
+        let status = self.status_of(&metrics, self.log.last_term(), committed);
+        let silence = self.last_heard().elapsed().saturating_sub(self.allowance());
+        let silence = || u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let leader_age_ms = status.leader.filter(|leader| *leader != self.node).map(|_| silence());
         RaftStatus { leader_age_ms, ..status }
     }
 
     fn status_of(&self, metrics: &Metrics, last_term: Option<u64>, committed: Option<u64>) -> RaftStatus {
-        compute_status(metrics, last_term, committed, self.quorum_age_max_ms)
+        compute_status(metrics, last_term, committed, self.quorum_age_max_ms())
     }
 
     /// Waits until the status is as wanted; none if the deadline passes first or the member ends.

@@ -19,7 +19,9 @@ mod log_store;
 mod member;
 mod memory;
 mod network;
+mod rebuild;
 mod reset;
+mod slow_election;
 mod state_machine;
 mod status;
 mod succession;
@@ -30,10 +32,11 @@ mod timing;
 mod types;
 
 pub use error::{ChangeError, ProposeError};
-pub use member::RaftMember;
+pub use member::{Opening, RaftMember};
 #[cfg(test)]
 pub use network::ReceiveError;
 pub use network::{LinkError, MESSAGE_MAX_BYTES, PeerLink, RaftCall, decode_raft_message, raft_messages};
+pub use rebuild::{LogStart, check_store, rebuild_store};
 pub use reset::forget_cluster;
 pub use state_machine::Published;
 #[cfg(test)]

@@ -4,7 +4,8 @@
 //! A message is JSON; one with a piece of a snapshot is the length of its JSON (4 bytes, big-endian), the
 //! JSON and then the piece as it is. A reply is the JSON of openraft's result.
 
-use crate::manager::raft::types::Types;
+use crate::manager::raft::log_store::LogStore;
+use crate::manager::raft::types::{LogId, Types};
 use brickfs_common::ids::NodeId;
 use bytes::Bytes;
 use openraft::error::{
@@ -64,6 +65,12 @@ pub enum ReceiveError {
     /// It does not decode.
     #[error("a Raft message does not decode: {0}")]
     Malformed(String),
+    /// This node has lost its log, so its vote could elect a leader that lacks committed entries.
+    #[error("this node is recovering its cluster store and cannot vote yet")]
+    Recovering,
+    /// The leader's log differs from the committed entries here.
+    #[error("the leader's log contradicts entries that this node has committed")]
+    Diverged,
 }
 
 /// Connections to the other nodes.
@@ -83,6 +90,8 @@ pub struct Network {
 pub struct Connection {
     to: NodeId,
     link: Arc<dyn PeerLink>,
+    /// The last append that got no answer: the entry before it, and how many entries it had.
+    unanswered: Option<(Option<LogId>, usize)>,
 }
 
 impl Network {
@@ -96,7 +105,7 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> Connection {
-        Connection { to: target, link: self.link.clone() }
+        Connection { to: target, link: self.link.clone(), unanswered: None }
     }
 }
 
@@ -122,14 +131,30 @@ impl Connection {
 impl RaftNetwork<Types> for Connection {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        mut rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, CallError<openraft::error::Infallible>> {
+        // openraft waits one heartbeat for the answer. A node with a slower disk can only answer a repetition in time, and
+        // only if that brings no further entries to sync.
+        let repeated =
+            self.unanswered.filter(|(before, count)| *before == rpc.prev_log_id && *count < rpc.entries.len());
+        if let Some((_, count)) = repeated {
+            rpc.entries.truncate(count);
+        }
         let body = serde_json::to_vec(&rpc).map_err(network_error)?;
         if body.len() > MESSAGE_MAX_BYTES && rpc.entries.len() > 1 {
             return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
         }
-        self.call(RaftCall::Append, body, &option).await
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        if last.is_some() {
+            self.unanswered = Some((rpc.prev_log_id, rpc.entries.len()));
+        }
+        let response = self.call(RaftCall::Append, body, &option).await?;
+        self.unanswered = None;
+        Ok(match response {
+            AppendEntriesResponse::Success if repeated.is_some() => AppendEntriesResponse::PartialSuccess(last),
+            response => response,
+        })
     }
 
     async fn install_snapshot(
@@ -155,13 +180,30 @@ impl RaftNetwork<Types> for Connection {
     }
 }
 
+/// Asks one voter, and returns whether it granted the vote.
+pub async fn ask_for_vote(link: &dyn PeerLink, to: NodeId, request: VoteRequest<NodeId>, limit: Duration) -> bool {
+    let Ok(body) = serde_json::to_vec(&request) else { return false };
+    let Ok(reply) = link.call(to, RaftCall::Vote, body.into(), limit).await else { return false };
+    let reply = decode::<Result<VoteResponse<NodeId>, RaftError<NodeId>>>(&reply);
+    matches!(reply, Ok(Ok(response)) if response.vote_granted)
+}
+
 /// Hands a message of another member to this one; returns the reply for it.
-pub async fn receive(raft: &Raft<Types>, call: RaftCall, body: &[u8]) -> Result<Bytes, ReceiveError> {
+pub async fn receive(raft: &Raft<Types>, log: &LogStore, call: RaftCall, body: &[u8]) -> Result<Bytes, ReceiveError> {
     if body.len() > MESSAGE_MAX_BYTES {
         return Err(ReceiveError::TooLarge(body.len()));
     }
     match call {
-        RaftCall::Append => encode_reply(&raft.append_entries(decode(body)?).await),
+        RaftCall::Append => {
+            let append: AppendEntriesRequest<Types> = decode(body)?;
+            // openraft assumes that a current leader has every committed entry, and does not compare those.
+            let is_current = append.vote >= raft.metrics().borrow().vote;
+            let mut ids = append.prev_log_id.iter().chain(append.entries.iter().map(|entry| &entry.log_id));
+            if is_current && ids.any(|id| log.contradicts(id)) {
+                return Err(ReceiveError::Diverged);
+            }
+            encode_reply(&raft.append_entries(append).await)
+        }
         RaftCall::Vote => encode_reply(&raft.vote(decode(body)?).await),
         RaftCall::Snapshot => encode_reply(&raft.install_snapshot(decode_piece(body)?).await),
     }

@@ -61,6 +61,8 @@ pub struct StateMachine {
     disk: MachineDisk,
     published: watch::Sender<Published>,
     json_path: PathBuf,
+    /// While a lost log is replayed: states of fewer commands than this are history, and are not published.
+    floor: u64,
 }
 
 /// A state as it was when a snapshot was asked for.
@@ -81,18 +83,32 @@ struct MachineDisk {
 impl StateMachine {
     /// Opens the applied state and writes its readable copy.
     pub fn open(db: &ClusterDb, json_path: PathBuf) -> anyhow::Result<StateMachine> {
-        let disk = MachineDisk {
-            db: db.clone(),
-            machine: db.tree("machine")?,
-            snapshot: db.tree("snapshot")?,
-            replacing: Arc::default(),
-        };
+        let disk = MachineDisk::open(db)?;
         let applied = disk.read().with_context(|| format!("the cluster state in {}", db.path().display()))?;
         if let Some(state) = &applied.state {
-            files::write(&json_path, &json_of(state)?)?;
+            let json = json_of(state)?;
+            if !std::fs::read(&json_path).is_ok_and(|stored| stored == json) {
+                files::write(&json_path, &json)?;
+            }
         }
         let published = watch::Sender::new(applied.state.clone());
-        Ok(StateMachine { applied, disk, published, json_path })
+        Ok(StateMachine { applied, disk, published, json_path, floor: 0 })
+    }
+
+    /// Publishes a saved state until the log has been replayed that far.
+    pub fn publish_saved(&mut self, saved: Arc<ClusterState>) {
+        self.floor = saved.applied;
+        self.published.send_replace(Some(saved));
+    }
+
+    /// The state in a store, without starting anything.
+    pub fn stored_state(db: &ClusterDb) -> anyhow::Result<Published> {
+        Ok(MachineDisk::open(db)?.read()?.state)
+    }
+
+    /// Replaces what is stored. It is durable after the next sync.
+    pub fn store(db: &ClusterDb, applied: &Applied) -> anyhow::Result<()> {
+        MachineDisk::open(db)?.write_all(applied)
     }
 
     /// Follows the state.
@@ -103,7 +119,8 @@ impl StateMachine {
     /// Shows a state that is on the disk.
     async fn publish(&mut self) {
         let state = self.applied.state.clone();
-        if *self.published.borrow() == state {
+        let is_history = state.as_ref().map_or(self.floor > 0, |state| state.applied < self.floor);
+        if is_history || *self.published.borrow() == state {
             return;
         }
         self.published.send_replace(state.clone());
@@ -194,6 +211,11 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 }
 
 impl MachineDisk {
+    fn open(db: &ClusterDb) -> anyhow::Result<MachineDisk> {
+        let (machine, snapshot) = (db.tree("machine")?, db.tree("snapshot")?);
+        Ok(MachineDisk { db: db.clone(), machine, snapshot, replacing: Arc::default() })
+    }
+
     /// What is stored, brought up to the snapshot if that is newer.
     fn read(&self) -> anyhow::Result<Applied> {
         let mut applied = match self.machine.get(STATE_KEY)? {

@@ -15,7 +15,12 @@ const LEASE_MARGIN: Duration = Duration::from_millis(50);
 const TURN: Duration = Duration::from_millis(150);
 
 /// How long after the leader was last heard a member asks for votes; none if it has none itself.
-fn compute_wait(voters: &BTreeSet<NodeId>, leader: NodeId, own: NodeId, lease: Duration) -> Option<Duration> {
+pub(super) fn compute_wait(
+    voters: &BTreeSet<NodeId>,
+    leader: NodeId,
+    own: NodeId,
+    lease: Duration,
+) -> Option<Duration> {
     let place = voters.iter().filter(|node| **node != leader).position(|node| *node == own)?;
     Some(lease + LEASE_MARGIN + TURN * place as u32)
 }
@@ -28,7 +33,7 @@ impl RaftMember {
         tokio::time::sleep_until((self.last_heard() + wait).into()).await;
         let is_silent = self.last_heard() + wait <= Instant::now();
         // openraft does what it is told to, also where it may not elect by itself.
-        if is_silent && self.may_elect() && self.leader() == Some(leader) {
+        if is_silent && self.may_elect() && self.allowance().is_zero() && self.leader() == Some(leader) {
             tracing::info!(%leader, "the leader is unreachable: starting an election");
             self.elect().await;
             // Not twice: the election takes as long.

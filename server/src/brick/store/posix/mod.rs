@@ -19,8 +19,8 @@
 mod answers;
 mod apply;
 mod attributes;
-mod ballast;
 pub mod bad_copy;
+mod ballast;
 mod changes;
 pub mod copies;
 mod descriptors;

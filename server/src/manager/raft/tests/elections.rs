@@ -32,7 +32,7 @@ async fn what_the_leader_was_told_is_the_state_of_all() {
     assert_eq!(follower.read_barrier(soon()).await, Err(asked_wrongly));
     let has_heard = |status: &RaftStatus| status.followers.values().all(|follower| follower.lag == 0);
     mesh.member(leader).wait_for(soon(), has_heard).await.unwrap();
-    let status = mesh.member(leader).status().await;
+    let status = mesh.member(leader).status();
     assert_eq!((status.role, status.voters.len()), (Role::Leader, 3));
     assert!(status.last_log.is_some() && status.committed == status.last_log, "{status:?}");
     let caught_up = Follower { matched: status.last_log, lag: 0 };
@@ -44,7 +44,7 @@ async fn a_leader_that_was_cut_off_gives_up_its_uncommitted_command() {
     let mesh = Mesh::new(3, true).await;
     let old = mesh.leader(&[]).await;
     mesh.cut_off(old);
-    let lost_index = mesh.member(old).status().await.last_log.unwrap() + 1;
+    let lost_index = mesh.member(old).status().last_log.unwrap() + 1;
     let proposer = mesh.member(old);
     let lost = tokio::spawn(async move { proposer.propose(rename(1, "lost"), soon()).await });
     let appended = |status: &RaftStatus| status.last_log >= Some(lost_index);

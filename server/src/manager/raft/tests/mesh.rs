@@ -96,7 +96,7 @@ pub fn open_member(dir: &Path, id: NodeId, link: Arc<dyn PeerLink>, timing: Timi
     let dir = dir.to_owned();
     let opened = thread.block_on(async move {
         let db = ClusterDb::open(&dir.join("cluster.sled"))?;
-        RaftMember::open(&db, id, dir.join("cluster.json"), link, timing).await
+        RaftMember::open(&db, id, dir.join("cluster.json"), link, timing, Default::default()).await
     });
     let member = opened.expect("opening does not panic")?;
     Ok(Node { member, _thread: thread })
@@ -228,11 +228,11 @@ impl Mesh {
 
     /// Waits until every running node has applied what the leader has.
     pub async fn caught_up(&self, leader: u64) {
-        let last = self.member(leader).status().await.last_log;
+        let last = self.member(leader).status().last_log;
         for member in self.members() {
             let applied = |status: &RaftStatus| status.applied >= last;
             let status = member.wait_for(soon(), applied).await;
-            assert!(status.is_some(), "not caught up to {last:?}: {:?}", member.status().await);
+            assert!(status.is_some(), "not caught up to {last:?}: {:?}", member.status());
         }
     }
 }

@@ -27,16 +27,16 @@ async fn everything_is_there_after_each_reopening() {
         let running = open(dir.path());
         let member = &running.member;
         member.found(first_state(), soon()).await.unwrap();
-        let before = member.status().await;
+        let before = member.status();
         outcomes.push(member.propose(rename(id, &name), soon()).await.unwrap());
         let again = member.propose(rename(id / 2, "other"), soon()).await.unwrap();
         assert_eq!(again, outcomes[id as usize / 2]);
-        let (state, after) = (member.state(), member.status().await);
+        let (state, after) = (member.state(), member.status());
         assert!(after.last_log > before.last_log && after.term == before.term);
         drop(running);
         let running = open(dir.path());
         running.member.wait_leader(soon()).await.unwrap();
-        let status = running.member.status().await;
+        let status = running.member.status();
         assert_eq!(running.member.state(), state);
         assert!(status.last_log >= after.last_log && status.applied >= after.applied, "{status:?} after {after:?}");
         assert_eq!(status.role, Role::Leader);
@@ -113,7 +113,7 @@ async fn a_cluster_is_forgotten_whole() {
     {
         let running = open(dir.path());
         assert_eq!(running.member.state(), None);
-        let status = running.member.status().await;
+        let status = running.member.status();
         assert_eq!((status.last_log, status.voters.len(), status.term), (None, 0, 0));
         running.member.found(first_state(), soon()).await.unwrap();
     }

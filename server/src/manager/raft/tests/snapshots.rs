@@ -17,7 +17,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     let first = mesh.member(leader).propose(rename(1, "alpha"), soon()).await.unwrap();
     mesh.caught_up(leader).await;
     let sent_before = mesh.snapshot_bytes(away);
-    let old_end = mesh.member(away).status().await.last_log;
+    let old_end = mesh.member(away).status().last_log;
     mesh.kill(away);
     mesh.rename_often(leader, MANY).await;
     let purged = |status: &RaftStatus| status.purged > old_end;

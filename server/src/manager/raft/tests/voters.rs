@@ -11,7 +11,7 @@ async fn voters_go_from_one_to_three_and_back() {
     mesh.rename_often(1, 3).await;
     mesh.caught_up(1).await;
     let learners: BTreeSet<_> = [node(2), node(3)].into();
-    let status = mesh.member(2).status().await;
+    let status = mesh.member(2).status();
     assert_eq!((status.role, &status.learners), (Role::Learner, &learners));
     assert_eq!(mesh.member(2).state(), one.state());
     one.change_voters((1..=3).map(node).collect(), soon()).await.unwrap();
