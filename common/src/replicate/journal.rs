@@ -31,6 +31,10 @@ pub struct Journal {
     older_since: Option<u64>,
     /// See `begin_mending`.
     is_torn: bool,
+    /// The newest effect at or below the mark that was applied here.
+    last_acked: Position,
+    /// The lowest position that was noted since `restart_lowest`.
+    lowest_noted: Option<Position>,
 }
 
 impl Journal {
@@ -66,7 +70,11 @@ impl Journal {
     /// Notes a record of the log.
     pub fn note(&mut self, position: Position, keys: &[Key], did: Did) {
         self.index.note(position, keys);
+        self.lowest_noted = Some(self.lowest_noted.map_or(position, |lowest| lowest.min(position)));
         if position <= self.mark {
+            if did == Did::Applied {
+                self.last_acked = self.last_acked.max(position);
+            }
             return;
         }
         if self.records.len() >= RECORDS_MAX {
@@ -77,6 +85,16 @@ impl Journal {
             return;
         }
         self.records.insert(position, (keys.to_vec(), did));
+    }
+
+    /// Makes `lowest_noted` count from now on.
+    pub fn restart_lowest(&mut self) {
+        self.lowest_noted = None;
+    }
+
+    /// The lowest position that was noted since `restart_lowest`.
+    pub fn lowest_noted(&self) -> Option<Position> {
+        self.lowest_noted
     }
 
     /// Whether the log has this position and it counts, or it is so old that everybody has it.
@@ -130,6 +148,8 @@ impl Journal {
     pub fn set_mark(&mut self, mark: Position) {
         if mark > self.mark {
             self.mark = mark;
+            let applied = self.records.range(..=mark).rev().find(|(_, (_, did))| *did == Did::Applied);
+            self.last_acked = applied.map_or(self.last_acked, |(position, _)| *position);
             self.records = self.records.split_off(&mark);
             self.records.remove(&mark);
             self.beyond.forget(mark);
@@ -190,6 +210,7 @@ impl Journal {
             is_cut: self.is_cut,
             is_older_copy: self.older_since.is_some(),
             is_torn: self.is_torn,
+            last_acked: self.last_acked,
         }
     }
 }

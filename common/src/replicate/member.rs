@@ -22,7 +22,9 @@ use super::message::{Action, Did, Flusher, MemberOutcome, Message, Ordered, Repl
 use super::position::Position;
 use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
+use super::rollback::{Rollback, claimed_end, compare_positions, has_skipped};
 use super::space::{DiskReport, FreeSpace, FsLimits, Growth};
+use super::stream::Stage;
 use crate::cluster::map::SetMap;
 use crate::ids::{BrickId, Gfid};
 use crate::membership::lease::Lease;
@@ -60,6 +62,8 @@ pub struct Member {
     primary: Option<Primary>,
     /// The last report of each other member. Backups keep them too, for the time after a failover.
     disks: BTreeMap<BrickId, DiskReport>,
+    /// Where its log ended when this process started, if it has been complete and in sync ever since.
+    started_at: Option<Position>,
 }
 
 impl Member {
@@ -83,8 +87,10 @@ impl Member {
             has_failed: false,
             out: Vec::new(),
         };
+        base.journal.restart_lowest();
+        let started_at = claimed_end(&base.report()).filter(|_| base.is_in_sync());
         let primary = (base.map.primary == me).then(|| Primary::new(&mut base, now_ms));
-        Member { base, backup: Backup::default(), primary, disks: BTreeMap::new() }
+        Member { base, backup: Backup::default(), primary, disks: BTreeMap::new(), started_at }
     }
 
     /// What is to be done since the last call.
@@ -136,6 +142,7 @@ impl Member {
         self.base.lease.on_map(&map);
         let old = std::mem::replace(&mut self.base.map, map);
         let leads = self.base.map.primary == self.base.me;
+        self.started_at = self.started_at.filter(|_| self.base.is_in_sync());
         if self.base.map.epoch > old.epoch + 1
             && let Some(primary) = self.primary.take()
         {
@@ -185,12 +192,32 @@ impl Member {
                 self.disks.insert(from, report);
                 self.disks.retain(|brick, _| self.base.map.member(*brick).is_some());
             }
+            // The driver acts on it, see `find_rollback`.
+            Message::RolledBack(_) => (),
             Message::ToMember(stream, message) => self.backup.on_message(&mut self.base, from, stream, message),
             Message::ToPrimary(stream, message) => {
                 if let Some(primary) = &mut self.primary {
                     primary.on_message(&mut self.base, now_ms, from, stream, message);
                 }
             }
+        }
+    }
+
+    /// Whether a message shows that a member went back in time. The driver asks before `on_message`, and drops the message
+    /// if so.
+    pub fn find_rollback(&self, from: BrickId, message: &Message) -> Option<Rollback> {
+        match message {
+            Message::RolledBack(stream) => (*stream == self.stream().begun()).then_some(Rollback::Own),
+            Message::ToPrimary(id, ToPrimary::Report(report)) => {
+                // A duplicate that arrives later says nothing about the member's present state.
+                let streams = &self.primary.as_ref()?.streams;
+                streams.get(&from).filter(|stream| stream.id == *id && stream.stage == Stage::Asking)?;
+                if self.base.map.in_sync.contains(&from) {
+                    return compare_positions(&self.base.report(), self.next_position(), report, *id);
+                }
+                has_skipped(self.started_at?, self.base.journal.lowest_noted(), report).then_some(Rollback::Own)
+            }
+            _ => None,
         }
     }
 

@@ -103,6 +103,14 @@ pub struct Report {
     pub is_older_copy: bool,
     /// Its host lost power, and it has been healed in part since: its keys are of different times.
     pub is_torn: bool,
+    /// The newest effect that it has applied and knows to be acked (`rollback`). Must stay the last field: older releases
+    /// end the message before it.
+    #[serde(deserialize_with = "position_if_sent")]
+    pub last_acked: Position,
+}
+
+fn position_if_sent<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Position, D::Error> {
+    Ok(Position::deserialize(deserializer).unwrap_or_default())
 }
 
 /// What is acked, as a member that is equal is told.
@@ -301,6 +309,8 @@ pub enum Message {
     Here,
     /// A member describes its file system.
     Disk(DiskReport),
+    /// The report that a member gave in this stream lacks an acked effect (`rollback`).
+    RolledBack(Stream),
 }
 
 /// Names a reply that waits with who drives the machine.

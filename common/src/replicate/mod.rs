@@ -28,6 +28,7 @@ pub mod position;
 pub mod primary;
 pub mod progress;
 pub mod replies;
+pub mod rollback;
 pub mod space;
 pub mod stream;
 mod stretches;

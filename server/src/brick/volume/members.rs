@@ -13,12 +13,14 @@ use super::replay::untold;
 use super::stand_in::is_without_lease;
 use super::sync::expect_unflushed;
 use super::turns::Called;
-use super::{BoxFuture, State, Volume};
+use super::{BoxFuture, Slot, State, Volume};
 use crate::brick::effect::Step;
 use crate::brick::format::DOT_DIR;
 use crate::brick::held::Held;
+use crate::brick::replica::older::OlderCopy;
 use crate::brick::replica::{Replica, past};
 use crate::brick::set::{Asker, SetEngine};
+use crate::brick::slots::TO_OPEN;
 use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
@@ -27,6 +29,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::{Action, Message};
+use brickfs_common::replicate::rollback::Rollback;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -98,9 +101,20 @@ impl Volume<PosixStore> {
         state.report_disk_at_start(set, from, &message);
         let Some(engine) = state.replicated(set) else { return };
         let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == to) else { return };
-        let now_ms = replica.now_ms();
-        replica.member.on_message(now_ms, from, message);
-        self.drive(&mut state, set);
+        match replica.member.find_rollback(from, &message) {
+            None => {
+                let now_ms = replica.now_ms();
+                replica.member.on_message(now_ms, from, message);
+                self.drive(&mut state, set);
+            }
+            Some(Rollback::Backup(stream)) => replica.tell(from, Message::RolledBack(stream)),
+            Some(Rollback::Own) => {
+                let closed = state.close_as_older_copy(set);
+                // Closing may wait for the disk.
+                drop(state);
+                drop(closed);
+            }
+        }
     }
 
     /// Bricks in sync note by which map their members go on. May wait for their disks.
@@ -330,6 +344,23 @@ impl Volume<PosixStore> {
     }
 }
 
+impl State<PosixStore> {
+    /// Marks a brick that went back in time and takes it out of service. It is reopened as an older copy, and healed.
+    fn close_as_older_copy(&mut self, set: SetId) -> Option<Slot<PosixStore>> {
+        let engine = self.replicated(set)?;
+        let epoch = engine.replica.as_ref()?.member.map().epoch;
+        let reason = match OlderCopy::look(&engine.store.path.join(DOT_DIR), Some(epoch)) {
+            Ok(_) => TO_OPEN.to_owned(),
+            Err(error) => {
+                tracing::error!(%set, "the brick lacks acknowledged changes and is not served: {error:#}");
+                format!("it lacks acknowledged changes: {error:#}")
+            }
+        };
+        self.clients.forget_results(set, None);
+        Some(std::mem::replace(self.sets.get_mut(usize::from(set.0))?, Slot::Failed(reason)))
+    }
+}
+
 /// A reply, when it may go; else what makes the client ask again.
 async fn let_go(waiting: Vec<oneshot::Receiver<bool>>, reply: FopReply) -> FopReply {
     for waiting in waiting {
@@ -370,7 +401,7 @@ impl<S: BrickStore> State<S> {
     /// A set of several members of which one is here, whether it leads or not.
     pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine<S>> {
         match self.sets.get_mut(usize::from(set.0)) {
-            Some(super::Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
+            Some(Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
             _ => None,
         }
     }
