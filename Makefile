@@ -13,19 +13,23 @@ SIM_SEEDS ?= 10000
 # Nodes that the sets of a history lie on at most.
 SIM_NODES ?= 3
 
-# A directory with programs that 'make install' takes instead of building the release.
+# A directory with programs that 'make install' and 'make deb' take instead of building the release.
 INSTALL_FROM ?=
+# Where 'make deb' puts the packages, and further options for cargo-deb, such as --fast or --deb-revision 2.
+DEB_DIR ?= target/debian
+DEB_FLAGS ?=
 
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime
+  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
+CARGO_DEB_VERSION := 3.8.0
 # What 'make lint' checks the Python scripts with; pip installs them into a virtual environment.
 PYTHON_LINTERS := ruff==0.17.8 mypy==2.5.0
 # What 'make fuzz' runs its fuzzers with, and for how long each.
@@ -42,7 +46,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak install uninstall clean
+.PHONY: help run-deps deps tools deb-tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -61,7 +65,8 @@ help:
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories on SIM_NODES (3) nodes, and as many of replicated sets"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
-	@echo "make tools     build pjdfstest, fsx and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
+	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
+	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
 	@echo "make install   programs to DESTDIR/PREFIX/bin, mount helper to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
 
@@ -123,16 +128,20 @@ define install_tools
 	  if [ ! -x "$(TOOLS)/bin/$$name" ]; then \
 	    echo "installing: $$name $$version (in $(TOOLS))"; \
 	    CARGO_TARGET_DIR=$(TOOLS)/build $(CARGO) install -q "$$name" --version "$$version" --locked --root $(TOOLS) \
-	      $(TOOL_PROFILE) || exit 1; \
+	      $(TOOL_PROFILE) $(2) || exit 1; \
 	    built=yes; \
 	  fi; \
 	done; \
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools:
+tools: deb-tools
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
 	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
+
+# Without its default features cargo-deb runs the system's xz instead of compiling one.
+deb-tools:
+	$(call install_tools,cargo-deb:$(CARGO_DEB_VERSION),--no-default-features)
 
 fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
@@ -199,10 +208,28 @@ soak: root deps tools
 	done
 	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
 
+# packaging/Cargo.toml defines the packages. cargo-deb takes their files from a temporary target directory.
+deb: deb-tools $(if $(INSTALL_FROM),,release)
+	@$(call find_missing,dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils); \
+	[ -z "$$missing" ] || { echo "missing packages:$$missing; install them to build Debian packages" >&2; exit 1; }
+	@set -e; target="$$(mktemp -d)"; trap 'rm -rf "$$target"' EXIT; stage="$$target/release"; \
+	mkdir -p "$$stage/lxc" "$(DEB_DIR)"; \
+	for binary in $(BINARIES); do \
+	  install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$$stage/"; \
+	  "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
+	done; \
+	gzip -9nr "$$stage/share/man"; \
+	sed 's|@BINDIR@|/usr/bin|' deploy/systemd/brickd.service > "$$stage/brickd.service"; \
+	for file in deploy/lxc/*.conf; do sed 's|/usr/local/share/|/usr/share/|' "$$file" > "$$stage/lxc/$${file##*/}"; done; \
+	for variant in server client cli; do \
+	  CARGO_TARGET_DIR="$$target" $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-dbgsym \
+	    --output "$(DEB_DIR)/" $(DEB_FLAGS); \
+	done
+
 install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
-	sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
+	sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
 	chmod 0755 "$(DESTDIR)/sbin/mount.brickfs"
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \
 	  install -d "$(DESTDIR)/usr/bin" && ln -sf "$(PREFIX)/bin/brickfs" "$(DESTDIR)/usr/bin/brickfs" ;; esac

@@ -45,6 +45,7 @@ pub enum Outcome {
 }
 
 fn main() -> ExitCode {
+    brickfs_packaging::write_manual_if_asked::<Args>(8);
     let args = Args::parse();
     let result = match &args.group {
         Group::Volume(command) => cmd::volume::run(&args.global, command),

@@ -193,6 +193,7 @@ pub struct MountPlan {
 
 /// Reads the command line.
 pub fn read_arguments(arguments: impl Iterator<Item = OsString>) -> Result<MountPlan, ArgumentError> {
+    brickfs_packaging::write_manual_if_asked::<Arguments>(8);
     let mut typed = Arguments::try_parse_from(arguments).map_err(|error| {
         error.print().ok();
         ArgumentError::Shown(if error.use_stderr() { 1 } else { 0 })

@@ -131,6 +131,7 @@ pub struct Config {
 impl Config {
     /// Reads command line and file. Ends the process for `--help` and bad usage.
     pub fn load() -> anyhow::Result<Config> {
+        brickfs_packaging::write_manual_if_asked::<Args>(8);
         let args = Args::parse();
         let file = match &args.config {
             Some(path) => read_file(path)?,

@@ -38,7 +38,7 @@ impl Sandbox {
         let programs = program("brickfs")?.parent().context("no parent")?.display().to_string();
         let script = fs::read_to_string(project_dir().join("deploy/sbin/mount.brickfs"))?;
         let helper = dir.join("sbin/mount.brickfs");
-        fs::write(&helper, script.replace("@BINDIR@", &programs)).at(&helper)?;
+        fs::write(&helper, script.replace("\nPATH=\"", &format!("\nPATH=\"{programs}:"))).at(&helper)?;
         fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).at(&helper)?;
         let setup = format!(
             "{UNMOUNT_ALL}; set -e; ln -s {programs}/brickfs sbin

@@ -16,11 +16,12 @@ const FOREIGN: [&str; 2] = ["target", ".git"];
 /// Crates of the project that each crate may use.
 const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-common", &[]),
+    ("brickfs-packaging", &[]),
     ("brickfs-proto", &["brickfs-common"]),
     ("brickfs-client", &["brickfs-common", "brickfs-proto"]),
-    ("brickfs-client-fuse", &["brickfs-common", "brickfs-proto", "brickfs-client"]),
-    ("brickfs-server", &["brickfs-common", "brickfs-proto", "brickfs-client"]),
-    ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-client"]),
+    ("brickfs-client-fuse", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
+    ("brickfs-server", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
+    ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
     // What tests see of the product is its programs and its wire.
     ("brickfs-tests", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-benches", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-server"]),

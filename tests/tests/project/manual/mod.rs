@@ -1,6 +1,7 @@
 //! Checks that the manual is true: its procedures work, and its reference pages are complete.
 
 mod hosts;
+mod packages;
 mod procedures;
 mod reference;
 mod transcript;

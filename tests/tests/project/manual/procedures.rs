@@ -11,8 +11,10 @@ use std::time::Duration;
 
 /// The hosts that the prompt `nodes#` stands for.
 const CLUSTER: [&str; 3] = ["node1", "node2", "node3"];
+/// The first installation section after the programs are installed.
+pub const FIRST_SETUP_SECTION: &str = "Prepare the disks";
 /// The installation sections after this one are not needed for the operations page.
-const LAST_SETUP_SECTION: &str = "Mount at boot";
+pub const LAST_SETUP_SECTION: &str = "Mount at boot";
 /// The installation sections before this one also run on the spare node, node4.
 const FIRST_CLUSTER_SECTION: &str = "Form the cluster";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +43,7 @@ fn run_step(hosts: &Hosts, host: &str, step: &Step) -> anyhow::Result<()> {
     result.with_context(|| format!("{}: {host}# {}", step.place, step.command))
 }
 
-fn run_section(hosts: &Hosts, section: &Section, spare_nodes: &[&str]) -> anyhow::Result<()> {
+pub fn run_section(hosts: &Hosts, section: &Section, spare_nodes: &[&str]) -> anyhow::Result<()> {
     for step in &section.steps {
         match step.host.as_str() {
             "nodes" => CLUSTER.iter().chain(spare_nodes).try_for_each(|host| run_step(hosts, host, step))?,
@@ -51,7 +53,7 @@ fn run_section(hosts: &Hosts, section: &Section, spare_nodes: &[&str]) -> anyhow
     Ok(())
 }
 
-fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
+pub fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
     sections.iter().position(|section| section.title == title).with_context(|| format!("no section '{title}'"))
 }
 
@@ -62,7 +64,7 @@ fn install(hosts: &Hosts, sections: &[Section]) -> anyhow::Result<()> {
 }
 
 /// After any procedure, a new mount still has the file that the installation wrote, and can write another.
-fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
+pub fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
     let line = "umount /mnt/data && mount /mnt/data && cat /mnt/data/hello.txt && date > /mnt/data/last.txt \
                 && sync /mnt/data/last.txt";
     let contents = hosts.run("client1", line)?.ok()?;
