@@ -3,7 +3,8 @@
 
 use crate::door::Door;
 use anyhow::{Context as _, bail};
-use brickfs_common::cluster::admin::{ADMIN_VERSION, AdminCall, AdminResult, RETRY_FOR};
+use brickfs_common::cluster::admin::{AdminCall, AdminResult, RETRY_FOR};
+use brickfs_common::versions::ADMIN_VERSIONS;
 use brickfs_proto::v1::admin_client::AdminClient;
 use brickfs_proto::v1::{AdminReply, AdminRequest};
 use std::time::{Duration, Instant};
@@ -108,7 +109,8 @@ fn starts_anew(call: &AdminCall) -> bool {
 
 fn request_of(call: &AdminCall, command_id: Vec<u8>) -> anyhow::Result<AdminRequest> {
     let json = serde_json::to_vec(call)?;
-    Ok(AdminRequest { version: ADMIN_VERSION, command_id: command_id.into(), json: json.into() })
+    let (version, version_max) = (ADMIN_VERSIONS.min, ADMIN_VERSIONS.max);
+    Ok(AdminRequest { version, version_max, command_id: command_id.into(), json: json.into() })
 }
 
 async fn connect(door: &Door) -> anyhow::Result<AdminClient<Channel>> {

@@ -21,4 +21,5 @@ pub mod replicate;
 #[cfg(test)]
 mod sim;
 pub mod stripes;
+pub mod versions;
 pub mod volume_spec;

@@ -49,6 +49,7 @@ impl Bricks {
             addresses: Vec::new(),
             is_address_guessed: false,
             connect_from: None,
+            protocol: brickfs_common::versions::PEER_VERSIONS,
             certificate_life: Duration::from_secs(CERTIFICATE_LIFE_S),
         };
         let opened = startup::open(&state_dir(dir), &settings)?;

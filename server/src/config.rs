@@ -2,10 +2,12 @@
 //! anything starts.
 
 use crate::manager::CERTIFICATE_LIFE_S;
+use crate::manager::peers::protocol;
 use crate::metrics::parse_setting;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::{DEFAULT_PORT, parse_address};
 use brickfs_common::cluster::state::{ADDRESSES_MAX, NodeRole};
+use brickfs_common::versions::Versions;
 use brickfs_common::volume_spec::is_node_name;
 use clap::Parser;
 use serde::Deserialize;
@@ -68,8 +70,12 @@ struct Args {
     /// 127.0.0.1:24181 if the node listens on port 24180, otherwise none]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
     metrics: Option<String>,
+    /// Newest protocol version to speak with other nodes. Set it to that of the previous release during an upgrade, to keep
+    /// a rollback possible [default: the newest]
+    #[arg(long, value_name = "N")]
+    max_protocol: Option<u32>,
     /// Configuration file with the keys state, socket, node_name, log, poll, nice, listen, advertise, connect_from,
-    /// witness, certificate_life_s, metrics [default: /etc/brickfs/brickd.toml if it exists]
+    /// witness, certificate_life_s, metrics, max_protocol [default: /etc/brickfs/brickd.toml if it exists]
     #[arg(long, value_name = "TOML")]
     config: Option<PathBuf>,
     /// Log level (error, warn, info, debug, trace or off; GlusterFS's WARNING, CRITICAL and NONE work too), or a filter
@@ -95,6 +101,7 @@ struct File {
     witness: bool,
     certificate_life_s: Option<u64>,
     metrics: Option<String>,
+    max_protocol: Option<u32>,
 }
 
 /// The settings in force.
@@ -126,6 +133,8 @@ pub struct Config {
     pub certificate_life: Duration,
     /// Where metrics are read.
     pub metrics: Option<SocketAddr>,
+    /// The peer protocol versions that this node speaks.
+    pub protocol: Versions,
 }
 
 impl Config {
@@ -162,6 +171,7 @@ fn merge(args: Args, file: File) -> anyhow::Result<Config> {
         role: if args.witness || file.witness { NodeRole::Witness } else { NodeRole::Server },
         certificate_life: Duration::from_secs(life_s),
         metrics: parse_setting(args.metrics.or(file.metrics).as_deref(), listen)?,
+        protocol: protocol::limited_to(args.max_protocol.or(file.max_protocol))?,
         state: args.state.or(file.state).unwrap_or_else(|| DEFAULT_STATE.into()),
         socket: args.socket.or(file.socket).unwrap_or_else(|| DEFAULT_SOCKET.into()),
         node_name: args.node_name.or(file.node_name),

@@ -22,6 +22,7 @@ use brickfs_client::quiet_socket::QuietSocket;
 use config::Config;
 use manager::Manager;
 use manager::peers::door::without_lines;
+use manager::peers::protocol::alpn_names;
 use manager::peers::service::cluster_service;
 use manager::startup::{self, Opened, Settings};
 use security::accept::{Limits, incoming};
@@ -217,7 +218,8 @@ async fn serve(
     let remote = match config.listen {
         None => None,
         Some(address) => {
-            let tls = ServerTls::new(&node.credentials)?.with_protocols(Line::ALL.map(|line| line.path().as_bytes()));
+            let names = Line::ALL.map(|line| alpn_names(line, config.protocol)).concat();
+            let tls = ServerTls::new(&node.credentials)?.with_protocols(names.iter().map(Vec::as_slice));
             let incoming = incoming(listen_tcp(address).await?, tls, Limits::default(), refused_by(&node.audit));
             let incoming = without_lines(incoming, node.clone(), host.clone(), activity);
             let router = server()

@@ -3,6 +3,7 @@
 
 use crate::wire::{ADMIN, Connection, message};
 use anyhow::{Context as _, bail, ensure};
+use brickfs_common::versions::{ADMIN_VERSIONS, Versions};
 use brickfs_proto::v1::{AdminReply, AdminRequest};
 use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
@@ -12,7 +13,6 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-const ADMIN_VERSION: u32 = 1;
 /// gRPC's flag and length before a message.
 const PREFIX_BYTES: usize = 5;
 
@@ -35,13 +35,15 @@ pub struct Admin {
     runtime: Runtime,
     socket: PathBuf,
     connection: Option<Connection>,
+    /// The protocol versions that it offers.
+    pub versions: Versions,
 }
 
 impl Admin {
     /// Connects with the first call.
     pub fn new(socket: &Path) -> anyhow::Result<Admin> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Admin { runtime, socket: socket.to_owned(), connection: None })
+        Ok(Admin { runtime, socket: socket.to_owned(), connection: None, versions: ADMIN_VERSIONS })
     }
 
     /// Sends a change under its id.
@@ -63,9 +65,10 @@ impl Admin {
     }
 
     fn send(&mut self, command_id: Vec<u8>, call: &Value, patience: Duration) -> Said {
+        let Versions { min: version, max: version_max } = self.versions;
         let request =
-            AdminRequest { version: ADMIN_VERSION, command_id: command_id.into(), json: call.to_string().into() };
-        let Admin { runtime, socket, connection } = self;
+            AdminRequest { version, version_max, command_id: command_id.into(), json: call.to_string().into() };
+        let Admin { runtime, socket, connection, .. } = self;
         let asked = runtime.block_on(async { timeout(patience, run(connection, socket, &request)).await });
         match asked.context("no answer in time").flatten() {
             Ok(reply) => read(&reply),

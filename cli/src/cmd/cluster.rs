@@ -99,15 +99,19 @@ fn describe_cluster(report: &ClusterReport) -> String {
     let health = if report.healthy { "healthy" } else { not_healthy(report.may_be_old) };
     let leader = report.leader.as_deref().unwrap_or("nobody");
     let mut text = format!("Cluster {}: {health}, {leader} leads\n", report.cluster);
-    let mut rows = vec![["NODE", "ROLE", "ADDRESSES", "VOTES", "REACHABLE", "VERSION"].map(str::to_owned).to_vec()];
+    let header = ["NODE", "ROLE", "ADDRESSES", "VOTES", "REACHABLE", "VERSION", "PROTOCOL"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
     let yes_no = |is: bool| if is { "yes" } else { "no" }.to_owned();
     for node in &report.nodes {
         let addresses = if node.addresses.is_empty() { "-".to_owned() } else { node.addresses.join(", ") };
         let version = node.version.clone().unwrap_or_else(|| "-".to_owned());
         let (votes, reachable) = (yes_no(node.is_voter), yes_no(node.is_reachable));
-        rows.push(vec![node.name.clone(), role_name(node.role).to_owned(), addresses, votes, reachable, version]);
+        let protocol = node.protocol.map_or_else(|| "-".to_owned(), |protocol| protocol.to_string());
+        let role = role_name(node.role).to_owned();
+        rows.push(vec![node.name.clone(), role, addresses, votes, reachable, version, protocol]);
     }
     text.push_str(&table(&rows));
+    text.push_str(&describe_upgrade(report));
     text.push_str(&describe_no_majority(report.no_majority.as_ref()));
     for node in &report.nodes {
         for unreachable in &node.unreachable_from {
@@ -128,6 +132,17 @@ fn describe_cluster(report: &ClusterReport) -> String {
         ));
     }
     text
+}
+
+/// Names the nodes that hold back the features of the newest release in the cluster.
+fn describe_upgrade(report: &ClusterReport) -> String {
+    let known = || report.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.protocol?.max)));
+    let newest = known().map(|(_, max)| max).max().unwrap_or_default();
+    let older: Vec<&str> = known().filter(|(_, max)| *max < newest).map(|(name, _)| name).collect();
+    if older.is_empty() {
+        return String::new();
+    }
+    format!("Upgrade in progress: protocol {newest} is not yet available on {}\n", older.join(", "))
 }
 
 /// The word for what a node is for.
@@ -158,6 +173,7 @@ mod tests {
                 false => vec![Unreachable { from: "node-1".into(), for_ms: Some(1250), reason: "refused".into() }],
             },
             version: is_reachable.then(|| "0.1.0".to_owned()),
+            protocol: is_reachable.then_some(brickfs_common::versions::PEER_VERSIONS),
             certificate_ends_ms: None,
         };
         let report = ClusterReport {
@@ -177,7 +193,7 @@ mod tests {
             text.starts_with("Cluster 02020202-0202-0202-0202-020202020202: not healthy, nobody leads\n"),
             "{text}"
         );
-        assert!(text.contains("node-2  server  127.0.0.1:10000  yes    no         -\n"), "{text}");
+        assert!(text.contains("node-2  server  127.0.0.1:10000  yes    no         -        -\n"), "{text}");
         assert!(text.contains("node-1 cannot reach node-2, for 1.2 s: refused\n"), "{text}");
         let voters =
             "No majority since 1970-01-01 00:00:00 UTC: 1 of 2 voters are reachable, 2 are needed; missing: node-2\n";

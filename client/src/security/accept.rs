@@ -36,6 +36,11 @@ const REFUSED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection to a node, below HTTP.
 pub type ToNode = Link<client::TlsStream<BufReader<TcpStream>>>;
 
+/// The ALPN name that a node has picked for a connection.
+pub fn protocol_of(connection: &ToNode) -> Option<&[u8]> {
+    connection.stream().get_ref().1.alpn_protocol()
+}
+
 /// What the other ends may take of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {

@@ -141,8 +141,13 @@ impl ClientTls {
 
     /// The same for another protocol than gRPC.
     pub fn of_protocol(self, protocol: &[u8]) -> ClientTls {
+        self.offering(vec![protocol.to_vec()])
+    }
+
+    /// The same with several ALPN names, of which the server picks one.
+    pub fn offering(self, protocols: Vec<Vec<u8>>) -> ClientTls {
         let mut config = (*self.config).clone();
-        config.alpn_protocols = vec![protocol.to_vec()];
+        config.alpn_protocols = protocols;
         ClientTls { config: Arc::new(config), ..self }
     }
 
@@ -195,7 +200,7 @@ pub fn explain_tls(error: &Error) -> String {
             other => other.to_string(),
         },
         Error::NoApplicationProtocol | Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
-            "no common protocol: do the nodes run the same release?".to_owned()
+            "the nodes have no protocol version in common: upgrade the older one".to_owned()
         }
         Error::AlertReceived(alert) => format!("the other end refused: {alert:?}"),
         Error::InvalidMessage(_) => "the other end does not speak TLS".to_owned(),

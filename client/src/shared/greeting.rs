@@ -7,9 +7,10 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
     FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_NO_LOCKS, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply,
-    Hello, PROTOCOL_VERSION, VolumeNews, Welcome,
+    Hello, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
+use brickfs_common::versions::MOUNT_VERSIONS;
 use brickfs_proto::v1;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,8 +49,8 @@ impl Shared {
         state.has_told_locks = self.told.lock_use.has_locks() || !state.locks.is_empty();
         let no_locks = if state.has_told_locks { 0 } else { FEATURE_NO_LOCKS };
         let hello = Hello {
-            protocol_min: PROTOCOL_VERSION,
-            protocol_max: PROTOCOL_VERSION,
+            protocol_min: MOUNT_VERSIONS.min,
+            protocol_max: MOUNT_VERSIONS.max,
             features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | FEATURE_STRIPES | stand_in | no_locks,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),

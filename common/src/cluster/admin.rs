@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The version of these forms; `brickd` refuses another.
-pub const ADMIN_VERSION: u32 = 1;
+/// The newest version of these forms. An older `brickctl` refuses unknown fields, so a field that is added to an existing reply
+/// must be removed for it in `server/src/manager/admin_versions.rs`.
+pub const ADMIN_VERSION: u32 = 2;
 
 /// How long after its first try a client begins to send a change again whose answer was lost. The cluster remembers
 /// commands for longer.

@@ -2,6 +2,7 @@
 
 use crate::cluster::state::NodeRole;
 use crate::ids::{ClusterId, NodeId};
+use crate::versions::Versions;
 use serde::{Deserialize, Serialize};
 
 /// Most sets that a report names.
@@ -94,6 +95,9 @@ pub struct NodeReport {
     pub unreachable_from: Vec<Unreachable>,
     /// Version of its `brickd`, where it answers.
     pub version: Option<String>,
+    /// The peer protocol versions that it speaks, where it answers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<Versions>,
     /// When its certificate ends, in milliseconds since 1970; none without one.
     pub certificate_ends_ms: Option<u64>,
 }

@@ -22,10 +22,11 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
     CallHeader, FEATURE_ELASTIC, FEATURE_STAND_IN, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, OwnedLock,
-    PROTOCOL_VERSION, VolumeNews, Welcome,
+    VolumeNews, Welcome,
 };
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
+use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
 use bytes::Bytes;
 use futures::executor::block_on;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -456,12 +457,8 @@ impl Host {
     /// Greets a client: its sessions of lower numbers are refused from then on, what it says it has
     /// open counts as open. One from elsewhere has an `owner`, whose alone it stays.
     pub fn hello(&self, hello: &Hello, owner: Option<NodeId>) -> Result<(Welcome, SessionHandle), String> {
-        if !(hello.protocol_min..=hello.protocol_max).contains(&PROTOCOL_VERSION) {
-            return Err(format!(
-                "the client speaks protocol {} to {}, this brickd speaks {PROTOCOL_VERSION}",
-                hello.protocol_min, hello.protocol_max
-            ));
-        }
+        let offered = Versions { min: hello.protocol_min, max: hello.protocol_max };
+        let protocol = MOUNT_VERSIONS.negotiate("brickd", offered, "brickfs").map_err(|error| error.to_string())?;
         if hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
             return Err(format!("this node belongs to cluster {}", self.cluster));
         }
@@ -487,7 +484,7 @@ impl Host {
         let is_known = state.clients.has_lease(&hello.client);
         let news = self.news_of(&state.map, volume.stands_in())?;
         let mut welcome = Welcome {
-            protocol: PROTOCOL_VERSION,
+            protocol,
             features: 0,
             lease_ms: CLIENT_LEASE.as_millis() as u32,
             locks_lost: false,

@@ -16,9 +16,10 @@ use brickfs_common::cluster::address::TypedHost;
 use brickfs_common::cluster::admin::{JoinToken, Joined};
 use brickfs_common::cluster::command::{AddNode, AddToken, Command, Refusal, token};
 use brickfs_common::cluster::secret_text::SecretText;
-use brickfs_common::cluster::state::{CLUSTER_VERSION, ClusterState, NodeRole};
+use brickfs_common::cluster::state::{ClusterState, NodeRole};
 use brickfs_common::cluster::token::TokenHash;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::Versions;
 use brickfs_proto::v1::cluster_client::ClusterClient;
 use brickfs_proto::v1::{JoinReply, JoinRequest};
 use bytes::Bytes;
@@ -26,8 +27,6 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-/// Version of the forms of a join.
-pub const JOIN_VERSION: u32 = 1;
 /// How long a token lasts unless asked otherwise: an hour.
 const TOKEN_LIFE_S: u64 = 3_600;
 /// For so long after a join whose answer was lost it may be repeated with the same token.
@@ -65,9 +64,8 @@ impl Node {
 
     /// Lets a node in that has shown a token: on a voter, for others cannot sign.
     pub async fn admit(&self, request: &JoinRequest) -> anyhow::Result<JoinReply> {
-        if request.version != JOIN_VERSION {
-            bail!("the node speaks join version {}, this one {JOIN_VERSION}: use the same release", request.version);
-        }
+        let offered = Versions::from_wire(request.version, request.version_max);
+        self.peers.protocol.negotiate("the cluster", offered, "the new node")?;
         let node = NodeId::from_slice(&request.node).context("the node has no id")?;
         let secret = Secret::from_slice(&request.secret).context("the token has no secret")?;
         let Some(authority) = self.authority() else { return self.pass_join_on(request).await };
@@ -150,14 +148,15 @@ impl Node {
         }
         let key = NewKey::make()?;
         let request = JoinRequest {
-            version: JOIN_VERSION,
+            version: self.peers.protocol.min,
+            version_max: self.peers.protocol.max,
             secret: Bytes::copy_from_slice(token.secret.as_bytes()),
             node: Bytes::copy_from_slice(&self.id.0),
             name: self.name(),
             addresses: wish.addresses,
             is_witness: wish.role == NodeRole::Witness,
             request: key.request().to_owned(),
-            supports: CLUSTER_VERSION,
+            supports: self.peers.protocol.cluster_version(),
         };
         let reply = self.ask_to_join(&addresses, token.authority_hash, request).await?;
         if !reply.refusal.is_empty() {

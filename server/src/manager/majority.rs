@@ -94,6 +94,7 @@ mod tests {
         Look {
             node: id(own),
             version: String::new(),
+            protocol: brickfs_common::versions::PEER_VERSIONS,
             has_key: false,
             raft,
             commands: 0,

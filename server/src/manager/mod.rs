@@ -12,6 +12,7 @@
 //! blocking pool.
 
 mod addresses;
+mod admin_versions;
 pub mod backup;
 mod brick_orders;
 mod brick_path;

@@ -141,6 +141,7 @@ impl Node {
         Look {
             node: self.id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            protocol: self.peers.protocol,
             has_key: self.authority().is_some(),
             raft: self.member.status(),
             commands: self.member.state().map_or(0, |state| state.applied),

@@ -95,6 +95,7 @@ fn compute_report(state: &ClusterState, own: NodeId, looks: &Looks) -> ClusterRe
             is_reachable: looks.contains_key(id),
             unreachable_from: unreachable_from(state, looks, *id),
             version: looks.get(id).map(|look| look.version.clone()),
+            protocol: looks.get(id).map(|look| look.protocol),
             certificate_ends_ms: node.certificates.last().map(|certificate| certificate.ends_ms),
         })
         .collect();

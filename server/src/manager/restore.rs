@@ -22,6 +22,7 @@ use brickfs_common::cluster::secret_text::SecretText;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::cluster::stored::read_state;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::PEER_VERSIONS;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::ErrorKind;
@@ -136,6 +137,9 @@ impl Manager {
         };
         let backup = Backup::read(&text.0)?;
         let state = &backup.state;
+        if self.node.peers.protocol != PEER_VERSIONS {
+            bail!("a restored cluster has the newest cluster version: restart brickd without the setting max_protocol");
+        }
         // Neither a create nor a repetition of this call comes between what is looked at and what is written.
         let _alone = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
         let is_done = self.records.restored()? == Some(id);

@@ -28,6 +28,7 @@ impl Running {
             addresses: Vec::new(),
             is_address_guessed: false,
             connect_from: None,
+            protocol: brickfs_common::versions::PEER_VERSIONS,
             certificate_life: Duration::from_secs(3_600),
         };
         let opened = open(dir.path(), &settings).unwrap();

@@ -1,11 +1,13 @@
 //! The admin service: takes `brickctl`'s calls off the wire and runs them away from the thread that serves files, for
 //! a command waits for disks and other nodes. Who may call it was decided before (`security::rules`).
 
+use crate::manager::admin_versions::downgrade;
 use crate::manager::{CommandId, Manager};
 use crate::security::audit::{Audit, Entry};
 use crate::security::layer::entry_of;
-use brickfs_common::cluster::admin::{ADMIN_VERSION, AdminCall, AdminResult};
+use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::HealAction;
+use brickfs_common::versions::{ADMIN_VERSIONS, Versions};
 use brickfs_proto::v1::admin_server::{Admin, AdminServer};
 use brickfs_proto::v1::{AdminReply, AdminRequest};
 use std::sync::Arc;
@@ -34,7 +36,7 @@ pub fn admin_service(manager: Arc<Manager>, audit: Arc<Audit>) -> AdminServer<Ad
 impl Admin for AdminService {
     async fn run(&self, request: Request<AdminRequest>) -> Result<Response<AdminReply>, Status> {
         let entry = entry_of(request.extensions());
-        let (id, call) = decode(request.into_inner()).inspect_err(|status| {
+        let (version, id, call) = decode(request.into_inner()).inspect_err(|status| {
             let (what, result) = ("admin call".to_owned(), format!("refused: {}", status.message()));
             self.audit.record_stranger(Entry { what, result, ..entry.clone() });
         })?;
@@ -44,7 +46,7 @@ impl Admin for AdminService {
         let run = move || audit.record_change(entry, describe(&call), || manager.run(id, call, caller.trim()));
         let result = tokio::task::spawn_blocking(run).await;
         let result = result.map_err(|_| Status::internal("the call failed inside brickd; see its log"))?;
-        Ok(Response::new(encode(result)?))
+        Ok(Response::new(encode(result, version)?))
     }
 }
 
@@ -113,13 +115,10 @@ fn word(action: &impl std::fmt::Debug) -> String {
     format!("{action:?}").to_lowercase()
 }
 
-fn decode(request: AdminRequest) -> Result<(Option<CommandId>, AdminCall), Status> {
-    if request.version != ADMIN_VERSION {
-        let given = request.version;
-        return Err(Status::failed_precondition(format!(
-            "brickctl speaks admin version {given}, this brickd version {ADMIN_VERSION}: use the same release of both"
-        )));
-    }
+fn decode(request: AdminRequest) -> Result<(u32, Option<CommandId>, AdminCall), Status> {
+    let offered = Versions::from_wire(request.version, request.version_max);
+    let version = ADMIN_VERSIONS.negotiate("brickd", offered, "brickctl");
+    let version = version.map_err(|error| Status::failed_precondition(error.to_string()))?;
     let id = match request.command_id.len() {
         0 => None,
         16 => CommandId::try_from(request.command_id.as_ref()).ok(),
@@ -127,12 +126,13 @@ fn decode(request: AdminRequest) -> Result<(Option<CommandId>, AdminCall), Statu
     };
     let call = serde_json::from_slice(&request.json)
         .map_err(|error| Status::invalid_argument(format!("not an admin call: {error}")))?;
-    Ok((id, call))
+    Ok((version, id, call))
 }
 
-fn encode(result: anyhow::Result<AdminResult>) -> Result<AdminReply, Status> {
+fn encode(result: anyhow::Result<AdminResult>, version: u32) -> Result<AdminReply, Status> {
     Ok(match result {
-        Ok(result) => {
+        Ok(mut result) => {
+            downgrade(&mut result, version);
             let json = serde_json::to_vec(&result).map_err(|error| Status::internal(error.to_string()))?;
             AdminReply { ok: true, error: String::new(), json: json.into() }
         }

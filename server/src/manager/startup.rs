@@ -17,6 +17,7 @@ use crate::manager::cluster_db::ClusterDb;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::old_store::{self, OldStore};
 use crate::manager::peers::Peers;
+use crate::manager::peers::protocol::check_cluster;
 use crate::manager::raft::{ManagerThread, Opening, RaftMember, Timing, forget_cluster};
 use crate::manager::records::{Own, Records};
 use crate::manager::recovery::{DB_NAME, JSON_NAME, open_store};
@@ -35,8 +36,9 @@ use anyhow::{Context as _, bail};
 use brickfs_client::polling::Activity;
 use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::command::{Command, RenewCertificate};
-use brickfs_common::cluster::state::{CLUSTER_VERSION, ClusterState};
+use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClusterId, NodeId};
+use brickfs_common::versions::Versions;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -82,6 +84,8 @@ pub struct Settings {
     pub connect_from: Option<std::net::IpAddr>,
     /// How long the certificates last that it signs.
     pub certificate_life: Duration,
+    /// The peer protocol versions that it speaks.
+    pub protocol: Versions,
 }
 
 impl Settings {
@@ -94,6 +98,7 @@ impl Settings {
             is_address_guessed: config.is_address_guessed,
             connect_from: config.connect_from,
             certificate_life: config.certificate_life,
+            protocol: config.protocol,
         }
     }
 }
@@ -116,7 +121,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let audit = Arc::new(Audit::open(dir).context("cannot open the audit log")?);
     let credentials = Credentials::new(identity, Revocations::default());
     let thread = Arc::new(ManagerThread::start("manager")?);
-    let peers = Peers::new(own.node, credentials.clone(), settings.connect_from, thread.handle());
+    let peers = Peers::new(own.node, credentials.clone(), settings.connect_from, settings.protocol, thread.handle());
     let member = {
         let (db, link, json) = (db.clone(), peers.clone(), json.clone());
         let open = async move { RaftMember::open(&db, own.node, json, link, Timing::default(), opening).await };
@@ -126,7 +131,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     if own.is_founding {
         let state =
             restoring.as_ref().map(|restoring| &restoring.state).or(old.as_ref().map(|old| &old.state)).cloned();
-        let state = state.unwrap_or_else(|| ClusterState::of_one_node(own.cluster, own.node, &given_name));
+        let state = state.unwrap_or_else(|| first_state(own, &given_name, settings.protocol));
         found(&thread, &member, own, state)?;
         records.set_own(Own { is_founding: false, ..own })?;
     }
@@ -153,6 +158,14 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     let opened = Opened { node, records, cluster: own.cluster, thread };
     opened.begin(settings)?;
     Ok(opened)
+}
+
+/// The state of a new cluster, at the highest cluster version that its node supports.
+fn first_state(own: Own, name: &str, protocol: Versions) -> ClusterState {
+    let mut state = ClusterState::of_one_node(own.cluster, own.node, name);
+    state.cluster_version = protocol.cluster_version();
+    state.nodes.values_mut().for_each(|node| node.supports = protocol.cluster_version());
+    state
 }
 
 /// The addresses that this node advertises. A guess does not replace recorded addresses with the same port: the default route
@@ -255,6 +268,7 @@ impl Opened {
     fn begin(&self, settings: &Settings) -> anyhow::Result<()> {
         let node = self.node.clone();
         if let Some(state) = node.member.state() {
+            check_cluster(settings.protocol, &state)?;
             node.follow(&state);
         }
         drop(self.thread.run(node.clone().follow_state()));
@@ -428,8 +442,9 @@ impl Node {
         if self.addresses != own.addresses {
             return Ok(Some(Command::SetAddresses { node, addresses: self.addresses.clone() }));
         }
-        if own.supports != CLUSTER_VERSION {
-            return Ok(Some(Command::SetSupports { node, supports: CLUSTER_VERSION }));
+        let supports = settings.protocol.cluster_version();
+        if own.supports != supports {
+            return Ok(Some(Command::SetSupports { node, supports }));
         }
         let who = *self.credentials.identity().who();
         let serial = who.serial.in_state();

@@ -11,6 +11,7 @@ fn settings(name: Option<&str>) -> Settings {
         addresses: Vec::new(),
         is_address_guessed: false,
         connect_from: None,
+        protocol: brickfs_common::versions::PEER_VERSIONS,
         certificate_life: Duration::from_secs(3_600),
     }
 }

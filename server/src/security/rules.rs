@@ -64,17 +64,12 @@ impl Line {
     /// All kinds.
     pub const ALL: [Line; 2] = [Line::Members, Line::Sets];
 
-    /// Its name in the table, in the audit log, and in the handshake (ALPN).
+    /// Its name in the table, in the audit log, and at the start of its ALPN names.
     pub const fn path(self) -> &'static str {
         match self {
             Line::Members => "/brickfs.v1.Line/Members",
             Line::Sets => "/brickfs.v1.Line/Sets",
         }
-    }
-
-    /// The one that a handshake has agreed on, if any.
-    pub fn of_protocol(protocol: &[u8]) -> Option<Line> {
-        Line::ALL.into_iter().find(|line| line.path().as_bytes() == protocol)
     }
 }
 

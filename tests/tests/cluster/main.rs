@@ -12,6 +12,7 @@ mod membership;
 mod partitions;
 mod playground;
 mod power_loss;
+mod protocol_versions;
 mod remote_clients;
 mod returning_nodes;
 mod security;

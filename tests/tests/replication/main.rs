@@ -13,6 +13,7 @@ mod read_check;
 mod replica_sets;
 mod restored_backups;
 mod rollbacks;
+mod rolling_upgrades;
 mod small_files;
 mod syncs;
 mod two_nodes;

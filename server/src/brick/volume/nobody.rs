@@ -98,8 +98,16 @@ impl<S: BrickStore> Volume<S> {
         if !attr.has_acl || attr.uid == who {
             return Ok(attr);
         }
-        let PeerReply::AccessAcl(acl) = self.ask_in_order(home, PeerCall::AccessAcl { gfid: attr.gfid }).await? else {
-            return Err(Errno::EPROTO);
+        let acl = match self.ask_in_order(home, PeerCall::AccessAcl { gfid: attr.gfid }).await {
+            Ok(PeerReply::AccessAcl(acl)) => acl,
+            // The home's node speaks peer protocol 1. Judge by the mode, as that release does: the group bits are the ACL's
+            // mask, which grants nothing to nobody.
+            Err(Errno::EOPNOTSUPP) if who == NOBODY => {
+                return Ok(Attr { perm: attr.perm & (!0o70 | attr.perm << 3), ..attr });
+            }
+            Err(Errno::EOPNOTSUPP) => None,
+            Ok(_) => return Err(Errno::EPROTO),
+            Err(errno) => return Err(errno),
         };
         // Without one, `has_acl` stood for a default ACL.
         let Some(acl) = acl else { return Ok(attr) };

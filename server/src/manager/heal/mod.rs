@@ -33,8 +33,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-/// Version of the form of questions and answers: they are postcard of the types themselves.
-pub const FORM_VERSION: u32 = 1;
+/// The peer protocol version that introduced the present postcard encoding of questions and answers.
+const FORM_VERSION: u32 = 1;
 /// How long a brick may take: for a portion of small files on a slow disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -157,7 +157,7 @@ async fn send(mut client: PeerClient, request: HealRequest) -> anyhow::Result<An
     if !reply.refusal.is_empty() {
         bail!("{}", reply.refusal);
     }
-    postcard::from_bytes(&reply.answer).context("cannot decode its reply: do the nodes run the same release?")
+    postcard::from_bytes(&reply.answer).context("cannot decode its reply: upgrade the older node")
 }
 
 #[cfg(test)]

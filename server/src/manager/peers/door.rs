@@ -2,6 +2,7 @@
 
 use crate::brick::host::Host;
 use crate::manager::node::Node;
+use crate::manager::peers::protocol::parse_alpn;
 use crate::manager::peers::sets;
 use crate::security::accept::Connection;
 use crate::security::layer::{entry_of_remote, judge, note_refusal};
@@ -20,7 +21,7 @@ pub fn without_lines(
 ) -> impl Stream<Item = io::Result<Connection>> {
     incoming.filter_map(move |accepted| {
         let Ok(connection) = accepted else { return Some(accepted) };
-        let Some(line) = connection.protocol().and_then(Line::of_protocol) else { return Some(Ok(connection)) };
+        let Some((line, version)) = connection.protocol().and_then(parse_alpn) else { return Some(Ok(connection)) };
         let remote = *connection.remote();
         if let Verdict::Refused(refusal) = judge(&node.grants, line.path(), remote.identity.as_ref(), None) {
             note_refusal(&node.audit, entry_of_remote(&remote), line.path(), refusal);
@@ -29,8 +30,8 @@ pub fn without_lines(
         let (from, peers, host, activity) = (remote.identity?.id, node.peers.clone(), host.clone(), activity.clone());
         tokio::spawn(async move {
             match line {
-                Line::Members => peers.serve_members(from, connection, &activity).await,
-                Line::Sets => sets::answer_all(host, activity, connection).await,
+                Line::Members => peers.serve_members(from, connection, version, &activity).await,
+                Line::Sets => sets::answer_all(host, activity, connection, version).await,
             }
         });
         None

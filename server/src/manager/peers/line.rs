@@ -42,6 +42,9 @@ pub struct Frame {
     pub head: Bytes,
     /// Data that go with it, and are not copied into it.
     pub beside: Bytes,
+    /// The protocol version that introduced the message; not transmitted. Frames are queued before the connection has negotiated
+    /// its version, so the writer drops those that are too new for it.
+    pub needs_version: u32,
 }
 
 impl Frame {
@@ -67,6 +70,7 @@ pub fn queue(frames_max: usize) -> (mpsc::Sender<Frame>, Queue) {
 /// Writes what is queued and hands what comes to `take`, one frame after the other, until the line ends; answers why it has.
 pub async fn run<F: Future<Output = ()>>(
     connection: impl AsyncRead + AsyncWrite,
+    version: u32,
     queue: Queue,
     frame_max_bytes: usize,
     take: impl FnMut(Frame) -> F,
@@ -76,7 +80,7 @@ pub async fn run<F: Future<Output = ()>>(
     // Each has the first turn in its turn: a reader that is never idle does not starve the writer.
     let ended = tokio::try_join!(
         read(reader, frame_max_bytes, &silent_beats, take),
-        write(writer, queue.frames),
+        write(writer, version, queue.frames),
         beat(queue.beats, &silent_beats)
     );
     let Err(error) = ended;
@@ -147,12 +151,14 @@ fn split_frame(unread: &mut BytesMut, frame_max_bytes: usize) -> io::Result<Opti
     }
     let mut frame = unread.split_to(size).freeze();
     frame.advance(LENGTHS_BYTES);
-    Ok(Some(Frame { head: frame.split_to(head), beside: frame }))
+    Ok(Some(Frame { head: frame.split_to(head), beside: frame, needs_version: 0 }))
 }
 
-async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) -> Endless {
+async fn write(mut writer: impl AsyncWrite + Unpin, version: u32, mut frames: mpsc::Receiver<Frame>) -> Endless {
     let mut batch = Vec::new();
     while let Some(frame) = frames.recv().await {
+        // A heartbeat takes its place, so that the batch is still flushed.
+        let frame = if frame.needs_version <= version { frame } else { Frame::default() };
         let size = frame.size();
         for part in [&frame.head, &frame.beside] {
             batch.put_u32_le(u32::try_from(part.len()).map_err(io::Error::other)?);
@@ -190,7 +196,7 @@ mod tests {
 
     fn frame(head: usize, beside: usize) -> Frame {
         let bytes = |count: usize| (0..count).map(|at| (at % 251) as u8).collect::<Vec<u8>>().into();
-        Frame { head: bytes(head), beside: bytes(beside) }
+        Frame { head: bytes(head), beside: bytes(beside), needs_version: 0 }
     }
 
     #[tokio::test]
@@ -208,7 +214,8 @@ mod tests {
                 came.push(frame);
                 ready(())
             };
-            let ends = tokio::join!(run(ours, ours_queue, MAX, |_| ready(())), run(theirs, theirs_queue, MAX, take));
+            let ends =
+                tokio::join!(run(ours, 1, ours_queue, MAX, |_| ready(())), run(theirs, 1, theirs_queue, MAX, take));
             assert_eq!((ends.0.kind(), ends.1.kind()), (ErrorKind::ConnectionAborted, ErrorKind::UnexpectedEof));
             assert!(came == sent, "{pipe_bytes}");
         }
@@ -219,7 +226,7 @@ mod tests {
         let ((ours, theirs), (_sender, ours_queue), (_other, theirs_queue)) = (duplex(64), queue(1), queue(1));
         let taken = |_| -> std::future::Ready<()> { panic!("a beat is nobody's") };
         let (mut ours, mut theirs) =
-            (Box::pin(run(ours, ours_queue, MAX, taken)), Box::pin(run(theirs, theirs_queue, MAX, taken)));
+            (Box::pin(run(ours, 1, ours_queue, MAX, taken)), Box::pin(run(theirs, 1, theirs_queue, MAX, taken)));
         tokio::select! {
             error = &mut ours => panic!("{error}"),
             error = &mut theirs => panic!("{error}"),
@@ -242,9 +249,25 @@ mod tests {
         };
         let mut answers = vec![0; 10_000 * one.len()];
         tokio::select! {
-            error = run(ours, queue, MAX, answer) => panic!("{error}"),
+            error = run(ours, 1, queue, MAX, answer) => panic!("{error}"),
             read = theirs.read_exact(&mut answers) => read.unwrap(),
         };
+    }
+
+    #[tokio::test]
+    async fn a_frame_that_is_too_new_for_the_connection_is_not_sent() {
+        let ((ours, theirs), (sender, ours_queue), (_idle, theirs_queue)) = (duplex(MAX), queue(9), queue(1));
+        for (head, needs_version) in [(5, 2), (6, 1), (7, 2)] {
+            sender.try_send(Frame { needs_version, ..frame(head, 0) }).unwrap();
+        }
+        drop(sender);
+        let mut came = Vec::new();
+        let take = |frame| {
+            came.push(frame);
+            ready(())
+        };
+        tokio::join!(run(ours, 1, ours_queue, MAX, |_| ready(())), run(theirs, 1, theirs_queue, MAX, take));
+        assert_eq!(came, [frame(6, 0)]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::RaftStatus;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::Versions;
 use serde::{Deserialize, Serialize};
 
 /// One node, as it sees itself. Nodes of other releases may send more or less of it.
@@ -12,6 +13,9 @@ pub struct Look {
     pub node: NodeId,
     /// Version of its `brickd`.
     pub version: String,
+    /// The peer protocol versions that it speaks.
+    #[serde(default = "first_version")]
+    pub protocol: Versions,
     /// Whether it has the authority's key.
     pub has_key: bool,
     /// Its Raft member.
@@ -23,6 +27,10 @@ pub struct Look {
     /// How its cluster store is.
     #[serde(default)]
     pub store: StoreLook,
+}
+
+fn first_version() -> Versions {
+    Versions::FIRST
 }
 
 /// The condition of a node's cluster store.

@@ -5,6 +5,7 @@
 //! each in a packet of its own they make a round trip half as long again.
 
 use super::line::{self, Frame};
+use super::protocol::version_of_message;
 use super::{Asking, Peers, lock};
 use crate::brick::open::TellMember;
 use crate::brick::replica::MemberMessage;
@@ -21,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-/// Version of the form of messages: they are postcard of the types themselves.
+/// Starts every message. It is the same in all protocol versions, which the connection negotiates.
 const FORM_VERSION: u32 = 6;
 /// Messages that wait to be sent on one line; what is beyond is lost, and sent again by the machines.
 const MESSAGES_MAX: usize = 4096;
@@ -73,41 +74,43 @@ impl Peers {
         let (peers, activity, connecting) =
             (self.clone(), asking.activity.clone(), self.connect(node, addresses, Line::Members));
         asking.runtime.spawn(async move {
-            if let Some(connection) = line::made(node, connecting).await {
-                peers.carry_messages(node, connection, queue, &activity).await;
+            if let Some((connection, version)) = line::made(node, connecting).await {
+                peers.carry_messages(node, connection, version, queue, &activity).await;
             }
         });
         Some(line)
     }
 
     /// Serves the line that a node has made to the members here. The one that it had before ends.
-    pub(super) async fn serve_members(&self, node: NodeId, connection: Connection, activity: &Activity) {
+    pub(super) async fn serve_members(&self, node: NodeId, connection: Connection, version: u32, activity: &Activity) {
         let (line, queue) = line::queue(MESSAGES_MAX);
         lock(&self.from_members).insert(node, line);
-        self.carry_messages(node, connection, queue, activity).await;
+        self.carry_messages(node, connection, version, queue, activity).await;
     }
 
     async fn carry_messages(
         &self,
         node: NodeId,
         connection: impl AsyncRead + AsyncWrite,
+        version: u32,
         queue: line::Queue,
         activity: &Activity,
     ) {
         let Some(host) = self.host() else { return };
+        tracing::debug!(%node, version, "a replication connection opened");
         let mut has_reported = false;
         let take = |frame: Frame| {
             activity.message(frame.size());
-            match decode(frame) {
+            match decode(frame).filter(|decoded| version_of_message(&decoded.message) <= version) {
                 Some(message) => host.on_member_message(message),
                 None if std::mem::replace(&mut has_reported, true) => {}
                 None => {
-                    tracing::error!(%node, "cannot decode a replication message: do the nodes run the same release?")
+                    tracing::error!(%node, version, "cannot decode a replication message in the negotiated protocol version")
                 }
             }
             ready(())
         };
-        let error = line::run(connection, queue, MESSAGE_MAX_BYTES, take).await;
+        let error = line::run(connection, version, queue, MESSAGE_MAX_BYTES, take).await;
         tracing::debug!(%node, %error, "a replication connection closed");
     }
 }
@@ -118,7 +121,7 @@ fn encode(message: &MemberMessage) -> Result<Frame, Errno> {
     let head = Vec::with_capacity(size_of::<Envelope>() + said.len());
     let mut head = postcard::to_extend(&envelope, head).map_err(|_| Errno::EPROTO)?;
     head.extend_from_slice(&said);
-    Ok(Frame { head: head.into(), beside })
+    Ok(Frame { head: head.into(), beside, needs_version: version_of_message(&message.message) })
 }
 
 fn decode(frame: Frame) -> Option<MemberMessage> {

@@ -9,6 +9,7 @@
 //! watch.rs    asks all others twice a second
 //! service.rs  the other side: what other nodes ask of this one
 //! line.rs     connections without HTTP, for what each change of a file waits for
+//! protocol.rs  their protocol versions
 //! door.rs     takes those that other nodes make
 //! members.rs  what members of one replica set tell each other
 //! sets.rs     what sets of different nodes ask of each other
@@ -23,6 +24,7 @@ pub mod hints;
 pub mod line;
 pub mod look;
 mod members;
+pub mod protocol;
 mod questions;
 pub mod reach;
 pub mod service;
@@ -31,7 +33,7 @@ pub mod watch;
 
 use crate::brick::host::Host;
 use crate::manager::raft::{LinkError, MESSAGE_MAX_BYTES, PeerLink, RaftCall};
-use crate::security::accept::ToNode;
+use crate::security::accept::{ToNode, protocol_of};
 use crate::security::connect::connect_to_any;
 pub use crate::security::connect::describe;
 use crate::security::rules::Line;
@@ -39,6 +41,7 @@ use crate::security::tls::{ClientTls, Credentials};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
 use brickfs_common::membership::care::Heard;
+use brickfs_common::versions::Versions;
 use brickfs_proto::v1::cluster_client::ClusterClient;
 use brickfs_proto::v1::raft_request::Kind;
 use brickfs_proto::v1::{PassRaftRequest, RaftReply, RaftRequest};
@@ -72,6 +75,8 @@ pub struct Peers {
     own: NodeId,
     credentials: Arc<Credentials>,
     connect_from: Option<IpAddr>,
+    /// The peer protocol versions that this node speaks.
+    pub protocol: Versions,
     /// Where the connections' tasks run.
     runtime: Handle,
     /// Guards the table alone, never held over a call.
@@ -115,12 +120,14 @@ impl Peers {
         own: NodeId,
         credentials: Arc<Credentials>,
         connect_from: Option<IpAddr>,
+        protocol: Versions,
         runtime: Handle,
     ) -> Arc<Peers> {
         Arc::new(Peers {
             own,
             credentials,
             connect_from,
+            protocol,
             runtime,
             known: Mutex::default(),
             to_sets: Mutex::default(),
@@ -186,17 +193,21 @@ impl Peers {
         Some(line)
     }
 
-    /// Makes the connection of a line, once this is awaited.
+    /// Opens a peer connection once this is awaited, and returns it with its protocol version.
     fn connect(
         &self,
         node: NodeId,
         addresses: &[String],
         line: Line,
-    ) -> impl Future<Output = io::Result<ToNode>> + use<> {
+    ) -> impl Future<Output = io::Result<(ToNode, u32)>> + use<> {
         let (credentials, from, addresses) = (self.credentials.clone(), self.connect_from, addresses.to_vec());
+        let names = protocol::alpn_names(line, self.protocol);
         async move {
             let tls = ClientTls::member(&credentials, Some(node)).map_err(io::Error::other)?;
-            Ok(connect_to_any(&addresses, &tls.of_protocol(line.path().as_bytes()), from).await?.into_inner())
+            let connection = connect_to_any(&addresses, &tls.offering(names), from).await?.into_inner();
+            let chosen = protocol_of(&connection).and_then(protocol::parse_alpn);
+            let (_, version) = chosen.ok_or_else(|| io::Error::other("the node chose no protocol version"))?;
+            Ok((connection, version))
         }
     }
 

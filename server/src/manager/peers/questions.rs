@@ -13,7 +13,7 @@ use brickfs_common::ids::{NodeId, SetId, VolumeId};
 use std::collections::HashMap;
 use std::future::ready;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -25,6 +25,8 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_secs(1);
 /// Most questions that wait for answers of one node.
 const QUESTIONS_MAX: usize = 16_384;
+/// The answer to a request that the other node's protocol version does not have.
+const TOO_NEW: Errno = Errno::EOPNOTSUPP;
 
 /// What asking takes: the runtime of the lines, and who polls there.
 #[derive(Clone)]
@@ -43,20 +45,22 @@ pub struct Questions {
     calls: mpsc::Sender<Frame>,
     last_number: AtomicU64,
     waiting: Mutex<Table>,
+    /// The connection's protocol version; `u32::MAX` until it is negotiated. Read and written under the lock of `waiting`.
+    version: AtomicU32,
     is_over: AtomicBool,
     /// Nobody is to ask over it any more.
     closing: Notify,
     activity: Arc<Activity>,
 }
 
-/// By number, with when it was asked.
-type Table = HashMap<u64, (Instant, Waiting)>;
+/// By number, with when it was asked and the protocol version that it needs.
+type Table = HashMap<u64, (Instant, u32, Waiting)>;
 
 impl Questions {
     /// A line over a connection that is being made.
     pub fn start(
         node: NodeId,
-        connecting: impl Future<Output = io::Result<ToNode>> + Send + 'static,
+        connecting: impl Future<Output = io::Result<(ToNode, u32)>> + Send + 'static,
         asking: &Asking,
     ) -> Arc<Questions> {
         let (calls, queue) = line::queue(QUESTIONS_MAX);
@@ -64,6 +68,7 @@ impl Questions {
             calls,
             last_number: AtomicU64::new(0),
             waiting: Mutex::default(),
+            version: AtomicU32::new(u32::MAX),
             is_over: AtomicBool::new(false),
             closing: Notify::new(),
             activity: asking.activity.clone(),
@@ -100,8 +105,11 @@ impl Questions {
         if self.is_over() || table.len() >= QUESTIONS_MAX {
             return Err(AWAY);
         }
+        if frame.needs_version > self.version.load(Ordering::Relaxed) {
+            return Err(TOO_NEW);
+        }
         let room = self.calls.try_reserve().map_err(|_| AWAY)?;
-        table.insert(number, (Instant::now(), sender));
+        table.insert(number, (Instant::now(), frame.needs_version, sender));
         drop(table);
         self.activity.message(frame.size());
         room.send(frame);
@@ -115,20 +123,30 @@ impl Questions {
     }
 
     /// Runs the line to its end.
-    async fn run(&self, node: NodeId, connecting: impl Future<Output = io::Result<ToNode>>, queue: line::Queue) {
+    async fn run(&self, node: NodeId, connecting: impl Future<Output = io::Result<(ToNode, u32)>>, queue: line::Queue) {
         let take = |frame: Frame| {
             self.activity.message(frame.size());
             if let Some((number, reply)) = decode_reply(&frame.head)
-                && let Some((_, waiting)) = self.lock().remove(&number)
+                && let Some((_, _, waiting)) = self.lock().remove(&number)
             {
                 // Nobody waits any more if it was given up.
                 waiting.send(reply).ok();
             }
             ready(())
         };
-        if let Some(connection) = line::made(node, connecting).await {
-            let error = line::run(connection, queue, WIRE_MAX_BYTES, take).await;
+        if let Some((connection, version)) = line::made(node, connecting).await {
+            self.set_version(version);
+            let error = line::run(connection, version, queue, WIRE_MAX_BYTES, take).await;
             tracing::debug!(%node, %error, "the connection for requests to another node's sets closed");
+        }
+    }
+
+    /// Notes the negotiated version, and fails the queued requests that are too new for it.
+    fn set_version(&self, version: u32) {
+        let mut table = self.lock();
+        self.version.store(version, Ordering::Relaxed);
+        for (_, (_, _, waiting)) in table.extract_if(|_, (_, needed, _)| *needed > version) {
+            waiting.send(Err(TOO_NEW)).ok();
         }
     }
 
@@ -136,7 +154,7 @@ impl Questions {
     async fn expire(&self) {
         loop {
             tokio::time::sleep(LOOK).await;
-            self.lock().retain(|_, (asked, _)| asked.elapsed() < ANSWER_TIMEOUT);
+            self.lock().retain(|_, (asked, ..)| asked.elapsed() < ANSWER_TIMEOUT);
         }
     }
 
@@ -154,7 +172,7 @@ impl Drop for Over {
         self.0.is_over.store(true, Ordering::Release);
         // After it nobody adds to them.
         let waiting = std::mem::take(&mut *self.0.lock());
-        for (_, waiting) in waiting.into_values() {
+        for (_, _, waiting) in waiting.into_values() {
             waiting.send(Err(AWAY)).ok();
         }
     }

@@ -4,7 +4,6 @@
 use crate::brick::host::Host;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
-use crate::manager::heal;
 use crate::manager::node::{COMMAND_TIMEOUT, Node, write_reply};
 use crate::manager::peers::{WIRE_MAX_BYTES, describe};
 use crate::manager::raft::RaftCall;
@@ -77,11 +76,11 @@ impl Cluster for ClusterService {
 
     async fn heal(&self, request: Request<HealRequest>) -> Result<Response<HealReply>, Status> {
         let HealRequest { version, volume, set, brick, question } = request.into_inner();
-        let set = u16::try_from(set).ok().filter(|_| version == heal::FORM_VERSION);
+        let set = u16::try_from(set).ok().filter(|_| (1..=self.node.peers.protocol.max).contains(&version));
         let ids = (VolumeId::from_slice(&volume), set.map(SetId), BrickId::from_slice(&brick));
         let question = postcard::from_bytes(&question);
         let ((Some(volume), Some(set), Some(brick)), Ok(question)) = (ids, question) else {
-            return Err(Status::invalid_argument("invalid heal request: do the nodes run the same release?"));
+            return Err(Status::invalid_argument("cannot decode the heal request: upgrade the older node"));
         };
         let host = self.host.clone();
         // It reads files.

@@ -7,6 +7,7 @@ use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
 use crate::manager::peers::line::{self, Frame};
+use crate::manager::peers::protocol::version_of_call;
 use crate::manager::peers::questions::{ANSWER_TIMEOUT, Asking};
 use crate::security::accept::Connection;
 use brickfs_client::polling::Activity;
@@ -22,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-/// Version of the form of questions and answers: they are postcard of the types themselves.
+/// Part of every request. It is the same in all protocol versions, which the connection negotiates.
 const FORM_VERSION: u32 = 2;
 /// The other node cannot be asked now. No program gets to see this: the client sends what failed so again.
 pub const AWAY: Errno = Errno::EHOSTDOWN;
@@ -54,7 +55,8 @@ impl Peers {
 /// Writes a question. EPROTO: it is longer than the other node takes; the copies of a path of 4,096 names fit.
 pub fn encode_question(number: u64, volume: VolumeId, set: SetId, call: &PeerCall) -> Result<Frame, Errno> {
     let envelope: Envelope = (number, FORM_VERSION, volume.0, set);
-    frame_of(&(envelope, call)).ok_or(Errno::EPROTO)
+    let frame = frame_of(&(envelope, call)).ok_or(Errno::EPROTO)?;
+    Ok(Frame { needs_version: version_of_call(call), ..frame })
 }
 
 /// Reads an answer, with the number of its question.
@@ -65,17 +67,20 @@ pub fn decode_reply(head: &[u8]) -> Option<(u64, Result<PeerReply, Errno>)> {
 }
 
 /// Answers the sets of another node, until the line ends.
-pub async fn answer_all(host: Arc<Host>, activity: Arc<Activity>, connection: Connection) {
+pub async fn answer_all(host: Arc<Host>, activity: Arc<Activity>, connection: Connection, version: u32) {
     let (sender, queue) = line::queue(REPLIES_MAX);
     let [waiting, deciding] = [(); 2].map(|()| Arc::new(Semaphore::new(WAITING_MAX)));
-    let answering = Answering { host, activity, sender, waiting, deciding, has_reported: AtomicBool::new(false) };
-    let error = line::run(connection, queue, WIRE_MAX_BYTES, |frame| answering.answer(frame)).await;
+    let answering =
+        Answering { host, activity, version, sender, waiting, deciding, has_reported: AtomicBool::new(false) };
+    let error = line::run(connection, version, queue, WIRE_MAX_BYTES, |frame| answering.answer(frame)).await;
     tracing::info!("the connection for another node's requests closed: {error}");
 }
 
 struct Answering {
     host: Arc<Host>,
     activity: Arc<Activity>,
+    /// The connection's protocol version.
+    version: u32,
     sender: mpsc::Sender<Frame>,
     /// Places of questions that wait for a transaction.
     waiting: Arc<Semaphore>,
@@ -89,9 +94,13 @@ impl Answering {
     async fn answer(&self, frame: Frame) {
         self.activity.message(frame.size());
         let Ok((number, _)) = postcard::take_from_bytes(&frame.head) else { return };
-        let Some((volume, set, call)) = decode(&frame.head) else {
+        let decoded = decode(&frame.head).filter(|(_, _, call)| version_of_call(call) <= self.version);
+        let Some((volume, set, call)) = decoded else {
             if !self.has_reported.swap(true, Ordering::Relaxed) {
-                tracing::error!("cannot decode another node's request: do the nodes run the same release?");
+                tracing::error!(
+                    version = self.version,
+                    "cannot decode another node's request in the negotiated protocol version"
+                );
             }
             return self.send(encode(number, Err(Errno::EPROTO))).await;
         };

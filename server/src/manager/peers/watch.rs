@@ -5,7 +5,9 @@ use crate::manager::peers::look::Look;
 use crate::manager::peers::{PeerClient, Peers, describe, lock};
 use crate::manager::ticks::every;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::Versions;
 use brickfs_proto::v1::LookRequest;
+use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,7 +72,7 @@ impl Peers {
     /// Asks one and notes whether it answers.
     async fn look(&self, node: NodeId) -> Option<Look> {
         let (client, since) = (self.client(node)?, Instant::now());
-        let asked = timeout(ANSWER_TIMEOUT, ask(client)).await;
+        let asked = timeout(ANSWER_TIMEOUT, ask(client, self.protocol)).await;
         match asked.unwrap_or_else(|_| Err(format!("no answer within {} ms", ANSWER_TIMEOUT.as_millis()))) {
             Ok(look) if look.node == node => {
                 if !lock(&self.reach).is_reachable(node) {
@@ -104,7 +106,33 @@ impl Peers {
     }
 }
 
-async fn ask(mut client: PeerClient) -> Result<Look, String> {
+async fn ask(mut client: PeerClient, own: Versions) -> Result<Look, String> {
     let reply = client.look(LookRequest {}).await.map_err(|status| describe(&status))?;
-    serde_json::from_slice(&reply.into_inner().json).map_err(|error| format!("cannot decode its reply: {error}"))
+    read_look(&reply.into_inner().json, own)
+}
+
+/// A node without a common protocol version counts as unreachable. Its versions are read first, because the rest of its reply
+/// may have another form.
+fn read_look(json: &[u8], own: Versions) -> Result<Look, String> {
+    #[derive(Deserialize)]
+    struct Head {
+        protocol: Option<Versions>,
+    }
+    let undecodable = |error| format!("cannot decode its reply: {error}");
+    let theirs = serde_json::from_slice::<Head>(json).map_err(undecodable)?.protocol.unwrap_or(Versions::FIRST);
+    own.negotiate("this node", theirs, "that node").map_err(|error| error.to_string())?;
+    serde_json::from_slice(json).map_err(undecodable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_common_version_is_reported_with_both_ranges() {
+        let newer = read_look(br#"{"protocol":{"min":3,"max":4}}"#, Versions { min: 1, max: 2 }).unwrap_err();
+        assert_eq!(newer, "that node speaks protocol 3-4, but this node speaks 1-2: upgrade this node");
+        let older = read_look(b"{}", Versions { min: 2, max: 3 }).unwrap_err();
+        assert_eq!(older, "that node speaks protocol 1, but this node speaks 2-3: upgrade that node");
+    }
 }

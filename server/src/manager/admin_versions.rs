@@ -1,0 +1,39 @@
+//! Replies for a `brickctl` of an earlier release, which refuses every field and value that its admin protocol lacks.
+
+use brickfs_common::cluster::admin::AdminResult;
+use brickfs_common::membership::left::LeftReason;
+
+/// Removes from a reply what was added after `version`.
+pub fn downgrade(result: &mut AdminResult, version: u32) {
+    if version < 2 {
+        remove_version_2(result);
+    }
+}
+
+fn remove_version_2(result: &mut AdminResult) {
+    let replace_added = |reason: &mut LeftReason| {
+        if *reason == LeftReason::Added {
+            *reason = LeftReason::Renewed;
+        }
+    };
+    match result {
+        AdminResult::Cluster(report) => report.nodes.iter_mut().for_each(|node| node.protocol = None),
+        AdminResult::Volume(volume) => volume.block_bytes = None,
+        AdminResult::Volumes(volumes) => volumes.iter_mut().for_each(|volume| volume.block_bytes = None),
+        AdminResult::Status(status) => {
+            status.broken_paths.clear();
+            status.bricks.iter_mut().for_each(|brick| brick.full = false);
+            let left = status
+                .sets
+                .iter_mut()
+                .flat_map(|set| set.held.iter_mut().chain(&mut set.catching_up).chain(&mut set.out));
+            left.for_each(|left| replace_added(&mut left.reason));
+        }
+        AdminResult::Heal(info) => {
+            let members = info.sets.iter_mut().flat_map(|set| &mut set.members);
+            members.filter_map(|member| member.reason.as_mut()).for_each(replace_added);
+        }
+        AdminResult::HealJob(job) => job.result.iter_mut().for_each(|report| report.stripe_faults = None),
+        _ => {}
+    }
+}

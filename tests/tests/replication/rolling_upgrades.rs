@@ -1,0 +1,191 @@
+//! Three nodes change their peer protocol version one at a time while programs write to a replicated volume.
+//!
+//! By default the older build is this one with `--max-protocol 1`: it offers only version 1, sends none of the messages of
+//! version 2 and reports any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of
+//! an earlier release. For that, set `BRICKFS_PREVIOUS_RELEASE` to a directory with its `brickd` and `brickfs`.
+
+use anyhow::{Context as _, ensure};
+use brickfs_common::cluster::state::CLUSTER_VERSION;
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::MOUNT;
+use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
+use brickfs_tests::run::Ran;
+use brickfs_tests::writer::Writer;
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Steps that each writer completes while a node is down, and again after it has caught up.
+const STEPS: u64 = 30;
+const PATIENCE: Duration = Duration::from_secs(60);
+const LOG: &str = "info,openraft=off,brickfs_server::manager::peers::members=debug";
+/// The cluster version of the release with peer protocol 1.
+const OLDER_CLUSTER_VERSION: u32 = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Build {
+    Older,
+    Current,
+}
+
+/// How to start a build of `program`.
+fn place(program: &str, build: Build, address: String) -> Place {
+    let mut place = Place { address, words_before: Vec::new(), args: vec!["--log".to_owned(), LOG.to_owned()] };
+    match (build, std::env::var("BRICKFS_PREVIOUS_RELEASE")) {
+        (Build::Current, _) => {}
+        (Build::Older, Ok(dir)) => {
+            // Replaces the program that the harness names next.
+            let swap = ["sh", "-c", r#"shift; exec "$0" "$@""#, &format!("{dir}/{program}")];
+            place.words_before = swap.map(str::to_owned).to_vec();
+        }
+        (Build::Older, Err(_)) => place.args.push("--max-protocol=1".to_owned()),
+    }
+    place
+}
+
+/// What the writers share with the test.
+#[derive(Default)]
+struct Load {
+    steps: [AtomicU64; 2],
+    is_over: AtomicBool,
+}
+
+impl Load {
+    fn write(&self, number: usize, writer: &mut Writer) -> anyhow::Result<()> {
+        while !self.is_over.load(Ordering::Relaxed) {
+            writer.step().inspect_err(|_| self.is_over.store(true, Ordering::Relaxed))?;
+            self.steps[number].fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn wait_for_progress(&self) -> anyhow::Result<()> {
+        for steps in &self.steps {
+            let goal = steps.load(Ordering::Relaxed) + STEPS;
+            eventually("the writer makes progress", PATIENCE, || {
+                steps.load(Ordering::Relaxed) >= goal || self.is_over.load(Ordering::Relaxed)
+            })?;
+        }
+        ensure!(!self.is_over.load(Ordering::Relaxed), "a writer has failed");
+        Ok(())
+    }
+
+    /// Restarts a node with another build, as the manual says: then waits until all sets are in sync.
+    fn restart_as(&self, volume: &mut Copies, node: usize, build: Build) -> anyhow::Result<()> {
+        volume.nodes.stop(node)?;
+        self.wait_for_progress()?;
+        *volume.nodes.place_mut(node) = place("brickd", build, volume.nodes.address(node).to_owned());
+        volume.nodes.start(node)?;
+        volume.wait_whole(node)?;
+        volume.nodes.wait_healthy()?;
+        self.wait_for_progress()
+    }
+}
+
+/// Runs `change` on a cluster of the older build, while one writer uses a mount of the older build and another a current one.
+/// Then verifies everything that they wrote.
+fn under_load(case: &Case, change: impl FnOnce(&mut Copies, &Load) -> anyhow::Result<()>) -> anyhow::Result<Copies> {
+    let dir = case.in_memory()?;
+    let mut nodes = Nodes::none(&dir)?;
+    for _ in 0..3 {
+        nodes.add_at(place("brickd", Build::Older, format!("127.0.0.1:{}", free_port()?)), None)?;
+    }
+    nodes.join_all()?;
+    nodes.wait_voters()?;
+    let mut volume = Copies::start_on(nodes, dir.clone(), 3, 3)?;
+    volume.wait_whole(1)?;
+    let (older, source) = (place("brickfs", Build::Older, String::new()), format!("node-1:/{VOLUME}"));
+    let mounts = [Mount::start_at(&older, &volume.nodes.socket(1), &source, &dir.join("a"))?, volume.mount(2, "b")?];
+    let mut first = Writer::new(&mounts[0].path().join("w0"), case.rng(0))?;
+    let mut second = Writer::new(&mounts[1].path().join("w1"), case.rng(1))?;
+
+    let load = Load::default();
+    std::thread::scope(|scope| {
+        let writers = [scope.spawn(|| load.write(0, &mut first)), scope.spawn(|| load.write(1, &mut second))];
+        let changed = load.wait_for_progress().and_then(|()| change(&mut volume, &load));
+        load.is_over.store(true, Ordering::Relaxed);
+        for writer in writers {
+            writer.join().ok().context("a writer panicked")?.context("an error reached a writer")?;
+        }
+        changed
+    })?;
+
+    let fresh = volume.mount(3, "c")?;
+    for (name, writer) in [("w0", &mut first), ("w1", &mut second)] {
+        mounts.iter().chain([&fresh]).try_for_each(|mount| writer.check_all(&mount.path().join(name)))?;
+        writer.close();
+    }
+    mounts.into_iter().chain([fresh]).try_for_each(Mount::unmount)?;
+    eventually_ok("the replicas are equal", PATIENCE, || volume.members_are_equal())?;
+    volume.nodes.wait_equal()?;
+    for node in 1..=3 {
+        let log = volume.nodes.log(node);
+        let is_complaint = |line: &&str| line.contains("cannot decode") || line.contains("of one release");
+        ensure!(!log.lines().any(|line| is_complaint(&line)), "node-{node}: {:?}", log.lines().find(is_complaint));
+    }
+    Ok(volume)
+}
+
+/// Waits until `cluster status` on a current node shows these newest protocol versions, and this cluster version.
+fn wait_for_versions(nodes: &Nodes, newest: [u32; 3], cluster_version: u32) -> anyhow::Result<()> {
+    eventually_ok("the status shows the versions", PATIENCE, || {
+        let status = nodes.status(1)?;
+        let shown: Vec<&Value> = (0..3).map(|index| &status["nodes"][index]["protocol"]).collect();
+        let expected = newest.map(|max| json!({"min": 1, "max": max}));
+        ensure!(shown.into_iter().eq(&expected) && status["version"] == cluster_version, "{status:#}");
+        Ok(())
+    })
+}
+
+fn create_striped_volume(volume: &Copies) -> anyhow::Result<Ran> {
+    let [a, b] = [1, 2].map(|node| brick_on(node, &volume.dir.join(format!("stripe-{node}"))));
+    volume.nodes.brickctl(1, &["volume", "create", "wide", "--force", "--stripe", "2", &a, &b])
+}
+
+fn has_negotiated(nodes: &Nodes, node: usize, version: u32) -> bool {
+    let suffix = format!("version={version}");
+    nodes.log(node).lines().any(|line| line.contains("a replication connection opened") && line.ends_with(&suffix))
+}
+
+#[test]
+fn three_nodes_are_upgraded_one_at_a_time_under_load() {
+    case(MOUNT, |case| {
+        let volume = under_load(case, |volume, load| {
+            load.restart_as(volume, 1, Build::Current)?;
+            wait_for_versions(&volume.nodes, [2, 1, 1], OLDER_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 2));
+            let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
+            ensure!(text.contains(" 1-2\n") && text.contains("2 is not yet available on node-2, node-3\n"), "{text}");
+
+            load.restart_as(volume, 2, Build::Current)?;
+            wait_for_versions(&volume.nodes, [2, 2, 1], OLDER_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 2));
+            let refusal = create_striped_volume(volume)?.refused(1)?;
+            ensure!(refusal.contains("cluster version"), "{refusal}");
+
+            load.restart_as(volume, 3, Build::Current)?;
+            wait_for_versions(&volume.nodes, [2, 2, 2], CLUSTER_VERSION)
+        })?;
+        create_striped_volume(&volume)?.ok().map(drop)
+    });
+}
+
+#[test]
+fn an_upgraded_node_is_rolled_back_under_load() {
+    case(MOUNT, |case| {
+        let volume = under_load(case, |volume, load| {
+            load.restart_as(volume, 1, Build::Current)?;
+            wait_for_versions(&volume.nodes, [2, 1, 1], OLDER_CLUSTER_VERSION)?;
+            load.restart_as(volume, 1, Build::Older)
+        })?;
+        eventually_ok("the cluster records the rollback", PATIENCE, || {
+            let state = volume.nodes.cluster_json(2)?;
+            let nodes = state["nodes"].as_object().context("no nodes")?;
+            ensure!(nodes.values().all(|node| node["supports"] == OLDER_CLUSTER_VERSION), "{state:#}");
+            Ok(())
+        })
+    });
+}
