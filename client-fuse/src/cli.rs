@@ -1,12 +1,15 @@
 //! What was typed: by a person, by mount(8) or by /etc/fstab.
 
 use crate::mount_options::{self, KernelOptions};
+use brickfs_client::config_file::{self, CLIENT_KEYS, Setting};
 use brickfs_client::log_filter;
 use brickfs_client::security::installed::CLIENT_CONFIG;
 use brickfs_common::cluster::address::{BadHost, TypedHost};
+use brickfs_common::spelling::{parse_seconds, parse_switch};
+use brickfs_common::volume_spec::is_volume_name;
 use clap::Parser;
-use serde::Deserialize;
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,6 +43,8 @@ Mount options:
   enable-ino32      Use 32-bit inode numbers and directory offsets, for 32-bit programs without large-file support
   async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
   idmap             Allow ID-mapped bind mounts, such as LXC's idmap=container. Weakens some permission checks
+  acl               Accepted for GlusterFS's fstab lines; ACLs are always on
+  backup-volfile-servers=HOST:HOST...  More hosts to try, after those of the source
   remount           Change the flags of an existing mount
   The generic options of mount(8) work too: nosuid, nodev, noexec, noatime, nodiratime, sync, lazytime, nosymfollow
   and their opposites, and context=, fscontext=, defcontext= and rootcontext= for SELinux.
@@ -89,12 +94,12 @@ struct Arguments {
     log_level: Option<String>,
     /// How long to wait for an unreachable server before mounting fails or an operation returns EIO; 0 waits forever
     /// [default: 30]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<u64>,
     /// Poll briefly for the next message before sleeping. Small operations get faster at the cost of otherwise idle CPU time
     /// [default: on]
-    #[arg(long, value_name = "on|off")]
-    poll: Option<Switch>,
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    poll: Option<bool>,
     /// Ignore unknown mount options
     #[arg(short = 's')]
     sloppy: bool,
@@ -118,18 +123,11 @@ struct Arguments {
     status_fd: Option<i32>,
 }
 
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Default)]
 struct ClientConfig {
-    volume: Option<String>,
+    /// Checked only by a mount that needs it.
+    volume: Option<Setting>,
     socket: Option<PathBuf>,
-}
-
-/// A switch as typed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-enum Switch {
-    On,
-    Off,
 }
 
 /// Why nothing is mounted.
@@ -226,17 +224,43 @@ fn whole(option: &str, path: PathBuf) -> Result<PathBuf, ArgumentError> {
 }
 
 fn read_config(path: &Path) -> Result<ClientConfig, ArgumentError> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => toml::from_str(&text)
-            .map_err(|error| ArgumentError::Bad(format!("{}: {}", path.display(), error.message()))),
-        Err(_) => Ok(ClientConfig::default()),
-    }
+    // The file is optional, and a user other than root may be unable to read it.
+    let is_absent = |error: &std::io::Error| {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied)
+    };
+    let settings = match config_file::read(path, CLIENT_KEYS) {
+        Err(error) if error.downcast_ref().is_some_and(is_absent) => Vec::new(),
+        result => result.map_err(bad_config)?,
+    };
+    let find = |key: &str| settings.iter().find(|setting| setting.key == key);
+    let socket = find("socket").map(Setting::text).transpose().map_err(bad_config)?;
+    Ok(ClientConfig { volume: find("volume").cloned(), socket: socket.map(PathBuf::from) })
+}
+
+fn bad_config(error: anyhow::Error) -> ArgumentError {
+    ArgumentError::Bad(format!("{error:#}"))
+}
+
+/// The volume of a mount without a source; empty for the only one.
+fn default_volume(config: &ClientConfig) -> Result<String, ArgumentError> {
+    let check = |name: &str| match name.is_empty() || is_volume_name(name) {
+        true => Ok(name.to_owned()),
+        false => Err(format!("'{name}' is not a volume name: use letters, digits, '_' or '-'")),
+    };
+    config.volume.as_ref().map_or(Ok(String::new()), |setting| setting.parse(check).map_err(bad_config))
+}
+
+/// Splits a source into its hosts and its path. As with GlusterFS, the slash before the volume may be left out.
+pub fn split_source(source: &str) -> Option<(&str, &str)> {
+    let colon = source[..source.find('/').unwrap_or(source.len())].rfind(':')?;
+    let (hosts, path) = (&source[..colon], &source[colon + 1..]);
+    (path.starts_with('/') || path.split('/').next().is_some_and(is_volume_name)).then_some((hosts, path))
 }
 
 /// Hosts, volume and subdirectory of a source.
 fn read_source(source: &str) -> Result<(Vec<TypedHost>, String, Vec<String>), ArgumentError> {
     let bad = |line: String| Err(ArgumentError::Bad(line));
-    let Some((hosts, path)) = source.split_once(":/") else { return bad(format!("'{source}' is not HOST:/VOLUME")) };
+    let Some((hosts, path)) = split_source(source) else { return bad(format!("'{source}' is not HOST:/VOLUME")) };
     let hosts: Result<Vec<TypedHost>, BadHost> = hosts.split(',').map(TypedHost::parse).collect();
     let hosts = match hosts {
         Ok(hosts) => hosts,
@@ -251,11 +275,26 @@ fn read_source(source: &str) -> Result<(Vec<TypedHost>, String, Vec<String>), Ar
 }
 
 fn read_timeout(text: &str) -> Result<Option<Duration>, ArgumentError> {
-    match text.parse::<u64>() {
+    match parse_seconds(text) {
         Ok(0) => Ok(None),
         Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
-        Err(_) => Err(ArgumentError::Bad(format!("timeout '{text}' is not a number of seconds"))),
+        Err(error) => Err(ArgumentError::Bad(format!("timeout {error}"))),
     }
+}
+
+fn bad_option(name: &str, error: impl std::fmt::Display) -> ArgumentError {
+    ArgumentError::Bad(format!("{name}: {error}"))
+}
+
+fn add_backup_hosts(plan: &mut MountPlan, list: &str) -> Result<(), ArgumentError> {
+    let name = "backup-volfile-servers";
+    if plan.hosts.is_empty() {
+        return Err(bad_option(name, "this option needs a source, as in HOST:/VOLUME"));
+    }
+    for host in mount_options::split_servers(list) {
+        plan.hosts.push(TypedHost::parse(host).map_err(|error| bad_option(name, error))?);
+    }
+    Ok(())
 }
 
 fn read_log_level(text: &str) -> Result<String, ArgumentError> {
@@ -274,7 +313,8 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
-        ("poll", Some(switch @ ("on" | "off"))) => plan.poll = switch == "on",
+        ("poll", Some(switch)) => plan.poll = parse_switch(switch).map_err(|error| bad_option("poll", error))?,
+        ("backup-volfile-servers" | "backupvolfile-server", Some(list)) => add_backup_hosts(plan, list)?,
         ("timeout", Some(seconds)) => plan.timeout = read_timeout(seconds)?,
         ("socket", Some(path)) => plan.socket = Some(path.into()),
         ("bundle", Some(path)) => plan.bundle = Some(path.into()),
@@ -293,7 +333,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
     let mountpoint = PathBuf::from(names.pop().unwrap_or_default());
     let typed_source = names.pop().filter(|source| !source.is_empty() && source != "brickfs");
     let (hosts, volume, subdirectory) = match &typed_source {
-        None => (Vec::new(), config.volume.unwrap_or_default(), Vec::new()),
+        None => (Vec::new(), default_volume(&config)?, Vec::new()),
         Some(source) => read_source(source)?,
     };
     let source = typed_source.unwrap_or_else(|| format!("localhost:/{volume}"));
@@ -324,7 +364,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
     };
     for option in typed.options.iter().flat_map(|list| mount_options::split(list)) {
         if !apply_option(&mut plan, option)? && !typed.sloppy {
-            return bad(format!("unknown mount option '{option}'; see brickfs --help"));
+            return bad(format!("unknown mount option '{option}'; {}", mount_options::advice_for(option)));
         }
     }
     match (&plan.socket, plan.bundle.take()) {
@@ -333,9 +373,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         (None, None) => plan.socket = config.socket,
         (_, bundle) => plan.bundle = bundle.map(|path| whole("bundle", path)).transpose()?,
     }
-    if let Some(poll) = typed.poll {
-        plan.poll = poll == Switch::On;
-    }
+    plan.poll = typed.poll.unwrap_or(plan.poll);
     if let Some(timeout) = typed.timeout {
         plan.timeout = read_timeout(&timeout.to_string())?;
     }

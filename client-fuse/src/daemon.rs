@@ -116,7 +116,7 @@ fn refuse_second_mount(plan: &MountPlan, point: &MountPoint) -> anyhow::Result<(
         return Ok(());
     }
     let Some(source) = point.mounted_source()? else { return Ok(()) };
-    let path = source.split_once(":/").map_or("", |(_, path)| path);
+    let path = crate::cli::split_source(&source).map_or("", |(_, path)| path);
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let is_same_volume = parts.next().is_some_and(|volume| plan.volume.is_empty() || volume == plan.volume);
     if is_same_volume && parts.eq(plan.subdirectory.iter().map(String::as_str)) {

@@ -18,9 +18,10 @@ const FLAGS: [(MountFlags, &str, &str); 9] = [
 /// Options that label a mount for SELinux.
 const SELINUX: [&str; 4] = ["context=", "fscontext=", "defcontext=", "rootcontext="];
 
-/// Options for mount(8) or systemd, and options without effect on a FUSE mount.
+/// Options for mount(8) or systemd, options without effect on a FUSE mount, and GlusterFS's for what is always on.
 const IGNORED: &str = "defaults auto noauto _netdev nofail user users nouser owner noowner group nogroup allow_other \
-    default_permissions relatime norelatime strictatime nostrictatime iversion noiversion nomand silent loud seclabel";
+    default_permissions relatime norelatime strictatime nostrictatime iversion noiversion nomand silent loud seclabel \
+    acl transport=tcp";
 
 /// Prefixes of such options, and of those that the kernel shows for a mount and mount(8) passes back with `remount`.
 const IGNORED_PREFIXES: &str =
@@ -41,6 +42,37 @@ pub fn split(list: &str) -> Vec<&str> {
     }
     options.push(&list[start..]);
     options
+}
+
+/// Splits GlusterFS's list of servers at its colons. A port stays with its host, and an IPv6 address is in brackets.
+pub fn split_servers(list: &str) -> Vec<&str> {
+    let (mut servers, mut start, mut is_bracketed) = (Vec::new(), 0, false);
+    let starts_with_port = |rest: &str| rest.split(':').next().is_some_and(|word| word.parse::<u16>().is_ok());
+    for (index, character) in list.char_indices() {
+        match character {
+            '[' | ']' => is_bracketed = character == '[',
+            ':' if !is_bracketed && !starts_with_port(&list[index + 1..]) => {
+                servers.push(&list[start..index]);
+                start = index + 1;
+            }
+            _ => {}
+        }
+    }
+    servers.push(&list[start..]);
+    servers
+}
+
+/// What to do about an unknown option.
+pub fn advice_for(option: &str) -> &'static str {
+    match option.split('=').next().unwrap_or_default() {
+        "attribute-timeout" | "entry-timeout" | "negative-timeout" => {
+            "names and attributes are cached for 1 s, or not at all with the option strict"
+        }
+        "fetch-attempts" => "a mount retries for as long as its option timeout=SECONDS says",
+        "direct-io-mode" => "programs bypass the page cache with O_DIRECT, so leave it out",
+        "noacl" => "ACLs are always on",
+        _ => "see brickfs --help",
+    }
 }
 
 fn is_selinux(option: &str) -> bool {
@@ -82,6 +114,11 @@ impl KernelOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backup_servers_keep_their_ports() {
+        assert_eq!(split_servers("a:10.0.0.2:7000:[fd00::1]:9:b"), ["a", "10.0.0.2:7000", "[fd00::1]:9", "b"]);
+    }
 
     #[test]
     fn the_last_option_wins_and_a_quoted_context_stays_whole() {

@@ -2,6 +2,7 @@
 //! run once, the write-behind queues. The mount (`client-fuse`) is a thin adapter over it.
 
 pub mod away;
+pub mod config_file;
 pub mod descriptors;
 mod driving;
 pub mod lent;

@@ -20,6 +20,7 @@ pub mod name;
 pub mod replicate;
 #[cfg(test)]
 mod sim;
+pub mod spelling;
 pub mod stripes;
 pub mod versions;
 pub mod volume_spec;

@@ -4,20 +4,22 @@
 use crate::manager::CERTIFICATE_LIFE_S;
 use crate::manager::peers::protocol;
 use crate::metrics::parse_setting;
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
+use brickfs_client::config_file::{self, SERVER_CONFIG, SERVER_KEYS, Setting};
+use brickfs_client::log_filter;
 use brickfs_common::cluster::address::{DEFAULT_PORT, parse_address};
 use brickfs_common::cluster::state::{ADDRESSES_MAX, NodeRole};
+use brickfs_common::spelling::{parse_seconds, parse_switch};
 use brickfs_common::versions::Versions;
 use brickfs_common::volume_spec::is_node_name;
 use clap::Parser;
-use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DEFAULT_STATE: &str = "/var/lib/brickfs";
 const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
-const DEFAULT_CONFIG: &str = "/etc/brickfs/brickd.toml";
 /// openraft says again and again that a node is away, and so does this project once.
 const DEFAULT_LOG: &str = "info,openraft=off";
 /// What nice(2) knows.
@@ -42,7 +44,7 @@ struct Args {
     node_name: Option<String>,
     /// Busy-poll briefly for the next request before sleeping. This lowers latency on virtual machines and backs
     /// off when other processes need the CPU [default: on]
-    #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     poll: Option<bool>,
     /// Niceness of the file-serving thread, from -20 to 19 [default: -5 if permitted, otherwise the niceness that
     /// brickd was started with]
@@ -62,8 +64,8 @@ struct Args {
     /// Join as a witness, a node that votes but holds no bricks
     #[arg(long)]
     witness: bool,
-    /// Lifetime of the certificates that this node signs [default: 7776000, which is 90 days]
-    #[arg(long, value_name = "SECONDS")]
+    /// Lifetime of the certificates that this node signs, in seconds or with a unit [default: 90d]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     certificate_life_s: Option<u64>,
     /// Prometheus endpoint (GET /metrics), or none. A loopback address serves plain HTTP; any other address
     /// requires TLS with a node or administrator certificate [default:
@@ -74,34 +76,34 @@ struct Args {
     /// a rollback possible [default: the newest]
     #[arg(long, value_name = "N")]
     max_protocol: Option<u32>,
-    /// Configuration file with the keys state, socket, node_name, log, poll, nice, listen, advertise, connect_from,
-    /// witness, certificate_life_s, metrics, max_protocol [default: /etc/brickfs/brickd.toml if it exists]
+    /// Configuration file; its keys and values are spelled like these flags, as in node-name = "n1"
+    /// [default: /etc/brickfs/brickd.toml if it exists]
     #[arg(long, value_name = "TOML")]
     config: Option<PathBuf>,
+    /// Check the flags and the configuration file, then exit without starting
+    #[arg(long)]
+    check_config: bool,
     /// Log level (error, warn, info, debug, trace or off; GlusterFS's WARNING, CRITICAL and NONE work too), or a filter
     /// such as info,brickfs_server=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }
 
-#[derive(Deserialize, Debug, Default)]
-#[serde(deny_unknown_fields)]
-struct File {
-    state: Option<PathBuf>,
-    socket: Option<PathBuf>,
-    node_name: Option<String>,
-    log: Option<String>,
-    poll: Option<bool>,
-    nice: Option<i32>,
-    listen: Option<String>,
-    #[serde(default)]
-    advertise: Vec<String>,
-    connect_from: Option<IpAddr>,
-    #[serde(default)]
-    witness: bool,
-    certificate_life_s: Option<u64>,
-    metrics: Option<String>,
-    max_protocol: Option<u32>,
+/// For each key that was taken from the configuration file, the place where it is written.
+#[derive(Default)]
+struct Places(BTreeMap<&'static str, String>);
+
+impl Places {
+    /// Adds the file and line to an error about `key`, unless its value came from a flag.
+    fn locate<T>(&self, key: &str, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        result.map_err(|error| match self.0.get(key) {
+            Some(place) => {
+                let text = format!("{error:#}");
+                anyhow!("{place}: {}", text.strip_prefix(&format!("{key} ")).unwrap_or(&text))
+            }
+            None => error,
+        })
+    }
 }
 
 /// The settings in force.
@@ -135,6 +137,8 @@ pub struct Config {
     pub metrics: Option<SocketAddr>,
     /// The peer protocol versions that this node speaks.
     pub protocol: Versions,
+    /// Exit once the settings are checked.
+    pub is_check_only: bool,
 }
 
 impl Config {
@@ -143,61 +147,113 @@ impl Config {
         brickfs_packaging::write_manual_if_asked::<Args>(8);
         let args = Args::parse();
         let file = match &args.config {
-            Some(path) => read_file(path)?,
-            None if Path::new(DEFAULT_CONFIG).exists() => read_file(Path::new(DEFAULT_CONFIG))?,
-            None => File::default(),
+            Some(path) => config_file::read(path, SERVER_KEYS)?,
+            None if Path::new(SERVER_CONFIG).exists() => config_file::read(Path::new(SERVER_CONFIG), SERVER_KEYS)?,
+            None => Vec::new(),
         };
-        merge(args, file)
+        merge(args, &file)
     }
 }
 
-fn read_file(path: &Path) -> anyhow::Result<File> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    // The parser's own message shows the line over several lines; one is enough.
-    toml::from_str(&text).map_err(|error| anyhow::anyhow!("{}: {}", path.display(), error.message()))
+/// Takes a setting of the file as if it were a flag. Returns false if the flag was given too, and so overrides it.
+fn apply(args: &mut Args, setting: &Setting) -> anyhow::Result<bool> {
+    fn fill<T>(flag: &mut Option<T>, value: T) -> bool {
+        let is_unset = flag.is_none();
+        flag.get_or_insert(value);
+        is_unset
+    }
+    fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+        text.parse().map_err(|_| format!("'{text}' is not a whole number in the allowed range"))
+    }
+    let ip = |text: &str| text.parse().map_err(|_| format!("'{text}' is not an IP address"));
+    Ok(match setting.key {
+        "state" => fill(&mut args.state, setting.text()?.into()),
+        "socket" => fill(&mut args.socket, setting.text()?.into()),
+        "node_name" => fill(&mut args.node_name, setting.text()?),
+        "log" => fill(&mut args.log, setting.text()?),
+        "poll" => fill(&mut args.poll, setting.parse(parse_switch)?),
+        "nice" => fill(&mut args.nice, setting.parse(number)?),
+        "listen" => fill(&mut args.listen, setting.text()?),
+        "connect_from" => fill(&mut args.connect_from, setting.parse(ip)?),
+        "certificate_life_s" => fill(&mut args.certificate_life_s, setting.parse(parse_seconds)?),
+        "metrics" => fill(&mut args.metrics, setting.text()?),
+        "max_protocol" => fill(&mut args.max_protocol, setting.parse(number)?),
+        "witness" => {
+            args.witness |= setting.parse(parse_switch)?;
+            true
+        }
+        "advertise" if args.advertise.is_empty() => {
+            args.advertise.clone_from(&setting.values);
+            true
+        }
+        "advertise" => false,
+        _ => bail!("{}: brickd does not use this key", setting.place),
+    })
 }
 
-fn merge(args: Args, file: File) -> anyhow::Result<Config> {
-    let listen = parse_listen(args.listen.or(file.listen).as_deref())?;
-    let advertise = if args.advertise.is_empty() { file.advertise } else { args.advertise };
-    let life_s = args.certificate_life_s.or(file.certificate_life_s).unwrap_or(CERTIFICATE_LIFE_S);
-    let is_configured = !advertise.is_empty();
-    let addresses = addresses_of(listen, advertise)?;
+fn merge(mut args: Args, file: &[Setting]) -> anyhow::Result<Config> {
+    let mut places = Places::default();
+    for setting in file {
+        if apply(&mut args, setting)? {
+            places.0.insert(setting.key, setting.place.clone());
+        }
+    }
+    for address in [&mut args.listen, &mut args.metrics].into_iter().flatten() {
+        if address.eq_ignore_ascii_case("none") {
+            address.make_ascii_lowercase();
+        }
+    }
+    let listen = places.locate("listen", parse_listen(args.listen.as_deref()))?;
+    let is_configured = !args.advertise.is_empty();
+    let addresses = places.locate("advertise", addresses_of(listen, args.advertise))?;
     let config = Config {
         listen,
         is_address_guessed: !is_configured && addresses.iter().any(|address| address.parse::<SocketAddr>().is_err()),
         addresses,
-        connect_from: args.connect_from.or(file.connect_from),
-        role: if args.witness || file.witness { NodeRole::Witness } else { NodeRole::Server },
-        certificate_life: Duration::from_secs(life_s),
-        metrics: parse_setting(args.metrics.or(file.metrics).as_deref(), listen)?,
-        protocol: protocol::limited_to(args.max_protocol.or(file.max_protocol))?,
-        state: args.state.or(file.state).unwrap_or_else(|| DEFAULT_STATE.into()),
-        socket: args.socket.or(file.socket).unwrap_or_else(|| DEFAULT_SOCKET.into()),
-        node_name: args.node_name.or(file.node_name),
-        log: args.log.or(file.log).unwrap_or_else(|| DEFAULT_LOG.to_owned()),
-        poll: args.poll.or(file.poll).unwrap_or(true),
-        nice: args.nice.or(file.nice),
+        protocol: places.locate("max_protocol", protocol::limited_to(args.max_protocol))?,
+        connect_from: args.connect_from,
+        role: if args.witness { NodeRole::Witness } else { NodeRole::Server },
+        certificate_life: Duration::from_secs(args.certificate_life_s.unwrap_or(CERTIFICATE_LIFE_S)),
+        metrics: places.locate("metrics", parse_setting(args.metrics.as_deref(), listen))?,
+        state: args.state.unwrap_or_else(|| DEFAULT_STATE.into()),
+        socket: args.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
+        node_name: args.node_name,
+        log: args.log.unwrap_or_else(|| DEFAULT_LOG.to_owned()),
+        poll: args.poll.unwrap_or(true),
+        nice: args.nice,
+        is_check_only: args.check_config,
     };
+    check(&config, &places)?;
+    Ok(config)
+}
+
+fn check(config: &Config, places: &Places) -> anyhow::Result<()> {
+    let refuse = |key: &str, text: String| places.locate(key, Err(anyhow!(text)));
     if let Some(nice) = config.nice.filter(|nice| !NICE.contains(nice)) {
-        bail!("nice must be from {} to {}, not {nice}", NICE.start(), NICE.end());
+        return refuse("nice", format!("nice must be from {} to {}, not {nice}", NICE.start(), NICE.end()));
     }
-    if !CERTIFICATE_LIFE_RANGE_S.contains(&life_s) {
-        let range = CERTIFICATE_LIFE_RANGE_S;
-        bail!("certificate_life_s must be from {} to {}, not {life_s}", range.start(), range.end());
+    let (life_s, range) = (config.certificate_life.as_secs(), CERTIFICATE_LIFE_RANGE_S);
+    if !range.contains(&life_s) {
+        let text = format!("certificate_life_s must be from {} to {}, not {life_s}", range.start(), range.end());
+        return refuse("certificate_life_s", text);
     }
-    for (what, path) in [("state", &config.state), ("socket", &config.socket)] {
+    for (key, path) in [("state", &config.state), ("socket", &config.socket)] {
         if !path.is_absolute() {
-            bail!("{what} must be an absolute path, not '{}'", path.display());
+            return refuse(key, format!("{key} must be an absolute path, not '{}'", path.display()));
         }
     }
     if config.socket.as_os_str().len() > SOCKET_PATH_MAX_BYTES {
-        bail!("the socket path {} is longer than {SOCKET_PATH_MAX_BYTES} bytes", config.socket.display());
+        let path = config.socket.display();
+        return refuse("socket", format!("the socket path {path} is longer than {SOCKET_PATH_MAX_BYTES} bytes"));
     }
     if let Some(name) = config.node_name.as_deref().filter(|name| !is_node_name(name)) {
-        bail!("'{name}' is not a valid node name: use letters, digits, '.', '_' or '-'");
+        let text = format!("'{name}' is not a valid node name: use letters, digits, '.', '_' or '-'");
+        return refuse("node_name", text);
     }
-    Ok(config)
+    match log_filter::normalize(&config.log) {
+        Err(error) if places.0.contains_key("log") => refuse("log", error.to_string()),
+        result => result.map(drop).context("log"),
+    }
 }
 
 fn parse_listen(text: Option<&str>) -> anyhow::Result<Option<SocketAddr>> {
@@ -250,9 +306,9 @@ mod tests {
 
     #[test]
     fn the_command_line_wins_over_the_file_and_the_file_over_the_defaults() {
-        let file: File = toml::from_str("state = '/s'\nlog = 'debug'\nnice = -20").unwrap();
+        let file = config_file::parse("f", "state = '/s'\nlog = 'debug'\nnice = -20", SERVER_KEYS).unwrap();
         let args = Args { log: Some("warn".to_owned()), ..Args::default() };
-        let config = merge(args, file).unwrap();
+        let config = merge(args, &file).unwrap();
         assert_eq!(config.state, Path::new("/s"));
         assert_eq!(config.socket, Path::new(DEFAULT_SOCKET));
         assert_eq!(config.log, "warn");
@@ -261,8 +317,8 @@ mod tests {
 
     #[test]
     fn bad_settings_are_refused() {
-        assert!(toml::from_str::<File>("colour = 'red'").is_err());
-        let with = |args: Args| merge(args, File::default());
+        assert!(config_file::parse("f", "colour = 'red'", SERVER_KEYS).is_err());
+        let with = |args: Args| merge(args, &[]);
         assert!(with(Args { state: Some("relative".into()), ..Args::default() }).is_err());
         assert!(with(Args { socket: Some(format!("/{}", "x".repeat(120)).into()), ..Args::default() }).is_err());
         assert!(with(Args { node_name: Some("a:b".into()), ..Args::default() }).is_err());
@@ -278,7 +334,7 @@ mod tests {
 
     #[test]
     fn others_are_told_where_this_node_listens() {
-        let with = |args: Args| merge(args, File::default()).unwrap();
+        let with = |args: Args| merge(args, &[]).unwrap();
         let all = with(Args::default());
         assert_eq!(all.listen.unwrap().port(), DEFAULT_PORT);
         assert_eq!(all.addresses.len(), 1);

@@ -57,7 +57,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The whole of `brickd`, from its arguments to its exit code.
 pub fn run() -> ExitCode {
-    let result = Config::load().and_then(|config| serve_until_stopped(&config));
+    let result =
+        Config::load().and_then(|config| if config.is_check_only { Ok(()) } else { serve_until_stopped(&config) });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

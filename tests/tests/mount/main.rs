@@ -3,8 +3,10 @@
 mod appended_files;
 mod bad_input;
 mod concurrency;
+mod config_files;
 mod consistency;
 mod directory_times;
+mod gluster_fstab;
 mod helper_conventions;
 mod inode_numbers;
 mod kernel_caches;
