@@ -1,12 +1,14 @@
 //! `brickctl`: the command line of BrickFS. It talks to `brickd` over its Unix socket, or with `--host` from elsewhere; `playground` runs a
-//! whole cluster on one machine. Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded (only with `--check`).
+//! whole cluster on one machine. Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded (`--check` and `doctor`).
 
 mod admin;
 mod args;
 mod clock;
 mod cmd;
+mod command_line;
 mod container;
 mod door;
+mod gluster;
 mod heal_text;
 mod image;
 mod members;
@@ -20,7 +22,6 @@ mod tree;
 mod volume_text;
 
 use args::{Args, Group};
-use clap::Parser as _;
 use std::process::ExitCode;
 
 /// A wrong use of the command that only shows while it runs: exit code 2.
@@ -46,8 +47,22 @@ pub enum Outcome {
 
 fn main() -> ExitCode {
     brickfs_packaging::write_manual_if_asked::<Args>(8);
-    let args = Args::parse();
-    let result = match &args.group {
+    let mut args = match command_line::parse() {
+        Ok(args) => args,
+        Err(code) => return code,
+    };
+    match gluster::respell_operands(&args.global, &mut args.group).and_then(|()| run(&args)) {
+        Ok(Outcome::Fine) => ExitCode::SUCCESS,
+        Ok(Outcome::Degraded) => ExitCode::from(3),
+        Err(error) => {
+            let code = if error.is::<UsageError>() { 2 } else { 1 };
+            output::print_error(args.global.output, &format!("{error:#}"), code)
+        }
+    }
+}
+
+fn run(args: &Args) -> anyhow::Result<Outcome> {
+    match &args.group {
         Group::Volume(command) => cmd::volume::run(&args.global, command),
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
@@ -55,13 +70,5 @@ fn main() -> ExitCode {
         Group::Image(command) => image::run(&args.global, command),
         Group::Container(command) => container::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),
-    };
-    match result {
-        Ok(Outcome::Fine) => ExitCode::SUCCESS,
-        Ok(Outcome::Degraded) => ExitCode::from(3),
-        Err(error) => {
-            eprintln!("brickctl: {error:#}");
-            if error.is::<UsageError>() { ExitCode::from(2) } else { ExitCode::from(1) }
-        }
     }
 }

@@ -4,10 +4,20 @@ use crate::UsageError;
 use crate::args::{Format, Global};
 use serde::Serialize;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::process::ExitCode;
 
 /// Prints a value as JSON.
 pub fn print_json<T: Serialize>(value: &T) -> anyhow::Result<()> {
     write_out(&format!("{}\n", serde_json::to_string_pretty(value)?))
+}
+
+/// Prints an error as one line on standard error, and returns the exit code.
+pub fn print_error(format: Format, message: &str, code: u8) -> ExitCode {
+    match format {
+        Format::Json => eprintln!("{}", serde_json::json!({ "ok": false, "error": message, "exit_code": code })),
+        Format::Text => eprintln!("brickctl: {message}"),
+    }
+    ExitCode::from(code)
 }
 
 /// Writes to standard output; a reader that went away (`| head`) is no error.

@@ -2,6 +2,7 @@
 //! default and help; whoever needs an option's value asks here, so a default exists once.
 
 use crate::membership::lease::LEASE_MS;
+use crate::spelling::{parse_duration_ms, parse_switch};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -237,6 +238,24 @@ pub fn check_option(key: &str, value: &str) -> Result<String, BadOption> {
         value: shorten(value),
         wanted: option.kind.describe(),
     })
+}
+
+/// Translates other spellings of a value, such as `ON`, `enable`, `2s` or `5 %`, to the stored form. Returns `None` if the option
+/// takes no such value.
+///
+/// `brickctl` does this before it sends a value. `check_option` must not: it runs in the Raft state machine, where nodes of
+/// different releases have to accept exactly the same values.
+pub fn respell_value(key: &str, value: &str) -> Option<String> {
+    let (kind, word) = (find_option(key).ok()?.kind, value.trim().to_ascii_lowercase());
+    let switch = || parse_switch(&word).ok().map(|is_on| if is_on { "on" } else { "off" }.to_owned());
+    let respelled = match kind {
+        OptionKind::Text(_) => Some(value.to_owned()),
+        OptionKind::Switch | OptionKind::Choice(_) => switch(),
+        OptionKind::Percent(_) => word.strip_suffix('%').map(|number| number.trim_end().to_owned()),
+        OptionKind::CountOrAuto(_) => None,
+        OptionKind::Milliseconds(..) => parse_duration_ms(&word).map(|ms| ms.to_string()),
+    };
+    kind.normalise(&respelled.unwrap_or(word))
 }
 
 /// The value in force: the one that was set, else the default.

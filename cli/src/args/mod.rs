@@ -24,7 +24,7 @@ use std::path::PathBuf;
 #[command(
     name = "brickctl",
     version,
-    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 degraded (--check, volume heal check)."
+    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 degraded (--check, doctor, volume heal check)."
 )]
 pub struct Args {
     /// Options of every command.
@@ -146,8 +146,8 @@ pub enum VolumeCommand {
     },
     /// Show the health and free space of a volume's bricks and the state of its replica sets
     Status {
-        /// The volume
-        name: String,
+        /// The volume [default: all]
+        name: Option<String>,
         /// Exit with 3 unless everything is healthy
         #[arg(long)]
         check: bool,

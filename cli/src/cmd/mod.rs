@@ -1,5 +1,6 @@
 //! The commands, one file a group.
 
+pub mod all_volumes;
 pub mod backup;
 pub mod bricks;
 pub mod client;

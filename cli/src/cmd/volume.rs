@@ -2,6 +2,7 @@
 
 use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, VolumeCommand};
+use crate::cmd::all_volumes;
 use crate::cmd::bricks;
 use crate::cmd::heal;
 use crate::cmd::replicas;
@@ -41,17 +42,8 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
             )?;
         }
         VolumeCommand::List => list(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
-        VolumeCommand::Info { name: Some(name) } => {
-            let info = volume_of(ask(AdminCall::VolumeInfo { name: name.clone() })?)?;
-            match global.output {
-                Format::Json => print_json(&info)?,
-                Format::Text => write_out(&describe_volume(&info))?,
-            }
-        }
-        VolumeCommand::Info { name: None } => print_all(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
-        VolumeCommand::Status { name, check } => {
-            return print_status(global, &status_of(ask(AdminCall::VolumeStatus { name: name.clone() })?)?, *check);
-        }
+        VolumeCommand::Info { name } => show_info(global, &door, name.as_deref())?,
+        VolumeCommand::Status { name, check } => return show_status(global, &door, name.as_deref(), *check),
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what } => return heal::run(global, name, *what),
         VolumeCommand::Set { name, key, value } => {
@@ -86,7 +78,22 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
     Ok(Outcome::Fine)
 }
 
-fn print_status(global: &Global, status: &VolumeStatus, check: bool) -> anyhow::Result<Outcome> {
+fn show_info(global: &Global, door: &Door, name: Option<&str>) -> anyhow::Result<()> {
+    if let Some(volumes) = all_volumes::meant_by(door, name)? {
+        return print_all(global, &volumes);
+    }
+    let info = volume_of(call(door, &AdminCall::VolumeInfo { name: name.unwrap_or_default().to_owned() })?)?;
+    match global.output {
+        Format::Json => print_json(&info),
+        Format::Text => write_out(&describe_volume(&info)),
+    }
+}
+
+fn show_status(global: &Global, door: &Door, name: Option<&str>, check: bool) -> anyhow::Result<Outcome> {
+    if let Some(volumes) = all_volumes::meant_by(door, name)? {
+        return all_volumes::print_statuses(global, door, &volumes, check);
+    }
+    let status = &status_of(call(door, &AdminCall::VolumeStatus { name: name.unwrap_or_default().to_owned() })?)?;
     match global.output {
         Format::Json => print_json(status)?,
         Format::Text => write_out(&describe_status(status))?,

@@ -5,6 +5,7 @@ mod client_rights;
 mod clocks;
 mod distributed_volumes;
 mod elections;
+mod gluster_habits;
 mod interrupted_creates;
 mod joins;
 mod lost_stores;

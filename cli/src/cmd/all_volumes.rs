@@ -1,0 +1,37 @@
+//! Commands about all volumes at once, asked for with no name or, as with GlusterFS, with the name `all`.
+
+use crate::Outcome;
+use crate::admin::{call, unexpected};
+use crate::args::{Format, Global};
+use crate::door::Door;
+use crate::output::{print_json, write_out};
+use crate::volume_text::describe_status;
+use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo};
+
+/// Returns all volumes if `name` stands for them. A volume that is named `all` takes precedence.
+pub fn meant_by(door: &Door, name: Option<&str>) -> anyhow::Result<Option<Vec<VolumeInfo>>> {
+    if name.is_some_and(|name| name != "all") {
+        return Ok(None);
+    }
+    match call(door, &AdminCall::VolumeList {})? {
+        AdminResult::Volumes(volumes) if volumes.iter().any(|volume| name == Some(&volume.name)) => Ok(None),
+        AdminResult::Volumes(volumes) => Ok(Some(volumes)),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Prints the status of each volume. A stopped volume does not fail `--check`, because somebody has stopped it on purpose.
+pub fn print_statuses(global: &Global, door: &Door, volumes: &[VolumeInfo], check: bool) -> anyhow::Result<Outcome> {
+    let status_of = |volume: &VolumeInfo| match call(door, &AdminCall::VolumeStatus { name: volume.name.clone() })? {
+        AdminResult::Status(status) => Ok(status),
+        other => Err(unexpected(&other)),
+    };
+    let statuses = volumes.iter().map(status_of).collect::<anyhow::Result<Vec<_>>>()?;
+    match global.output {
+        Format::Json => print_json(&statuses)?,
+        Format::Text if statuses.is_empty() => write_out("There are no volumes.\n")?,
+        Format::Text => write_out(&statuses.iter().map(describe_status).collect::<Vec<_>>().join("\n"))?,
+    }
+    let is_degraded = statuses.iter().any(|status| status.started && !status.healthy);
+    Ok(if check && is_degraded { Outcome::Degraded } else { Outcome::Fine })
+}

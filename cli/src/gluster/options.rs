@@ -1,0 +1,42 @@
+//! GlusterFS's names for volume options, and other spellings of their values.
+
+use anyhow::bail;
+use brickfs_common::volume_spec::{MIN_FREE_DISK, REBALANCE_THROTTLE, find_option, respell_value, shorten};
+
+/// Rewrites a key and its value. What is not recognised stays as typed, so `brickd` refuses it in the user's own words.
+pub fn respell(key: &mut String, value: Option<&mut String>) -> anyhow::Result<()> {
+    let normal = key.to_ascii_lowercase().replace('_', "-");
+    let name = match normal.as_str() {
+        "features.read-only" => "read-only",
+        "storage.reserve" => "reserve",
+        "cluster.min-free-disk" => MIN_FREE_DISK,
+        "cluster.rebal-throttle" => REBALANCE_THROTTLE,
+        other => other,
+    };
+    if let Some(advice) = advice_for(name) {
+        bail!("there is no volume option '{}': {advice}", shorten(key));
+    }
+    if let Ok(option) = find_option(name) {
+        option.key.clone_into(key);
+    }
+    if let Some(value) = value
+        && let Some(respelled) = respell_value(key, value)
+    {
+        *value = respelled;
+    }
+    Ok(())
+}
+
+/// The BrickFS way for options that have no exact equivalent.
+fn advice_for(key: &str) -> Option<&'static str> {
+    Some(match key {
+        "auth.allow" | "auth.reject" | "auth.ssl-allow" => "give each client a bundle with 'brickctl client add'",
+        "client.ssl" | "server.ssl" => "TLS is always on",
+        "server.root-squash" => "add the client with 'brickctl client add --squash-root'",
+        "cluster.quorum-type" | "cluster.quorum-count" => "the option min-in-sync sets the write quorum",
+        "cluster.server-quorum-type" => "failover always needs a majority of the voters",
+        "network.ping-timeout" => "see the volume option lease and the mount option timeout",
+        "features.shard" => "create a striped volume with 'brickctl volume create --stripe N'",
+        _ => return None,
+    })
+}

@@ -1,0 +1,140 @@
+//! Translates the syntax of the `gluster` command, or names the BrickFS way where there is no equivalent.
+//!
+//! A keyword is recognised only after the volume's name, where `brickctl`'s own syntax has no valid use for it. So a volume
+//! may be named `replica` or `force`, and no valid command line changes its meaning.
+
+use crate::command_line::Typed;
+
+const PROBE: &str = "there is no 'peer probe': a node joins with a token; run 'brickctl peer token' on a member, then \
+    'brickctl peer join --token TOKEN' on the new node";
+const DISPERSE: &str = "BrickFS has no dispersed (erasure-coded) volumes: use 'replica 3' for redundancy, and add \
+    'stripe N' to spread large files over several replica sets";
+const ARBITER: &str = "BrickFS has no arbiter bricks: a witness node breaks ties for all volumes; join a node that runs \
+    'brickd --witness', and create the volume with 'replica 2' and only its data bricks";
+const SPLIT_BRAIN: &str = "BrickFS has no split-brain: a replica set without a quorum blocks instead of diverging; \
+    'brickctl volume heal VOLUME' shows the backlog";
+const NEW_DISK: &str = "a brick gets a new disk without 'start' and 'commit', and is then always refilled from the other \
+    replicas: read 'Replace a failed disk' in docs/operations.md first";
+
+/// Returns the command line in `brickctl`'s syntax, or one line of advice.
+pub fn translate(typed: &Typed) -> Result<Typed, String> {
+    let mut options = typed.options.iter().map(|option| translate_option(option)).collect::<Result<Vec<_>, _>>()?;
+    let words: Vec<&str> = typed.words.iter().map(String::as_str).collect();
+    let words = match words[..] {
+        ["peer", "probe", ..] => return Err(PROBE.to_owned()),
+        ["peer", "status"] => vec!["cluster", "status"],
+        ["pool", "list"] => vec!["peer", "list"],
+        ["peer", "detach", node] | ["peer", "detach", node, "force"] => vec!["peer", "remove", node],
+        ["peer", "detach"] => vec!["peer", "remove"],
+        ["snapshot", ..] => return Err(missing("snapshots")),
+        ["volume", "quota", ..] => return Err(missing("quotas")),
+        ["volume", "geo-replication", ..] => return Err(missing("geo-replication")),
+        ["volume", "bitrot", ..] => {
+            return Err("BrickFS keeps no checksums: 'brickctl volume heal VOLUME check' compares the replicas".into());
+        }
+        ["volume", command @ ("create" | "add-brick" | "remove-brick"), name, ref rest @ ..] => {
+            [vec!["volume", command, name], extract_keywords(command, rest, &mut options)?].concat()
+        }
+        ["volume", command, name, ref rest @ ..] => {
+            let (command, rest) = translate_volume(command, rest)?;
+            [&["volume", command, name], rest].concat()
+        }
+        _ => words.clone(),
+    };
+    Ok(Typed { words: words.into_iter().map(str::to_owned).collect(), options })
+}
+
+fn missing(feature: &str) -> String {
+    format!("BrickFS has no {feature}: see docs/limits.md")
+}
+
+fn translate_option(option: &str) -> Result<String, &'static str> {
+    match option.split('=').next().unwrap_or_default() {
+        "--mode" if option == "--mode=script" => Ok("-y".to_owned()),
+        "--xml" => Err("there is no XML output: use '-o json'"),
+        "--disperse" => Err(DISPERSE),
+        "--arbiter" => Err(ARBITER),
+        _ => Ok(option.to_owned()),
+    }
+}
+
+/// Moves `replica N`, `stripe N` and `force` to the options, and returns the other words. A brick always contains a colon.
+fn extract_keywords<'a>(command: &str, words: &[&'a str], options: &mut Vec<String>) -> Result<Vec<&'a str>, String> {
+    let (mut others, mut words) = (Vec::new(), words.iter().copied());
+    while let Some(word) = words.next() {
+        match word {
+            "disperse" | "disperse-data" | "redundancy" => return Err(DISPERSE.to_owned()),
+            "arbiter" | "thin-arbiter" => return Err(ARBITER.to_owned()),
+            "stripe" if command != "create" => {
+                return Err("a volume keeps the stripe count that it was created with: leave out 'stripe N'".to_owned());
+            }
+            "replica" | "stripe" => {
+                let count = words.next().filter(|count| count.parse::<u64>().is_ok());
+                let count = count.ok_or_else(|| format!("'{word}' needs a count, as in '{word} 2'"))?;
+                options.push(format!("--{word}={count}"));
+            }
+            "transport" => {
+                words.next().filter(|kind| *kind == "tcp").ok_or("the only transport is tcp")?;
+            }
+            // For remove-brick it is the action.
+            "force" if command != "remove-brick" => {
+                if !options.iter().any(|option| option == "--force") {
+                    options.push("--force".to_owned());
+                }
+            }
+            _ => others.push(word),
+        }
+    }
+    Ok(others)
+}
+
+/// Translates a volume command and the words after the volume's name.
+fn translate_volume<'a, 'b>(command: &'a str, rest: &'b [&'a str]) -> Result<(&'a str, &'b [&'a str]), &'static str> {
+    Ok(match (command, rest) {
+        ("status", ["detail"]) | ("get" | "reset", ["all"]) | ("start" | "stop", ["force"]) => (command, &[]),
+        ("heal", ["info", "summary"] | ["statistics", "heal-count"]) => (command, &[]),
+        ("heal", ["split-brain", ..] | ["info", "split-brain"]) => return Err(SPLIT_BRAIN),
+        ("heal", ["enable" | "disable"]) => return Err("healing is always on and starts by itself"),
+        ("rebalance", ["start", "force"]) => (command, &rest[..1]),
+        ("rebalance", ["fix-layout", ..]) => return Err("fix-layout is not needed: new bricks take new files at once"),
+        // GlusterFS demands these two words, so they are no request to allow the root file system.
+        ("replace-brick", [_, _, "commit", "force"]) => (command, &rest[..2]),
+        ("reset-brick", [_, "start"] | [_, _, "commit", ..]) => return Err(NEW_DISK),
+        _ => (command, rest),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Args;
+    use clap::CommandFactory as _;
+
+    fn split(line: &str) -> Typed {
+        Typed::split(&Args::command(), &line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn keywords_become_options() {
+        let typed = split("-o json volume create v replica 2 a:/x --block-size 1M stripe 3 b:/x force");
+        let meant = split("-o json volume create v --block-size 1M --replica=2 --stripe=3 --force a:/x b:/x");
+        assert_eq!(translate(&typed), Ok(meant));
+    }
+
+    #[test]
+    fn native_command_lines_stay_as_they_are() {
+        for line in [
+            "volume create replica a:/x",
+            "volume create force --replica 2 a:/x b:/x",
+            "volume get all",
+            "volume stop force",
+            "volume status detail",
+            "volume set v comment force",
+            "volume remove-brick v a:/x force",
+            "--socket peer volume start probe",
+            "peer remove force",
+        ] {
+            assert_eq!(translate(&split(line)), Ok(split(line)), "{line}");
+        }
+    }
+}
