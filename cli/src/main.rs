@@ -7,6 +7,7 @@ mod clock;
 mod cmd;
 mod command_line;
 mod container;
+mod doctor;
 mod door;
 mod gluster;
 mod heal_text;
@@ -67,6 +68,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
+        Group::Doctor(command) => doctor::run(&args.global, command),
         Group::Image(command) => image::run(&args.global, command),
         Group::Container(command) => container::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),

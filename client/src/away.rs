@@ -61,8 +61,8 @@ impl Away {
         &self.addresses
     }
 
-    /// What is shown.
-    pub(crate) fn credentials(&self) -> &Arc<Credentials> {
+    /// The client's certificate and key.
+    pub fn credentials(&self) -> &Arc<Credentials> {
         &self.keys.credentials
     }
 
@@ -166,7 +166,7 @@ impl Keys {
     }
 }
 
-async fn connect(addresses: Vec<String>, credentials: &Arc<Credentials>) -> anyhow::Result<Channel> {
+pub(crate) async fn connect(addresses: Vec<String>, credentials: &Arc<Credentials>) -> anyhow::Result<Channel> {
     let tls = ClientTls::member(credentials, None)?;
     let connector = tower::service_fn(move |_| {
         let (addresses, tls) = (addresses.clone(), tls.clone());

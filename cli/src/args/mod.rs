@@ -3,6 +3,7 @@
 mod bricks;
 mod client;
 mod containers;
+mod doctor;
 mod heal;
 mod peer;
 mod playground;
@@ -11,6 +12,7 @@ mod resize;
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
 pub use containers::{ContainerArgs, ContainerCommand, HookArgs, ImageArgs, ImageCommand, Locations, Settings};
+pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
@@ -83,6 +85,8 @@ pub enum Group {
     /// Manage access for remote clients and administrators
     #[command(subcommand)]
     Client(ClientCommand),
+    /// Check clocks, ports, certificates, versions, disks and the kernel, and show how to fix each finding
+    Doctor(DoctorArgs),
     /// Manage root file systems for LXC containers, stored once on a volume
     Image(ImageArgs),
     /// Manage LXC containers that are stored on a volume and can run on any host

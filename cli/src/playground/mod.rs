@@ -27,7 +27,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 const DEFAULT_DIR: &str = "/var/tmp/brickfs-playground";
-const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
+/// Where `brickd` listens unless it is configured otherwise.
+pub const DEFAULT_SOCKET: &str = "/run/brickfs/brickd.sock";
 const REMEMBERED: &str = "/run/brickfs/playground";
 
 /// Runs a command of the group.

@@ -40,6 +40,11 @@ pub struct AuthorityCertificate {
 }
 
 impl AuthorityCertificate {
+    /// The certificate's last second, since 1970.
+    pub fn not_after_s(&self) -> u64 {
+        self.not_after_s
+    }
+
     /// Takes a certificate only if it is one of an authority of ours and signed by itself.
     pub fn from_der(der: &[u8]) -> anyhow::Result<AuthorityCertificate> {
         let certificate = parse(der)?;

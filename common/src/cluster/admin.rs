@@ -164,6 +164,8 @@ pub enum AdminCall {
     },
     ClusterStatus {},
     ClusterRaft {},
+    /// What each reachable node observes about its machine.
+    InspectHosts {},
     /// A token that lets one node join, for this long; `None` for an hour. Each call makes a new one.
     PeerToken {
         valid_s: Option<u64>,
@@ -216,6 +218,7 @@ impl AdminCall {
             // Neither has to run once: an unused token ends by itself, and a node that has joined says so.
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => false,
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
+            AdminCall::InspectHosts {} => false,
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
             // Its id tells a repetition from a restore on a node that has volumes.
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => true,
@@ -262,6 +265,8 @@ pub enum AdminResult {
     Cluster(ClusterReport),
     /// To `ClusterRaft`.
     Raft(RaftReport),
+    /// To `InspectHosts`.
+    Hosts(Vec<crate::cluster::host_facts::HostReport>),
     /// To `PeerToken`.
     Token(JoinToken),
     /// To `PeerJoin`.

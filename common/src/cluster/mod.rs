@@ -7,6 +7,7 @@ pub mod client_paths;
 pub mod command;
 pub mod elastic;
 pub mod heal_report;
+pub mod host_facts;
 pub mod leads;
 pub mod map;
 pub mod report;

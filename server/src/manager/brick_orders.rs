@@ -116,6 +116,8 @@ pub enum BrickOrder {
     Announce(Announcement),
     /// Answers the node's cluster state, for a node that rebuilds the Raft log.
     ClusterState {},
+    /// Answers the node's `HostFacts`.
+    Inspect {},
     /// Answers a `BrickStatus` for each brick of a volume, once the node follows a state that is new enough.
     Status {
         /// The volume.
@@ -137,7 +139,7 @@ impl BrickOrder {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
-            BrickOrder::Announce(_) | BrickOrder::ClusterState {} => None,
+            BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Inspect {} => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -187,6 +189,7 @@ impl Manager {
                 self.block_on(async move { node.take_announcement(announcement) })??;
                 serde_json::to_vec(&self.node.announcement())?
             }
+            BrickOrder::Inspect {} => serde_json::to_vec(&self.inspect_here()?)?,
             BrickOrder::ClusterState {} => serde_json::to_vec(&*self.state()?)?,
             BrickOrder::End { volume, is_done } => {
                 let is_there = self.state()?.volume_by_id(volume).is_some();

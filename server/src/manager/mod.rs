@@ -27,6 +27,7 @@ mod create;
 mod figures;
 mod follow;
 pub mod heal;
+mod inspection;
 mod join;
 mod locate;
 mod majority;
@@ -259,7 +260,9 @@ impl Manager {
             AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => bail!("not a change"),
             AdminCall::VolumeHealJob { .. } | AdminCall::VolumeLocate { .. } => bail!("not a change"),
             AdminCall::VolumeSync { .. } => bail!("not a change"),
-            AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => bail!("not a change"),
+            AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
+                bail!("not a change")
+            }
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
             AdminCall::ClientAdd { .. } => bail!("internal error: adding a client is not a single command"),
@@ -360,6 +363,7 @@ impl Manager {
                 AdminResult::Cluster(self.block_on(async move { node.cluster_report().await })??)
             }
             AdminCall::ClusterRaft {} => AdminResult::Raft(self.block_on(async move { node.raft_report().await })??),
+            AdminCall::InspectHosts {} => AdminResult::Hosts(self.inspect_hosts()?),
             AdminCall::PeerList {} => AdminResult::Peers(self.node.peer_list()?),
             AdminCall::PeerToken { valid_s } => {
                 let made_by = caller.to_owned();
@@ -397,7 +401,9 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
         AdminCall::VolumeSync { .. } => true,
-        AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} => false,
+        AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
+            false
+        }
         AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => false,
         AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } | AdminCall::ClientRemove { .. } => false,
         AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } | AdminCall::ClusterRestore { .. } => false,

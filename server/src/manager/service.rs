@@ -104,7 +104,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => return None,
         AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } => return None,
         AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => return None,
-        AdminCall::ClientList {} => return None,
+        AdminCall::ClientList {} | AdminCall::InspectHosts {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
     })

@@ -4,6 +4,7 @@ mod addresses;
 mod client_rights;
 mod clocks;
 mod distributed_volumes;
+mod doctor;
 mod elections;
 mod gluster_habits;
 mod interrupted_creates;

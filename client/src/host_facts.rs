@@ -1,0 +1,126 @@
+//! Inspects the kernel, the state directory and the bricks of this machine without changing them. `brickd` does this for
+//! `brickctl doctor`, and `brickctl` does it itself while `brickd` is down.
+
+use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::NodeId;
+use brickfs_common::volume_spec::reserve_percent;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+/// How long the file systems may take to answer, all together.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Directories whose inspection has timed out and is still blocked. They get no further threads.
+static BLOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// The release of the running kernel.
+pub fn kernel_release() -> String {
+    rustix::system::uname().release().to_string_lossy().into_owned()
+}
+
+/// Inspects the state directory and, if the cluster state is known, the bricks of the given node.
+pub fn gather(state_dir: &Path, node: Option<(&ClusterState, NodeId)>) -> HostFacts {
+    let mut started = Vec::new();
+    if let Some((state, id)) = node {
+        for volume in state.volumes.values() {
+            let (reserve, own) = (reserve_percent(&volume.map.options), volume.bricks().filter(|at| at.node == id));
+            started.extend(own.map(|brick| (reserve, Inspection::start(Path::new(&brick.path)))));
+        }
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let state = Inspection::start(state_dir).finish(deadline);
+    let finish = |(reserve_percent, inspection): (u8, Inspection)| BrickFacts {
+        reserve_percent,
+        directory: inspection.finish(deadline),
+    };
+    let bricks = started.into_iter().map(finish).collect();
+    HostFacts { kernel: kernel_release(), state, bricks, ..HostFacts::default() }
+}
+
+/// The inspection of one directory. It runs on its own thread, because a failing disk can block it for good.
+struct Inspection {
+    path: PathBuf,
+    result: mpsc::Receiver<io::Result<DirectoryFacts>>,
+}
+
+impl Inspection {
+    fn start(path: &Path) -> Inspection {
+        let (sender, result) = mpsc::channel();
+        if !blocked().contains(path) {
+            let (path, on_failure) = (path.to_owned(), sender.clone());
+            let inspect = move || {
+                let facts = inspect(&path);
+                // Under the lock, so that `finish` either receives the result or adds its entry before this removal.
+                let mut blocked = blocked();
+                blocked.remove(&path);
+                sender.send(facts).ok();
+            };
+            if let Err(error) = std::thread::Builder::new().name("brickfs-inspect".into()).spawn(inspect) {
+                on_failure.send(Err(error)).ok();
+            }
+        }
+        Inspection { path: path.to_owned(), result }
+    }
+
+    fn finish(self, deadline: Instant) -> DirectoryFacts {
+        let result = self.result.recv_timeout(deadline.saturating_duration_since(Instant::now())).or_else(|_| {
+            let mut blocked = blocked();
+            self.result.try_recv().inspect_err(|error| {
+                if *error == mpsc::TryRecvError::Empty {
+                    blocked.insert(self.path.clone());
+                }
+            })
+        });
+        let result = result.unwrap_or_else(|_| Err(io::Error::other("its file system does not answer")));
+        let failed = |error: io::Error| DirectoryFacts { error: Some(error.to_string()), ..DirectoryFacts::default() };
+        DirectoryFacts { path: self.path.display().to_string(), ..result.unwrap_or_else(failed) }
+    }
+}
+
+fn blocked() -> std::sync::MutexGuard<'static, BTreeSet<PathBuf>> {
+    BLOCKED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn inspect(path: &Path) -> io::Result<DirectoryFacts> {
+    let path = fs::canonicalize(path)?;
+    let space = rustix::fs::statvfs(&path)?;
+    let table = fs::read("/proc/self/mounts").unwrap_or_default();
+    Ok(DirectoryFacts {
+        is_brick: path.join(".brickfs/format").try_exists()?,
+        total_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+        free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+        total_inodes: space.f_files,
+        free_inodes: space.f_favail,
+        ..find_mount(&String::from_utf8_lossy(&table), &path).unwrap_or_default()
+    })
+}
+
+/// The mount that holds `path`: the one with the longest mount point, and of those the topmost.
+fn find_mount(table: &str, path: &Path) -> Option<DirectoryFacts> {
+    let mounts = table.lines().filter_map(|line| {
+        let [_, point, fs_type, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
+        let mount_point = escapes.iter().fold(point.to_owned(), |point, (from, to)| point.replace(from, to));
+        let (fs_type, options) = (fs_type.to_owned(), options.split(',').map(str::to_owned).collect());
+        Some(DirectoryFacts { mount_point, fs_type, options, ..DirectoryFacts::default() })
+    });
+    mounts.filter(|mount| path.starts_with(&mount.mount_point)).max_by_key(|mount| mount.mount_point.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_belongs_to_the_topmost_mount_above_it() {
+        let table = "a / ext4 rw 0 0\nb /srv/my\\040disk tmpfs rw 0 0\nc /srv/my\\040disk xfs ro,noatime 0 0\n";
+        let find = |path: &str| find_mount(table, Path::new(path)).unwrap();
+        assert_eq!(find("/srv/my disk/brick").fs_type, "xfs");
+        assert_eq!(find("/srv/my disk").options, ["ro", "noatime"]);
+        assert_eq!(find("/srv/my disk2").mount_point, "/");
+    }
+}
