@@ -98,7 +98,7 @@ fn the_word_force_allows_the_root_file_system() {
 #[test]
 fn bricks_are_added_replaced_and_removed_in_gluster_syntax() {
     case(NEEDS, |case| {
-        let pool = Pool::start(case, 2)?;
+        let pool = Pool::start(case, 3)?;
         pool.ok("volume create v node-1:@/a")?;
         pool.ok("volume add-brick v replica 2 127.0.2.2:@/b force")?;
         ensure!(pool.json("volume info v")?["replica"] == 2);
@@ -107,7 +107,7 @@ fn bricks_are_added_replaced_and_removed_in_gluster_syntax() {
         pool.ok("--mode=script volume stop v force")?;
         pool.ok("volume create w replica 2 node-1:@/w1 node-2:@/w2")?;
         pool.ok("volume start w")?;
-        pool.ok("volume replace-brick w NODE-2:@/w2 127.0.2.2:@/w3 commit force")?;
+        pool.ok("volume replace-brick w NODE-2:@/w2 127.0.2.3:@/w3 commit force")?;
         let paths = |volume: &str| anyhow::Ok(column(&pool.json(&format!("volume info {volume}"))?["bricks"], "path"));
         ensure!(paths("v")? == json!([pool.dir.join("a")]));
         ensure!(paths("w")? == json!([pool.dir.join("w1"), pool.dir.join("w3")]));
