@@ -370,6 +370,7 @@ impl Fs {
             tables.capacity() < before * 3 / 4
         };
         if has_shrunk {
+            lock(&self.tables).shrink();
             crate::heap::give_back();
         }
     }

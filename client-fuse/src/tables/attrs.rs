@@ -50,6 +50,14 @@ impl AttrCache {
         self.attrs.remove(&ino);
     }
 
+    /// Releases the memory of removed entries.
+    pub fn shrink(&mut self) {
+        let attrs = &self.attrs;
+        self.ends.retain(|(ino, _)| attrs.contains_key(ino));
+        self.ends.shrink_to_fit();
+        self.attrs.shrink_to_fit();
+    }
+
     /// Number of objects.
     pub fn len(&self) -> usize {
         self.attrs.len()

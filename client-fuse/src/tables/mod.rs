@@ -497,6 +497,12 @@ impl Tables {
         self.inodes.capacity()
     }
 
+    /// Releases the memory of the caches that otherwise shrink only when an entry is added.
+    pub fn shrink(&mut self) {
+        self.attrs.shrink();
+        self.told.shrink(|ino| self.inodes.get(ino).is_some());
+    }
+
     /// Objects, names, kept attributes, names of known directories and files just made, for the log and tests.
     pub fn counts(&self) -> [usize; 5] {
         [self.inodes.len(), self.dentries.len(), self.attrs.len(), self.known.name_count(), self.made.len()]

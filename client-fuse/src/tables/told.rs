@@ -36,6 +36,12 @@ impl ToldFiles {
         self.0.push_back((file, now));
     }
 
+    /// Drops the entries of files that the kernel has forgotten, and releases their memory.
+    pub fn shrink(&mut self, is_known: impl Fn(u64) -> bool) {
+        self.0.retain(|(file, _)| is_known(file.ino));
+        self.0.shrink_to_fit();
+    }
+
     /// The files of a directory of which the kernel was told within `ttl`, each once.
     pub fn of_directory(&self, parent: u64, now: Instant, ttl: Duration) -> Vec<ToldFile> {
         let newest_first = self.0.iter().rev();
