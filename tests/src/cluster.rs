@@ -172,6 +172,11 @@ impl Cluster {
         Mount::start(&self.socket(), &format!("{NODE}:/{VOLUME}"), &point, args)
     }
 
+    /// The same with an environment variable, given as `NAME=VALUE`, instead of arguments.
+    pub fn second_mount_with_env(&self, name: &str, variable: &str) -> anyhow::Result<Mount> {
+        Mount::start_with_env(variable, &self.socket(), &format!("{NODE}:/{VOLUME}"), &self.dir.with_file_name(name))
+    }
+
     /// Unmounts and mounts the playground's mount: caches are cold.
     pub fn remount(&self) -> anyhow::Result<()> {
         self.brickctl(&["playground", "remount"])?.ok().map(|_| ())

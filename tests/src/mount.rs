@@ -32,6 +32,12 @@ impl Mount {
         Mount::launch(&[], &[&["--socket", &socket], args].concat(), Some(source), point)
     }
 
+    /// The same with one more environment variable, given as `NAME=VALUE`.
+    pub fn start_with_env(variable: &str, socket: &Path, source: &str, point: &Path) -> anyhow::Result<Mount> {
+        let socket = socket.display().to_string();
+        Mount::launch(&["env".to_owned(), variable.to_owned()], &["--socket", &socket], Some(source), point)
+    }
+
     /// The same at a place in a net, which no node need have.
     pub fn start_at(place: &Place, socket: &Path, source: &str, point: &Path) -> anyhow::Result<Mount> {
         let socket = socket.display().to_string();

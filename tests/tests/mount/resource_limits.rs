@@ -23,6 +23,9 @@ const MIB: u64 = 1024;
 const KIB_MAX: u64 = 300 * MIB;
 /// What `brickd` may take for its caches, which have their bounds, in KiB.
 const CACHES_KIB: u64 = 120 * MIB;
+/// By default glibc keeps up to 64 MiB of free memory at the top of a thread's heap, depending on the order of allocations.
+/// That does not grow with the number of files, so it must stay out of a figure that is extrapolated to a million.
+const NO_ALLOCATOR_SLACK: &str = "MALLOC_TRIM_THRESHOLD_=131072";
 /// Files of a directory.
 const DIRECTORY: usize = 1000;
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +63,10 @@ fn a_million_files_are_walked_and_forgotten() {
             case.name(),
             started.elapsed()
         ));
-        let mount = cluster.second_mount("walker", &[])?;
+        let mount = match is_soak() {
+            true => cluster.second_mount("walker", &[])?,
+            false => cluster.second_mount_with_env("walker", NO_ALLOCATOR_SLACK)?,
+        };
         let pid = mount.process()?.pid();
         let fresh = Taken::by(pid)?;
         let started = Instant::now();
