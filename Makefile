@@ -23,7 +23,7 @@ DEB_FLAGS ?=
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev
+  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -135,13 +135,24 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools: deb-tools
+tools: deb-tools $(TOOLS)/bin/promtool
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
 	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
 
 # Without its default features cargo-deb runs the system's xz instead of compiling one.
 deb-tools:
 	$(call install_tools,cargo-deb:$(CARGO_DEB_VERSION),--no-default-features)
+
+# Only the program is unpacked, because Debian's package would start a Prometheus server on this machine. Since Debian 13,
+# promtool has a package of its own.
+$(TOOLS)/bin/promtool:
+	@echo "unpacking: promtool (in $(TOOLS))"
+	@rm -rf $(TOOLS)/promtool && mkdir -p $(TOOLS)/promtool $(TOOLS)/bin
+	@cd $(TOOLS)/promtool && apt-get update -qq && \
+	  { apt-get download -qq -o APT::Sandbox::User=root promtool 2>/dev/null || \
+	    apt-get download -qq -o APT::Sandbox::User=root prometheus; } && \
+	  dpkg-deb -x *.deb . && mv usr/bin/promtool ../bin/
+	@rm -rf $(TOOLS)/promtool
 
 fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))

@@ -1,6 +1,7 @@
 //! `brickctl`: the command line of BrickFS. It talks to `brickd` over its Unix socket, or with `--host` from elsewhere; `playground` runs a
 //! whole cluster on one machine. Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded (`--check` and `doctor`).
 
+mod activity_text;
 mod admin;
 mod args;
 mod clock;

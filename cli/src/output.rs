@@ -2,6 +2,7 @@
 
 use crate::UsageError;
 use crate::args::{Format, Global};
+pub use brickfs_common::size_text::size;
 use serde::Serialize;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -66,18 +67,6 @@ pub fn table(rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
-}
-
-/// A size for people: `931.5 GiB`.
-pub fn size(bytes: u64) -> String {
-    let mut value = bytes as f64;
-    for unit in ["B", "KiB", "MiB", "GiB", "TiB", "PiB"] {
-        if value < 1024.0 {
-            return if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") };
-        }
-        value /= 1024.0;
-    }
-    format!("{value:.1} EiB")
 }
 
 /// Asks on the terminal. Without one, and without `-y`, it refuses.

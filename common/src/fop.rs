@@ -4,6 +4,7 @@
 //! Objects are addressed by gfid with the home set that the client knows of, dentries by (parent,
 //! name), never by path.
 
+use crate::activity::Origin;
 use crate::attr::{Attr, Kind, SetAttr, StatFs};
 use crate::errno::Errno;
 use crate::ids::{ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
@@ -532,6 +533,8 @@ pub struct Hello {
     /// The epoch of each set that it goes by: what it announces is what it has of sets that this node leads in these.
     /// Empty where no set has several members.
     pub epochs: Vec<u64>,
+    /// The client's host and release, for reports.
+    pub origin: Origin,
 }
 
 /// A lock as a greeting announces it.

@@ -7,6 +7,7 @@
 //! and `heal` (how they are compared).
 
 pub mod acl;
+pub mod activity;
 pub mod attr;
 pub mod cluster;
 pub mod errno;
@@ -20,6 +21,7 @@ pub mod name;
 pub mod replicate;
 #[cfg(test)]
 mod sim;
+pub mod size_text;
 pub mod spelling;
 pub mod stripes;
 pub mod versions;

@@ -5,6 +5,7 @@ use crate::brick::volume::dispatch::Outcome;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};
 use anyhow::Context as _;
+use brickfs_common::activity::Origin;
 use brickfs_common::cluster::admin::AdminCall;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::NodeRole;
@@ -86,6 +87,7 @@ impl Bricks {
             open_objects: Vec::new(),
             locks: Vec::new(),
             epochs: Vec::new(),
+            origin: Origin::default(),
             lowest_unanswered: 1,
         };
         let (_, session) = host.hello(&hello, None).map_err(|reason| anyhow::anyhow!("{reason}"))?;

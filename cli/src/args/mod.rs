@@ -1,5 +1,6 @@
 //! The command line as typed.
 
+mod activity;
 mod bricks;
 mod client;
 mod containers;
@@ -9,6 +10,7 @@ mod peer;
 mod playground;
 mod resize;
 
+pub use activity::{Evict, Top, Watch};
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
 pub use containers::{ContainerArgs, ContainerCommand, HookArgs, ImageArgs, ImageCommand, Locations, Settings};
@@ -156,6 +158,16 @@ pub enum VolumeCommand {
         #[arg(long)]
         check: bool,
     },
+    /// List the mounts of a volume with their hosts, versions, open files and traffic
+    Clients(Watch),
+    /// List the file locks that are held or waited for
+    Locks(Watch),
+    /// End the lease of a mount, which releases its locks
+    Evict(Evict),
+    /// Show the operations, bytes and latency percentiles of each brick
+    Profile(Watch),
+    /// Show the busiest mounts and files of the last 5 to 10 seconds
+    Top(Top),
     /// Flush all changes that the volume has acknowledged to its disks; 'sync' on a mount does not
     Sync {
         /// The volume

@@ -1,7 +1,9 @@
 //! `brickctl cluster`: how the nodes are and how they agree.
 
+use crate::activity_text::describe_mount_versions;
 use crate::admin::{call, unexpected};
 use crate::args::{ClusterCommand, Format, Global};
+use crate::cmd::activity::{WithMounts, mount_versions};
 use crate::cmd::backup::{Order, backup, restore};
 use crate::output::{not_healthy, print_json, table, write_out, write_to_reader};
 use crate::raft_table::{describe_changes, describe_no_majority, describe_raft};
@@ -18,13 +20,15 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(global: &Global, command: &ClusterCommand) -> anyhow::Result<Outcome> {
     match command {
         ClusterCommand::Status { check } => {
-            let report = match call(&playground::door_of(global)?, &AdminCall::ClusterStatus {})? {
+            let door = playground::door_of(global)?;
+            let report = match call(&door, &AdminCall::ClusterStatus {})? {
                 AdminResult::Cluster(report) => report,
                 other => return Err(unexpected(&other)),
             };
+            let mounts = mount_versions(&door);
             match global.output {
-                Format::Json => print_json(&report)?,
-                Format::Text => write_out(&describe_cluster(&report))?,
+                Format::Json => print_json(&WithMounts { report: &report, mounts })?,
+                Format::Text => write_out(&(describe_cluster(&report) + &describe_mount_versions(&mounts)))?,
             }
             Ok(if *check && !report.healthy { Outcome::Degraded } else { Outcome::Fine })
         }

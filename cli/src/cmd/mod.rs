@@ -1,10 +1,12 @@
 //! The commands, one file a group.
 
+mod activity;
 pub mod all_volumes;
 pub mod backup;
 pub mod bricks;
 pub mod client;
 pub mod cluster;
+mod evict;
 pub mod heal;
 mod locate;
 pub mod peer;

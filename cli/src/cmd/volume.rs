@@ -2,6 +2,7 @@
 
 use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, VolumeCommand};
+use crate::cmd::activity;
 use crate::cmd::all_volumes;
 use crate::cmd::bricks;
 use crate::cmd::heal;
@@ -44,6 +45,11 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::List => list(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
         VolumeCommand::Info { name } => show_info(global, &door, name.as_deref())?,
         VolumeCommand::Status { name, check } => return show_status(global, &door, name.as_deref(), *check),
+        VolumeCommand::Clients(watch) => return activity::clients(global, &door, watch),
+        VolumeCommand::Locks(watch) => return activity::locks(global, &door, watch),
+        VolumeCommand::Profile(watch) => return activity::profile(global, &door, watch),
+        VolumeCommand::Top(top) => return activity::top(global, &door, top),
+        VolumeCommand::Evict(order) => super::evict::run(global, &door, order)?,
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what } => return heal::run(global, name, *what),
         VolumeCommand::Set { name, key, value } => {

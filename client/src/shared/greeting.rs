@@ -3,6 +3,7 @@
 use super::{Rings, Shared, State, answer_all};
 use crate::lent::Borrowed;
 use crate::volume::ConnectError;
+use brickfs_common::activity::Origin;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
@@ -62,6 +63,11 @@ impl Shared {
             lowest_unanswered: state.pending.lowest_unanswered(),
             // Those by which what is announced was given to this session.
             epochs: self.told.epochs_of_replicas(),
+            origin: Origin {
+                host: Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
+                pid: Some(std::process::id()),
+                version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            },
         };
         drop(state);
         self.wake_stream(); // the stream of a greeting that nobody answered ends

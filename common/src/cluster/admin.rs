@@ -1,5 +1,6 @@
 //! What `brickctl` asks of `brickd` and what it gets: the JSON inside the unary admin call.
 
+use crate::activity::{ActivityReport, MountVersion, View};
 use crate::cluster::backup::{BackupText, Restored};
 use crate::cluster::client_paths::BrokenPath;
 use crate::cluster::heal_report::{HealAction, HealInfo, HealJob};
@@ -9,7 +10,7 @@ use crate::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus}
 use crate::cluster::secret_text::SecretText;
 use crate::cluster::set_report::SetReport;
 use crate::cluster::state::{NodeRole, VolumeState};
-use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
+use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -149,6 +150,18 @@ pub enum AdminCall {
         name: String,
         path: String,
     },
+    /// What the mounts of a volume are doing.
+    VolumeActivity {
+        name: String,
+        view: View,
+    },
+    /// Ends the lease of a mount.
+    VolumeEvict {
+        name: String,
+        mount: ClientId,
+    },
+    /// The releases of all mounts.
+    MountVersions {},
     /// Raises the replica count. `bricks` are in set order. Answers the volume.
     VolumeAddReplicas {
         name: String,
@@ -229,7 +242,8 @@ impl AdminCall {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } => true,
-            AdminCall::VolumeLocate { .. } => false,
+            AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} => false,
+            AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
         }
     }
@@ -261,6 +275,10 @@ pub enum AdminResult {
     Survey(SurveyAnswer),
     /// To `VolumeLocate`.
     Location(crate::stripes::Location),
+    /// To `VolumeActivity` and `VolumeEvict`.
+    Activity(ActivityReport),
+    /// To `MountVersions`.
+    MountVersions(Vec<MountVersion>),
     /// To `ClusterStatus`.
     Cluster(ClusterReport),
     /// To `ClusterRaft`.

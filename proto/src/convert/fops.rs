@@ -2,6 +2,7 @@
 
 use super::attr::{gfid, set_id};
 use crate::v1::{self, Op};
+use brickfs_common::activity::Origin;
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::cluster::elastic::SET_IDS_MAX;
 use brickfs_common::errno::Errno;
@@ -111,6 +112,9 @@ impl From<Hello> for v1::Call {
             lowest_unanswered: h.lowest_unanswered,
             locks: h.locks.iter().map(|owned| lock_to_wire(Some(owned.gfid), owned.owner, &owned.lock)).collect(),
             epochs: h.epochs,
+            host: h.origin.host.unwrap_or_default(),
+            pid: h.origin.pid.unwrap_or_default(),
+            release: h.origin.version.unwrap_or_default(),
         };
         v1::Call { hello: Some(hello), ..v1::Call::default() }
     }
@@ -361,7 +365,15 @@ fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
         lowest_unanswered: h.lowest_unanswered,
         locks,
         epochs: h.epochs,
+        origin: Origin { host: label(&h.host), pid: (h.pid != 0).then_some(h.pid), version: label(&h.release) },
     })
+}
+
+/// A client's own description, limited to what is safe to print.
+fn label(text: &str) -> Option<String> {
+    const LABEL_MAX: usize = 64;
+    let printable = |c: char| if c.is_ascii_graphic() { c } else { '?' };
+    (!text.is_empty()).then(|| text.chars().take(LABEL_MAX).map(printable).collect())
 }
 
 fn object(c: &v1::Call) -> Result<ObjectRef, Errno> {

@@ -1,6 +1,7 @@
 //! What each grant lets through, by every kind of call.
 
 use super::*;
+use brickfs_common::activity::Origin;
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::cluster::state::ClientState;
 use brickfs_common::fop::{Answer, DirEntry, Making, OwnedLock, RenameFlags, WriteFlags};
@@ -204,6 +205,7 @@ fn hello(volume_id: Option<VolumeId>) -> Hello {
         lowest_unanswered: 1,
         locks: vec![OwnedLock { gfid: Gfid([1; 16]), owner: 1, lock }],
         epochs: Vec::new(),
+        origin: Origin::default(),
     }
 }
 

@@ -3,6 +3,9 @@
 //! Locks: `Host::volumes` guards the table, each volume has its own lock; the table's is taken first and
 //! never while a volume's is held. `Host::nodes` is taken last.
 
+mod mounts;
+
+use crate::brick::activity::Activity;
 use crate::brick::format::note_layout;
 use crate::brick::open::{Ways, open_volume};
 use crate::brick::replica::MemberMessage;
@@ -56,6 +59,8 @@ pub struct Host {
     /// What is followed of the cluster's state. Guards itself alone, as the next one does.
     nodes: Mutex<Nodes>,
     volumes: Mutex<HashMap<VolumeId, Served>>,
+    /// The counters of the served volumes. Guards itself alone.
+    activities: Mutex<HashMap<VolumeId, Arc<Activity>>>,
     /// See `note_voter_lost`.
     is_voter_lost: AtomicBool,
     /// Dropping them ends the ticking threads.
@@ -70,6 +75,7 @@ struct Served {
     /// How many commands have made the state that its map is of.
     applied: u64,
     changes: watch::Sender<Changes>,
+    activity: Arc<Activity>,
 }
 
 impl Served {
@@ -85,6 +91,7 @@ pub struct SessionHandle {
     client: ClientId,
     session: u64,
     changes: watch::Receiver<Changes>,
+    activity: Arc<Activity>,
     /// See `FEATURE_STAND_IN`.
     takes_stand_in: bool,
 }
@@ -105,12 +112,15 @@ pub struct Changes {
     pub count: u64,
     /// It is served no more.
     pub is_stopped: bool,
+    /// The mount that was evicted last, and its session at that time.
+    pub evicted: Option<(ClientId, u64)>,
 }
 
 impl SessionHandle {
-    fn new(volume: Arc<Volume<PosixStore>>, hello: &Hello, changes: watch::Receiver<Changes>) -> SessionHandle {
+    fn new(served: &Served, hello: &Hello) -> SessionHandle {
         let takes_stand_in = hello.features & FEATURE_STAND_IN != 0;
-        SessionHandle { volume, client: hello.client, session: hello.session, changes, takes_stand_in }
+        let (volume, changes, activity) = (served.volume.clone(), served.changes.subscribe(), served.activity.clone());
+        SessionHandle { volume, client: hello.client, session: hello.session, changes, activity, takes_stand_in }
     }
 
     fn needs_no_lease(&self, fop: &Fop) -> bool {
@@ -122,8 +132,15 @@ impl SessionHandle {
             self.volume.lock().clients.note_renewal(self.client, self.session, header);
         }
         let address = Address::of(self.client, header, &fop);
-        call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
-            .with_new_homes(&self.volume, address)
+        let measurement = self.activity.begin(self.client, header, &fop);
+        let outcome =
+            call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
+                .with_new_homes(&self.volume, address);
+        let Some(measurement) = measurement else { return outcome };
+        outcome.map(move |reply| {
+            measurement.end(&reply);
+            reply
+        })
     }
 
     fn refuse(&self, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
@@ -211,17 +228,21 @@ impl Host {
         let (resize_ticker, resize_ticks) = mpsc::channel::<()>();
         let followers = [open_ticker, resize_ticker];
         let (nodes, volumes) = (Mutex::default(), Mutex::new(HashMap::new()));
-        let is_voter_lost = AtomicBool::new(false);
-        let host =
-            Arc::new(Host { cluster, node, identity_path, ways, nodes, volumes, is_voter_lost, _tickers, followers });
-        let tick = |volume: &Arc<Volume<PosixStore>>| {
-            volume.tick();
-            forget_ended(volume);
-            let is_due = volume.lock().mend_at.take_if(|at| *at <= Instant::now()).is_some();
-            if is_due {
-                volume.mend_beside();
-            }
-        };
+        let (activities, is_voter_lost) = (Mutex::default(), AtomicBool::new(false));
+        let host = Arc::new(Host {
+            cluster,
+            node,
+            identity_path,
+            ways,
+            nodes,
+            volumes,
+            activities,
+            is_voter_lost,
+            _tickers,
+            followers,
+        });
+        let this = Arc::downgrade(&host);
+        let tick = move |volume: &Arc<Volume<PosixStore>>| this.upgrade().iter().for_each(|host| host.tick(volume));
         // Apart: a barrier waits for disks and other nodes, and a lease must end in time.
         let pass = |volume: &Arc<Volume<PosixStore>>| block_on(volume.pass_barriers());
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
@@ -251,6 +272,18 @@ impl Host {
         let resize = move |volume: &Arc<Volume<PosixStore>>| this.upgrade().iter().for_each(|host| host.resize(volume));
         start_ticking("brick-resize", &host, (resize_ticks, MEMBER_TICK), resize);
         host
+    }
+
+    fn tick(&self, volume: &Arc<Volume<PosixStore>>) {
+        volume.tick();
+        let mut state = volume.lock();
+        forget_ended(&mut state);
+        self.activity(state.map.id).iter().for_each(|activity| activity.forget_ended(|id| state.clients.has_lease(id)));
+        let is_due = state.mend_at.take_if(|at| *at <= Instant::now()).is_some();
+        drop(state);
+        if is_due {
+            volume.mend_beside();
+        }
     }
 
     /// Takes over where nodes are reached, as a state says that so many commands have made. What is told of volumes from
@@ -323,15 +356,17 @@ impl Host {
 
     /// Opens and recovers this node's bricks of a volume and serves them.
     pub fn start_volume(&self, applied: u64, map: VolumeMap) -> Vec<BrickStatus> {
-        let id = map.id;
+        let (id, activity) = (map.id, Activity::new(&map));
         let volume = open_volume(applied, map, self.node, &self.ways);
         volume.mend_beside();
-        lock(&self.volumes).insert(id, Served { volume, applied, changes: watch::Sender::default() });
+        lock(&self.activities).insert(id, activity.clone());
+        lock(&self.volumes).insert(id, Served { volume, applied, changes: watch::Sender::default(), activity });
         self.volume_status(id)
     }
 
     /// Stops serving a volume: its sessions fail from then on.
     pub fn stop_volume(&self, id: VolumeId) {
+        lock(&self.activities).remove(&id);
         if let Some(Served { volume, changes, .. }) = lock(&self.volumes).remove(&id) {
             changes.send_modify(|changes| changes.is_stopped = true);
             let mut state = volume.lock();
@@ -353,6 +388,7 @@ impl Host {
         let newer = |served: &&mut Served| served.applied < applied;
         let volume = lock(&self.volumes).get_mut(&map.id).filter(newer).map(|served| {
             served.applied = applied;
+            served.activity.follow(&map);
             served.volume.clone()
         });
         if let Some(volume) = volume {
@@ -403,17 +439,17 @@ impl Host {
 
     /// Whether the volume that a handshake names is striped.
     pub fn is_striped(&self, hello: &Hello) -> Result<bool, String> {
-        Ok(self.find_volume(hello)?.0.lock().map.stripes.is_some())
+        Ok(self.find_volume(hello)?.volume.lock().map.stripes.is_some())
     }
 
-    fn find_volume(&self, hello: &Hello) -> Result<(Arc<Volume<PosixStore>>, watch::Receiver<Changes>), String> {
+    fn find_volume(&self, hello: &Hello) -> Result<SessionHandle, String> {
         let volumes = lock(&self.volumes);
         let mut named = volumes.values().filter(|served| {
             let map = served.volume.lock().map.clone();
             (hello.volume.is_empty() || map.name == hello.volume) && hello.volume_id.is_none_or(|id| id == map.id)
         });
         match (named.next(), named.next()) {
-            (Some(served), None) => Ok((served.volume.clone(), served.changes.subscribe())),
+            (Some(served), None) => Ok(SessionHandle::new(served, hello)),
             (Some(_), Some(_)) => Err("this node serves several volumes: name one, as in HOST:/VOLUME".into()),
             (None, _) if hello.volume.is_empty() => Err("this node serves no volume".into()),
             (None, _) => Err(format!("volume '{}' does not exist here or is not started", hello.volume)),
@@ -422,7 +458,7 @@ impl Host {
 
     /// The directory of a path, `/a/b`, in the volume that a greeting names.
     pub async fn find_dir(&self, hello: &Hello, path: &str) -> Result<ObjectRef, String> {
-        let (volume, _) = self.find_volume(hello)?;
+        let volume = self.find_volume(hello)?.volume;
         if volume.stands_in() {
             // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
             return Err(format!("the directory {path} cannot be mounted while the only voter is unreachable"));
@@ -462,8 +498,8 @@ impl Host {
         if hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
             return Err(format!("this node belongs to cluster {}", self.cluster));
         }
-        let (volume, changes) = self.find_volume(hello)?;
-        let mut state = volume.lock();
+        let session = self.find_volume(hello)?;
+        let mut state = session.volume.lock();
         let known = state.clients.by_id.get(&hello.client).map_or(0, |client| client.session);
         if hello.session <= known {
             return Err(format!("session {} of this client was superseded by session {known}", hello.session));
@@ -482,7 +518,7 @@ impl Host {
         }
         state.clients.check_owner(&hello.client, owner)?;
         let is_known = state.clients.has_lease(&hello.client);
-        let news = self.news_of(&state.map, volume.stands_in())?;
+        let news = self.news_of(&state.map, session.volume.stands_in())?;
         let mut welcome = Welcome {
             protocol,
             features: 0,
@@ -503,13 +539,13 @@ impl Host {
             // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
             welcome.locks_lost = true;
             drop(state);
-            return Ok((welcome, SessionHandle::new(volume, hello, changes)));
+            return Ok((welcome, session));
         }
         if !is_known && !hello.epochs.is_empty() && state.has_begun_to_lead_since(&hello.epochs) {
             // What it has locked of that set it brings when it has heard the news, and may be another's by now: it is not known
             // before that greeting either, which would else be believed (PROTOCOL 16).
             drop(state);
-            return Ok((welcome, SessionHandle::new(volume, hello, changes)));
+            return Ok((welcome, session));
         }
         if !is_known {
             note_client(&mut state, hello);
@@ -517,7 +553,7 @@ impl Host {
         take_announced(&mut state, hello, owner);
         welcome.news.arrivals = holders::arrivals_for(&mut state, hello.client);
         drop(state);
-        Ok((welcome, SessionHandle::new(volume, hello, changes)))
+        Ok((welcome, session))
     }
 
     /// What a session's client has to know of its volume now.
@@ -588,6 +624,7 @@ impl Host {
 
     /// A session's stream ended: nothing ends with it, the client's lease decides.
     pub fn session_ended(&self, session: SessionHandle) {
+        session.activity.disconnected(session.client, session.session);
         tracing::info!(client = %session.client, session = session.session, "session ended");
     }
 }
@@ -603,8 +640,7 @@ fn note_layouts(volume: &Volume<PosixStore>, map: &VolumeMap) {
 }
 
 /// Clients that are gone are no more waited for after a restart.
-fn forget_ended(volume: &Volume<PosixStore>) {
-    let mut state = volume.lock();
+fn forget_ended(state: &mut State<PosixStore>) {
     for id in state.clients.ended.clone() {
         for engine in state.bricks() {
             if let Err(error) = engine.store.forget_client(&id) {

@@ -1,6 +1,7 @@
 //! The bricks of this node: format, store, effects, the engine of a volume, sessions with clients.
 
 pub mod access;
+pub mod activity;
 mod calls;
 pub mod conversion;
 pub mod effect;

@@ -2,6 +2,7 @@
 //! on the disk goes to a small fixed pool of threads.
 
 use crate::brick::access::Access;
+use crate::brick::activity::Source;
 use crate::brick::calls::Calls;
 use crate::brick::host::{Changes, Host, Judged, SessionHandle};
 use crate::brick::memory::{Shared, Taken};
@@ -225,7 +226,9 @@ impl Fops for FopsService {
 
     async fn session(&self, request: Request<Streaming<Call>>) -> Result<Response<SentStream>, Status> {
         let outbox = request.extensions().get::<Peer>().map(|peer| peer.outbox.clone());
+        let address = request.extensions().get::<Remote>().map(|remote| remote.address.ip());
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
+        let source = Source { address, holder: remote.map(|identity| identity.id) };
         let who = entry_of(request.extensions());
         let visitor = match remote.filter(|identity| identity.role == Role::Client) {
             None => None,
@@ -241,7 +244,7 @@ impl Fops for FopsService {
         let (sender, receiver) = mpsc::channel(if access.is_some() { visitors::REPLIES_MAX } else { REPLIES_MAX });
         let (service, replies) = (self.clone(), Replies { sender, outbox, access, lender: None, outlet: None });
         tokio::spawn(async move {
-            if let Err(status) = service.run_session(who, visitor, request.into_inner(), &replies).await {
+            if let Err(status) = service.run_session((who, source), visitor, request.into_inner(), &replies).await {
                 tracing::info!("a session ended: {}", status.message());
                 // The client may be gone already.
                 replies.put(Err(status), None).await.ok();
@@ -260,7 +263,7 @@ impl FopsService {
 
     async fn run_session(
         &self,
-        who: Entry,
+        (who, source): (Entry, Source),
         visitor: Option<Visitor>,
         mut calls: Streaming<Call>,
         replies: &Replies,
@@ -289,6 +292,7 @@ impl FopsService {
                 return replies.send(ServerMessage::Refused(reason), None).await;
             }
         };
+        session.note_source(&hello, source);
         let (outlet, inlet) = lender.as_ref().and_then(Lender::ring_ends).unzip();
         let outlet = outlet.map(|outlet| Arc::new(Mutex::new(outlet)));
         let replies = Replies { lender: lender.map(Arc::new), outlet, ..replies.clone() };
@@ -352,6 +356,21 @@ impl FopsService {
         Ok(())
     }
 
+    /// Tells a client that its volume has changed. An evicted client is disconnected instead.
+    async fn tell_change(&self, session: &SessionHandle, replies: &Replies) -> Result<(), Status> {
+        if session.is_evicted() {
+            return Err(Status::unavailable("an administrator has evicted this mount: reconnect"));
+        }
+        match self.host.news(session) {
+            Ok(mut news) => {
+                replies.access.iter().for_each(|access| access.show_news(&mut news));
+                replies.send(ServerMessage::News(news), None).await?;
+            }
+            Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
+        }
+        Ok(())
+    }
+
     /// Serves a session until its stream ends, or its client is not let in any more. `refused` hears of calls beyond its grant.
     async fn serve(
         &self,
@@ -375,13 +394,7 @@ impl FopsService {
                         replies.send(ServerMessage::FilesVoid, None).await?;
                         continue;
                     }
-                    match self.host.news(session) {
-                        Ok(mut news) => {
-                            replies.access.iter().for_each(|access| access.show_news(&mut news));
-                            replies.send(ServerMessage::News(news), None).await?;
-                        }
-                        Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
-                    }
+                    self.tell_change(session, replies).await?;
                     changed.set(next_change(changes));
                     continue;
                 }

@@ -27,6 +27,9 @@ pub struct BrickStatus {
     /// Its file system has reached the reserve.
     #[serde(default)]
     pub is_full: bool,
+    /// The free space below which it refuses new data.
+    #[serde(default)]
+    pub reserve_bytes: u64,
     /// What was found damaged.
     pub damage: Vec<String>,
     /// It is being looked through for what a loss of power left.
@@ -76,6 +79,7 @@ pub(super) fn brick_status(
         total_bytes: space.total_bytes,
         free_bytes: space.available_bytes,
         is_full: space.is_full(reserve_percent, replica.is_some()),
+        reserve_bytes: space.free(reserve_percent, replica.is_some()).reserve_bytes,
         damage: store.as_ref().map(|store| store.damage.clone()).unwrap_or_default(),
         is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || engine.is_to_be_looked_through()),
         heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),

@@ -7,6 +7,7 @@
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
 use crate::brick::status::BrickStatus;
+use crate::manager::activity::ActivityOrder;
 use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::create::{self, Order, Site};
@@ -130,6 +131,8 @@ pub enum BrickOrder {
         /// The volume.
         volume: VolumeId,
     },
+    /// A question or order about mounts.
+    Activity(ActivityOrder),
 }
 
 impl BrickOrder {
@@ -139,7 +142,9 @@ impl BrickOrder {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
-            BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Inspect {} => None,
+            BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
+            BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
+            BrickOrder::Inspect {} => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -196,6 +201,7 @@ impl Manager {
                 create::end_create(&self.records, volume, is_done || is_there)?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::Activity(order) => self.answer_activity(order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&self.contacts_here(volume))?,
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow(&*self.state_of(applied)?);
@@ -219,6 +225,15 @@ impl Manager {
         &self,
         orders: Vec<(NodeId, BrickOrder)>,
     ) -> anyhow::Result<Vec<anyhow::Result<T>>> {
+        self.give_within(orders, ORDER_TIMEOUT)
+    }
+
+    /// The same, with a time limit for the other nodes.
+    pub(super) fn give_within<T: DeserializeOwned>(
+        &self,
+        orders: Vec<(NodeId, BrickOrder)>,
+        within: Duration,
+    ) -> anyhow::Result<Vec<anyhow::Result<T>>> {
         let state = self.state()?;
         let name = |node: &NodeId| state.nodes.get(node).map_or_else(|| node.to_string(), |node| node.name.clone());
         let mut own = Vec::new();
@@ -226,7 +241,9 @@ impl Manager {
         for (at, (node, order)) in orders.into_iter().enumerate() {
             match node == self.node.id {
                 true => own.push((at, order)),
-                false => asked.push(ask(self.node.peers.client(node), name(&node), serde_json::to_vec(&order)?)),
+                false => {
+                    asked.push(ask(self.node.peers.client(node), name(&node), serde_json::to_vec(&order)?, within))
+                }
             }
         }
         let mut answers = self.block_on(join_all(asked))?;
@@ -337,12 +354,12 @@ impl Manager {
 struct Refused(String);
 
 /// Asks another node to carry out an order, and waits for a while.
-async fn ask(client: Option<PeerClient>, name: String, json: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+async fn ask(client: Option<PeerClient>, name: String, json: Vec<u8>, within: Duration) -> anyhow::Result<Vec<u8>> {
     let mut client = client.with_context(|| format!("node '{name}' has no address"))?;
-    let reply = match timeout(ORDER_TIMEOUT, client.bricks(BricksRequest { json: json.into() })).await {
+    let reply = match timeout(within, client.bricks(BricksRequest { json: json.into() })).await {
         Ok(Ok(reply)) => reply.into_inner(),
         Ok(Err(status)) => bail!("node '{name}': {}", describe(&status)),
-        Err(_) => bail!("node '{name}' did not answer within {} s", ORDER_TIMEOUT.as_secs()),
+        Err(_) => bail!("node '{name}' did not answer within {} s", within.as_secs_f32()),
     };
     if !reply.refusal.is_empty() {
         return Err(Refused(reply.refusal).into());

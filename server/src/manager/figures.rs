@@ -1,23 +1,37 @@
 //! What this node measures of itself for `metrics`.
 
+use crate::brick::activity::Activity;
 use crate::brick::status::BrickStatus;
+use crate::brick::volume::compare::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
+use crate::manager::activity::ActivityOrder;
+use crate::manager::node::now_ms;
 use crate::metrics::Source;
-use crate::metrics::text::{BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
+use crate::metrics::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
+use crate::metrics::page::Overview;
 use crate::security::audit::Audit;
 use crate::security::grants::Grants;
 use crate::security::tls::Credentials;
-use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::cluster::map::SetMap;
+use brickfs_common::cluster::report::ClusterReport;
+use brickfs_common::cluster::resize_report::ResizeStatus;
+use brickfs_common::cluster::set_report::SetReport;
+use brickfs_common::cluster::state::{ClusterState, VolumeState};
+use brickfs_common::ids::{BrickId, VolumeId};
 use std::fs;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
 /// When this process was started, or nearly: the first look at it is made when metrics are.
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// How long to wait for others who look.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the status page waits for other nodes.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Held while a status page is put together.
+static PAGE_TURN: Mutex<()> = Mutex::const_new(());
 /// Looks at disks at once. A disk that hangs keeps one for good, and the next ones are told so.
 static LOOKS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(2)));
 
@@ -44,12 +58,16 @@ impl Manager {
             nodes: self.state().map_or(0, |state| state.nodes.len() as u64),
             reachable_peers: look.sights.iter().filter(|sight| sight.is_reachable).count() as u64,
             certificate_left_s: expires.duration_since(now).map_or_else(|past| -seconds(past.duration()), seconds),
+            client_certificates_left_s: self
+                .state()
+                .map(|state| client_certificates_left_s(&state))
+                .unwrap_or_default(),
             audit_lines_lost: self.node.audit.lost_count(),
         }
     }
 
     /// Asks the file systems of the bricks: on a thread that may block.
-    fn volume_figures(&self) -> Vec<VolumeFigures> {
+    pub(super) fn volume_figures(&self) -> Vec<VolumeFigures> {
         let Ok(state) = self.state() else { return Vec::new() };
         state.volumes.values().map(|volume| self.figures_of(volume)).collect()
     }
@@ -57,41 +75,128 @@ impl Manager {
     fn figures_of(&self, volume: &VolumeState) -> VolumeFigures {
         let (id, is_started) = (volume.map.id, volume.started);
         let bricks = if is_started { self.bricks.status(id) } else { Vec::new() };
+        let activity = self.bricks.host().activity(id);
+        let replicated = || volume.map.live_sets().filter(|set| is_started && set.bricks().count() > 1);
         VolumeFigures {
             name: volume.map.name.clone(),
             is_started,
             clients: self.bricks.clients_count(id) as u64,
-            bricks: bricks.iter().map(figures_of_brick).collect(),
+            per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
+            bricks: bricks.iter().map(|brick| figures_of_brick(brick, activity.as_deref())).collect(),
+            backlogs: replicated().flat_map(|set| self.backlogs(id, set)).collect(),
+            sets: replicated().map(|set| self.set_report(id, set)).collect(),
+            resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
         }
     }
+
+    /// The state of a set, from what this node knows without asking others.
+    fn set_report(&self, volume: VolumeId, set: &SetMap) -> SetReport {
+        let mut report = SetReport::from(set);
+        if self.node.member.status().led_by().is_none() {
+            let away = set.bricks().filter(|at| at.node != self.node.id && !self.node.peers.is_reachable(at.node));
+            let away: Vec<String> = away.map(|at| format!("{}:{}", at.node_name, at.path)).collect();
+            report.wait_for(|name| away.iter().any(|other| other == name));
+            if self.bricks.stands_in(volume) {
+                report.note_stand_in();
+            }
+        }
+        report
+    }
+
+    /// What the replicas of a set lack, if its primary is on this node and knows it.
+    fn backlogs(&self, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
+        let is_led = set.member_on(self.node.id).is_some_and(|member| member.brick == set.primary);
+        if !is_led || set.bricks().all(|member| set.in_sync.contains(&member.brick)) {
+            return Vec::new();
+        }
+        let Ok(Answer::Health(health)) = self.bricks.answer_heal(volume, set.id, set.primary, Question::Health) else {
+            return Vec::new();
+        };
+        let backlog = |(brick, health): (BrickId, MemberHealth)| {
+            let left = health.left.filter(|_| !set.in_sync.contains(&brick))?;
+            Some(Backlog {
+                set: set.id.0,
+                brick: brick.to_string(),
+                path: set.member(brick)?.path.clone(),
+                items: left.names + left.objects + left.ranges,
+                bytes: left.bytes,
+                done_percent: health.stage.map(|_| health.done_percent),
+            })
+        };
+        health.others.into_iter().filter_map(backlog).collect()
+    }
+
+    /// Everything on the status page. It asks all nodes, on a thread that may block.
+    fn gather_overview(&self, cluster: ClusterReport) -> anyhow::Result<Overview> {
+        let state = self.state()?;
+        let nodes = state.bricks().map(|(_, brick)| brick.node).filter(|node| *node != self.node.id);
+        let (others, unanswered) =
+            self.ask_nodes::<Vec<VolumeFigures>>(nodes, &ActivityOrder::Figures {}, ASK_TIMEOUT)?;
+        let describe = |volume: &Arc<VolumeState>| {
+            let mut figures = self.figures_of(volume);
+            for other in others.iter().flatten().filter(|other| other.name == volume.map.name) {
+                // A mount has a session with every node of its volume.
+                figures.clients = figures.clients.max(other.clients);
+                figures.per_second += other.per_second;
+                figures.bricks.extend(other.bricks.iter().cloned());
+                figures.backlogs.extend(other.backlogs.iter().cloned());
+            }
+            (volume.clone(), figures)
+        };
+        Ok(Overview { cluster, volumes: state.volumes.values().map(describe).collect(), unanswered })
+    }
+}
+
+/// Runs `look` on a thread that may wait for disks, unless too many others do so already.
+async fn look_at_disks<T: Send + 'static>(look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let permit = timeout(LOOK_TIMEOUT, LOOKS.clone().acquire_owned()).await.ok()?.ok()?;
+    // The permit goes along: who asked may have gone long before a disk answers.
+    let look = move || {
+        let _permit = permit;
+        look()
+    };
+    tokio::task::spawn_blocking(look).await.ok()
 }
 
 impl Source for Manager {
     async fn figures(self: Arc<Self>) -> Option<Figures> {
-        let permit = timeout(LOOK_TIMEOUT, LOOKS.clone().acquire_owned()).await.ok()?.ok()?;
         let cluster = self.cluster_figures().await;
-        // The permit goes along: who asked may have gone long before a disk answers.
-        let look = move |permit: OwnedSemaphorePermit| {
-            let figures = (self.volume_figures(), process_figures());
-            drop(permit);
-            figures
+        look_at_disks(move || Figures { process: process_figures(), cluster, volumes: self.volume_figures() }).await
+    }
+
+    async fn overview(self: Arc<Self>) -> Option<Overview> {
+        // Only one at a time, so that open pages never keep a scrape waiting.
+        let _turn = PAGE_TURN.lock().await;
+        let gather = move || {
+            let node = self.node.clone();
+            self.gather_overview(self.block_on(async move { node.cluster_report().await })??)
         };
-        let (volumes, process) = tokio::task::spawn_blocking(move || look(permit)).await.ok()?;
-        Some(Figures { process, cluster, volumes })
+        look_at_disks(gather).await?.inspect_err(|error| tracing::debug!("no status page: {error:#}")).ok()
     }
 }
 
-fn figures_of_brick(brick: &BrickStatus) -> BrickFigures {
+fn figures_of_brick(brick: &BrickStatus, activity: Option<&Activity>) -> BrickFigures {
     BrickFigures {
         set: brick.set.0,
         brick: brick.brick.to_string(),
+        path: brick.path.clone(),
         is_online: brick.online,
+        error: brick.error.clone(),
         total_bytes: brick.total_bytes,
         free_bytes: brick.free_bytes,
+        reserve_bytes: brick.reserve_bytes,
+        is_full: brick.is_full,
         damaged: brick.damage.len() as u64,
         is_mending: brick.is_mending,
         heal_sent_bytes: brick.heal_sent_bytes,
+        operations: activity.map(|activity| activity.operations(brick.set)).unwrap_or_default(),
     }
+}
+
+/// Seconds until each client's newest certificate expires.
+fn client_certificates_left_s(state: &ClusterState) -> Vec<(String, i64)> {
+    let newest = state.clients.iter().filter_map(|(name, client)| Some((name, client.certificates.last()?)));
+    newest.map(|(name, newest)| (name.clone(), (newest.ends_ms as i64 - now_ms() as i64) / 1_000)).collect()
 }
 
 fn process_figures() -> ProcessFigures {

@@ -11,6 +11,7 @@
 //! What waits for a disk or for other nodes runs on the manager thread; the calls of `brickctl` on threads of the
 //! blocking pool.
 
+mod activity;
 mod addresses;
 mod admin_versions;
 pub mod backup;
@@ -259,7 +260,8 @@ impl Manager {
             }
             AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => bail!("not a change"),
             AdminCall::VolumeHealJob { .. } | AdminCall::VolumeLocate { .. } => bail!("not a change"),
-            AdminCall::VolumeSync { .. } => bail!("not a change"),
+            AdminCall::VolumeSync { .. } | AdminCall::MountVersions {} => bail!("not a change"),
+            AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => bail!("not a change"),
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
                 bail!("not a change")
             }
@@ -333,6 +335,9 @@ impl Manager {
                 AdminResult::Status(self.volume_status(&*self.volume(&name)?)?)
             }
             AdminCall::VolumeLocate { name, path } => AdminResult::Location(self.locate(&name, &path)?),
+            AdminCall::VolumeActivity { name, view } => AdminResult::Activity(self.activity(&name, view)?),
+            AdminCall::VolumeEvict { name, mount } => AdminResult::Activity(self.evict(&name, mount)?),
+            AdminCall::MountVersions {} => AdminResult::MountVersions(self.mount_versions()?),
             AdminCall::VolumeSync { name } => self.sync_volume(&name).map(|()| AdminResult::Done {})?,
             AdminCall::VolumeHeal { name } => AdminResult::Heal(self.heal_info(&name)?),
             AdminCall::VolumeHealBegin { name, action, job } => {
@@ -400,7 +405,8 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
-        AdminCall::VolumeSync { .. } => true,
+        AdminCall::VolumeSync { .. } | AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => true,
+        AdminCall::MountVersions {} => false,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
             false
         }

@@ -71,7 +71,8 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeRemoveBrick { name, bricks, action, .. } => {
             format!("volume remove-brick {name} {} ({})", word(action), bricks.join(" "))
         }
-        AdminCall::VolumeLocate { .. } => return None,
+        AdminCall::VolumeEvict { name, mount } => format!("volume evict {name} {mount}"),
+        AdminCall::VolumeLocate { .. } | AdminCall::VolumeActivity { .. } | AdminCall::MountVersions {} => return None,
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,
         AdminCall::VolumeAddReplicas { name, replica, bricks, .. } => {
             format!("volume add-brick {name} --replica {replica} {}", bricks.join(" "))

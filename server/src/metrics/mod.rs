@@ -1,12 +1,16 @@
-//! Metrics of this node for Prometheus: `GET /metrics`, in plain HTTP for programs of this machine, elsewhere over TLS
-//! with the certificate of a node or an administrator.
+//! Metrics of this node for Prometheus at `/metrics`, and the status page at `/`: in plain HTTP for programs of this
+//! machine, elsewhere over TLS with the certificate of a node or an administrator.
 //!
 //! ```text
 //! mod.rs     listens, and answers few at a time, each for a short time
+//! figures.rs what is measured
 //! text.rs    figures in, text out (pure)
+//! page.rs    figures of all nodes in, HTML out (pure)
 //! ```
 //! Where the figures come from is `manager/figures.rs`.
 
+pub mod figures;
+pub mod page;
 pub mod text;
 
 use crate::manager::Manager;
@@ -19,18 +23,20 @@ use crate::security::tls::{Credentials, ServerTls};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::DEFAULT_PORT;
 use bytes::Bytes;
-use http::header::{ALLOW, CONTENT_TYPE};
+use figures::Figures;
+use http::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFRESH};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use page::Overview;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use text::{Figures, write_text};
+use text::write_text;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -48,6 +54,10 @@ const PROTOCOL: &[u8] = b"http/1.1";
 /// After an accept(2) that failed, so that the next one is not tried at once and again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const TEXT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+/// The page has no script and loads nothing, and the browser is told to allow neither.
+const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
+/// The page is given up in time to say so on its connection.
+const PAGE_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 /// Where a node serves them that is told nothing else.
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT + 1);
@@ -69,6 +79,8 @@ pub fn parse_setting(text: Option<&str>, listen: Option<SocketAddr>) -> anyhow::
 pub trait Source: Send + Sync + 'static {
     /// The figures of now. May wait for disks; `None` while others wait for them already.
     fn figures(self: Arc<Self>) -> impl Future<Output = Option<Figures>> + Send;
+    /// The same for the whole cluster.
+    fn overview(self: Arc<Self>) -> impl Future<Output = Option<Overview>> + Send;
 }
 
 /// Listens where the setting says and answers from then on, on this runtime.
@@ -195,18 +207,37 @@ async fn answer<S: Source>(
 }
 
 async fn respond<S: Source>(request: &Request<Incoming>, source: Arc<S>) -> Response<Full<Bytes>> {
-    if request.uri().path() != METRICS {
-        return plain(StatusCode::NOT_FOUND, "only /metrics is served\n");
+    if ![METRICS, "/"].contains(&request.uri().path()) {
+        return plain(StatusCode::NOT_FOUND, "only / and /metrics are served\n");
     }
     if request.method() != Method::GET {
         let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
-    match source.figures().await {
-        Some(figures) => plain(StatusCode::OK, write_text(&figures)),
+    if request.uri().path() == "/" {
+        return status_page(timeout(PAGE_TIMEOUT, source.overview()).await.ok().flatten());
+    }
+    match source.figures().await.map(write_text) {
+        Some(Ok(text)) => plain(StatusCode::OK, text),
+        Some(Err(_)) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the metrics cannot be encoded\n"),
         None => plain(StatusCode::SERVICE_UNAVAILABLE, "too many scrapes in progress: try again later\n"),
     }
+}
+
+/// Browsers reload it every few seconds, also if it only says that there is no answer.
+fn status_page(overview: Option<Overview>) -> Response<Full<Bytes>> {
+    let status = if overview.is_some() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let mut response = plain(status, page::render(overview.as_ref()));
+    for (name, value) in [
+        (CONTENT_TYPE, "text/html; charset=utf-8"),
+        (CONTENT_SECURITY_POLICY, PAGE_POLICY),
+        (CACHE_CONTROL, "no-store"),
+        (REFRESH, "5"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
 }
 
 fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {

@@ -1,6 +1,6 @@
 //! Requests over real sockets: what is answered, and to whom.
 
-use super::text::ClusterFigures;
+use super::figures::ClusterFigures;
 use super::text::tests::parse;
 use super::*;
 use crate::security::accept::connect;
@@ -33,6 +33,10 @@ impl Source for Fake {
             std::future::pending::<()>().await;
         }
         Some(Figures { cluster: ClusterFigures { term: 7, ..ClusterFigures::default() }, ..Figures::default() })
+    }
+
+    async fn overview(self: Arc<Self>) -> Option<Overview> {
+        None
     }
 }
 
@@ -107,7 +111,8 @@ async fn programs_of_this_machine_read_them_in_plain_http() {
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n") && head.contains("text/plain; version=0.0.4"), "{head}");
     assert_eq!(parse(body)["brickfs_raft_term"], 7.0);
     for (request, status) in [
-        ("GET / HTTP/1.1\r\nHost: x\r\n\r\n", "404"),
+        ("GET / HTTP/1.1\r\nHost: x\r\n\r\n", "503"),
+        ("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx", "405"),
         ("GET /metrics/../etc HTTP/1.1\r\nHost: x\r\n\r\n", "404"),
         ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx", "405"),
         ("DELETE /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "405"),

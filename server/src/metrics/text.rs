@@ -1,199 +1,221 @@
-//! The text that Prometheus reads (exposition format 0.0.4): figures in, text out. Names begin with `brickfs_`, labels
-//! are a volume's name, the number of a set and the id of a brick. Neither paths nor names of files are ever put in.
+//! Encodes a node's figures in Prometheus's text format 0.0.4. Metric names and labels are a released interface. File
+//! names never appear in them.
 
-use std::fmt::{Display, Write as _};
+use super::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
+use brickfs_common::activity::operations::{BUCKETS, OperationStats, bound_us};
+use brickfs_common::cluster::resize_report::{ResizeState, ResizeStatus};
+use brickfs_common::cluster::set_report::SetReport;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use std::fmt;
 
-/// What a node has measured.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Figures {
-    /// Of its process.
-    pub process: ProcessFigures,
-    /// Of its part in the cluster.
-    pub cluster: ClusterFigures,
-    /// Of the volumes of the cluster.
-    pub volumes: Vec<VolumeFigures>,
-}
+const SET_STATES: [&str; 5] = ["whole", "degraded", "read-only", "stands-still", "waiting"];
+const RESIZE_STATES: [(ResizeState, &str); 5] = [
+    (ResizeState::Running, "running"),
+    (ResizeState::Paused, "paused"),
+    (ResizeState::Completed, "completed"),
+    (ResizeState::Failed, "failed"),
+    (ResizeState::Stopped, "stopped"),
+];
 
-/// A process.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ProcessFigures {
-    /// Version of `brickd`.
-    pub version: String,
-    /// Seconds since its start.
-    pub uptime_s: f64,
-    /// What it has in memory.
-    pub resident_bytes: Option<u64>,
-    /// Its open file descriptors.
-    pub descriptors: Option<u64>,
-}
-
-/// A node's part in the cluster. Indexes of Raft's log that it does not have yet are left out.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClusterFigures {
-    /// See `RaftStatus`.
-    pub term: u64,
-    /// Whether it leads.
-    pub is_leader: bool,
-    /// Whether it knows who leads.
-    pub knows_leader: bool,
-    /// The last entry of its log.
-    pub last_log: Option<u64>,
-    /// The last one that it knows to be committed.
-    pub committed: Option<u64>,
-    /// The last one in its state.
-    pub applied: Option<u64>,
-    /// Commands that made its state.
-    pub commands: u64,
-    /// Nodes, itself counted.
-    pub nodes: u64,
-    /// Other nodes that it reaches.
-    pub reachable_peers: u64,
-    /// Seconds until its certificate ends; below 0 after that.
-    pub certificate_left_s: i64,
-    /// Lines that the audit log misses.
-    pub audit_lines_lost: u64,
-}
-
-/// A volume.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct VolumeFigures {
-    /// Its name.
-    pub name: String,
-    /// Whether it is started.
-    pub is_started: bool,
-    /// Clients that this node serves.
-    pub clients: u64,
-    /// Its bricks on this node, where it is started.
-    pub bricks: Vec<BrickFigures>,
-}
-
-/// A brick.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct BrickFigures {
-    /// Number of its set.
-    pub set: u16,
-    /// Its id.
-    pub brick: String,
-    /// Whether it is served.
-    pub is_online: bool,
-    /// Size of its file system.
-    pub total_bytes: u64,
-    /// What is free there.
-    pub free_bytes: u64,
-    /// What was found damaged.
-    pub damaged: u64,
-    /// Whether it is looked through for what a loss of power left.
-    pub is_mending: bool,
-    /// What it has sent to other members to heal them.
-    pub heal_sent_bytes: u64,
-}
+type Labels = Vec<(&'static str, String)>;
 
 /// The text of figures.
-pub fn write_text(figures: &Figures) -> String {
-    let mut text = Text::default();
-    text.process(&figures.process);
-    text.cluster(&figures.cluster);
-    text.volumes(&figures.volumes);
-    text.0
+pub fn write_text(figures: Figures) -> Result<String, fmt::Error> {
+    let (mut registry, mut text) = (Registry::with_prefix("brickfs"), String::new());
+    registry.register_collector(Box::new(figures));
+    prometheus_text::encode(&mut text, &registry)?;
+    Ok(text)
 }
 
-#[derive(Default)]
-struct Text(String);
+impl Collector for Figures {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut text = Text(encoder);
+        let volumes: Vec<(Labels, &VolumeFigures)> =
+            self.volumes.iter().map(|volume| (vec![("volume", volume.name.clone())], volume)).collect();
+        let bricks = nested(&volumes, |volume| &volume.bricks, |it| brick_labels(it.set, &it.brick, &it.path));
+        text.process(&self.process)?;
+        text.cluster(&self.cluster)?;
+        text.volumes(&volumes)?;
+        text.sets(&nested(&volumes, |volume| &volume.sets, |set| vec![("set", set.set.to_string())]))?;
+        text.backlogs(&nested(&volumes, |volume| &volume.backlogs, |it| brick_labels(it.set, &it.brick, &it.path)))?;
+        text.rebalances(&nested(&volumes, |volume| volume.resize.as_slice(), |_| Vec::new()))?;
+        text.bricks(&bricks)?;
+        text.operations(&bricks)
+    }
+}
 
-type Labels<'a> = &'a [(&'a str, &'a str)];
+/// The parts of all volumes, each with the labels of its volume and its own.
+fn nested<'a, T>(
+    volumes: &[(Labels, &'a VolumeFigures)],
+    parts: impl Fn(&'a VolumeFigures) -> &'a [T],
+    labels: impl Fn(&T) -> Labels,
+) -> Vec<(Labels, &'a T)> {
+    let all = volumes.iter().flat_map(|(outer, volume)| parts(volume).iter().map(move |part| (outer, part)));
+    all.map(|(outer, part)| ([outer.clone(), labels(part)].concat(), part)).collect()
+}
 
-impl Text {
-    fn process(&mut self, process: &ProcessFigures) {
-        self.head("brickfs_build_info", "gauge", "Always 1; the label gives the release of brickd.");
-        self.sample("brickfs_build_info", &[("version", &process.version)], 1);
-        self.gauge("brickfs_uptime_seconds", "Seconds since brickd was started.", Some(process.uptime_s));
-        self.gauge("brickfs_process_resident_bytes", "Resident memory of brickd in bytes.", process.resident_bytes);
-        self.gauge("brickfs_process_open_descriptors", "Open file descriptors of brickd.", process.descriptors);
+fn brick_labels(set: u16, brick: &str, path: &str) -> Labels {
+    vec![("set", set.to_string()), ("brick", brick.to_owned()), ("path", path.to_owned())]
+}
+
+fn with(labels: &Labels, name: &'static str, value: &str) -> Labels {
+    labels.iter().cloned().chain([(name, value.to_owned())]).collect()
+}
+
+fn flag(is_set: bool) -> &'static u64 {
+    if is_set { &1 } else { &0 }
+}
+
+/// The encoder refuses a gauge beyond `i64`, which a file system without a limit may report.
+fn size(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// Every second bound of the histogram, in seconds. All of them would double the number of series.
+fn coarse_buckets(stats: &OperationStats) -> Vec<(f64, u64)> {
+    let bound = |bucket: usize| if bucket < BUCKETS - 1 { bound_us(bucket) as f64 / 1e6 } else { f64::INFINITY };
+    stats.buckets.chunks(2).enumerate().map(|(index, pair)| (bound(2 * index + 1), pair.iter().sum())).collect()
+}
+
+struct Text<'a>(DescriptorEncoder<'a>);
+
+impl Text<'_> {
+    fn process(&mut self, process: &ProcessFigures) -> fmt::Result {
+        let build = [(vec![("version", process.version.clone())], &())];
+        self.gauges("build_info", "Always 1; the label gives the release of brickd.", &build, |()| 1_u64)?;
+        self.gauge("uptime_seconds", "Seconds since brickd was started.", Some(process.uptime_s))?;
+        self.gauge("process_resident_bytes", "Resident memory of brickd in bytes.", process.resident_bytes)?;
+        self.gauge("process_open_descriptors", "Open file descriptors of brickd.", process.descriptors)
     }
 
-    fn cluster(&mut self, c: &ClusterFigures) {
-        self.gauge("brickfs_raft_term", "Current Raft term of this node.", Some(c.term));
-        self.gauge("brickfs_raft_is_leader", "Whether this node is the Raft leader.", Some(u8::from(c.is_leader)));
-        self.gauge("brickfs_raft_has_leader", "Whether this node knows a Raft leader.", Some(u8::from(c.knows_leader)));
-        self.gauge("brickfs_raft_last_log_index", "Index of the last entry in this node's Raft log.", c.last_log);
-        self.gauge(
-            "brickfs_raft_committed_index",
-            "Index of the last entry that this node knows to be committed.",
-            c.committed,
-        );
-        self.gauge("brickfs_raft_applied_index", "Index of the last entry that this node has applied.", c.applied);
-        self.counter("brickfs_cluster_commands_total", "Commands applied to this node's cluster state.", c.commands);
-        self.gauge("brickfs_cluster_nodes", "Nodes in the cluster, including this one.", Some(c.nodes));
-        self.gauge("brickfs_peers_reachable", "Other nodes that this one can reach.", Some(c.reachable_peers));
+    fn cluster(&mut self, c: &ClusterFigures) -> fmt::Result {
+        self.gauge("raft_term", "Current Raft term of this node.", Some(c.term))?;
+        self.gauge("raft_is_leader", "Whether this node is the Raft leader.", Some(u64::from(c.is_leader)))?;
+        self.gauge("raft_has_leader", "Whether this node knows a Raft leader.", Some(u64::from(c.knows_leader)))?;
+        self.gauge("raft_last_log_index", "Index of the last entry in this node's Raft log.", c.last_log)?;
+        let help = "Index of the last entry that this node knows to be committed.";
+        self.gauge("raft_committed_index", help, c.committed)?;
+        self.gauge("raft_applied_index", "Index of the last entry that this node has applied.", c.applied)?;
+        self.counter("cluster_commands", "Commands applied to this node's cluster state.", c.commands)?;
+        self.gauge("cluster_nodes", "Nodes in the cluster, including this one.", Some(c.nodes))?;
+        self.gauge("peers_reachable", "Other nodes that this one can reach.", Some(c.reachable_peers))?;
         let help = "Seconds until this node's certificate expires.";
-        self.gauge("brickfs_certificate_left_seconds", help, Some(c.certificate_left_s));
-        let help = "Audit log lines lost since brickd started.";
-        self.counter("brickfs_audit_lines_lost_total", help, c.audit_lines_lost);
+        self.gauge("certificate_left_seconds", help, Some(c.certificate_left_s))?;
+        let clients = c.client_certificates_left_s.iter().map(|(name, left)| (vec![("client", name.clone())], left));
+        let help = "Seconds until the client's newest certificate expires.";
+        self.gauges("client_certificate_left_seconds", help, &clients.collect::<Vec<_>>(), |left| *left)?;
+        self.counter("audit_lines_lost", "Audit log lines lost since brickd started.", c.audit_lines_lost)
     }
 
-    fn volumes(&mut self, volumes: &[VolumeFigures]) {
-        self.per_volume(volumes, "brickfs_volume_started", "Whether the volume is started.", |volume| {
-            u64::from(volume.is_started)
-        });
-        self.per_volume(volumes, "brickfs_volume_clients", "Clients of the volume that this node serves.", |volume| {
-            volume.clients
-        });
-        self.per_brick(volumes, "brickfs_brick_online", "Whether the brick is served.", |brick| brick.is_online.into());
-        self.per_brick(volumes, "brickfs_brick_total_bytes", "Size of the brick's file system.", |b| b.total_bytes);
-        self.per_brick(volumes, "brickfs_brick_free_bytes", "Free bytes on the brick's file system.", |brick| {
-            brick.free_bytes
-        });
-        self.per_brick(volumes, "brickfs_brick_damaged", "Damaged items found on the brick.", |brick| brick.damaged);
+    fn volumes(&mut self, volumes: &[(Labels, &VolumeFigures)]) -> fmt::Result {
+        self.gauges("volume_started", "Whether the volume is started.", volumes, |it| u64::from(it.is_started))?;
+        self.gauges("volume_clients", "Clients of the volume that this node serves.", volumes, |it| it.clients)
+    }
+
+    fn sets(&mut self, sets: &[(Labels, &SetReport)]) -> fmt::Result {
+        let mut states = Vec::new();
+        for (labels, set) in sets {
+            states.extend(SET_STATES.map(|state| (with(labels, "state", state), flag(set.state == state))));
+        }
+        self.gauges("set_state", "1 for the state that the replica set is in.", &states, |is| *is)?;
+        let replicas = |set: &SetReport| set.in_sync.len() + set.catching_up.len() + set.out.len();
+        self.gauges("set_replicas", "Bricks of the replica set.", sets, replicas)?;
+        let working = |set: &SetReport| set.in_sync.len().saturating_sub(set.held.len() + set.waits_for.len());
+        self.gauges("set_in_sync_replicas", "Bricks that are in sync and not known to have failed.", sets, working)?;
+        self.gauges("set_min_in_sync_replicas", "Bricks that a change needs.", sets, |set| set.min_in_sync)
+    }
+
+    fn backlogs(&mut self, backlogs: &[(Labels, &Backlog)]) -> fmt::Result {
+        let help = "Names, objects and data ranges that an out-of-sync brick lacks, counted by its primary.";
+        self.gauges("heal_backlog_items", help, backlogs, |backlog| backlog.items)?;
+        self.gauges("heal_backlog_bytes", "File data that an out-of-sync brick lacks.", backlogs, |it| it.bytes)
+    }
+
+    fn rebalances(&mut self, runs: &[(Labels, &ResizeStatus)]) -> fmt::Result {
+        let mut states = Vec::new();
+        for (labels, run) in runs {
+            states.extend(RESIZE_STATES.map(|(state, name)| (with(labels, "state", name), flag(run.state == state))));
+        }
+        self.gauges("rebalance_state", "1 for the state of the last rebalance or remove-brick.", &states, |is| *is)?;
+        self.gauges("rebalance_moved_files", "Files that it has moved.", runs, |run| run.moved.files)?;
+        self.gauges("rebalance_moved_bytes", "Bytes that it has moved.", runs, |run| run.moved.bytes)?;
+        self.gauges("rebalance_left_files", "Files that it still has to move.", runs, |run| run.left.files)?;
+        self.gauges("rebalance_left_bytes", "Bytes that it still has to move.", runs, |run| run.left.bytes)?;
+        self.gauges("rebalance_skipped_files", "Files that it could not move.", runs, |run| run.skipped_count)
+    }
+
+    fn bricks(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {
+        self.gauges("brick_online", "Whether the brick is served.", bricks, |brick| u64::from(brick.is_online))?;
+        self.gauges("brick_total_bytes", "Size of the brick's file system.", bricks, |it| size(it.total_bytes))?;
+        self.gauges("brick_free_bytes", "Free bytes on the brick's file system.", bricks, |it| size(it.free_bytes))?;
+        let help = "Free space below which the brick refuses new data.";
+        self.gauges("brick_reserve_bytes", help, bricks, |brick| size(brick.reserve_bytes))?;
+        let help = "Whether the brick's free space or inodes have reached the reserve.";
+        self.gauges("brick_full", help, bricks, |brick| u64::from(brick.is_full))?;
+        self.gauges("brick_damaged", "Damaged items found on the brick.", bricks, |brick| brick.damaged)?;
         let help = "Whether a recovery scan is running on the brick after a power loss.";
-        self.per_brick(volumes, "brickfs_brick_mending", help, |brick| brick.is_mending.into());
+        self.gauges("brick_mending", help, bricks, |brick| u64::from(brick.is_mending))?;
         let help = "Heal traffic that the brick has sent to other replicas since it was opened.";
-        self.per_brick(volumes, "brickfs_brick_heal_sent_bytes", help, |brick| brick.heal_sent_bytes);
+        self.gauges("brick_heal_sent_bytes", help, bricks, |brick| brick.heal_sent_bytes)
     }
 
-    fn per_volume(&mut self, volumes: &[VolumeFigures], name: &str, help: &str, of: impl Fn(&VolumeFigures) -> u64) {
-        self.head(name, "gauge", help);
-        for volume in volumes {
-            self.sample(name, &[("volume", &volume.name)], of(volume));
+    fn operations(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {
+        let sum = |of: fn(&OperationStats) -> u64| move |brick: &BrickFigures| brick.operations.values().map(of).sum();
+        self.counters("brick_read_bytes", "File data that mounts have read.", bricks, sum(|it| it.read_bytes))?;
+        self.counters(
+            "brick_written_bytes",
+            "File data that mounts have written.",
+            bricks,
+            sum(|it| it.written_bytes),
+        )?;
+        let mut operations = Vec::new();
+        for (labels, brick) in bricks {
+            operations.extend(brick.operations.iter().map(|(name, stats)| (with(labels, "operation", name), stats)));
         }
-    }
-
-    fn per_brick(&mut self, volumes: &[VolumeFigures], name: &str, help: &str, of: impl Fn(&BrickFigures) -> u64) {
-        self.head(name, "gauge", help);
-        for volume in volumes {
-            for brick in &volume.bricks {
-                let set = brick.set.to_string();
-                let labels: Labels<'_> = &[("volume", &volume.name), ("set", &set), ("brick", &brick.brick)];
-                self.sample(name, labels, of(brick));
-            }
+        self.counters("brick_operations", "Requests that the brick has served.", &operations, OperationStats::count)?;
+        let help = "Requests that failed with EIO or ENOSPC.";
+        self.counters("brick_operation_errors", help, &operations, |stats| stats.errors)?;
+        let (name, help) = ("brick_operation_duration_seconds", "Time to serve a request, including its replication.");
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (labels, stats) in &operations {
+            let (seconds, buckets) = (stats.total_us as f64 / 1e6, coarse_buckets(stats));
+            metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(seconds, stats.count(), &buckets, None)?;
         }
+        Ok(())
     }
 
-    fn gauge<T: Display>(&mut self, name: &str, help: &str, value: Option<T>) {
-        if let Some(value) = value {
-            self.head(name, "gauge", help);
-            self.sample(name, &[], value);
+    fn gauge(&mut self, name: &str, help: &str, value: Option<impl EncodeGaugeValue>) -> fmt::Result {
+        let Some(value) = value else { return Ok(()) };
+        self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+    }
+
+    fn gauges<T, V: EncodeGaugeValue>(
+        &mut self,
+        name: &str,
+        help: &str,
+        all: &[(Labels, &T)],
+        of: impl Fn(&T) -> V,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        all.iter().try_for_each(|(labels, item)| metric.encode_family(labels)?.encode_gauge(&of(item)))
+    }
+
+    /// The encoder appends `_total` to the name of a counter.
+    fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
+        self.0
+            .encode_descriptor(name, help, None, MetricType::Counter)?
+            .encode_counter::<NoLabelSet, _, u64>(&value, None)
+    }
+
+    fn counters<T>(&mut self, name: &str, help: &str, all: &[(Labels, &T)], of: impl Fn(&T) -> u64) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (labels, item) in all {
+            metric.encode_family(labels)?.encode_counter::<NoLabelSet, _, u64>(&of(item), None)?;
         }
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.head(name, "counter", help);
-        self.sample(name, &[], value);
-    }
-
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a text cannot fail.
-        let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    }
-
-    fn sample(&mut self, name: &str, labels: Labels<'_>, value: impl Display) {
-        self.0.push_str(name);
-        for (index, (label, text)) in labels.iter().enumerate() {
-            let before = if index == 0 { '{' } else { ',' };
-            let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = write!(self.0, "{before}{label}=\"{text}\"");
-        }
-        let end = if labels.is_empty() { "" } else { "}" };
-        let _ = writeln!(self.0, "{end} {value}");
+        Ok(())
     }
 }
 

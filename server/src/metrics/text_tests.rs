@@ -13,7 +13,7 @@ pub fn parse(text: &str) -> BTreeMap<String, f64> {
             let (name, help) = help.split_once(' ').unwrap();
             assert!(heads.insert(name) && !help.is_empty(), "{line}");
             let kind = lines.next().unwrap().strip_prefix("# TYPE ").unwrap().strip_prefix(name).unwrap();
-            assert!([" gauge", " counter"].contains(&kind), "{kind}");
+            assert!([" gauge", " counter", " histogram"].contains(&kind), "{kind}");
             assert_eq!(name.ends_with("_total"), kind == " counter", "{name}");
             family = name;
             continue;
@@ -32,7 +32,7 @@ fn check_labels(labels: &str) {
     let mut rest = labels;
     while !rest.is_empty() {
         let (name, after) = rest.split_once("=\"").unwrap();
-        assert!(["volume", "set", "brick", "version"].contains(&name), "{labels}");
+        assert!(["volume", "set", "brick", "path", "version"].contains(&name), "{labels}");
         let mut chars = after.char_indices();
         let end = loop {
             match chars.next().unwrap() {
@@ -57,6 +57,8 @@ fn every_figure_is_in_a_text_that_parses() {
         damaged: 2,
         is_mending: true,
         heal_sent_bytes: 9,
+        path: "/b".to_owned(),
+        ..BrickFigures::default()
     };
     let bricks = vec![brick(0), brick(1)];
     let figures = Figures {
@@ -74,11 +76,11 @@ fn every_figure_is_in_a_text_that_parses() {
             ..ClusterFigures::default()
         },
         volumes: vec![
-            VolumeFigures { name: "demo".to_owned(), is_started: true, clients: 4, bricks },
+            VolumeFigures { name: "demo".to_owned(), is_started: true, clients: 4, bricks, ..VolumeFigures::default() },
             VolumeFigures { name: "a\"b\\c\nd".to_owned(), ..VolumeFigures::default() },
         ],
     };
-    let samples = parse(&write_text(&figures));
+    let samples = parse(&write_text(figures).unwrap());
     let of = |key: &str| samples.get(key).copied();
     assert_eq!(of("brickfs_build_info{version=\"0.1.0\"}"), Some(1.0));
     assert_eq!((of("brickfs_uptime_seconds"), of("brickfs_raft_is_leader")), (Some(1.25), Some(1.0)));
@@ -87,7 +89,10 @@ fn every_figure_is_in_a_text_that_parses() {
     assert_eq!(of("brickfs_volume_clients{volume=\"demo\"}"), Some(4.0));
     assert_eq!(of("brickfs_volume_started{volume=\"a\\\"b\\\\c\\nd\"}"), Some(0.0));
     let id = "00000001-0000-0000-0000-000000000000";
-    assert_eq!(of(&format!("brickfs_brick_online{{volume=\"demo\",set=\"1\",brick=\"{id}\"}}")), Some(0.0));
-    assert_eq!(of(&format!("brickfs_brick_damaged{{volume=\"demo\",set=\"1\",brick=\"{id}\"}}")), Some(2.0));
-    parse(&write_text(&Figures::default()));
+    assert_eq!(of(&format!("brickfs_brick_online{{volume=\"demo\",set=\"1\",brick=\"{id}\",path=\"/b\"}}")), Some(0.0));
+    assert_eq!(
+        of(&format!("brickfs_brick_damaged{{volume=\"demo\",set=\"1\",brick=\"{id}\",path=\"/b\"}}")),
+        Some(2.0)
+    );
+    parse(&write_text(Figures::default()).unwrap());
 }

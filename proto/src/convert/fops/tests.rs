@@ -1,6 +1,7 @@
 //! What the conversion of calls takes, refuses, and gives back as it was.
 
 use super::*;
+use brickfs_common::activity::Origin;
 use brickfs_common::ids::{NodeId, SetId};
 use prost::Message as _;
 
@@ -23,6 +24,7 @@ fn hello() -> Hello {
         lowest_unanswered: 42,
         locks: Vec::new(),
         epochs: Vec::new(),
+        origin: Origin { host: Some("web1".to_owned()), pid: Some(7), version: Some("1.2.3".to_owned()) },
     }
 }
 

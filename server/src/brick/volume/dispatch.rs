@@ -39,7 +39,7 @@ impl Outcome {
     }
 
     /// The same with a changed reply.
-    fn map(self, change: impl FnOnce(FopReply) -> FopReply + Send + 'static) -> Outcome {
+    pub(crate) fn map(self, change: impl FnOnce(FopReply) -> FopReply + Send + 'static) -> Outcome {
         match self {
             Outcome::Reply(reply) => Outcome::Reply(change(reply)),
             Outcome::Later(work) => Outcome::Later(Box::new(move || change(work()))),

@@ -4,6 +4,7 @@
 //! A lock is granted when nothing that is held is in its way, whoever else waits, as Linux does it; who waits is
 //! looked at in the order of asking whenever something was given back.
 
+use brickfs_common::activity::LockReport;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{LOCKS_OF_CLIENT_MAX, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid};
@@ -175,6 +176,13 @@ impl LockTable {
         *self = LockTable::default();
     }
 
+    /// Up to `most` holders and waiters, those of files with waiters first. Their paths are not filled in.
+    pub fn list(&self, most: usize) -> Vec<LockReport> {
+        let contended = self.files.iter().filter(|(_, file)| !file.waiting.is_empty());
+        let files = contended.chain(self.files.iter().filter(|(_, file)| file.waiting.is_empty()));
+        files.flat_map(|(gfid, file)| file.list(*gfid)).take(most).collect()
+    }
+
     /// Files with locks or with somebody who waits, and how many wait.
     #[cfg(test)]
     fn counts(&self) -> (usize, usize) {
@@ -287,6 +295,22 @@ impl LockTable {
 }
 
 impl File {
+    fn list(&self, gfid: Gfid) -> impl Iterator<Item = LockReport> {
+        let held =
+            self.held.all().map(|(owner, HeldLock { range, kind, pid })| (Wanted { owner, range, kind, pid }, false));
+        let all = held.chain(self.waiting.iter().map(|waiting| (waiting.wanted, true)));
+        all.map(move |(Wanted { owner, range, kind, pid }, waiting)| LockReport {
+            gfid,
+            path: None,
+            mount: owner.client,
+            pid,
+            exclusive: kind == LockKind::Exclusive,
+            waiting,
+            start: range.first(),
+            end: Some(range.last()).filter(|last| *last != LockRange::END),
+        })
+    }
+
     fn conflicts(&self, wanted: &Wanted) -> impl Iterator<Item = (LockOwner, HeldLock)> {
         self.held.conflicts(wanted.owner, wanted.range, wanted.kind)
     }

@@ -1,0 +1,108 @@
+# Alert rules for BrickFS. Add this file to rule_files in prometheus.yml, and scrape every node in a job named "brickfs".
+# Every node reports the state of all replica sets, so those alerts also fire when the affected node is down. If one
+# Prometheus scrapes several clusters, give each a "cluster" label.
+groups:
+  - name: brickfs
+    rules:
+      - alert: BrickfsNodeDown
+        expr: up{job="brickfs"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not serve its metrics"
+          description: "brickd is stopped, unreachable or waiting for a disk. Run 'brickctl doctor' on the node."
+      - alert: BrickfsNoLeader
+        expr: brickfs_raft_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows no Raft leader"
+          description: "Failover and configuration changes need a majority of voters. See 'brickctl cluster status'."
+      - alert: BrickfsPeerUnreachable
+        expr: brickfs_peers_reachable < brickfs_cluster_nodes - 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach all other nodes"
+          description: "See 'brickctl cluster status'."
+      - alert: BrickfsSetNotWritable
+        expr: max by (cluster, volume, set, state) (brickfs_set_state{state=~"read-only|stands-still|waiting"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} accepts no writes ({{ $labels.state }})"
+          description: "See 'brickctl volume status {{ $labels.volume }}'."
+      - alert: BrickfsSetDegraded
+        expr: min by (cluster, volume, set) (brickfs_set_in_sync_replicas - brickfs_set_replicas) < 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} has a replica that is out of sync"
+          description: "See 'brickctl volume heal {{ $labels.volume }}'."
+      - alert: BrickfsHealNotShrinking
+        expr: brickfs_heal_backlog_items > 0 and brickfs_heal_backlog_items >= brickfs_heal_backlog_items offset 1h
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The heal backlog of {{ $labels.path }} in volume {{ $labels.volume }} has not shrunk in an hour"
+          description: "See 'brickctl volume heal {{ $labels.volume }}'."
+      - alert: BrickfsBrickOffline
+        expr: brickfs_brick_online == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Brick {{ $labels.path }} on {{ $labels.instance }} is not served"
+          description: "See 'brickctl volume status {{ $labels.volume }}'."
+      - alert: BrickfsBrickDamaged
+        expr: brickfs_brick_damaged > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has damaged items"
+          description: "See 'brickctl volume status {{ $labels.volume }}'."
+      - alert: BrickfsBrickNearlyFull
+        expr: (brickfs_brick_free_bytes - brickfs_brick_reserve_bytes) / (brickfs_brick_total_bytes > 0) < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has less than 10% left above its reserve"
+          description: "Delete files, or add bricks and rebalance."
+      - alert: BrickfsBrickFull
+        expr: brickfs_brick_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has reached its reserve"
+          description: "Its set refuses new data. Delete files, or add bricks and rebalance."
+      - alert: BrickfsOperationErrors
+        expr: sum by (cluster, instance, volume, path) (rate(brickfs_brick_operation_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests to {{ $labels.path }} on {{ $labels.instance }} keep failing with EIO or ENOSPC"
+          description: "See 'brickctl volume profile {{ $labels.volume }}' and the log of brickd."
+      - alert: BrickfsRebalanceFailed
+        expr: max by (cluster, volume) (brickfs_rebalance_state{state="failed"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Some files of volume {{ $labels.volume }} could not be moved"
+          description: "See 'brickctl volume rebalance {{ $labels.volume }} status'."
+      - alert: BrickfsNodeCertificateExpires
+        expr: brickfs_certificate_left_seconds < 21 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 3 weeks"
+          description: "It should have been renewed at 30 days. Run 'brickctl doctor' on the node."
+      - alert: BrickfsClientCertificateExpires
+        expr: max by (cluster, client) (brickfs_client_certificate_left_seconds) < 21 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of client {{ $labels.client }} expires within 3 weeks"
+          description: "A client renews its certificate only while it has a volume mounted. See docs/security.md."
+      - alert: BrickfsAuditLinesLost
+        expr: increase(brickfs_audit_lines_lost_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log"
+          description: "Check the free space of its state directory."

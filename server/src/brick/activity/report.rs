@@ -1,0 +1,103 @@
+//! Turns the counters of a volume, its open files and its locks into this node's part of an `ActivityReport`.
+
+use super::{Activity, Mount};
+use crate::brick::store::posix::PosixStore;
+use crate::brick::volume::Volume;
+use brickfs_common::activity::operations::OperationStats;
+use brickfs_common::activity::{ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, MountReport, Traffic, View};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::{ClientId, NodeId, SetId};
+use std::collections::BTreeMap;
+
+/// A connected mount, with its release and the newest protocol version that it speaks.
+pub type MountRelease = (ClientId, Option<String>, u32);
+
+impl Activity {
+    /// This node's part of a view. It waits for the volume's lock.
+    pub fn report(
+        &self,
+        volume: &Volume<PosixStore>,
+        (cluster, node): (&ClusterState, NodeId),
+        view: View,
+    ) -> ActivityReport {
+        let mut report = ActivityReport::default();
+        match view {
+            View::Clients => {}
+            View::Locks => report.locks = volume.lock().locks.list(LOCKS_MAX + 1),
+            View::Profile => {
+                let map = volume.lock().map.clone();
+                return ActivityReport { bricks: self.profiles(&map, node), ..report };
+            }
+            View::Top => {
+                let rates = self.lock().busy_files.rates(self.now_ms());
+                report.files =
+                    rates.into_iter().map(|(gfid, per_second)| BusyFile { gfid, path: None, per_second }).collect();
+            }
+        }
+        report.mounts = self.mounts(volume, cluster, node);
+        ActivityReport::merge([report])
+    }
+
+    /// The operations of a set that this node has served.
+    pub fn operations(&self, set: SetId) -> BTreeMap<String, OperationStats> {
+        let counters = self.lock();
+        let of_set = counters.operations.range((set, "")..).take_while(|((other, _), _)| *other == set);
+        of_set.map(|((_, name), stats)| ((*name).to_owned(), stats.clone())).collect()
+    }
+
+    /// The recent traffic of all mounts together.
+    pub fn per_second(&self) -> Traffic {
+        let mut sum = Traffic::default();
+        self.lock().busy_mounts.rates(self.now_ms()).into_values().for_each(|rate| sum += rate);
+        sum
+    }
+
+    /// The releases of the connected mounts.
+    pub fn releases(&self) -> Vec<MountRelease> {
+        let counters = self.lock();
+        let connected = counters.mounts.iter().filter(|(_, mount)| mount.is_connected);
+        connected.map(|(id, mount)| (*id, mount.origin.version.clone(), mount.protocol)).collect()
+    }
+
+    fn profiles(&self, map: &VolumeMap, node: NodeId) -> Vec<BrickProfile> {
+        let here = map.live_sets().filter_map(|set| Some((set.id, set.member_on(node)?)));
+        here.map(|(set, member)| BrickProfile {
+            brick: member.brick,
+            set,
+            node: member.node_name.clone(),
+            path: member.path.clone(),
+            counted_ms: self.now_ms(),
+            operations: self.operations(set),
+        })
+        .collect()
+    }
+
+    fn mounts(&self, volume: &Volume<PosixStore>, cluster: &ClusterState, node: NodeId) -> Vec<MountReport> {
+        let (mounts, rates) = {
+            let mut counters = self.lock();
+            (counters.mounts.clone(), counters.busy_mounts.rates(self.now_ms()))
+        };
+        let name_of = |id: NodeId| match cluster.client_by_id(id) {
+            Some((name, _)) => Some(name.to_owned()),
+            None => cluster.nodes.get(&id).map(|node| node.name.clone()),
+        };
+        let open_files = |id: &ClientId| {
+            let state = volume.lock();
+            let opens = state.clients.by_id.get(id).into_iter().flat_map(|client| client.opens.keys());
+            opens.filter(|gfid| !state.map.is_part(**gfid)).count() as u64
+        };
+        let describe = |(id, mount): (ClientId, Mount)| MountReport {
+            id,
+            origin: mount.origin,
+            protocol: mount.protocol,
+            address: mount.source.address.map(|address| address.to_canonical().to_string()),
+            certificate: name_of(mount.source.holder.unwrap_or(node)),
+            nodes: name_of(node).filter(|_| mount.is_connected).into_iter().collect(),
+            open_files: open_files(&id),
+            total: mount.total,
+            per_second: rates.get(&id).copied().unwrap_or_default(),
+        };
+        mounts.into_iter().map(describe).collect()
+    }
+}

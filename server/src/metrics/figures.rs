@@ -1,0 +1,136 @@
+//! What a node measures, for its metrics and for the status page.
+
+use brickfs_common::activity::Traffic;
+use brickfs_common::activity::operations::OperationStats;
+use brickfs_common::cluster::resize_report::ResizeStatus;
+use brickfs_common::cluster::set_report::SetReport;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// What a node has measured.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Figures {
+    /// Of its process.
+    pub process: ProcessFigures,
+    /// Of its part in the cluster.
+    pub cluster: ClusterFigures,
+    /// Of the volumes of the cluster.
+    pub volumes: Vec<VolumeFigures>,
+}
+
+/// A process.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ProcessFigures {
+    /// Version of `brickd`.
+    pub version: String,
+    /// Seconds since its start.
+    pub uptime_s: f64,
+    /// What it has in memory.
+    pub resident_bytes: Option<u64>,
+    /// Its open file descriptors.
+    pub descriptors: Option<u64>,
+}
+
+/// A node's part in the cluster. Indexes of Raft's log that it does not have yet are left out.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterFigures {
+    /// See `RaftStatus`.
+    pub term: u64,
+    /// Whether it leads.
+    pub is_leader: bool,
+    /// Whether it knows who leads.
+    pub knows_leader: bool,
+    /// The last entry of its log.
+    pub last_log: Option<u64>,
+    /// The last one that it knows to be committed.
+    pub committed: Option<u64>,
+    /// The last one in its state.
+    pub applied: Option<u64>,
+    /// Commands that made its state.
+    pub commands: u64,
+    /// Nodes, itself counted.
+    pub nodes: u64,
+    /// Other nodes that it reaches.
+    pub reachable_peers: u64,
+    /// Seconds until its certificate ends; below 0 after that.
+    pub certificate_left_s: i64,
+    /// The same for the newest certificate of each client, by name.
+    pub client_certificates_left_s: Vec<(String, i64)>,
+    /// Lines that the audit log misses.
+    pub audit_lines_lost: u64,
+}
+
+/// A volume. Nodes send these to each other for the status page, without the parts that every node knows or the page omits.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeFigures {
+    /// Its name.
+    pub name: String,
+    /// Whether it is started.
+    pub is_started: bool,
+    /// Clients that this node serves.
+    pub clients: u64,
+    /// Their recent traffic with this node.
+    pub per_second: Traffic,
+    /// Its bricks on this node, where it is started.
+    pub bricks: Vec<BrickFigures>,
+    /// What the primaries on this node have to send to replicas that are out of sync.
+    pub backlogs: Vec<Backlog>,
+    /// Its replicated sets, on whichever nodes, where it is started.
+    #[serde(skip)]
+    pub sets: Vec<SetReport>,
+    /// Its current or last rebalance or remove-brick.
+    #[serde(skip)]
+    pub resize: Option<ResizeStatus>,
+}
+
+/// A brick.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BrickFigures {
+    /// Number of its set.
+    pub set: u16,
+    /// Its id.
+    pub brick: String,
+    /// Its directory.
+    pub path: String,
+    /// Whether it is served.
+    pub is_online: bool,
+    /// Why it is not served or has failed.
+    pub error: Option<String>,
+    /// Size of its file system.
+    pub total_bytes: u64,
+    /// What is free there.
+    pub free_bytes: u64,
+    /// The free space below which it refuses new data.
+    pub reserve_bytes: u64,
+    /// Whether its free space or inodes have reached the reserve.
+    pub is_full: bool,
+    /// What was found damaged.
+    pub damaged: u64,
+    /// Whether a recovery scan is running after a power loss.
+    pub is_mending: bool,
+    /// What it has sent to other members to heal them.
+    pub heal_sent_bytes: u64,
+    /// The requests that it has served, by operation.
+    #[serde(skip)]
+    pub operations: BTreeMap<String, OperationStats>,
+}
+
+/// What a replica lacks.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// Number of its set.
+    pub set: u16,
+    /// Its id.
+    pub brick: String,
+    /// Its directory.
+    pub path: String,
+    /// Names, objects and ranges of data.
+    pub items: u64,
+    /// An estimate of the file data.
+    pub bytes: u64,
+    /// The progress of its heal, if one is running.
+    pub done_percent: Option<u8>,
+}

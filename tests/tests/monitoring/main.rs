@@ -1,0 +1,6 @@
+//! What an administrator can see: mounts, locks, load, metrics and the status page.
+
+mod activity;
+mod metrics;
+mod status_page;
+mod watched;
