@@ -66,7 +66,7 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
                         None if is_lost(call, status.code()) => {
                             anyhow::anyhow!("the connection to brickd was lost: {}", status.message())
                         }
-                        None => bail!("{}", status.message()),
+                        None => bail!("{}", describe_refusal(status.message())),
                     },
                 }
             }
@@ -79,6 +79,14 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
             );
         }
         tokio::time::sleep(RETRY_EVERY).await;
+    }
+}
+
+/// A `brickd` of an earlier release refuses a new call with its JSON parser's error, which lists every call that it has.
+fn describe_refusal(message: &str) -> &str {
+    match message.starts_with("not an admin call: unknown ") {
+        true => "this command or option is newer than the running brickd: upgrade brickd and restart it",
+        false => message,
     }
 }
 
@@ -131,6 +139,13 @@ mod tests {
     use brickfs_common::cluster::admin::Joined;
     use brickfs_common::cluster::secret_text::SecretText;
     use brickfs_common::ids::ClusterId;
+
+    #[test]
+    fn a_call_that_brickd_does_not_know_asks_for_an_upgrade() {
+        let unknown = serde_json::from_str::<AdminCall>(r#"{"volume_fly":{}}"#).unwrap_err();
+        assert!(describe_refusal(&format!("not an admin call: {unknown}")).contains("upgrade brickd"));
+        assert_eq!(describe_refusal("a command id has 16 bytes"), "a command id has 16 bytes");
+    }
 
     #[test]
     fn a_join_is_sent_again_however_its_connection_ended() {
