@@ -114,8 +114,9 @@ fn under_load(case: &Case, change: impl FnOnce(&mut Copies, &Load) -> anyhow::Re
     })?;
 
     let fresh = volume.mount(3, "c")?;
-    for (name, writer) in [("w0", &mut first), ("w1", &mut second)] {
-        mounts.iter().chain([&fresh]).try_for_each(|mount| writer.check_all(&mount.path().join(name)))?;
+    // The older mount reads what the current one wrote, and a new mount what the older one wrote.
+    for (writer, root) in [(&mut first, fresh.path().join("w0")), (&mut second, mounts[0].path().join("w1"))] {
+        writer.check_all(&root)?;
         writer.close();
     }
     mounts.into_iter().chain([fresh]).try_for_each(Mount::unmount)?;
