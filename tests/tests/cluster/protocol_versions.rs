@@ -7,9 +7,11 @@ use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::{HEALTHY_TIMEOUT, Nodes, VOLUME};
-use brickfs_tests::run::{program, run};
+use brickfs_tests::run::{program, run, shell};
+use brickfs_tests::site::Site;
 use brickfs_tests::wire::{Connection, Session, block_on, hello};
 use serde_json::{Value, json};
+use std::io::ErrorKind;
 use std::process::Command;
 
 /// The fields of `cluster status` in admin protocol 1. A `brickctl` of that version refuses any other.
@@ -89,5 +91,33 @@ fn a_cluster_that_has_finished_its_upgrade_refuses_the_older_protocol() {
         }
         nodes.start(1)?;
         nodes.wait_healthy()
+    });
+}
+
+/// Version 1 has no request for an ACL, so a node cannot read that of a directory on the other node.
+#[test]
+fn a_squashed_client_is_judged_by_the_mode_where_the_acl_cannot_be_requested() {
+    case(&[Need::Root, Need::Fuse, Need::Program("setfacl")], |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::none(&dir)?;
+        nodes.add(&["--max-protocol", "1"])?;
+        nodes.add(&[])?;
+        nodes.join_all()?;
+        let site = Site { nodes, dir };
+        site.make_volume(VOLUME, 2)?;
+        let ours = site.mount(&site.add(1, "free", &[])?, None, "free")?;
+        let theirs = site.mount(&site.add(1, "squashed", &["--squash-root"])?, None, "squashed")?;
+        for (name, acl, error) in [("open", "o::rwx", None), ("closed", "o::r-x", Some(ErrorKind::PermissionDenied))] {
+            shell(r#"mkdir "$1" && setfacl -m "u:50002:rwx,$2" "$1""#, &[&ours.path().join(name), &acl])?.ok()?;
+            // Many names, so that some are on the other node than their directory.
+            for path in (0..16).map(|number| theirs.path().join(format!("{name}/{number}"))) {
+                let written = std::fs::write(&path, "text").map_err(|error| error.kind());
+                ensure!(written.err() == error, "{}: {written:?}", path.display());
+            }
+        }
+        for node in [1, 2] {
+            ensure!(!site.nodes.log(node).contains("cannot decode"), "{}", site.nodes.last_lines(node));
+        }
+        Ok(())
     });
 }

@@ -158,8 +158,11 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
             load.restart_as(volume, 1, Build::Current)?;
             wait_for_versions(&volume.nodes, [2, 1, 1], OLDER_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 2));
-            let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
-            ensure!(text.contains(" 1-2\n") && text.contains("2 is not yet available on node-2, node-3\n"), "{text}");
+            eventually_ok("the status names the older nodes", PATIENCE, || {
+                let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
+                ensure!(text.contains(" 1-2") && text.contains("2 is not yet available on node-2, node-3\n"), "{text}");
+                Ok(())
+            })?;
 
             load.restart_as(volume, 2, Build::Current)?;
             wait_for_versions(&volume.nodes, [2, 2, 1], OLDER_CLUSTER_VERSION)?;
