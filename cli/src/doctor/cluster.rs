@@ -171,7 +171,7 @@ fn check_volume(findings: &mut Findings, report: &ClusterReport, status: &Volume
         if brick.full && !about.has_problem() {
             about.problem(
                 "the disk is full, so writes to its replica set fail",
-                "free space, or add bricks to the volume",
+                "add bricks, or free space through a mount",
             );
         }
         if !brick.damage.is_empty() {

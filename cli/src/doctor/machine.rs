@@ -73,7 +73,10 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
         return about.problem("the directory holds no brick: is its disk mounted?", missing);
     }
     let space = format!("{} of {} free", size(disk.free_bytes), size(disk.total_bytes));
-    let fix = format!("free space on {}, grow that file system, or add bricks to the volume", disk.mount_point);
+    let fix = format!(
+        "grow {}, add bricks to the volume, or free space through a mount (never on the brick)",
+        disk.mount_point
+    );
     if disk.free_bytes <= disk.total_bytes / 100 * u64::from(brick.reserve_percent) {
         about.problem(format!("the disk is full, so writes to its replica set fail: {space}"), fix);
     } else if disk.free_bytes < disk.total_bytes / 100 * BRICK_LOW_PERCENT {
