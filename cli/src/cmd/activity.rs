@@ -121,7 +121,8 @@ fn next_report(door: &Door, name: &str, view: View) -> ActivityReport {
     }
 }
 
-fn notes(report: &ActivityReport) -> String {
+/// What a report lacks.
+pub fn notes(report: &ActivityReport) -> String {
     let missing = report.unanswered.iter().map(|it| format!("Node {} is not included: {}\n", it.node, it.reason));
     missing
         .chain(report.truncated.then(|| "There are more mounts or locks than a report can list.\n".to_owned()))

@@ -45,7 +45,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::List => list(global, &volumes_of(ask(AdminCall::VolumeList {})?)?)?,
         VolumeCommand::Info { name } => show_info(global, &door, name.as_deref())?,
         VolumeCommand::Status { name, check } => return show_status(global, &door, name.as_deref(), *check),
-        VolumeCommand::Clients(watch) => return activity::clients(global, &door, watch),
+        VolumeCommand::Clients(watch) => return all_volumes::clients(global, &door, watch),
         VolumeCommand::Locks(watch) => return activity::locks(global, &door, watch),
         VolumeCommand::Profile(watch) => return activity::profile(global, &door, watch),
         VolumeCommand::Top(top) => return activity::top(global, &door, top),

@@ -13,6 +13,8 @@ const ARBITER: &str = "BrickFS has no arbiter bricks: a witness node breaks ties
     'brickd --witness', and create the volume with 'replica 2' and only its data bricks";
 const SPLIT_BRAIN: &str = "BrickFS has no split-brain: a replica set without a quorum blocks instead of diverging; \
     'brickctl volume heal VOLUME' shows the backlog";
+const PROFILING: &str = "profiling needs no start or stop, because the counters are always on: 'brickctl volume profile \
+    VOLUME' shows them";
 const NEW_DISK: &str = "a brick gets a new disk without 'start' and 'commit', and is then always refilled from the other \
     replicas: read 'Replace a failed disk' in docs/operations.md first";
 
@@ -29,6 +31,17 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         ["snapshot", ..] => return Err(missing("snapshots")),
         ["volume", "quota", ..] => return Err(missing("quotas")),
         ["volume", "geo-replication", ..] => return Err(missing("geo-replication")),
+        ["volume", "clear-locks", ..] => {
+            return Err("a lock ends with its mount's lease: 'brickctl volume locks VOLUME' shows the holders".into());
+        }
+        ["volume", "top", name, "open" | "read" | "write" | "opendir" | "readdir", ref rest @ ..] => {
+            match rest {
+                [] => {}
+                ["list-cnt", count] => options.push(format!("--limit={count}")),
+                _ => return Err("'volume top' covers all bricks together: only 'list-cnt N' may follow".into()),
+            }
+            vec!["volume", "top", name]
+        }
         ["volume", "bitrot", ..] => {
             return Err("BrickFS keeps no checksums: 'brickctl volume heal VOLUME check' compares the replicas".into());
         }
@@ -92,6 +105,12 @@ fn extract_keywords<'a>(command: &str, words: &[&'a str], options: &mut Vec<Stri
 fn translate_volume<'a, 'b>(command: &'a str, rest: &'b [&'a str]) -> Result<(&'a str, &'b [&'a str]), &'static str> {
     Ok(match (command, rest) {
         ("status", ["detail"]) | ("get" | "reset", ["all"]) | ("start" | "stop", ["force"]) => (command, &[]),
+        ("status", ["clients" | "client-list"]) => ("clients", &[]),
+        ("profile", ["info"] | ["info", "cumulative" | "peek"]) => (command, &[]),
+        ("profile", ["start" | "stop"]) => return Err(PROFILING),
+        ("profile", ["info", "incremental", ..]) => {
+            return Err("'brickctl volume profile VOLUME --watch' shows intervals");
+        }
         ("heal", ["info", "summary"] | ["statistics", "heal-count"]) => (command, &[]),
         ("heal", ["split-brain", ..] | ["info", "split-brain"]) => return Err(SPLIT_BRAIN),
         ("heal", ["enable" | "disable"]) => return Err("healing is always on and starts by itself"),

@@ -2,9 +2,12 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::{Nodes, Place, free_port};
 use brickfs_tests::run::{Ran, program, run};
+use brickfs_tests::site::WITHIN;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
@@ -153,6 +156,32 @@ fn status_get_and_heal_take_gluster_words() {
 }
 
 #[test]
+fn clients_profile_and_top_take_gluster_words() {
+    case(&[Need::Root, Need::Fuse, Need::Program("unshare")], |case| {
+        let pool = Pool::start(case, 1)?;
+        pool.ok("volume create idle node-1:@/idle")?;
+        pool.ok("volume create v node-1:@/v")?;
+        pool.ok("volume start v")?;
+        let mount = Mount::start(&pool.nodes.socket(1), "localhost:v", &pool.dir.join("mount"), &[])?;
+        let ids = column(&pool.json("volume clients v")?["mounts"], "id");
+        ensure!(ids[0].is_string() && column(&pool.json("volume status v clients")?["mounts"], "id") == ids, "{ids}");
+        let all = pool.json("volume status all clients")?;
+        ensure!(column(&all, "volume") == json!(["v"]) && column(&all[0]["mounts"], "id") == ids, "{all}");
+        ensure!(pool.json("volume profile v info")?["bricks"].as_array().map(Vec::len) == Some(1));
+        for (words, count) in [("open", 2), ("read", 2), ("write", 2), ("write list-cnt 1", 1)] {
+            eventually_ok("the busy files are listed", WITHIN, || {
+                ["a", "b"].iter().try_for_each(|name| fs::write(mount.path().join(name), "text"))?;
+                let top = pool.json(&format!("volume top v {words}"))?;
+                let listed = top["files"].as_array().map_or(0, Vec::len);
+                ensure!(listed == count || (count > 1 && listed > count), "{words}: {top}");
+                Ok(())
+            })?;
+        }
+        mount.unmount()
+    });
+}
+
+#[test]
 fn the_check_of_all_volumes_fails_only_for_a_started_one() {
     case(NEEDS, |case| {
         let mut pool = Pool::start(case, 2)?;
@@ -174,6 +203,8 @@ fn a_volume_named_like_a_keyword_stays_reachable() {
             ensure!(pool.json(&format!("volume create {name} node-1:@/{name}"))?["name"] == name);
             pool.ok(&format!("volume set {name} comment force"))?;
             ensure!(pool.json(&format!("volume get {name} comment"))?[0]["value"] == "force");
+            pool.ok(&format!("volume start {name}"))?;
+            ensure!(pool.json(&format!("volume status {name} clients"))?["volume"] == name);
             for command in ["status", "info"] {
                 ensure!(pool.json(&format!("volume {command} {name}"))?["name"] == name, "{command} {name}");
             }
@@ -252,6 +283,9 @@ fn what_has_no_equivalent_names_the_brickfs_way() {
             ("volume add-brick v replica 3 arbiter 1 c:/b", "brickd --witness"),
             ("volume heal v info split-brain", "no split-brain"),
             ("volume reset-brick v a:/b start", "docs/operations.md"),
+            ("volume profile v start", "always on"),
+            ("volume profile v stop", "always on"),
+            ("volume clear-locks v / kind all posix", "volume locks"),
             ("volume quota v enable", "no quotas"),
             ("volume info --xml", "-o json"),
         ] {
@@ -270,6 +304,7 @@ fn a_tip_never_suggests_a_destructive_command() {
             ("client remote c", "remove"),
             ("volume stp v", "stop"),
             ("volume delte v", "delete"),
+            ("volume edict v c", "evict"),
             ("volume rest v", "reset"),
             ("volume remove-brik v", "remove-brick"),
             ("cluster restart", "restore"),
