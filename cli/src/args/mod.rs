@@ -162,7 +162,7 @@ pub enum VolumeCommand {
     Clients(Watch),
     /// List the file locks that are held or waited for
     Locks(Watch),
-    /// End the lease of a mount, which releases its locks
+    /// End the lease of a mount, which releases its locks; takes up to 15 s
     Evict(Evict),
     /// Show the operations, bytes and latency percentiles of each brick
     Profile(Watch),

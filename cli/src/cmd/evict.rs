@@ -21,7 +21,7 @@ pub fn run(global: &Global, door: &Door, Evict { name, client }: &Evict) -> anyh
     };
     let shown =
         format!("mount {} on {}", short_id(mount.id), mount.origin.host.as_deref().unwrap_or("an unknown host"));
-    let effect = "releases its locks and discards its unsent writes to the locked files";
+    let effect = "pauses its I/O for up to 15 s, releases its locks and discards its unsent writes to the locked files";
     confirm(global, &format!("Evicting {shown} {effect}. Continue?"))?;
     let report = match call(door, &AdminCall::VolumeEvict { name: name.clone(), mount: mount.id })? {
         AdminResult::Activity(report) => report,

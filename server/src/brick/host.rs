@@ -3,7 +3,7 @@
 //! Locks: `Host::volumes` guards the table, each volume has its own lock; the table's is taken first and
 //! never while a volume's is held. `Host::nodes` is taken last.
 
-mod mounts;
+pub mod mounts;
 
 use crate::brick::activity::Activity;
 use crate::brick::format::note_layout;
@@ -112,8 +112,6 @@ pub struct Changes {
     pub count: u64,
     /// It is served no more.
     pub is_stopped: bool,
-    /// The mount that was evicted last, and its session at that time.
-    pub evicted: Option<(ClientId, u64)>,
 }
 
 impl SessionHandle {
@@ -517,6 +515,11 @@ impl Host {
             ));
         }
         state.clients.check_owner(&hello.client, owner)?;
+        if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
+            return Err(
+                "an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned()
+            );
+        }
         let is_known = state.clients.has_lease(&hello.client);
         let news = self.news_of(&state.map, session.volume.stands_in())?;
         let mut welcome = Welcome {

@@ -356,11 +356,8 @@ impl FopsService {
         Ok(())
     }
 
-    /// Tells a client that its volume has changed. An evicted client is disconnected instead.
+    /// Tells a client that its volume has changed.
     async fn tell_change(&self, session: &SessionHandle, replies: &Replies) -> Result<(), Status> {
-        if session.is_evicted() {
-            return Err(Status::unavailable("an administrator has evicted this mount: reconnect"));
-        }
         match self.host.news(session) {
             Ok(mut news) => {
                 replies.access.iter().for_each(|access| access.show_news(&mut news));

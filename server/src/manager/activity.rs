@@ -3,6 +3,7 @@
 
 use crate::brick::activity::paths;
 use crate::brick::activity::report::MountRelease;
+use crate::brick::host::mounts::EVICTION_TIMEOUT;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::reports::name_of;
@@ -29,7 +30,7 @@ pub enum ActivityOrder {
     Report { volume: VolumeId, view: View },
     /// Answers the paths that the node finds for these files.
     Paths { volume: VolumeId, files: Vec<Gfid> },
-    /// Ends the lease of a mount.
+    /// Refuses a mount, and answers when its lease has expired.
     Evict { volume: VolumeId, mount: ClientId },
     /// Answers a `MountRelease` for each mount of any volume.
     Releases {},
@@ -53,8 +54,8 @@ impl Manager {
                 serde_json::to_vec(&paths::find(&volume, &activity, &files))?
             }
             ActivityOrder::Evict { volume, mount } => {
-                served(volume)?;
-                host.evict(volume, mount);
+                host.begin_eviction(volume, mount)?;
+                host.await_eviction(volume, mount)?;
                 serde_json::to_vec(&())?
             }
             ActivityOrder::Releases {} => {
@@ -84,6 +85,9 @@ impl Manager {
         for (node, answer) in asked.iter().zip(self.give_within(orders, within)?) {
             match answer {
                 Ok(answer) => answers.push(answer),
+                Err(error) if error.to_string().contains("unknown variant") => {
+                    unanswered.push(missing(*node, "it runs an older release".to_owned()));
+                }
                 Err(error) => unanswered.push(missing(*node, format!("{error:#}"))),
             }
         }
@@ -121,8 +125,18 @@ impl Manager {
     /// Ends the lease of a mount on all nodes. The report names the nodes that could not be told.
     pub(super) fn evict(&self, name: &str, mount: ClientId) -> anyhow::Result<ActivityReport> {
         let volume = self.volume_with_mounts(name)?;
-        let order = ActivityOrder::Evict { volume: volume.map.id, mount };
-        let (_, unanswered) = self.ask_nodes::<()>(volume.bricks().map(|brick| brick.node), &order, REPORT_TIMEOUT)?;
+        let (host, id) = (self.bricks.host(), volume.map.id);
+        // This node begins first and waits last, so that all leases run out at the same time.
+        let begun = host.begin_eviction(id, mount);
+        let others = volume.bricks().map(|brick| brick.node).filter(|node| *node != self.node.id);
+        let (_, mut unanswered) = self.ask_nodes::<()>(
+            others,
+            &ActivityOrder::Evict { volume: id, mount },
+            EVICTION_TIMEOUT + REPORT_TIMEOUT,
+        )?;
+        if let Err(error) = begun.and_then(|()| host.await_eviction(id, mount)) {
+            unanswered.push(Unanswered { node: self.node.name(), reason: error.to_string() });
+        }
         Ok(ActivityReport { unanswered, ..ActivityReport::default() })
     }
 

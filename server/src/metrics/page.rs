@@ -45,6 +45,24 @@ impl maud::Render for Badge<'_> {
     }
 }
 
+/// From worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Bad,
+    Unknown,
+    Good,
+}
+
+impl Health {
+    fn badge(self) -> Badge<'static> {
+        match self {
+            Health::Bad => Badge::Bad("not healthy"),
+            Health::Unknown => Badge::Warn("health unknown"),
+            Health::Good => Badge::Good("healthy"),
+        }
+    }
+}
+
 /// The page, or a notice that the node could not put it together.
 pub fn render(overview: Option<&Overview>) -> String {
     let page = html! {
@@ -70,12 +88,14 @@ pub fn render(overview: Option<&Overview>) -> String {
 
 fn cluster(overview: &Overview) -> Markup {
     let Overview { cluster, volumes, unanswered } = overview;
-    let are_volumes_well = volumes.iter().all(|(volume, figures)| !volume.started || is_volume_well(volume, figures));
-    let health = match cluster.healthy && are_volumes_well {
-        true => Badge::Good("healthy"),
-        false if cluster.may_be_old => Badge::Warn("health unknown"),
-        false => Badge::Bad("not healthy"),
+    let own = match cluster.healthy {
+        true => Health::Good,
+        false if cluster.may_be_old => Health::Unknown,
+        false => Health::Bad,
     };
+    let started = volumes.iter().filter(|(volume, _)| volume.started);
+    let health =
+        started.map(|(volume, figures)| volume_health(volume, figures, cluster)).fold(own, Health::min).badge();
     html! {
         h1 { "BrickFS " (health) }
         p.faint { "Cluster " (cluster.cluster) ", as seen by " (cluster.answered_by) ". " a href="/metrics" { "Metrics" } }
@@ -91,7 +111,7 @@ fn cluster(overview: &Overview) -> Markup {
             @for report in &cluster.nodes { (node(report, cluster.leader.as_deref())) }
         }
         @if volumes.is_empty() { h2 { "No volumes" } }
-        @for (state, figures) in volumes { (volume(state, figures)) }
+        @for (state, figures) in volumes { (volume(state, figures, cluster)) }
     }
 }
 
@@ -118,26 +138,26 @@ fn figures_of<'a>(member: &MemberMap, volume: &'a VolumeFigures) -> Option<&'a B
     volume.bricks.iter().find(|brick| brick.brick == id)
 }
 
-fn is_set_well(set: &SetMap, volume: &VolumeFigures) -> bool {
-    let is_well =
-        |brick: &BrickFigures| brick.is_online && brick.error.is_none() && !brick.is_full && brick.damaged == 0;
-    set.is_whole() && set.members.iter().all(|member| figures_of(member, volume).is_some_and(is_well))
-}
-
-fn is_volume_well(volume: &VolumeState, figures: &VolumeFigures) -> bool {
-    volume.map.live_sets().all(|set| is_set_well(set, figures))
-}
-
-fn volume(volume: &VolumeState, figures: &VolumeFigures) -> Markup {
-    let health = match volume.started {
-        false => Badge::Off("stopped"),
-        true if is_volume_well(volume, figures) => Badge::Good("healthy"),
-        true => Badge::Bad("not healthy"),
+fn set_health(set: &SetMap, volume: &VolumeFigures, cluster: &ClusterReport) -> Health {
+    let of_brick = |member: &MemberMap| match figures_of(member, volume) {
+        Some(brick) if brick.is_online && brick.error.is_none() && !brick.is_full && brick.damaged == 0 => Health::Good,
+        // A node that is up sends no figures if it is slow or runs an older release.
+        None if cluster.nodes.iter().any(|node| node.id == member.node && node.is_reachable) => Health::Unknown,
+        Some(_) | None => Health::Bad,
     };
+    set.members.iter().map(of_brick).fold(if set.is_whole() { Health::Good } else { Health::Bad }, Health::min)
+}
+
+fn volume_health(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport) -> Health {
+    volume.map.live_sets().map(|set| set_health(set, figures, cluster)).fold(Health::Good, Health::min)
+}
+
+fn volume(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport) -> Markup {
+    let health = if volume.started { volume_health(volume, figures, cluster).badge() } else { Badge::Off("stopped") };
     let mut sets: Vec<&SetMap> = volume.map.live_sets().collect();
     let hidden = sets.len().saturating_sub(SETS_MAX);
     if hidden > 0 {
-        sets.sort_by_cached_key(|set| is_set_well(set, figures));
+        sets.sort_by_cached_key(|set| set_health(set, figures, cluster));
         sets.truncate(SETS_MAX);
     }
     let rate = figures.per_second;
@@ -185,7 +205,7 @@ fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures) -> Mark
     let (figures, id) = (figures_of(member, volume), member.brick.to_string());
     let is_in_sync = set.in_sync.contains(&member.brick);
     let state = match figures {
-        None => Badge::Bad("no answer"),
+        None => Badge::Off("no answer"),
         Some(brick) if !brick.is_online => Badge::Bad("offline"),
         Some(_) if set.catching_up.contains(&member.brick) => Badge::Warn("healing"),
         Some(_) if !is_in_sync => Badge::Bad("out of sync"),

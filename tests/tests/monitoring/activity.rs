@@ -1,8 +1,7 @@
 //! `volume clients`, `locks`, `evict`, `profile` and `top`.
 
 use crate::watched::WITHIN;
-use anyhow::{Context as _, bail, ensure};
-use brickfs_tests::admin::Said;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
@@ -12,7 +11,6 @@ use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, brick_on, name_of};
 use brickfs_tests::run::{program, run};
 use brickfs_tests::site::{self, Site, errno};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -83,10 +81,11 @@ fn clients_lists_each_mount_with_its_origin_open_files_and_traffic() {
 }
 
 #[test]
-fn evicting_a_stopped_holder_gives_its_lock_to_the_waiter_and_fences_its_writes() {
+fn evicting_a_holder_gives_its_lock_to_the_waiter_and_fences_its_writes() {
     case(MOUNT, |case| {
         let volume = Copies::start(case, 1, 2)?;
-        let (holder, waiter) = (volume.mount(1, "holder")?, volume.mount(3, "waiter")?);
+        let (holder, waiter) =
+            (volume.mount_with(1, "holder", &["-o", "strict,timeout=120"])?, volume.mount(3, "waiter")?);
         fs::create_dir(holder.path().join("db"))?;
         let held = open(&holder.path().join("db/größe"))?;
         locks::set(&held, Lock::Exclusive, (10, 5))?;
@@ -106,15 +105,9 @@ fn evicting_a_stopped_holder_gives_its_lock_to_the_waiter_and_fences_its_writes(
         let evict = ["volume", "evict", VOLUME, &id.as_str().context("no ID")?[..8]];
         run(Command::new(program("brickctl")?).arg("--socket").arg(volume.nodes.socket(3)).args(evict))?.refused(2)?;
         ensure!(!waiting.is_finished(), "the lock was released without a confirmation");
-        // Starting a program closes its copies of descriptors, which would wait for the stopped mount.
-        let (mut admin, process) = (volume.nodes.admin(3)?, holder.process()?);
-        process.signal(Signal::STOP)?;
-        let evicted = admin.ask(&json!({ "volume_evict": { "name": VOLUME, "mount": id } }), WITHIN);
-        let after = admin.ask(&json!({ "volume_activity": { "name": VOLUME, "view": "locks" } }), WITHIN);
-        process.signal(Signal::CONT)?;
-        let (Said::Done(_), Said::Done(after)) = (&evicted, &after) else { bail!("{evicted:?}, {after:?}") };
-        let after = &after["activity"]["locks"];
-        ensure!(after[0]["mount"] != id && after[0]["waiting"] == false && after[1].is_null(), "{after}");
+        volume.nodes.brickctl(3, &evict)?.ok()?;
+        let after = list(&volume.nodes, "locks", VOLUME, "locks")?;
+        ensure!(after.iter().all(|lock| lock["mount"] != id), "{after:?}");
 
         let granted = waiting.join().ok().context("the waiter panicked")??;
         granted.write_all_at(b"the new holder's data", 0)?;
@@ -129,18 +122,18 @@ fn evicting_a_stopped_holder_gives_its_lock_to_the_waiter_and_fences_its_writes(
 }
 
 #[test]
-fn a_running_mount_that_is_evicted_loses_only_its_locks() {
+fn a_busy_mount_that_is_evicted_loses_only_its_locks() {
     case(MOUNT, |case| {
         let volume = Copies::start(case, 2, 2)?;
-        let mount = volume.mount(3, "mount")?;
+        let mount = volume.mount_with(3, "mount", &["-o", "strict,timeout=120"])?;
         let (locked, log) = (open(&mount.path().join("locked"))?, mount.path().join("log"));
         locks::set(&locked, Lock::Exclusive, (0, 0))?;
         let mut appended = File::options().append(true).create(true).open(&log)?;
         let entry = entry_of(&volume.nodes, VOLUME, &mount)?;
         let (id, mut lines) = (entry["id"].as_str().context("no ID")?, String::new());
-        let evict = |_| volume.nodes.brickctl(2, &["volume", "evict", VOLUME, id])?.ok().map(drop);
+        let evict = || volume.nodes.brickctl(2, &["volume", "evict", VOLUME, id])?.ok().map(drop);
         std::thread::scope(|scope| {
-            let evicting = scope.spawn(|| (0..5).try_for_each(evict));
+            let evicting = scope.spawn(evict);
             while !evicting.is_finished() {
                 let line = format!("{}\n", lines.len());
                 appended.write_all(line.as_bytes())?;

@@ -51,6 +51,8 @@ pub struct Client {
     pub results: BTreeMap<u64, Kept>,
     /// It is of a release that cannot follow a layout change.
     pub is_too_old: bool,
+    /// It is being evicted: its requests and handshakes are refused until its lease has expired.
+    pub is_evicted: bool,
     /// Its first handshake since it last had no lease.
     pub leased_since: Option<Instant>,
     /// It has said that it holds no lock and waits for none (`lock_grace`).
@@ -315,35 +317,23 @@ impl Clients {
             self.ended.extend(self.expected.drain().filter(|id| !is_there(id)));
         }
         for id in ended {
+            self.ended.push(id);
             tracing::info!(client = %id, "a client's lease has expired");
-            closed.extend(self.end_lease(id, now, led_elsewhere));
-        }
-        closed
-    }
-
-    /// Ends a client's lease at once; answers what nobody has open any more.
-    pub fn evict(&mut self, id: ClientId, led_elsewhere: &[SetId]) -> Vec<(Gfid, SetId)> {
-        self.expected.remove(&id);
-        self.awaited.remove(&id);
-        self.end_lease(id, Instant::now(), led_elsewhere)
-    }
-
-    fn end_lease(&mut self, id: ClientId, now: Instant, led_elsewhere: &[SetId]) -> Vec<(Gfid, SetId)> {
-        self.ended.push(id);
-        let Some(mut client) = self.by_id.remove(&id) else { return Vec::new() };
-        if !client.unawaited.is_empty() {
-            // Others may have its locks. It must not come back as a client whose reclaims are believed.
-            self.expected.remove(&id);
-            self.awaited.remove(&id);
-        }
-        let closed = self.close_all(std::mem::take(&mut client.opens));
-        let has_room = self.by_id.values().map(|other| other.results.len()).sum::<usize>() < RESULTS_MAX;
-        let left = if has_room { RESULTS_LEFT.0 } else { RESULTS_LEFT.1 };
-        let too_old = client.results_here(led_elsewhere).nth(left);
-        client.results.retain(|request, kept| Some(*request) > too_old || led_elsewhere.contains(&kept.set));
-        if client.may_ask_later(now) {
-            let left = Client { last_seen: client.last_seen, results: client.results, ..Client::default() };
-            self.by_id.insert(id, left);
+            let Some(mut client) = self.by_id.remove(&id) else { continue };
+            if !client.unawaited.is_empty() {
+                // Others may have its locks. It must not come back as a client whose reclaims are believed.
+                self.expected.remove(&id);
+                self.awaited.remove(&id);
+            }
+            closed.extend(self.close_all(std::mem::take(&mut client.opens)));
+            let has_room = self.by_id.values().map(|other| other.results.len()).sum::<usize>() < RESULTS_MAX;
+            let left = if has_room { RESULTS_LEFT.0 } else { RESULTS_LEFT.1 };
+            let too_old = client.results_here(led_elsewhere).nth(left);
+            client.results.retain(|request, kept| Some(*request) > too_old || led_elsewhere.contains(&kept.set));
+            if client.may_ask_later(now) {
+                let left = Client { last_seen: client.last_seen, results: client.results, ..Client::default() };
+                self.by_id.insert(id, left);
+            }
         }
         closed
     }

@@ -330,7 +330,7 @@ impl<S: BrickStore> Volume<S> {
         }
         // What it had is others' by now: nothing of this session may land any more (PROTOCOL 16).
         let known = state.clients.by_id.get_mut(&client).filter(|known| known.session > 0);
-        let known = known.filter(|known| !(known.is_too_old && is_elastic));
+        let known = known.filter(|known| !(known.is_evicted || known.is_too_old && is_elastic));
         let Some(known) = known else { return Admission::SessionOver };
         // What waits for a lock is not counted among what is unanswered.
         if known.session > session || (fop.is_mutation() && header.request < known.lowest_unanswered) {
