@@ -67,7 +67,7 @@ struct Args {
     /// Lifetime of the certificates that this node signs, in seconds or with a unit [default: 90d]
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     certificate_life_s: Option<u64>,
-    /// Prometheus endpoint (GET /metrics), or none. A loopback address serves plain HTTP; any other address
+    /// Status page and Prometheus metrics, or none. A loopback address serves plain HTTP; any other address
     /// requires TLS with a node or administrator certificate [default:
     /// 127.0.0.1:24181 if the node listens on port 24180, otherwise none]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
