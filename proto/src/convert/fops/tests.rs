@@ -24,7 +24,7 @@ fn hello() -> Hello {
         lowest_unanswered: 42,
         locks: Vec::new(),
         epochs: Vec::new(),
-        origin: Origin { host: Some("web1".to_owned()), pid: Some(7), version: Some("1.2.3".to_owned()) },
+        origin: Origin::default(),
     }
 }
 
@@ -45,6 +45,12 @@ fn the_first_message_of_a_session_keeps_its_golden_bytes() {
     assert_eq!(hex(&bytes), with_lock);
     let read = v1::Call::decode(&bytes[..]).unwrap();
     assert_eq!(ClientMessage::try_from(read), Ok(ClientMessage::Hello(locking)));
+    let described = Hello {
+        origin: Origin { host: Some("web1".to_owned()), pid: Some(7), version: Some("1.2.3".to_owned()) },
+        ..hello()
+    };
+    let decoded = ClientMessage::try_from(v1::Call::from(described.clone()));
+    assert!(matches!(decoded, Ok(ClientMessage::Hello(decoded)) if decoded == described));
     let bare = Hello { cluster: None, volume_id: None, open_objects: Vec::new(), ..hello() };
     let read = v1::Call::decode(&v1::Call::from(bare.clone()).encode_to_vec()[..]).unwrap();
     assert_eq!(ClientMessage::try_from(read), Ok(ClientMessage::Hello(bare)));
