@@ -2,28 +2,16 @@
 //! run once, the write-behind queues. The mount (`client-fuse`) is a thin adapter over it.
 
 pub mod away;
-pub mod config_file;
-pub mod descriptors;
 mod driving;
-pub mod host_facts;
-pub mod lent;
 mod links;
 mod lock_use;
 mod locks;
-pub mod log_filter;
-mod mapping;
 mod numbers;
-pub mod open_files;
 mod opens;
 mod outgoing;
-pub mod page_cache;
 mod pending;
 mod placing;
-pub mod polling;
 pub mod probe;
-pub mod quiet_socket;
-pub mod ring;
-pub mod security;
 mod session;
 mod shared;
 pub mod signals;
@@ -31,3 +19,17 @@ mod stripes;
 mod told;
 pub mod volume;
 pub mod write_behind;
+
+// These paths are a released interface, which `tests/released_paths.rs` checks.
+pub use brickfs_host::{config_file, host_facts, log_filter, open_files, page_cache};
+pub use brickfs_transport::same_host::{
+    descriptors, polling, ring, shared_buffer as lent, unix_socket as quiet_socket,
+};
+
+/// Certificates and TLS, from `brickfs-transport`.
+pub mod security {
+    pub use brickfs_transport::security::{
+        accept, authority, bundle, connect, files, identity, installed, link, rate_limit as allowance, revocation,
+        role, tls, token,
+    };
+}

@@ -1,11 +1,11 @@
 //! Certificates, join tokens, bundles, addresses: what a stranger shows, or an operator is given by one.
 #![no_main]
 
-use brickfs_client::security::authority::{Authority, AuthorityCertificate, Grant};
-use brickfs_client::security::bundle::Bundle;
-use brickfs_client::security::identity::NewKey;
-use brickfs_client::security::role::{Holder, PeerIdentity, Role, Serial};
-use brickfs_client::security::token::{Token, is_address};
+use brickfs_transport::security::authority::{Authority, AuthorityCertificate, Grant};
+use brickfs_transport::security::bundle::Bundle;
+use brickfs_transport::security::identity::NewKey;
+use brickfs_transport::security::role::{Holder, PeerIdentity, Role, Serial};
+use brickfs_transport::security::token::{Token, is_address};
 use brickfs_common::cluster::address::{TypedHost, parse_address};
 use brickfs_common::ids::{ClusterId, NodeId};
 use brickfs_fuzz::put_seeds;

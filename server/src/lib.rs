@@ -16,9 +16,9 @@ mod systemd;
 use anyhow::{Context as _, bail};
 use brick::host::Host;
 use brick::volume::BoxFuture;
-use brickfs_client::open_files;
-use brickfs_client::polling::{self, Activity};
-use brickfs_client::quiet_socket::QuietSocket;
+use brickfs_host::open_files;
+use brickfs_transport::same_host::polling::{self, Activity};
+use brickfs_transport::same_host::unix_socket::QuietSocket;
 use config::Config;
 use manager::Manager;
 use manager::peers::door::without_lines;
@@ -112,7 +112,7 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
 }
 
 fn start_log(filter: &str) -> anyhow::Result<()> {
-    let directives = brickfs_client::log_filter::normalize(filter).context("log")?;
+    let directives = brickfs_host::log_filter::normalize(filter).context("log")?;
     let filter =
         tracing_subscriber::EnvFilter::try_new(directives).with_context(|| format!("bad log filter '{filter}'"))?;
     let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());

@@ -3,14 +3,16 @@
 use super::{Client, Link, Links};
 use crate::placing::tests::{lead_by, map_of, node};
 use crate::security::accept::{Limits, incoming};
-use crate::security::role::Role;
-use crate::security::testing::{authority, credentials};
+use crate::security::authority::{Authority, Grant};
+use crate::security::identity::{Identity, NewKey};
+use crate::security::revocation::Revocations;
+use crate::security::role::{Holder, Role, Serial};
 use crate::security::tls::{Credentials, ServerTls};
 use crate::shared::Shared;
 use crate::volume::{Caller, ConnectOptions, Target};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION, VolumeNews, Welcome};
-use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::ids::{ClientId, ClusterId, Gfid, NodeId, SetId};
 use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
 use brickfs_proto::v1::fops_server::{Fops, FopsServer};
 use brickfs_proto::v1::{Call, Reply};
@@ -18,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc as std_mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -175,6 +177,14 @@ fn serve_socket(servers: &Runtime, path: &Path, node: FakeNode) {
     servers.spawn(Server::builder().add_service(FopsServer::new(node)).serve_with_incoming(sockets));
 }
 
+fn credentials(authority: &Authority, role: Role, id: u8) -> Arc<Credentials> {
+    let (key, holder, now) = (NewKey::make().unwrap(), Holder { role, id: NodeId([id; 16]) }, SystemTime::now());
+    let grant = Grant { holder, serial: Serial::random(), lifetime: Duration::from_secs(90 * 24 * 3_600) };
+    let certificate = authority.sign(key.request(), &grant, now).unwrap();
+    let identity = Identity::new(&key.pem(), &certificate, authority.certificate(), holder, now).unwrap();
+    Credentials::new(identity, Revocations::default())
+}
+
 fn serve_tls(servers: &Runtime, listener: TcpListener, credentials: &Arc<Credentials>, node: FakeNode) {
     let _entered = servers.enter();
     let connections = incoming(listener, ServerTls::new(credentials).unwrap(), Limits::default(), |_, _| ());
@@ -184,7 +194,8 @@ fn serve_tls(servers: &Runtime, listener: TcpListener, credentials: &Arc<Credent
 impl Rig {
     fn new(sets: &[&[u8]]) -> Rig {
         let servers = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (dir, authority) = (tempfile::tempdir().unwrap(), authority(2));
+        let (dir, authority) =
+            (tempfile::tempdir().unwrap(), Authority::make(ClusterId([2; 16]), SystemTime::now()).unwrap());
         let listener = servers.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let addresses = vec![(node(1), Vec::new()), (node(2), vec![listener.local_addr().unwrap().to_string()])];
         let map = map_of(sets);

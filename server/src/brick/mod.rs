@@ -2,7 +2,6 @@
 
 pub mod access;
 pub mod activity;
-mod calls;
 pub mod conversion;
 pub mod effect;
 pub mod format;

@@ -3,7 +3,6 @@
 
 use crate::brick::access::Access;
 use crate::brick::activity::Source;
-use crate::brick::calls::Calls;
 use crate::brick::host::{Changes, Host, Judged, SessionHandle};
 use crate::brick::memory::{Shared, Taken};
 use crate::brick::visitors::{self, Visitor, Visitors};
@@ -14,22 +13,16 @@ use crate::security::audit::{Audit, Entry};
 use crate::security::grants::Grants;
 use crate::security::layer::entry_of;
 use crate::security::role::Role;
-use brickfs_client::descriptors::Outbox;
-use brickfs_client::lent::Lender;
-use brickfs_client::polling::Activity;
-use brickfs_client::quiet_socket::Peer;
-use brickfs_client::ring::Outlet;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{
-    FEATURE_LENT_DATA, FEATURE_RINGS, FopReply, GREETING_MAX_BYTES, Hello, MESSAGE_MAX_BYTES, Welcome,
-};
+use brickfs_common::fop::{FopReply, GREETING_MAX_BYTES, Hello, MESSAGE_MAX_BYTES, Welcome};
 use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
 use brickfs_proto::v1::fops_server::{Fops, FopsServer};
-use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
+use brickfs_transport::same_host::polling::Activity;
+use brickfs_transport::same_host::{Calls, SameHost};
 use bytes::Bytes;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -68,14 +61,9 @@ impl Stream for SentStream {
 #[derive(Clone)]
 struct Replies {
     sender: mpsc::Sender<Sent>,
-    /// Files that go beside them, where the client is on this machine.
-    outbox: Option<Arc<Outbox>>,
+    same_host: SameHost,
     /// What a client from elsewhere may do, and is told.
     access: Option<Arc<Access>>,
-    /// Memory that the client was lent.
-    lender: Option<Arc<Lender>>,
-    /// The ring in it. Held while a message is put there or into `sender`.
-    outlet: Option<Arc<Mutex<Outlet>>>,
 }
 
 impl Replies {
@@ -86,36 +74,8 @@ impl Replies {
         }
         let file = reply.descriptor.clone();
         let mut wire = Reply::from(ServerMessage::Reply(reply));
-        let file = file.and_then(|file| Arc::into_inner(file.0));
-        if let (Some(file), Some(outbox)) = (file, &self.outbox) {
-            wire.descriptor = outbox.pass(file).unwrap_or_default();
-        }
-        if let Some(lender) = &self.lender {
-            let read: &[u8] = if let Some(Answer::Data(data)) = &wire.answer { data } else { &[] };
-            let put = lender.put(wire.request, read);
-            if put > 0 {
-                (wire.answer, wire.lent_length) = (None, put);
-            }
-        }
+        self.same_host.prepare_reply(&mut wire, file.and_then(|file| Arc::into_inner(file.0)));
         wire
-    }
-
-    /// Greets; a client of this machine that knows how to use it is lent memory for the data of its writes and reads.
-    async fn welcome(&self, welcome: Welcome, features: u64) -> Result<Option<Lender>, Status> {
-        let mut wire = Reply::from(ServerMessage::Welcome(welcome));
-        let outbox = self.outbox.as_ref().filter(|_| features & FEATURE_LENT_DATA != 0);
-        let lent = outbox.and_then(|outbox| match Lender::lend(features & FEATURE_RINGS != 0) {
-            Ok((lender, memory)) => {
-                wire.descriptor = outbox.pass(memory)?;
-                Some(lender)
-            }
-            Err(error) => {
-                tracing::warn!("cannot create a shared-memory buffer, so data goes over the socket: {error}");
-                None
-            }
-        });
-        self.put(Ok(wire), None).await?;
-        Ok(lent)
     }
 
     async fn send(&self, message: ServerMessage, room: Room) -> Result<(), Status> {
@@ -126,21 +86,9 @@ impl Replies {
         self.put(Ok(message), room).await
     }
 
-    fn lock_outlet(&self) -> Option<MutexGuard<'_, Outlet>> {
-        self.outlet.as_ref().map(|outlet| outlet.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
     async fn put(&self, message: Result<Reply, Status>, room: Room) -> Result<(), Status> {
         let place = self.sender.reserve().await.map_err(|_| Status::cancelled("the client is gone"))?;
-        let mut outlet = self.lock_outlet();
-        if let (Some(outlet), Ok(reply)) = (&mut outlet, &message) {
-            if reply.descriptor != 0 {
-                outlet.pass_by(); // its file goes with bytes of the socket
-            } else if outlet.offer(reply) {
-                return Ok(());
-            }
-        }
-        place.send(Sent { message, _room: room });
+        self.same_host.send(message, |message| place.send(Sent { message, _room: room }));
         Ok(())
     }
 }
@@ -225,7 +173,7 @@ impl Fops for FopsService {
     type SessionStream = SentStream;
 
     async fn session(&self, request: Request<Streaming<Call>>) -> Result<Response<SentStream>, Status> {
-        let outbox = request.extensions().get::<Peer>().map(|peer| peer.outbox.clone());
+        let same_host = SameHost::of_connection(request.extensions());
         let address = request.extensions().get::<Remote>().map(|remote| remote.address.ip());
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
         let source = Source { address, holder: remote.map(|identity| identity.id) };
@@ -242,7 +190,7 @@ impl Fops for FopsService {
         };
         let access = visitor.as_ref().map(|visitor| visitor.access.clone());
         let (sender, receiver) = mpsc::channel(if access.is_some() { visitors::REPLIES_MAX } else { REPLIES_MAX });
-        let (service, replies) = (self.clone(), Replies { sender, outbox, access, lender: None, outlet: None });
+        let (service, replies) = (self.clone(), Replies { sender, same_host, access });
         tokio::spawn(async move {
             if let Err(status) = service.run_session((who, source), visitor, request.into_inner(), &replies).await {
                 tracing::info!("a session ended: {}", status.message());
@@ -272,15 +220,8 @@ impl FopsService {
         let Ok(ClientMessage::Hello(mut hello)) = ClientMessage::try_from(first) else {
             return Err(Status::invalid_argument("the first message must be a well-formed Hello"));
         };
-        let lender;
-        let session = match self.greet(&mut hello, visitor.as_ref()).await {
-            Ok((mut welcome, session)) => {
-                if replies.outbox.is_some() {
-                    welcome.identity_path = self.host.identity_path().to_owned();
-                }
-                lender = replies.welcome(welcome, hello.features).await?;
-                session
-            }
+        let (mut welcome, session) = match self.greet(&mut hello, visitor.as_ref()).await {
+            Ok(greeted) => greeted,
             Err(reason) => {
                 if visitor.is_none() {
                     tracing::info!(client = %hello.client, "a client was refused: {reason}");
@@ -292,15 +233,18 @@ impl FopsService {
                 return replies.send(ServerMessage::Refused(reason), None).await;
             }
         };
+        if replies.same_host.is_local() {
+            welcome.identity_path = self.host.identity_path().to_owned();
+        }
+        let mut welcome = Reply::from(ServerMessage::Welcome(welcome));
+        let (same_host, mut calls) = replies.same_host.negotiate(hello.features, &mut welcome, calls, &self.activity);
+        replies.put(Ok(welcome), None).await?;
         session.note_source(&hello, source);
-        let (outlet, inlet) = lender.as_ref().and_then(Lender::ring_ends).unzip();
-        let outlet = outlet.map(|outlet| Arc::new(Mutex::new(outlet)));
-        let replies = Replies { lender: lender.map(Arc::new), outlet, ..replies.clone() };
-        let mut calls = Calls::new(calls, inlet, &self.activity);
+        let replies = Replies { same_host, ..replies.clone() };
         let refused = || self.note_refusal(who.clone(), &hello.volume, "a read-only client attempted a change");
         let ended = self.serve(&session, visitor.as_ref(), &mut calls, &replies, refused).await;
-        if let (Err(_), Some(mut outlet)) = (&ended, replies.lock_outlet()) {
-            outlet.pass_by(); // the error is the last message: what is put into the ring from now on is never due
+        if ended.is_err() {
+            replies.same_host.fail();
         }
         self.host.session_ended(session);
         ended
@@ -401,9 +345,7 @@ impl FopsService {
             if !is_served && self.host.is_served_again(session) {
                 return Err(Status::unavailable("the volume was restarted: reconnect"));
             }
-            if call.lent_length > 0 && !take_lent(replies.lender.as_deref(), &mut call) {
-                return Err(Status::invalid_argument("a request refers to data outside the shared-memory buffer"));
-            }
+            replies.same_host.resolve_call(&mut call)?;
             if visitor.is_some() {
                 self.take_from_visitor(session, &mut call).await?;
             }
@@ -443,19 +385,6 @@ impl FopsService {
             }
         }
     }
-}
-
-/// Takes what a call says of lent memory: where its data are, or where it has room for what it reads. False: it was not
-/// lent.
-fn take_lent(lender: Option<&Lender>, call: &mut Call) -> bool {
-    let Some(lender) = lender else { return false };
-    if call.op() == Op::Read {
-        return lender.note_room(call.request, call.lent_offset, call.lent_length);
-    }
-    let data = lender.bytes(call.lent_offset, call.lent_length);
-    let is_there = data.is_some();
-    call.data = data.unwrap_or_default();
-    is_there
 }
 
 /// Waits until something of the volume has changed; answers whether it is served no more.

@@ -3,8 +3,8 @@
 
 use crate::brick::access::Access;
 use crate::brick::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
-use crate::security::allowance::Allowance;
 use crate::security::grants::Grants;
+use crate::security::rate_limit::Allowance;
 use brickfs_common::cluster::state::CLIENTS_MAX;
 use brickfs_common::fop::CONTENT_MAX_BYTES;
 use brickfs_common::fop::Hello;

@@ -12,12 +12,12 @@ use crate::security::authority::Grant;
 use crate::security::identity::NewKey;
 use crate::security::role::{Holder, Role, Serial};
 use anyhow::{Context as _, bail};
-use brickfs_client::security::bundle::Bundle;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, BundleText, ClientInfo};
 use brickfs_common::cluster::command::{AddClient, Command, RenewClient};
 use brickfs_common::cluster::secret_text::SecretText;
 use brickfs_common::cluster::state::{CLIENT_CERTIFICATES_MAX, ClientState, ClusterState};
 use brickfs_common::ids::{GrantKey, NodeId};
+use brickfs_transport::security::bundle::Bundle;
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 

@@ -3,9 +3,9 @@
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::reports::name_of;
-use brickfs_client::host_facts;
 use brickfs_common::cluster::host_facts::{HostFacts, HostReport};
 use brickfs_common::ids::NodeId;
+use brickfs_host::host_facts;
 use std::time::SystemTime;
 
 impl Manager {

@@ -8,7 +8,7 @@
 //! it misses. What strangers do is noted so many times a second at most: who knocks often enough would otherwise
 //! rotate the lines that count away. Lines are for people and programs; secrets are never put in.
 
-use crate::security::allowance::Allowance;
+use crate::security::rate_limit::Allowance;
 use serde::Serialize;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};

@@ -6,7 +6,7 @@ use crate::security::audit::{Audit, Entry};
 use crate::security::grants::Grants;
 use crate::security::role::{PeerIdentity, Role};
 use crate::security::rules::{Refusal, SESSION, Verdict, check};
-use brickfs_client::quiet_socket::Peer;
+use brickfs_transport::same_host::unix_socket::Peer;
 use http::{Extensions, Request, Response};
 use http_body_util::Limited;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
 //! Who may do what: the table of rules in front of every service, and the audit log. Certificates and the connections
-//! that show them are in `brickfs_client::security`, for mounts have them too.
+//! that show them are in `brickfs_transport::security`, for mounts have them too.
 //!
 //! ```text
 //! rules.rs  RPC and caller in, verdict out     layer.rs  asks it for every call
@@ -11,6 +11,6 @@ pub mod grants;
 pub mod layer;
 pub mod rules;
 
-pub use brickfs_client::security::{
-    accept, allowance, authority, connect, files, identity, revocation, role, tls, token,
+pub use brickfs_transport::security::{
+    accept, authority, connect, files, identity, rate_limit, revocation, role, tls, token,
 };

@@ -4,8 +4,8 @@
 use super::{Slot, State};
 use crate::brick::effect::{Effect, Step};
 use crate::brick::store::posix::PosixStore;
-use brickfs_client::page_cache;
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_host::page_cache;
 use std::sync::Arc;
 
 /// The disk is given what a file has each time that it has grown by so much.

@@ -7,7 +7,7 @@ use crate::manager::peers::sets;
 use crate::security::accept::Connection;
 use crate::security::layer::{entry_of_remote, judge, note_refusal};
 use crate::security::rules::{Line, Verdict};
-use brickfs_client::polling::Activity;
+use brickfs_transport::same_host::polling::Activity;
 use std::io;
 use std::sync::Arc;
 use tokio_stream::{Stream, StreamExt as _};

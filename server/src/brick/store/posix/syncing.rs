@@ -5,10 +5,10 @@
 
 use super::{PosixStore, errno, open_dir};
 use crate::brick::store::BrickStore as _;
-use brickfs_client::page_cache;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_host::page_cache;
 use rustix::fs::{Timespec, Timestamps};
 use std::fs::{self, File};
 use std::os::fd::{AsFd as _, OwnedFd};

@@ -1,0 +1,8 @@
+//! Helpers for the process and the machine it runs on, shared by `brickd`, `brickfs` and `brickctl`: configuration files,
+//! log filters, the limit on open files, the page cache, and facts about the host.
+
+pub mod config_file;
+pub mod host_facts;
+pub mod log_filter;
+pub mod open_files;
+pub mod page_cache;

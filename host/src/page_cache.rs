@@ -1,0 +1,28 @@
+//! Page cache operations for threads that serve requests: reading cached data without blocking, and starting writeback.
+
+#![allow(unsafe_code)] // rustix's preadv2 takes initialised room only, and the zeros cost half as much as the read
+
+use rustix::io::{Errno, Result};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+
+/// Adds what the page cache has from `offset` on to `data`, as far as its spare room goes; answers how many bytes. AGAIN if it
+/// has nothing there, OPNOTSUPP if the file system cannot tell.
+pub fn read(file: &OwnedFd, data: &mut Vec<u8>, offset: u64) -> Result<usize> {
+    let offset = i64::try_from(offset).map_err(|_| Errno::INVAL)?;
+    let room = data.spare_capacity_mut();
+    let room = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
+    // SAFETY: the iovec is the vector's own spare room, which nothing else refers to.
+    let read = unsafe { libc::preadv2(file.as_raw_fd(), &raw const room, 1, offset, libc::RWF_NOWAIT) };
+    let read = usize::try_from(read)
+        .map_err(|_| Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO))?;
+    // SAFETY: preadv2(2) has written this many bytes to the front of the spare room.
+    unsafe { data.set_len(data.len() + read) };
+    Ok(read)
+}
+
+/// Starts the writing of a file's dirty pages; may sleep while the disk's queue is full. It makes nothing durable, and leaves
+/// errors to the next fsync, for it does not wait (sync_file_range(2), which rustix lacks).
+pub fn start_writeback(file: &impl AsFd) {
+    // SAFETY: the call takes numbers alone.
+    unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
