@@ -1,6 +1,6 @@
 //! Attributes, extended attributes, link targets and space.
 
-use super::{Asked, Fs, Reply, Told, lock};
+use super::{Asked, Fs, Reply, Told, lock, losses, pages};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
 use brickfs_common::attr::{Kind, SetAttr, StatFs};
@@ -28,7 +28,7 @@ fn is_of_group(caller: Caller, gid: u32) -> bool {
 impl Fs {
     /// Attributes of an inode, from memory if they still hold there; all own writes show.
     pub fn get_attr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
-        let done = self.behind_drops(done);
+        let done = pages::behind_drops(self, done);
         if !self.is_busy(ino) {
             let known = lock(&self.tables).tell_known(ino, Instant::now());
             if let Some((attr, ttl)) = known {
@@ -86,10 +86,10 @@ impl Fs {
                 Err(errno) => return done(Err(errno)),
             };
             lock(&fs.tables).changed(ino);
-            let cut = set.size.map(|_| fs.changing((ino, object), None, None));
+            let cut = set.size.map(|_| losses::changing(fs, (ino, object), None, None));
             fs.submit(caller, Fop::SetAttr { object, set }, move |fs, reply, asked| {
                 if let Some(cut) = cut {
-                    fs.note_unsynced(cut, &reply);
+                    losses::note_unsynced(fs, cut, &reply);
                 }
                 if let (Some(size), Ok(_)) = (set.size, &reply.result) {
                     lock(&fs.tables).reaches(ino, size);

@@ -78,62 +78,51 @@ fn is_access_due(attr: &Attr) -> bool {
     attr.atime <= attr.mtime.max(attr.ctime) || attr.atime.sec < now_s - DAY_S
 }
 
-impl Fs {
-    /// Keeps the content that came with a reply.
-    pub(super) fn keep_content(&self, caller: Caller, reply: &FopReply, asked: Asked) {
-        let (Ok(Answer::Data(data)), Some(attr)) = (&reply.result, &reply.attr) else { return };
-        let content = Content {
-            data: data.clone(),
-            attr: attr.clone(),
-            asked,
-            session: self.backend.session(),
-            opener: Some(caller),
-        };
-        let mut contents = lock(&self.contents);
-        contents.forget(&attr.gfid);
-        if contents.files.len() == FILES_MAX {
-            contents.files.pop_front();
-        }
-        if contents.changed_at < Some(asked.at) {
-            contents.files.push_back(content);
-        }
+/// Keeps the content that came with a reply.
+pub(super) fn keep_content(fs: &Fs, caller: Caller, reply: &FopReply, asked: Asked) {
+    let (Ok(Answer::Data(data)), Some(attr)) = (&reply.result, &reply.attr) else { return };
+    let content =
+        Content { data: data.clone(), attr: attr.clone(), asked, session: fs.backend.session(), opener: Some(caller) };
+    let mut contents = lock(&fs.contents);
+    contents.forget(&attr.gfid);
+    if contents.files.len() == FILES_MAX {
+        contents.files.pop_front();
     }
-
-    /// Reads a file that has no writes queued from its content; `None`: the brick is to be asked.
-    pub(super) fn read_content(
-        &self,
-        caller: Caller,
-        object: ObjectRef,
-        (offset, size): (u64, u32),
-        now: Instant,
-    ) -> Option<Bytes> {
-        let Content { data, attr, asked, session, .. } =
-            lock(&self.contents).files.iter().find(|content| content.attr.gfid == object.gfid)?.clone();
-        let is_young = now.saturating_duration_since(asked.at) < AGE_MAX && session == self.backend.session();
-        // The kernel takes a short read for the end of the file, whatever size it has been told since.
-        if !is_young || offset >= data.len() as u64 || !lock(&self.tables).is_current(&attr, asked) {
-            return None;
-        }
-        let (start, mut contents) = (offset as usize, lock(&self.contents));
-        let end = data.len().min(start + size as usize);
-        if end == data.len() {
-            contents.forget(&object.gfid);
-        }
-        if is_access_due(&attr) && contents.accessed.iter().all(|(_, other)| *other != object) {
-            contents.accessed.push((caller.unattended(), object));
-        }
-        Some(data.slice(start..end))
+    if contents.changed_at < Some(asked.at) {
+        contents.files.push_back(content);
     }
+}
 
-    /// Lets bricks hear of the reads that move access times.
-    pub(super) fn send_accesses(&self) {
-        let accessed = std::mem::take(&mut lock(&self.contents).accessed);
-        for (caller, object) in accessed {
-            self.backend.submit(
-                caller,
-                Fop::Read { object, offset: 0, size: 1, wants_descriptor: false },
-                Box::new(|_| ()),
-            );
-        }
+/// Reads a file that has no writes queued from its content; `None`: the brick is to be asked.
+pub(super) fn read_content(
+    fs: &Fs,
+    caller: Caller,
+    object: ObjectRef,
+    (offset, size): (u64, u32),
+    now: Instant,
+) -> Option<Bytes> {
+    let Content { data, attr, asked, session, .. } =
+        lock(&fs.contents).files.iter().find(|content| content.attr.gfid == object.gfid)?.clone();
+    let is_young = now.saturating_duration_since(asked.at) < AGE_MAX && session == fs.backend.session();
+    // The kernel takes a short read for the end of the file, whatever size it has been told since.
+    if !is_young || offset >= data.len() as u64 || !lock(&fs.tables).is_current(&attr, asked) {
+        return None;
+    }
+    let (start, mut contents) = (offset as usize, lock(&fs.contents));
+    let end = data.len().min(start + size as usize);
+    if end == data.len() {
+        contents.forget(&object.gfid);
+    }
+    if is_access_due(&attr) && contents.accessed.iter().all(|(_, other)| *other != object) {
+        contents.accessed.push((caller.unattended(), object));
+    }
+    Some(data.slice(start..end))
+}
+
+/// Lets bricks hear of the reads that move access times.
+pub(super) fn send_accesses(fs: &Fs) {
+    let accessed = std::mem::take(&mut lock(&fs.contents).accessed);
+    for (caller, object) in accessed {
+        fs.backend.submit(caller, Fop::Read { object, offset: 0, size: 1, wants_descriptor: false }, Box::new(|_| ()));
     }
 }

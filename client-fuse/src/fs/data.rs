@@ -2,7 +2,7 @@
 
 use super::appends::LastByte;
 use super::attrs::data_of;
-use super::{Asked, Fs, Reply, lock};
+use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages};
 use crate::local_file::LocalFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{
@@ -51,7 +51,7 @@ impl Fs {
         };
         if !self.is_busy(ino) {
             let is_cached = file.is_ok_and(|file| !file.direct);
-            return match is_cached.then(|| self.read_content(caller, object, at, Instant::now())).flatten() {
+            return match is_cached.then(|| contents::read_content(self, caller, object, at, Instant::now())).flatten() {
                 Some(data) => done(Ok(data)),
                 None => self.read_written(caller, object, at, done),
             };
@@ -61,6 +61,24 @@ impl Fs {
             Ok(()) => fs.read_beside_writes(caller, (ino, object), at, done),
             Err(errno) => done(Err(errno)),
         });
+    }
+
+    /// Serves a read that bypasses the page cache. The kernel does not limit it to the size that it knows, so a follower (see
+    /// `appends`) could read past the size that its next fstat(2) reports, and tail(1) would call the file truncated. The cached
+    /// attributes are therefore dropped first. Not for reads that fill a page: an earlier drop may be waiting for that page.
+    pub fn read_uncached(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
+        if !self.usable_file(handle).is_ok_and(|file| file.is_cached()) {
+            return self.read(caller, ino, handle, at, done);
+        }
+        let fs = self.clone();
+        let then = move |read: Result<Bytes, Errno>| match &read {
+            Ok(data) if !data.is_empty() => {
+                lock(&fs.tables).changed(ino);
+                fs.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(NO_PAGES)), move || done(read));
+            }
+            _ => done(read),
+        };
+        self.read(caller, ino, handle, at, Box::new(then));
     }
 
     /// Reads where other bytes of the file are being written. What comes up short may do so because the file has not
@@ -131,7 +149,7 @@ impl Fs {
         let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
         let done = match file.is_cached() {
             true if write.is_append => self.dropping_pages(write.ino, done),
-            false if !write.is_writeback => self.passing_pages(&write, file, done),
+            false if !write.is_writeback => pages::passing_pages(self, &write, file, done),
             true | false => done,
         };
         let is_through = write.is_append || file.append || file.direct || file.sync || write.is_writeback;
@@ -207,14 +225,14 @@ impl Fs {
 
     fn send(self: &Arc<Self>, piece: Piece) -> Vec<Action<Reply<u32>>> {
         let Piece { ino, id, handle, object, caller, offset, data, flags } = piece;
-        let changing = self.changing((ino, object), Some(handle), Some(id));
+        let changing = losses::changing(self, (ino, object), Some(handle), Some(id));
         let appended = flags.append.then(|| data.clone());
         self.submit(caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
             if let (Some(data), Ok(Answer::Written { count, offset })) = (appended, &reply.result) {
                 lock(&fs.appends).appended(object.gfid, LastByte::of(&data, *offset, *count));
             }
             if !flags.sync {
-                fs.note_unsynced(changing, &reply);
+                losses::note_unsynced(fs, changing, &reply);
             }
             fs.piece_answered(ino, id, reply, asked);
         });

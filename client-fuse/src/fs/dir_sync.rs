@@ -32,58 +32,46 @@ impl Default for UnsyncedDirs {
     }
 }
 
-impl Fs {
-    /// An operation is about to be submitted.
-    pub(super) fn note_changed_names(&self, fop: &Fop) {
-        let dirs = match fop {
-            Fop::Make { parent, .. } | Fop::Unlink { parent, .. } | Fop::Rmdir { parent, .. } => [Some(parent), None],
-            Fop::Link { new_parent, .. } => [Some(new_parent), None],
-            Fop::Rename { parent, new_parent, .. } => [Some(parent), Some(new_parent)],
-            _ => return,
-        };
-        let since = Since { session: self.backend.session(), losses_count: self.backend.losses_count() };
-        for dir in dirs.into_iter().flatten() {
-            lock(&self.unsynced_dirs).0.get_or_insert(dir.gfid, || since);
-        }
+/// An operation is about to be submitted.
+pub(super) fn note_changed_names(fs: &Fs, fop: &Fop) {
+    let dirs = match fop {
+        Fop::Make { parent, .. } | Fop::Unlink { parent, .. } | Fop::Rmdir { parent, .. } => [Some(parent), None],
+        Fop::Link { new_parent, .. } => [Some(new_parent), None],
+        Fop::Rename { parent, new_parent, .. } => [Some(parent), Some(new_parent)],
+        _ => return,
+    };
+    let since = Since { session: fs.backend.session(), losses_count: fs.backend.losses_count() };
+    for dir in dirs.into_iter().flatten() {
+        lock(&fs.unsynced_dirs).0.get_or_insert(dir.gfid, || since);
     }
+}
 
-    /// Makes the names of a directory durable. The kernel lets nobody change them here meanwhile.
-    pub fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool, done: Reply<()>) {
-        let done = super::files::killable(caller, done);
-        let object = match self.object(ino) {
-            Ok(object) => object,
-            Err(errno) => return done(Err(errno)),
-        };
-        self.submit(caller, Fop::Fsync { object, data_only }, move |fs, reply, _| {
-            if let Err(errno) = reply.result {
-                return done(Err(errno));
-            }
-            let since = lock(&fs.unsynced_dirs).0.pop(&object.gfid);
-            match since.filter(|since| !fs.backend.reaches_all_sets() || since.session != fs.backend.session()) {
-                Some(since) => fs.hear_sets(SetId(0), caller, object, since, done),
-                None => done(Ok(())),
-            }
-        });
+/// Completes a successful fsync of a directory. Fails it if a power loss may have undone changes that it covers.
+pub(super) fn check_for_loss(fs: &Arc<Fs>, caller: Caller, directory: ObjectRef, done: Reply<()>) {
+    let since = lock(&fs.unsynced_dirs).0.pop(&directory.gfid);
+    match since.filter(|since| !fs.backend.reaches_all_sets() || since.session != fs.backend.session()) {
+        Some(since) => hear_sets(fs, SetId(0), caller, directory, since, done),
+        None => done(Ok(())),
     }
+}
 
-    /// Has each set from this one on answer something, by which it names its last loss.
-    fn hear_sets(self: &Arc<Self>, set: SetId, caller: Caller, directory: ObjectRef, since: Since, done: Reply<()>) {
-        if usize::from(set.0) == self.backend.set_count() {
-            if self.backend.losses_count() == since.losses_count {
-                return done(Ok(()));
-            }
-            tracing::error!(gfid = %directory.gfid, "the servers lost power: directory changes that were not synced may be lost");
-            return done(Err(Errno::EIO));
+/// Has each set from this one on answer something, by which it names its last loss.
+fn hear_sets(fs: &Arc<Fs>, set: SetId, caller: Caller, directory: ObjectRef, since: Since, done: Reply<()>) {
+    if usize::from(set.0) == fs.backend.set_count() {
+        if fs.backend.losses_count() == since.losses_count {
+            return done(Ok(()));
         }
-        let fs = self.clone();
-        let heard = move |reply: FopReply| match reply.result {
-            Ok(_) => fs.hear_sets(SetId(set.0 + 1), caller, directory, since, done),
-            Err(errno) => {
-                lock(&fs.unsynced_dirs).0.put(directory.gfid, since);
-                done(Err(errno));
-            }
-        };
-        let nothing = Fop::ReadDir { directory, after: u64::MAX, limit: 1, plus: false };
-        self.backend.submit_to(set, caller, nothing, Box::new(heard));
+        tracing::error!(gfid = %directory.gfid, "the servers lost power: directory changes that were not synced may be lost");
+        return done(Err(Errno::EIO));
     }
+    let theirs = fs.clone();
+    let heard = move |reply: FopReply| match reply.result {
+        Ok(_) => hear_sets(&theirs, SetId(set.0 + 1), caller, directory, since, done),
+        Err(errno) => {
+            lock(&theirs.unsynced_dirs).0.put(directory.gfid, since);
+            done(Err(errno));
+        }
+    };
+    let nothing = Fop::ReadDir { directory, after: u64::MAX, limit: 1, plus: false };
+    fs.backend.submit_to(set, caller, nothing, Box::new(heard));
 }

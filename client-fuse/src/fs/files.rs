@@ -1,6 +1,6 @@
 //! Opening, closing and flushing files.
 
-use super::{Fs, Opened, Reply, Told, lock};
+use super::{Fs, Opened, Reply, Told, contents, dir_sync, lock, losses, pages};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
@@ -40,8 +40,11 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         let truncate = flags & libc::O_TRUNC != 0;
-        let done =
-            if !truncate && self.pages.is_written(object.gfid) { self.keeping_pages(caller, ino, done) } else { done };
+        let done = if !truncate && self.pages.is_written(object.gfid) {
+            pages::keeping_pages(self, caller, ino, done)
+        } else {
+            done
+        };
         lock(&self.tables).opens(&object.gfid);
         lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
@@ -79,10 +82,10 @@ impl Fs {
             Ok(_) => {
                 fs.learn(reply.attr.as_ref(), asked);
                 lock(&fs.holds).opened(object);
-                let heard = fs.heard(&reply);
+                let heard = pages::heard(fs, &reply);
                 lock(&fs.holds).hear(object.gfid, heard);
                 fs.keep_file(&object, &mut reply);
-                fs.keep_content(caller, &reply, asked);
+                contents::keep_content(fs, caller, &reply, asked);
                 done(Ok(fs.opened(caller, object, flags)));
             }
             Err(errno) => {
@@ -217,7 +220,7 @@ impl Fs {
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| {
             let Some(object) = object else { return done(waited) };
             match waited {
-                Ok(()) => fs.look_for_loss(caller, (ino, object), move |fs| {
+                Ok(()) => losses::look_for_loss(fs, caller, (ino, object), move |fs| {
                     let failed = lock(&fs.writes).show_error(handle);
                     let result = failed.map_or_else(|| lock(&fs.unsynced).end_close(handle), Err);
                     fs.end_locks_of(caller, (ino, object, owner), move || done(result));
@@ -271,7 +274,7 @@ impl Fs {
                     }
                     let failed = lock(&fs.writes).take_error(handle);
                     let finish = move |fs: &Arc<Fs>, reply: FopReply| {
-                        let synced = fs.end_sync((ino, file.object), handle, newest, reply);
+                        let synced = losses::end_sync(fs, (ino, file.object), handle, newest, reply);
                         done(failed.map_or(synced, Err));
                     };
                     match fs.backend.asked_again() == asked_again {
@@ -280,6 +283,19 @@ impl Fs {
                     }
                 });
             });
+        });
+    }
+
+    /// Makes the names of a directory durable. The kernel lets nobody change them here meanwhile.
+    pub fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool, done: Reply<()>) {
+        let done = killable(caller, done);
+        let object = match self.object(ino) {
+            Ok(object) => object,
+            Err(errno) => return done(Err(errno)),
+        };
+        self.submit(caller, Fop::Fsync { object, data_only }, move |fs, reply, _| match reply.result {
+            Ok(_) => dir_sync::check_for_loss(fs, caller, object, done),
+            Err(errno) => done(Err(errno)),
         });
     }
 }

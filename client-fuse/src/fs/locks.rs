@@ -7,7 +7,7 @@
 //! files of the directory hold no longer from the first lock on (see `tables`); their pages stay.
 
 use super::unlocks::LockRequest;
-use super::{Fs, Reply, lock};
+use super::{Fs, Reply, lock, pages};
 use crate::tables::ToldFile;
 use crate::tables::vouched::Due;
 use brickfs_client::volume::Caller;
@@ -136,8 +136,10 @@ impl Fs {
                     let idle = lock(&fs.holds).take_idle();
                     fs.send_releases(idle);
                 }
-                let (theirs, heard, size) = (fs.clone(), fs.heard(&reply), reply.attr.map_or(0, |attr| attr.size));
-                let grant = move || theirs.tell_end(caller, (ino, handle), (gfid, size), Box::new(|| done(Ok(()))));
+                let (theirs, heard, size) =
+                    (fs.clone(), pages::heard(fs, &reply), reply.attr.map_or(0, |attr| attr.size));
+                let grant =
+                    move || pages::tell_end(&theirs, caller, (ino, handle), (gfid, size), Box::new(|| done(Ok(()))));
                 fs.take_back(others, Box::new(move |fs| fs.pages.refresh((ino, gfid), heard, grant)));
             }
             Err(errno) => done(Err(errno)),

@@ -23,7 +23,6 @@ mod moved_dirs;
 mod names;
 mod pages;
 mod ranges;
-mod removing;
 mod retries;
 #[cfg(test)]
 mod tests;
@@ -228,11 +227,11 @@ impl Fs {
     ) {
         // Writes were put in order by their queues.
         if matches!(fop, Fop::Write { .. }) {
-            self.send_accesses();
+            contents::send_accesses(self);
         } else {
             self.send_deferred();
         }
-        self.note_changed_names(&fop);
+        dir_sync::note_changed_names(self, &fop);
         if let Fop::Fallocate { object, offset, length, .. } | Fop::CopyRange { object, offset, length, .. } = &fop {
             self.pages.change(object.gfid, false);
             let mut tables = lock(&self.tables);
@@ -257,7 +256,7 @@ impl Fs {
 
     /// Sends what only waits for another call to share a message with. It came first, and goes first.
     fn send_deferred(self: &Arc<Self>) {
-        self.send_accesses();
+        contents::send_accesses(self);
         let actions = lock(&self.writes).unplug();
         self.perform(actions);
     }
@@ -317,7 +316,7 @@ impl Fs {
             Ok(attr) => attr,
             Err(errno) => return done(Err(errno)),
         };
-        let (ino, done) = (lock(&self.tables).ino(&attr.gfid), self.behind_drops(done));
+        let (ino, done) = (lock(&self.tables).ino(&attr.gfid), pages::behind_drops(self, done));
         let is_busy = attr.kind == Kind::File && self.is_busy(ino);
         // The kernel must not get a size that leaves out a part while it reads or maps the file.
         let lacks_size =
@@ -375,6 +374,13 @@ impl Fs {
         }
     }
 
+    /// All pages of an inode were dropped in another way than here.
+    pub fn note_dropped(&self, ino: u64) {
+        if let Ok(object) = self.object(ino) {
+            self.pages.note_dropped(object.gfid);
+        }
+    }
+
     fn send_releases(&self, releases: Releases) {
         self.release_all(releases, || Box::new(|_| ()));
     }
@@ -402,7 +408,7 @@ impl Fs {
         }
         self.await_all(sender, &answers, LAST_WRITES_TIMEOUT);
         let (sender, answers) = mpsc::channel();
-        self.end_pins();
+        retries::end_pins(self);
         let releases = lock(&self.holds).take_idle();
         self.release_all(releases, || {
             let sender = sender.clone();
@@ -426,7 +432,7 @@ impl Fs {
         self.send_deferred();
         self.mind_lease(now);
         self.moved_dirs.expire(now);
-        self.expire_pins(now);
+        retries::expire_pins(self, now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };

@@ -159,11 +159,11 @@ impl Pages {
         self.drop_in_turn(ino, drop_all, || ());
     }
 
-    fn note_dropped(&self, gfid: Gfid) {
+    pub(super) fn note_dropped(&self, gfid: Gfid) {
         lock(&self.cached).entry(gfid).and_modify(Cached::dropped_unasked);
     }
 
-    fn drop_in_turn(
+    pub(super) fn drop_in_turn(
         &self,
         ino: u64,
         drop_pages: impl FnOnce(&Pages, Tell<'_>) + Send + 'static,
@@ -214,131 +214,105 @@ impl Pages {
     }
 }
 
-impl Fs {
-    /// Answers a write that did not come through the kernel's pages. One that has failed makes the file no larger for the kernel,
-    /// and must not wait: a page is locked for as long as its read waits for a server that is away.
-    pub(super) fn passing_pages(self: &Arc<Self>, write: &Writing<'_>, open: OpenFile, done: Reply<u32>) -> Reply<u32> {
-        let (fs, file) = (self.clone(), (write.ino, open.object.gfid));
-        let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
-        let is_append = write.is_append;
-        Box::new(move |written| match written {
-            Ok(_) if open.direct && fs.pages.is_crowded() => {
-                fs.pages.drop_all_soon(file);
-                done(written);
-            }
-            Ok(_) if is_append => {
-                let last_byte = lock(&fs.appends).take_last_byte(&file.1);
-                fs.pages.extend_then(file, span, last_byte, move || done(written));
-            }
-            Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
-            Err(_) => done(written),
-        })
-    }
-
-    /// Serves a read that bypasses the page cache. The kernel does not limit it to the size that it knows, so a follower (see
-    /// `appends`) could read past the size that its next fstat(2) reports, and tail(1) would call the file truncated. The cached
-    /// attributes are therefore dropped first. Not for reads that fill a page: an earlier drop may be waiting for that page.
-    pub fn read_uncached(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
-        if !self.usable_file(handle).is_ok_and(|file| file.is_cached()) {
-            return self.read(caller, ino, handle, at, done);
+/// Answers a write that did not come through the kernel's pages. One that has failed makes the file no larger for the kernel,
+/// and must not wait: a page is locked for as long as its read waits for a server that is away.
+pub(super) fn passing_pages(fs: &Arc<Fs>, write: &Writing<'_>, open: OpenFile, done: Reply<u32>) -> Reply<u32> {
+    let (fs, file) = (fs.clone(), (write.ino, open.object.gfid));
+    let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
+    let is_append = write.is_append;
+    Box::new(move |written| match written {
+        Ok(_) if open.direct && fs.pages.is_crowded() => {
+            fs.pages.drop_all_soon(file);
+            done(written);
         }
-        let fs = self.clone();
-        let then = move |read: Result<Bytes, Errno>| match &read {
-            Ok(data) if !data.is_empty() => {
+        Ok(_) if is_append => {
+            let last_byte = lock(&fs.appends).take_last_byte(&file.1);
+            fs.pages.extend_then(file, span, last_byte, move || done(written));
+        }
+        Ok(_) => fs.pages.drop_then(file, span, move || done(written)),
+        Err(_) => done(written),
+    })
+}
+
+/// Answers the open of a file that is written here: its pages go only if others have changed it.
+pub(super) fn keeping_pages(fs: &Arc<Fs>, caller: Caller, ino: u64, done: Reply<Opened>) -> Reply<Opened> {
+    let fs = fs.clone();
+    Box::new(move |opened| {
+        let Ok(opened) = opened else { return done(opened) };
+        let object = opened.file.object;
+        fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
+            let heard = heard(fs, &reply);
+            if heard.others == 0 || !fs.pages.is_written(object.gfid) {
+                return done(Ok(opened));
+            }
+            if fs.pages.stale(object.gfid, heard) != Stale::Nothing {
+                // What the kernel asks for next must not be answered with what is older.
+                lock(&fs.contents).forget(&object.gfid);
                 lock(&fs.tables).changed(ino);
-                fs.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop(NO_PAGES)), move || done(read));
             }
-            _ => done(read),
-        };
-        self.read(caller, ino, handle, at, Box::new(then));
-    }
+            // Not by the kernel, which does not say when it is done: the next open may rely on it.
+            fs.pages.refresh((ino, object.gfid), heard, move || done(Ok(Opened { keeps_pages: true, ..opened })));
+        });
+    })
+}
 
-    /// Answers the open of a file that is written here: its pages go only if others have changed it.
-    pub(super) fn keeping_pages(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Opened>) -> Reply<Opened> {
-        let fs = self.clone();
-        Box::new(move |opened| {
-            let Ok(opened) = opened else { return done(opened) };
-            let object = opened.file.object;
-            fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
-                let heard = fs.heard(&reply);
-                if heard.others == 0 || !fs.pages.is_written(object.gfid) {
-                    return done(Ok(opened));
-                }
-                if fs.pages.stale(object.gfid, heard) != Stale::Nothing {
-                    // What the kernel asks for next must not be answered with what is older.
-                    lock(&fs.contents).forget(&object.gfid);
-                    lock(&fs.tables).changed(ino);
-                }
-                // Not by the kernel, which does not say when it is done: the next open may rely on it.
-                fs.pages.refresh((ino, object.gfid), heard, move || done(Ok(Opened { keeps_pages: true, ..opened })));
-            });
-        })
+/// Runs `then` when the kernel knows that a file has grown to this size. It asks by itself before a read, but not before a
+/// write, a sendfile(2) or the use of a mapping, and has zeros or SIGBUS for what is behind the end that it knows. It can be told
+/// a size in one way alone: with the last byte.
+pub(super) fn tell_end(
+    fs: &Arc<Fs>,
+    caller: Caller,
+    (ino, handle): (u64, u64),
+    (gfid, size): (Gfid, u64),
+    then: Box<dyn FnOnce() + Send>,
+) {
+    let before = lock(&fs.tables).kernel_size(&gfid);
+    // Where no other mount has had a hand in it the kernel knows better, and may have a newer byte.
+    let is_in_doubt = lock(&fs.pages.cached).get(&gfid).is_some_and(|file| file.is_in_doubt);
+    if !is_in_doubt || before.is_none_or(|known| known.least >= size) {
+        return then();
     }
+    let storing = fs.clone();
+    let store = move |last: Result<Bytes, Errno>| {
+        let fs = storing;
+        let Some(byte) = last.ok().and_then(|last| last.first().copied()) else { return then() };
+        fs.clone().pages.in_turn(move |_, tell| {
+            if lock(&fs.tables).kernel_size(&gfid) != before {
+                // The file may have been changed here, and the byte be old.
+                return tell_end(&fs, caller, (ino, handle), (gfid, size), then);
+            }
+            tell(ino, Order::Store(size - 1, byte));
+            lock(&fs.tables).reaches(ino, size);
+            then();
+        });
+    };
+    // If it does know the size, that byte may be newer in a mapping: a drop writes it back.
+    let reading = fs.clone();
+    let read = move || {
+        reading.read(caller, ino, handle, (size - 1, 1), Box::new(store));
+        // On the thread of the drops, for which nobody else sends it before the next tick.
+        reading.backend.drive();
+    };
+    fs.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop((size - 1, 1))), read);
+}
 
-    /// Runs `then` when the kernel knows that a file has grown to this size. It asks by itself before a read, but not before a
-    /// write, a sendfile(2) or the use of a mapping, and has zeros or SIGBUS for what is behind the end that it knows. It can be told
-    /// a size in one way alone: with the last byte.
-    pub(super) fn tell_end(
-        self: &Arc<Self>,
-        caller: Caller,
-        (ino, handle): (u64, u64),
-        (gfid, size): (Gfid, u64),
-        then: Box<dyn FnOnce() + Send>,
-    ) {
-        let before = lock(&self.tables).kernel_size(&gfid);
-        // Where no other mount has had a hand in it the kernel knows better, and may have a newer byte.
-        let is_in_doubt = lock(&self.pages.cached).get(&gfid).is_some_and(|file| file.is_in_doubt);
-        if !is_in_doubt || before.is_none_or(|known| known.least >= size) {
-            return then();
-        }
-        let fs = self.clone();
-        let store = move |last: Result<Bytes, Errno>| {
-            let Some(byte) = last.ok().and_then(|last| last.first().copied()) else { return then() };
-            fs.clone().pages.in_turn(move |_, tell| {
-                if lock(&fs.tables).kernel_size(&gfid) != before {
-                    // The file may have been changed here, and the byte be old.
-                    return fs.tell_end(caller, (ino, handle), (gfid, size), then);
-                }
-                tell(ino, Order::Store(size - 1, byte));
-                lock(&fs.tables).reaches(ino, size);
-                then();
-            });
-        };
-        // If it does know the size, that byte may be newer in a mapping: a drop writes it back.
-        let fs = self.clone();
-        let read = move || {
-            fs.read(caller, ino, handle, (size - 1, 1), Box::new(store));
-            // On the thread of the drops, for which nobody else sends it before the next tick.
-            fs.backend.drive();
-        };
-        self.pages.drop_in_turn(ino, move |_, tell| tell(ino, Order::Drop((size - 1, 1))), read);
-    }
+/// What a reply says of its file.
+pub(super) fn heard(fs: &Fs, reply: &FopReply) -> Heard {
+    let is_known = |attr: &Attr| {
+        let is_open = lock(&fs.pages.cached).contains_key(&attr.gfid);
+        let known = lock(&fs.tables).kernel_size(&attr.gfid);
+        known.is_some_and(|known| if is_open { known.is(attr.size) } else { known.told == attr.size })
+    };
+    Heard { others: reply.others, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
+}
 
-    /// All pages of an inode were dropped in another way than here.
-    pub fn note_dropped(&self, ino: u64) {
-        if let Ok(object) = self.object(ino) {
-            self.pages.note_dropped(object.gfid);
-        }
-    }
-
-    /// What a reply says of its file.
-    pub(super) fn heard(&self, reply: &FopReply) -> Heard {
-        let is_known = |attr: &Attr| {
-            let is_open = lock(&self.pages.cached).contains_key(&attr.gfid);
-            let known = lock(&self.tables).kernel_size(&attr.gfid);
-            known.is_some_and(|known| if is_open { known.is(attr.size) } else { known.told == attr.size })
-        };
-        Heard { others: reply.others, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
-    }
-
-    /// Tells the kernel attributes once it has no page that they would make wrong.
-    pub(super) fn behind_drops(self: &Arc<Self>, done: Reply<Told>) -> Reply<Told> {
-        let fs = self.clone();
-        Box::new(move |told| match &told {
-            Ok(Told { ino, .. }) => fs.pages.after_drops(*ino, move || done(told)),
-            Err(_) => done(told),
-        })
-    }
+/// Tells the kernel attributes once it has no page that they would make wrong.
+pub(super) fn behind_drops(fs: &Arc<Fs>, done: Reply<Told>) -> Reply<Told> {
+    let fs = fs.clone();
+    Box::new(move |told| match &told {
+        Ok(Told { ino, .. }) => fs.pages.after_drops(*ino, move || done(told)),
+        Err(_) => done(told),
+    })
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! What is done to ranges of a file without their bytes passing through the mount: allocating, freeing, zeroing,
 //! copying on the brick, looking for data and holes. All of it waits for the writes that are queued.
 
-use super::{Fs, Reply, lock};
+use super::{Fs, Reply, lock, losses};
 use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -52,11 +52,11 @@ impl Fs {
         };
         lock(&self.tables).changed(ino);
         let fop = Fop::Fallocate { object: file.object, mode, offset, length };
-        let changing = self.changing((ino, file.object), Some(handle), None);
+        let changing = losses::changing(self, (ino, file.object), Some(handle), None);
         self.submit(caller, fop, move |fs, reply, asked| {
             fs.learn(reply.attr.as_ref(), asked);
             if !file.sync {
-                fs.note_unsynced(changing, &reply);
+                losses::note_unsynced(fs, changing, &reply);
             }
             match reply.result {
                 Ok(Answer::Written { count, .. }) if count > 0 && u64::from(count) < length => {
@@ -103,11 +103,11 @@ impl Fs {
             source_offset: from.offset,
             length,
         };
-        let changing = self.changing((to.ino, target.object), Some(to.handle), None);
+        let changing = losses::changing(self, (to.ino, target.object), Some(to.handle), None);
         self.submit(caller, fop, move |fs, reply, asked| {
             fs.learn(reply.attr.as_ref(), asked);
             if !target.sync {
-                fs.note_unsynced(changing, &reply);
+                losses::note_unsynced(fs, changing, &reply);
             }
             match copied(&reply) {
                 Ok(0) => done(Ok(0)),

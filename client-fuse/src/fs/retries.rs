@@ -80,65 +80,63 @@ fn object_of(attr: &Attr) -> ObjectRef {
     ObjectRef { gfid: attr.gfid, home: attr.home }
 }
 
-impl Fs {
-    /// Answers a lookup of a thread that is retrying, once its object is pinned. If that is gone, the lookup starts again.
-    pub(super) fn enter_pinned(
-        self: &Arc<Self>,
-        (caller, tries): (Caller, u32),
-        (parent, name): (u64, &[u8]),
-        found: (FopReply, Asked),
-        done: Reply<Told>,
-    ) {
-        let attr = found.0.attr.clone().filter(|attr| match attr.kind {
-            Kind::File => lock(&self.holds).has_room(),
-            kind => kind == Kind::Symlink,
-        });
-        let Some(attr) = attr else { return self.enter(caller, (parent, name), found, done) };
-        let (object, name) = (object_of(&attr), name.to_vec());
-        let fop = match attr.kind {
-            Kind::File => {
-                Fop::Open { object, truncate: false, writes: false, wants_descriptor: false, wants_content: false }
-            }
-            _ => Fop::ReadLink { object },
-        };
-        self.submit(caller, fop, move |fs, reply, asked| match reply.result {
-            Err(Errno::ESTALE | Errno::ENOENT) if tries > 0 => fs.try_look_up((caller, tries - 1), parent, &name, done),
-            Err(errno @ (Errno::EINTR | Errno::EIO)) => done(Err(errno)),
-            // A client with `--squash-root` may look up a file that it may not open.
-            Err(_) => fs.enter(caller, (parent, &name), found, done),
-            Ok(_) if attr.kind == Kind::File => {
-                lock(&fs.holds).opened(object);
-                fs.hear_with_entry(object, &reply);
-                fs.add_pin(attr, None);
-                fs.enter(caller, (parent, &name), (reply, asked), done);
-            }
-            Ok(_) => {
-                fs.add_pin(attr, Some(data_of(reply).unwrap_or_default()));
-                fs.enter(caller, (parent, &name), found, done);
-            }
-        });
-    }
+/// Answers a lookup of a thread that is retrying, once its object is pinned. If that is gone, the lookup starts again.
+pub(super) fn enter_pinned(
+    fs: &Arc<Fs>,
+    (caller, tries): (Caller, u32),
+    (parent, name): (u64, &[u8]),
+    found: (FopReply, Asked),
+    done: Reply<Told>,
+) {
+    let attr = found.0.attr.clone().filter(|attr| match attr.kind {
+        Kind::File => lock(&fs.holds).has_room(),
+        kind => kind == Kind::Symlink,
+    });
+    let Some(attr) = attr else { return fs.enter(caller, (parent, name), found, done) };
+    let (object, name) = (object_of(&attr), name.to_vec());
+    let fop = match attr.kind {
+        Kind::File => {
+            Fop::Open { object, truncate: false, writes: false, wants_descriptor: false, wants_content: false }
+        }
+        _ => Fop::ReadLink { object },
+    };
+    fs.submit(caller, fop, move |fs, reply, asked| match reply.result {
+        Err(Errno::ESTALE | Errno::ENOENT) if tries > 0 => fs.try_look_up((caller, tries - 1), parent, &name, done),
+        Err(errno @ (Errno::EINTR | Errno::EIO)) => done(Err(errno)),
+        // A client with `--squash-root` may look up a file that it may not open.
+        Err(_) => fs.enter(caller, (parent, &name), found, done),
+        Ok(_) if attr.kind == Kind::File => {
+            lock(&fs.holds).opened(object);
+            fs.hear_with_entry(object, &reply);
+            add_pin(fs, attr, None);
+            fs.enter(caller, (parent, &name), (reply, asked), done);
+        }
+        Ok(_) => {
+            add_pin(fs, attr, Some(data_of(reply).unwrap_or_default()));
+            fs.enter(caller, (parent, &name), found, done);
+        }
+    });
+}
 
-    fn add_pin(&self, attr: Attr, target: Option<Bytes>) {
-        let since = Instant::now();
-        lock(&self.retries).pins.push_back(Pin { attr, target, since });
-        self.expire_pins(since);
-    }
+fn add_pin(fs: &Fs, attr: Attr, target: Option<Bytes>) {
+    let since = Instant::now();
+    lock(&fs.retries).pins.push_back(Pin { attr, target, since });
+    expire_pins(fs, since);
+}
 
-    /// Ends the pins and retries that are over.
-    pub(super) fn expire_pins(&self, now: Instant) {
-        let ended = lock(&self.retries).expire(now);
-        ended.into_iter().for_each(|object| self.let_go(object));
-    }
+/// Ends the pins and retries that are over.
+pub(super) fn expire_pins(fs: &Fs, now: Instant) {
+    let ended = lock(&fs.retries).expire(now);
+    ended.into_iter().for_each(|object| fs.let_go(object));
+}
 
-    /// Ends all pins, when the mount ends.
-    pub(super) fn end_pins(&self) {
-        self.expire_pins(Instant::now() + WINDOW);
-    }
+/// Ends all pins, when the mount ends.
+pub(super) fn end_pins(fs: &Fs) {
+    expire_pins(fs, Instant::now() + WINDOW);
+}
 
-    /// Ends the pins of a file that this mount is about to remove, so that its space is free at once.
-    pub(super) fn unpin(&self, object: ObjectRef) {
-        let count = lock(&self.retries).take_file(object);
-        (0..count).for_each(|_| self.let_go(object));
-    }
+/// Ends the pins of a file that this mount is about to remove, so that its space is free at once.
+pub(super) fn unpin(fs: &Fs, object: ObjectRef) {
+    let count = lock(&fs.retries).take_file(object);
+    (0..count).for_each(|_| fs.let_go(object));
 }

@@ -1,7 +1,7 @@
 //! What becomes of a reply: it is handed to who waits, or the call goes on elsewhere or later. No reply is handed out
 //! while `state` is held.
 
-use super::{HOPS_MAX, NewCall, Shared, State};
+use super::{HOPS_MAX, NewCall, Shared, State, homes};
 use crate::opens::OpenEffect;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
@@ -14,7 +14,7 @@ impl Shared {
     /// Hands a reply to who waits for it.
     pub(crate) fn finish(self: &Arc<Self>, reply: FopReply) {
         if reply.homes != [None; 2] {
-            self.follow_objects(&reply);
+            homes::follow_objects(self, &reply);
         }
         let mut state = self.lock();
         if state.is_to_greet {
@@ -82,7 +82,7 @@ impl Shared {
                     self.quiet.notify_one();
                 }
                 self.ask_for_locks(state, to_ask);
-                self.note_opened(&pending, &reply);
+                homes::note_opened(self, &pending, &reply);
                 if reply.descriptor.is_some() && !self.told.lead(SetId(pending.call.set as u16)).is_alone {
                     reply.descriptor = None; // it was asked for before the set had others, see `placing::Lead`
                 }

@@ -1,6 +1,6 @@
 //! What is looked after several times a second: calls that wait for long, threads with signals, the lease.
 
-use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all};
+use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all, stand_in};
 use crate::pending::PendingCall;
 use crate::signals;
 use crate::volume::Caller;
@@ -27,7 +27,7 @@ impl Shared {
         self.give_up_late(true);
         self.send_later();
         self.note_trouble(now);
-        self.look_at_stand_in(now);
+        stand_in::review_offer(self, now);
         if let Some(siblings) = self.siblings().filter(|_| self.place == 0) {
             siblings.look_at_locks(now);
         }

@@ -1,6 +1,6 @@
 //! The beginning and the end of a session: what a greeting says, and what its answer changes.
 
-use super::{Rings, Shared, State, answer_all};
+use super::{Rings, Shared, State, answer_all, stand_in};
 use crate::lent::Borrowed;
 use crate::volume::ConnectError;
 use brickfs_common::activity::Origin;
@@ -13,6 +13,7 @@ use brickfs_common::fop::{
 use brickfs_common::ids::SetId;
 use brickfs_common::versions::MOUNT_VERSIONS;
 use brickfs_proto::v1;
+use futures::future::AbortHandle;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -164,7 +165,7 @@ impl Shared {
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);
         }
-        self.look_at_stand_in(Instant::now());
+        stand_in::review_offer(self, Instant::now());
         self.wake_stream();
         true
     }
@@ -179,5 +180,31 @@ impl Shared {
     pub(crate) fn lost_session(&self, trouble: String) {
         self.lock().close(trouble);
         self.wake_stream();
+    }
+
+    /// What serves the session from now on is stopped by this; answers whether there is anything to serve, for the
+    /// session may have ended already.
+    pub(crate) fn is_served_by(&self, serving: AbortHandle) -> bool {
+        let mut state = self.lock();
+        state.serving = Some(serving);
+        !state.is_to_greet
+    }
+
+    /// Ends a session that cannot be relied on; the node is greeted anew. Called by who has the wheel.
+    pub(crate) fn give_up_session(&self, why: &str) {
+        tracing::error!(volume = %self.options.volume, "the session is abandoned: {why}");
+        let serving = self.lock().end_to_greet();
+        serving.iter().for_each(AbortHandle::abort);
+        self.wake_stream();
+    }
+
+    /// Whether the session has ended because the node is to be greeted anew.
+    pub(crate) fn is_to_greet(&self) -> bool {
+        self.lock().is_to_greet
+    }
+
+    /// The session has broken: its node says anew whether it stands in.
+    pub(crate) fn forget_offer(&self) {
+        self.lock().offered_in = None;
     }
 }

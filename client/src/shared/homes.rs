@@ -75,47 +75,45 @@ fn carry_over(
     given_up
 }
 
-impl Shared {
-    /// A reply has named new homes for the objects of its call. The call names them so from now on.
-    pub(super) fn follow_objects(&self, reply: &FopReply) {
-        let moved: Vec<ObjectRef> = {
-            let mut state = self.lock();
-            let is_to_greet = state.is_to_greet;
-            let Some(pending) = state.pending.get_mut(reply.request).filter(|_| !is_to_greet) else { return };
-            let gfids = [&pending.call.gfid, &pending.call.gfid2].map(|gfid| Gfid::from_slice(gfid));
-            let moved = |(gfid, home): (Option<Gfid>, Option<SetId>)| Some(ObjectRef { gfid: gfid?, home: home? });
-            gfids.into_iter().zip(reply.homes).filter_map(moved).collect()
-        };
-        self.siblings().iter().for_each(|siblings| siblings.relocate(&moved, false));
-        let mut state = self.lock();
-        // Otherwise the call is sent here again as it was, and answered in the same way.
-        let is_sent_on = !state.is_to_greet && reply.go_to.is_some_and(|set| self.told.place(set).epoch != 0);
-        if let Some(pending) = state.pending.get_mut(reply.request).filter(|_| is_sent_on) {
-            reply.homes[0].into_iter().for_each(|home| pending.set_home(home));
-            reply.homes[1].into_iter().for_each(|home| pending.call.home2 = home.0.into());
-        }
+/// A reply has named new homes for the objects of its call. The call names them so from now on.
+pub(super) fn follow_objects(shared: &Shared, reply: &FopReply) {
+    let moved: Vec<ObjectRef> = {
+        let mut state = shared.lock();
+        let is_to_greet = state.is_to_greet;
+        let Some(pending) = state.pending.get_mut(reply.request).filter(|_| !is_to_greet) else { return };
+        let gfids = [&pending.call.gfid, &pending.call.gfid2].map(|gfid| Gfid::from_slice(gfid));
+        let moved = |(gfid, home): (Option<Gfid>, Option<SetId>)| Some(ObjectRef { gfid: gfid?, home: home? });
+        gfids.into_iter().zip(reply.homes).filter_map(moved).collect()
+    };
+    shared.siblings().iter().for_each(|siblings| siblings.relocate(&moved, false));
+    let mut state = shared.lock();
+    // Otherwise the call is sent here again as it was, and answered in the same way.
+    let is_sent_on = !state.is_to_greet && reply.go_to.is_some_and(|set| shared.told.place(set).epoch != 0);
+    if let Some(pending) = state.pending.get_mut(reply.request).filter(|_| is_sent_on) {
+        reply.homes[0].into_iter().for_each(|home| pending.set_home(home));
+        reply.homes[1].into_iter().for_each(|home| pending.call.home2 = home.0.into());
     }
+}
 
-    /// A call has been answered. If it opened a file, later calls have to find the session that counts the open.
-    pub(super) fn note_opened(&self, pending: &PendingCall, reply: &FopReply) {
-        let Some(attr) = reply.attr.as_ref().filter(|_| reply.result.is_ok()) else { return };
-        let object = ObjectRef { gfid: attr.gfid, home: attr.home };
-        let counted_at = match pending.open_effect {
-            OpenEffect::Opens(named) => named.home,
-            OpenEffect::Makes => attr.home,
-            OpenEffect::MayOpen if reply.opened => attr.home,
-            OpenEffect::MayOpen | OpenEffect::None | OpenEffect::Releases(_) => return,
-        };
-        let placed = self.told.place(object.home);
-        // The first generation has no moves.
-        if placed.generation <= 1 || placed.stand_in.is_some() {
-            return;
-        }
-        // A result that was kept at the old home has counted the open there.
-        let is_astray = counted_at != object.home || placed.lead.place != self.place;
-        let is_redirected = pending.hops > 0 && matches!(pending.open_effect, OpenEffect::Opens(_));
-        if is_astray || self.told.home(&object.gfid).map_or(is_redirected, |home| home != object.home) {
-            self.siblings().iter().for_each(|siblings| siblings.relocate(&[object], false));
-        }
+/// A call has been answered. If it opened a file, later calls have to find the session that counts the open.
+pub(super) fn note_opened(shared: &Shared, pending: &PendingCall, reply: &FopReply) {
+    let Some(attr) = reply.attr.as_ref().filter(|_| reply.result.is_ok()) else { return };
+    let object = ObjectRef { gfid: attr.gfid, home: attr.home };
+    let counted_at = match pending.open_effect {
+        OpenEffect::Opens(named) => named.home,
+        OpenEffect::Makes => attr.home,
+        OpenEffect::MayOpen if reply.opened => attr.home,
+        OpenEffect::MayOpen | OpenEffect::None | OpenEffect::Releases(_) => return,
+    };
+    let placed = shared.told.place(object.home);
+    // The first generation has no moves.
+    if placed.generation <= 1 || placed.stand_in.is_some() {
+        return;
+    }
+    // A result that was kept at the old home has counted the open there.
+    let is_astray = counted_at != object.home || placed.lead.place != shared.place;
+    let is_redirected = pending.hops > 0 && matches!(pending.open_effect, OpenEffect::Opens(_));
+    if is_astray || shared.told.home(&object.gfid).map_or(is_redirected, |home| home != object.home) {
+        shared.siblings().iter().for_each(|siblings| siblings.relocate(&[object], false));
     }
 }

@@ -149,7 +149,7 @@ impl State {
     }
 
     /// Ends the session; the node is to be greeted anew. Answers what is to be stopped.
-    fn end_to_greet(&mut self) -> Option<AbortHandle> {
+    pub(super) fn end_to_greet(&mut self) -> Option<AbortHandle> {
         self.is_to_greet = true;
         self.close("reconnecting to the node: a set has a new primary".to_owned());
         if self.wheel == Wheel::Free {
@@ -164,28 +164,5 @@ impl State {
         (self.borrowed, self.rings) = (None, None);
         self.trouble = trouble;
         self.lost_since.get_or_insert_with(Instant::now);
-    }
-}
-
-impl Shared {
-    /// What serves the session from now on is stopped by this; answers whether there is anything to serve, for the
-    /// session may have ended already.
-    pub(crate) fn is_served_by(&self, serving: AbortHandle) -> bool {
-        let mut state = self.lock();
-        state.serving = Some(serving);
-        !state.is_to_greet
-    }
-
-    /// Ends a session that cannot be relied on; the node is greeted anew. Called by who has the wheel.
-    pub(crate) fn give_up_session(&self, why: &str) {
-        tracing::error!(volume = %self.options.volume, "the session is abandoned: {why}");
-        let serving = self.lock().end_to_greet();
-        serving.iter().for_each(AbortHandle::abort);
-        self.wake_stream();
-    }
-
-    /// Whether the session has ended because the node is to be greeted anew.
-    pub(crate) fn is_to_greet(&self) -> bool {
-        self.lock().is_to_greet
     }
 }

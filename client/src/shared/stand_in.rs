@@ -59,19 +59,12 @@ impl State {
     }
 }
 
-impl Shared {
-    /// The session has broken: its node says anew whether it stands in.
-    pub(crate) fn forget_offer(&self) {
-        self.lock().offered_in = None;
-    }
-
-    /// Takes an offer, or leaves it, where it is time to.
-    pub(super) fn look_at_stand_in(&self, now: Instant) {
-        let is_offered = self.lock().offered_in.is_some();
-        if (is_offered || self.told.stand_in().is_some())
-            && let Some(siblings) = self.siblings()
-        {
-            siblings.look_at_stand_in(now);
-        }
+/// Takes an offer, or leaves it, where it is time to.
+pub(super) fn review_offer(shared: &Shared, now: Instant) {
+    let is_offered = shared.lock().offered_in.is_some();
+    if (is_offered || shared.told.stand_in().is_some())
+        && let Some(siblings) = shared.siblings()
+    {
+        siblings.look_at_stand_in(now);
     }
 }

@@ -1,6 +1,7 @@
 //! Small files that come with their open: when they are read from here, and when no more.
 
 use super::*;
+use crate::fs::contents::read_content;
 use brickfs_common::locks::LockKind;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
@@ -24,8 +25,8 @@ fn opened() -> (Rig, u64, u64) {
 #[test]
 fn it_is_read_once_and_the_brick_hears_of_that_with_the_next_call() {
     let (now, (rig, _, _)) = (Instant::now(), opened());
-    assert_eq!(rig.fs.read_content(ME, FILE, (0, 2), Instant::now() + Duration::from_secs(1)), None, "too old");
-    let read = |at| rig.fs.read_content(ME, FILE, at, now);
+    assert_eq!(read_content(&rig.fs, ME, FILE, (0, 2), Instant::now() + Duration::from_secs(1)), None, "too old");
+    let read = |at| read_content(&rig.fs, ME, FILE, at, now);
     assert_eq!([(0, 2), (2, 9), (0, 9)].map(read), [Some(Bytes::from("he")), Some("llo".into()), None]);
     assert!(rig.waiting().is_empty());
     rig.look_up(ROOT, "other");
@@ -37,7 +38,7 @@ fn it_ends_with_whatever_promises_something_newer() {
     let ends = |then: fn(&Rig, u64, u64)| {
         let (now, (rig, ino, handle)) = (Instant::now(), opened());
         then(&rig, ino, handle);
-        rig.fs.read_content(ME, FILE, (0, 9), now).is_none()
+        read_content(&rig.fs, ME, FILE, (0, 9), now).is_none()
     };
     assert!(!ends(|_, _, _| ()));
     assert!(ends(|rig, ino, _| drop(rig.open(ino, libc::O_RDONLY))));
@@ -61,7 +62,7 @@ fn one_that_was_read_before_an_own_cut_ran_is_not_kept() {
     rig.open(ino, libc::O_RDONLY);
     rig.answer(with(attr(7, Kind::File, 0)));
     rig.answer(with_content());
-    assert_eq!(rig.fs.read_content(ME, FILE, (0, 9), now), None);
+    assert_eq!(read_content(&rig.fs, ME, FILE, (0, 9), now), None);
 }
 
 #[test]
