@@ -6,6 +6,7 @@ use crate::brick::activity::report::MountRelease;
 use crate::brick::host::mounts::EVICTION_TIMEOUT;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
+use crate::manager::figures;
 use crate::manager::reports::name_of;
 use anyhow::{anyhow, bail};
 use brickfs_common::activity::{ActivityReport, MOUNTS_MAX, MountVersion, Unanswered, View};
@@ -38,117 +39,114 @@ pub enum ActivityOrder {
     Figures {},
 }
 
-impl Manager {
-    /// Carries out an order, on a thread that may block. Answers the JSON of its result.
-    pub(super) fn answer_activity(&self, order: ActivityOrder) -> anyhow::Result<Vec<u8>> {
-        let (host, state) = (self.bricks.host(), self.state()?);
-        let served =
-            |id: VolumeId| host.volume(id).zip(host.activity(id)).ok_or(anyhow!("it does not serve the volume yet"));
-        Ok(match order {
-            ActivityOrder::Report { volume, view } => {
-                let (volume, activity) = served(volume)?;
-                serde_json::to_vec(&activity.report(&volume, (&state, self.node.id), view))?
-            }
-            ActivityOrder::Paths { volume, files } => {
-                let (volume, activity) = served(volume)?;
-                serde_json::to_vec(&paths::find(&volume, &activity, &files))?
-            }
-            ActivityOrder::Evict { volume, mount } => {
-                host.begin_eviction(volume, mount)?;
-                host.await_eviction(volume, mount)?;
-                serde_json::to_vec(&())?
-            }
-            ActivityOrder::Releases {} => {
-                let activities = state.volumes.values().filter_map(|volume| host.activity(volume.map.id));
-                let releases = activities.flat_map(|activity| activity.releases());
-                serde_json::to_vec(&releases.take(4 * MOUNTS_MAX).collect::<Vec<_>>())?
-            }
-            ActivityOrder::Figures {} => serde_json::to_vec(&self.volume_figures())?,
-        })
-    }
-
-    /// Gives an order to those of these nodes that are reachable.
-    pub(super) fn ask_nodes<T: DeserializeOwned>(
-        &self,
-        nodes: impl IntoIterator<Item = NodeId>,
-        order: &ActivityOrder,
-        within: Duration,
-    ) -> anyhow::Result<(Vec<T>, Vec<Unanswered>)> {
-        let (state, nodes) = (self.state()?, BTreeSet::from_iter(nodes));
-        let is_there = |node: &NodeId| *node == self.node.id || self.node.peers.is_reachable(*node);
-        let (asked, away): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_there);
-        let missing = |node: NodeId, reason: String| Unanswered { node: name_of(&state, node), reason };
-        let mut unanswered: Vec<_> =
-            away.into_iter().map(|node| missing(node, "it is unreachable".to_owned())).collect();
-        let orders = asked.iter().map(|node| (*node, BrickOrder::Activity(order.clone()))).collect();
-        let mut answers = Vec::new();
-        for (node, answer) in asked.iter().zip(self.give_within(orders, within)?) {
-            match answer {
-                Ok(answer) => answers.push(answer),
-                Err(error) if error.to_string().contains("unknown variant") => {
-                    unanswered.push(missing(*node, "it runs an older release".to_owned()));
-                }
-                Err(error) => unanswered.push(missing(*node, format!("{error:#}"))),
-            }
+/// Carries out an order, on a thread that may block. Answers the JSON of its result.
+pub(super) fn answer(manager: &Manager, order: ActivityOrder) -> anyhow::Result<Vec<u8>> {
+    let (host, state) = (manager.bricks.host(), manager.state()?);
+    let served =
+        |id: VolumeId| host.volume(id).zip(host.activity(id)).ok_or(anyhow!("it does not serve the volume yet"));
+    Ok(match order {
+        ActivityOrder::Report { volume, view } => {
+            let (volume, activity) = served(volume)?;
+            serde_json::to_vec(&activity.report(&volume, (&state, manager.node.id), view))?
         }
-        Ok((answers, unanswered))
-    }
-
-    fn volume_with_mounts(&self, name: &str) -> anyhow::Result<Arc<VolumeState>> {
-        let volume = self.volume(name)?;
-        if !volume.started {
-            bail!("volume '{name}' is stopped, so it has no mounts: start it with 'brickctl volume start {name}'");
+        ActivityOrder::Paths { volume, files } => {
+            let (volume, activity) = served(volume)?;
+            serde_json::to_vec(&paths::find(&volume, &activity, &files))?
         }
-        Ok(volume)
-    }
-
-    /// One view of the activity on a volume.
-    pub(super) fn activity(&self, name: &str, view: View) -> anyhow::Result<ActivityReport> {
-        let volume = self.volume_with_mounts(name)?;
-        let (id, nodes) = (volume.map.id, || volume.bricks().map(|brick| brick.node));
-        let (parts, unanswered) =
-            self.ask_nodes(nodes(), &ActivityOrder::Report { volume: id, view }, REPORT_TIMEOUT)?;
-        let mut report = ActivityReport { unanswered, ..ActivityReport::merge(parts) };
-        let named = report.locks.iter().map(|lock| lock.gfid).chain(report.files.iter().map(|file| file.gfid));
-        let files: Vec<Gfid> = named.collect::<BTreeSet<_>>().into_iter().collect();
-        if !files.is_empty() {
-            // The node that counted a part of a striped file may not be the one that has its name.
-            let order = ActivityOrder::Paths { volume: id, files };
-            let (found, _) = self.ask_nodes::<Vec<(Gfid, String)>>(nodes(), &order, REPORT_TIMEOUT)?;
-            let paths: BTreeMap<Gfid, String> = found.into_iter().flatten().collect();
-            report.locks.iter_mut().for_each(|lock| lock.path = paths.get(&lock.gfid).cloned());
-            report.files.iter_mut().for_each(|file| file.path = paths.get(&file.gfid).cloned());
+        ActivityOrder::Evict { volume, mount } => {
+            host.begin_eviction(volume, mount)?;
+            host.await_eviction(volume, mount)?;
+            serde_json::to_vec(&())?
         }
-        Ok(report)
-    }
-
-    /// Ends the lease of a mount on all nodes. The report names the nodes that could not be told.
-    pub(super) fn evict(&self, name: &str, mount: ClientId) -> anyhow::Result<ActivityReport> {
-        let volume = self.volume_with_mounts(name)?;
-        let (host, id) = (self.bricks.host(), volume.map.id);
-        // This node begins first and waits last, so that all leases run out at the same time.
-        let begun = host.begin_eviction(id, mount);
-        let others = volume.bricks().map(|brick| brick.node).filter(|node| *node != self.node.id);
-        let (_, mut unanswered) = self.ask_nodes::<()>(
-            others,
-            &ActivityOrder::Evict { volume: id, mount },
-            EVICTION_TIMEOUT + REPORT_TIMEOUT,
-        )?;
-        if let Err(error) = begun.and_then(|()| host.await_eviction(id, mount)) {
-            unanswered.push(Unanswered { node: self.node.name(), reason: error.to_string() });
+        ActivityOrder::Releases {} => {
+            let activities = state.volumes.values().filter_map(|volume| host.activity(volume.map.id));
+            let releases = activities.flat_map(|activity| activity.releases());
+            serde_json::to_vec(&releases.take(4 * MOUNTS_MAX).collect::<Vec<_>>())?
         }
-        Ok(ActivityReport { unanswered, ..ActivityReport::default() })
-    }
+        ActivityOrder::Figures {} => serde_json::to_vec(&figures::volume_figures(manager))?,
+    })
+}
 
-    /// How many mounts run each release, as far as the nodes that answer know them.
-    pub(super) fn mount_versions(&self) -> anyhow::Result<Vec<MountVersion>> {
-        let state = self.state()?;
-        let nodes = state.bricks().map(|(_, brick)| brick.node);
-        let (answers, _) = self.ask_nodes::<Vec<MountRelease>>(nodes, &ActivityOrder::Releases {}, VERSIONS_TIMEOUT)?;
-        let mut counts: BTreeMap<(Option<String>, u32), u64> = BTreeMap::new();
-        for (_, version, protocol) in answers.into_iter().flatten().collect::<BTreeSet<_>>() {
-            *counts.entry((version, protocol)).or_default() += 1;
+/// Gives an order to those of these nodes that are reachable.
+pub(super) fn ask_nodes<T: DeserializeOwned>(
+    manager: &Manager,
+    nodes: impl IntoIterator<Item = NodeId>,
+    order: &ActivityOrder,
+    within: Duration,
+) -> anyhow::Result<(Vec<T>, Vec<Unanswered>)> {
+    let (state, nodes) = (manager.state()?, BTreeSet::from_iter(nodes));
+    let is_there = |node: &NodeId| *node == manager.node.id || manager.node.peers.is_reachable(*node);
+    let (asked, away): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_there);
+    let missing = |node: NodeId, reason: String| Unanswered { node: name_of(&state, node), reason };
+    let mut unanswered: Vec<_> = away.into_iter().map(|node| missing(node, "it is unreachable".to_owned())).collect();
+    let orders = asked.iter().map(|node| (*node, BrickOrder::Activity(order.clone()))).collect();
+    let mut answers = Vec::new();
+    for (node, answer) in asked.iter().zip(manager.give_within(orders, within)?) {
+        match answer {
+            Ok(answer) => answers.push(answer),
+            Err(error) if error.to_string().contains("unknown variant") => {
+                unanswered.push(missing(*node, "it runs an older release".to_owned()));
+            }
+            Err(error) => unanswered.push(missing(*node, format!("{error:#}"))),
         }
-        Ok(counts.into_iter().map(|((version, protocol), mounts)| MountVersion { version, protocol, mounts }).collect())
     }
+    Ok((answers, unanswered))
+}
+
+fn volume_with_mounts(manager: &Manager, name: &str) -> anyhow::Result<Arc<VolumeState>> {
+    let volume = manager.volume(name)?;
+    if !volume.started {
+        bail!("volume '{name}' is stopped, so it has no mounts: start it with 'brickctl volume start {name}'");
+    }
+    Ok(volume)
+}
+
+/// One view of the activity on a volume.
+pub(super) fn report(manager: &Manager, name: &str, view: View) -> anyhow::Result<ActivityReport> {
+    let volume = volume_with_mounts(manager, name)?;
+    let (id, nodes) = (volume.map.id, || volume.bricks().map(|brick| brick.node));
+    let (parts, unanswered) = ask_nodes(manager, nodes(), &ActivityOrder::Report { volume: id, view }, REPORT_TIMEOUT)?;
+    let mut report = ActivityReport { unanswered, ..ActivityReport::merge(parts) };
+    let named = report.locks.iter().map(|lock| lock.gfid).chain(report.files.iter().map(|file| file.gfid));
+    let files: Vec<Gfid> = named.collect::<BTreeSet<_>>().into_iter().collect();
+    if !files.is_empty() {
+        // The node that counted a part of a striped file may not be the one that has its name.
+        let order = ActivityOrder::Paths { volume: id, files };
+        let (found, _) = ask_nodes::<Vec<(Gfid, String)>>(manager, nodes(), &order, REPORT_TIMEOUT)?;
+        let paths: BTreeMap<Gfid, String> = found.into_iter().flatten().collect();
+        report.locks.iter_mut().for_each(|lock| lock.path = paths.get(&lock.gfid).cloned());
+        report.files.iter_mut().for_each(|file| file.path = paths.get(&file.gfid).cloned());
+    }
+    Ok(report)
+}
+
+/// Ends the lease of a mount on all nodes. The report names the nodes that could not be told.
+pub(super) fn evict(manager: &Manager, name: &str, mount: ClientId) -> anyhow::Result<ActivityReport> {
+    let volume = volume_with_mounts(manager, name)?;
+    let (host, id) = (manager.bricks.host(), volume.map.id);
+    // This node begins first and waits last, so that all leases run out at the same time.
+    let begun = host.begin_eviction(id, mount);
+    let others = volume.bricks().map(|brick| brick.node).filter(|node| *node != manager.node.id);
+    let (_, mut unanswered) = ask_nodes::<()>(
+        manager,
+        others,
+        &ActivityOrder::Evict { volume: id, mount },
+        EVICTION_TIMEOUT + REPORT_TIMEOUT,
+    )?;
+    if let Err(error) = begun.and_then(|()| host.await_eviction(id, mount)) {
+        unanswered.push(Unanswered { node: manager.node.name(), reason: error.to_string() });
+    }
+    Ok(ActivityReport { unanswered, ..ActivityReport::default() })
+}
+
+/// How many mounts run each release, as far as the nodes that answer know them.
+pub(super) fn mount_versions(manager: &Manager) -> anyhow::Result<Vec<MountVersion>> {
+    let state = manager.state()?;
+    let nodes = state.bricks().map(|(_, brick)| brick.node);
+    let (answers, _) = ask_nodes::<Vec<MountRelease>>(manager, nodes, &ActivityOrder::Releases {}, VERSIONS_TIMEOUT)?;
+    let mut counts: BTreeMap<(Option<String>, u32), u64> = BTreeMap::new();
+    for (_, version, protocol) in answers.into_iter().flatten().collect::<BTreeSet<_>>() {
+        *counts.entry((version, protocol)).or_default() += 1;
+    }
+    Ok(counts.into_iter().map(|((version, protocol), mounts)| MountVersion { version, protocol, mounts }).collect())
 }

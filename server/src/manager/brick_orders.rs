@@ -7,14 +7,17 @@
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
 use crate::brick::status::BrickStatus;
-use crate::manager::activity::ActivityOrder;
+use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;
+use crate::manager::client_paths;
 use crate::manager::create::{self, Order, Site};
+use crate::manager::inspection;
 use crate::manager::node::now_ms;
 use crate::manager::node::{COMMAND_TIMEOUT, Node};
 use crate::manager::peers::{PeerClient, describe};
 use crate::manager::records::{PendingCreate, Records};
+use crate::manager::replicas;
 use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
 use crate::manager::{CommandId, Manager, replace};
@@ -186,7 +189,7 @@ impl Manager {
                 serde_json::to_vec(&disks_here(&*self.state_of(applied)?, self.node.id, volume))?
             }
             BrickOrder::CheckComplete { volume, bricks, applied } => {
-                self.check_complete_here(&*self.state_of(applied)?, volume, &bricks)?;
+                replicas::check_complete_here(self, &*self.state_of(applied)?, volume, &bricks)?;
                 serde_json::to_vec(&())?
             }
             BrickOrder::Announce(announcement) => {
@@ -194,15 +197,15 @@ impl Manager {
                 self.block_on(async move { node.take_announcement(announcement) })??;
                 serde_json::to_vec(&self.node.announcement())?
             }
-            BrickOrder::Inspect {} => serde_json::to_vec(&self.inspect_here()?)?,
+            BrickOrder::Inspect {} => serde_json::to_vec(&inspection::inspect_here(self)?)?,
             BrickOrder::ClusterState {} => serde_json::to_vec(&*self.state()?)?,
             BrickOrder::End { volume, is_done } => {
                 let is_there = self.state()?.volume_by_id(volume).is_some();
                 create::end_create(&self.records, volume, is_done || is_there)?;
                 serde_json::to_vec(&())?
             }
-            BrickOrder::Activity(order) => self.answer_activity(order)?,
-            BrickOrder::Contacts { volume } => serde_json::to_vec(&self.contacts_here(volume))?,
+            BrickOrder::Activity(order) => activity::answer(self, order)?,
+            BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow(&*self.state_of(applied)?);
                 serde_json::to_vec(&self.bricks.status(volume))?

@@ -89,101 +89,98 @@ fn plan_raise(state: &ClusterState) -> Option<Step> {
     (supported > state.cluster_version).then_some(Step::Raise(supported))
 }
 
-impl Node {
-    /// Cares for the members while this node leads, until it is dropped.
-    pub async fn care(self: Arc<Self>) {
-        let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
-        loop {
-            let status = self.member.status();
-            self.drop_key_without_vote(&status, &mut keyless_since);
-            if let Some(fault) = &status.fault {
-                tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
-                return;
-            }
-            if matches!(self.state(), Err(CommandError::Removed)) {
-                tracing::error!("this node was removed from its cluster: stopping Raft");
-                self.drop_key();
-                return self.member.stop().await;
-            }
-            let is_leading = status.leader == Some(self.id);
-            let step = match self.state() {
-                Ok(state) if is_leading => plan_step(&state, &status, &self.reachable(&state), &self.peers.keyless()),
-                _ => None,
-            };
-            match step {
-                None => _ = ticks.tick().await,
-                Some(step) => {
-                    if let Err(error) = self.take_step(&step).await {
-                        tracing::info!(?step, error, "a membership change is postponed");
-                        sleep(INTERVAL).await;
-                    }
-                }
-            }
+/// Cares for the members while this node leads, until it is dropped.
+pub async fn run(node: Arc<Node>) {
+    let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
+    loop {
+        let status = node.member.status();
+        drop_key_without_vote(&node, &status, &mut keyless_since);
+        if let Some(fault) = &status.fault {
+            tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
+            return;
         }
-    }
-
-    /// The authority's key is on voters only: a node that has lost its vote deletes it. Not at once, for a node that is to
-    /// get a vote has the key before.
-    fn drop_key_without_vote(&self, status: &RaftStatus, since: &mut Option<Instant>) {
-        let has_vote = status.voters.is_empty() || status.voters.contains(&self.id);
-        if has_vote || status.leader.is_none() || self.authority().is_none() {
-            *since = None;
-        } else if since.get_or_insert_with(Instant::now).elapsed() > KEY_WITHOUT_VOTE {
-            self.drop_key();
+        if matches!(node.state(), Err(CommandError::Removed)) {
+            tracing::error!("this node was removed from its cluster: stopping Raft");
+            drop_key(&node);
+            return node.member.stop().await;
         }
-    }
-
-    fn drop_key(&self) {
-        match Authority::drop_key(&self.state_dir) {
-            Ok(()) => self.set_authority(None),
-            Err(error) => tracing::error!("cannot delete the CA key: {error:#}"),
-        }
-    }
-
-    fn reachable(&self, state: &ClusterState) -> BTreeSet<NodeId> {
-        state.nodes.keys().copied().filter(|node| *node == self.id || self.peers.is_reachable(*node)).collect()
-    }
-
-    async fn take_step(&self, step: &Step) -> Result<(), String> {
-        let deadline = Instant::now() + self.stretched(STEP_TIMEOUT);
-        let text = |error: ChangeError| error.to_string();
+        let is_leading = status.leader == Some(node.id);
+        let step = match node.state() {
+            Ok(state) if is_leading => plan_step(&state, &status, &reachable(&node, &state), &node.peers.keyless()),
+            _ => None,
+        };
         match step {
-            Step::Follow(node) => self.member.add_learner(*node, deadline).await.map_err(text),
-            Step::GiveKey(node) => self.give_key(*node).await,
-            Step::Raise(version) => {
-                let raised = self.run(rand::random(), Command::RaiseVersion { version: *version }).await;
-                let refusal = raised.map_err(|error| error.to_string())?.refusal;
-                refusal.map_or(Ok(()), Err)
-            }
-            Step::Drop(node) => self.member.remove_learner(*node, deadline).await.map_err(text),
-            Step::Finish(voters) => self.member.change_voters(voters.clone(), deadline).await.map_err(text),
-            Step::Vote { voters, new } => {
-                if let Some(node) = new {
-                    self.give_key(*node).await?;
+            None => _ = ticks.tick().await,
+            Some(step) => {
+                if let Err(error) = take_step(&node, &step).await {
+                    tracing::info!(?step, error, "a membership change is postponed");
+                    sleep(INTERVAL).await;
                 }
-                tracing::info!(?voters, "changing the voters");
-                self.member.change_voters(voters.clone(), deadline).await.map_err(text)
             }
         }
     }
+}
 
-    async fn give_key(&self, node: NodeId) -> Result<(), String> {
-        if node == self.id {
-            return Ok(());
+/// The authority's key is on voters only: a node that has lost its vote deletes it. Not at once, for a node that is to
+/// get a vote has the key before.
+fn drop_key_without_vote(node: &Node, status: &RaftStatus, since: &mut Option<Instant>) {
+    let has_vote = status.voters.is_empty() || status.voters.contains(&node.id);
+    if has_vote || status.leader.is_none() || node.authority().is_none() {
+        *since = None;
+    } else if since.get_or_insert_with(Instant::now).elapsed() > KEY_WITHOUT_VOTE {
+        drop_key(node);
+    }
+}
+
+fn drop_key(node: &Node) {
+    match Authority::drop_key(&node.state_dir) {
+        Ok(()) => node.set_authority(None),
+        Err(error) => tracing::error!("cannot delete the CA key: {error:#}"),
+    }
+}
+
+fn reachable(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
+    state.nodes.keys().copied().filter(|other| *other == node.id || node.peers.is_reachable(*other)).collect()
+}
+
+async fn take_step(node: &Node, step: &Step) -> Result<(), String> {
+    let deadline = Instant::now() + node.stretched(STEP_TIMEOUT);
+    let text = |error: ChangeError| error.to_string();
+    match step {
+        Step::Follow(other) => node.member.add_learner(*other, deadline).await.map_err(text),
+        Step::GiveKey(other) => give_key(node, *other).await,
+        Step::Raise(version) => {
+            let raised = node.run(rand::random(), Command::RaiseVersion { version: *version }).await;
+            let refusal = raised.map_err(|error| error.to_string())?.refusal;
+            refusal.map_or(Ok(()), Err)
         }
-        let authority = self.authority().ok_or("this node does not have the CA key")?;
-        let mut client = self.peers.client(node).ok_or("no address is known for it")?;
-        let (certificate, key) = (authority.certificate().pem(), authority.key_pem().to_string());
-        let given =
-            timeout(STEP_TIMEOUT, client.take_authority_key(TakeAuthorityKeyRequest { certificate, key })).await;
-        match given {
-            Ok(Ok(_)) => {
-                self.peers.note_key(node);
-                Ok(())
+        Step::Drop(other) => node.member.remove_learner(*other, deadline).await.map_err(text),
+        Step::Finish(voters) => node.member.change_voters(voters.clone(), deadline).await.map_err(text),
+        Step::Vote { voters, new } => {
+            if let Some(other) = new {
+                give_key(node, *other).await?;
             }
-            Ok(Err(status)) => Err(describe(&status)),
-            Err(_) => Err(ProposeError::Deadline.to_string()),
+            tracing::info!(?voters, "changing the voters");
+            node.member.change_voters(voters.clone(), deadline).await.map_err(text)
         }
+    }
+}
+
+async fn give_key(node: &Node, other: NodeId) -> Result<(), String> {
+    if other == node.id {
+        return Ok(());
+    }
+    let authority = node.authority().ok_or("this node does not have the CA key")?;
+    let mut client = node.peers.client(other).ok_or("no address is known for it")?;
+    let (certificate, key) = (authority.certificate().pem(), authority.key_pem().to_string());
+    let given = timeout(STEP_TIMEOUT, client.take_authority_key(TakeAuthorityKeyRequest { certificate, key })).await;
+    match given {
+        Ok(Ok(_)) => {
+            node.peers.note_key(other);
+            Ok(())
+        }
+        Ok(Err(status)) => Err(describe(&status)),
+        Err(_) => Err(ProposeError::Deadline.to_string()),
     }
 }
 

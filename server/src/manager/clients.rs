@@ -26,105 +26,100 @@ const ADDRESSES_MAX: usize = 64;
 /// How long a voter waits to hear of a client that another node asks for.
 const HEAR_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Manager {
-    /// Lets a client in. The same `id` again makes another bundle of the same client.
-    pub(super) fn add_client(&self, id: CommandId, call: AdminCall) -> anyhow::Result<AdminResult> {
-        let node = self.node.clone();
-        self.block_on(async move { node.add_client(id, call).await })?.map(AdminResult::Bundle)
-    }
+/// Lets a client in. The same `id` again makes another bundle of the same client.
+pub(super) fn add_client(manager: &Manager, id: CommandId, call: AdminCall) -> anyhow::Result<AdminResult> {
+    let node = manager.node.clone();
+    manager.block_on(async move { register_client(&node, id, call).await })?.map(AdminResult::Bundle)
 }
 
-impl Node {
-    async fn add_client(&self, id: CommandId, call: AdminCall) -> anyhow::Result<BundleText> {
-        let AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } = call else {
-            bail!("not a client to add");
-        };
-        let addresses = addresses_of(&*self.state()?)?;
-        let (client, key) = (NodeId(id), GrantKey(rand::random()));
-        let (name_of_bundle, volume_of_bundle) = (name.clone(), volume.clone());
-        let now_ms = now_ms();
-        let add = AddClient { name, id: client, is_admin, volume, read_only, subdir, squash_root, key, now_ms };
-        if let Some(refusal) = self.run(id, Command::AddClient(add)).await?.refusal {
-            bail!("{refusal}");
-        }
-        let (name, volume) = (name_of_bundle, volume_of_bundle);
-        match self.make_bundle(client, &name, volume.as_deref(), addresses).await {
-            Ok(bundle) => Ok(bundle),
-            Err(error) => {
-                let remove = Command::RemoveClient { name: name.clone(), now_ms };
-                match self.run(rand::random(), remove).await {
-                    Ok(_) => Err(error.context("no client was added")),
-                    Err(_) => Err(error.context(format!(
-                        "client '{name}' has no bundle: remove it with 'brickctl client remove {name}' and try again"
-                    ))),
-                }
+async fn register_client(node: &Node, id: CommandId, call: AdminCall) -> anyhow::Result<BundleText> {
+    let AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } = call else {
+        bail!("not a client to add");
+    };
+    let addresses = addresses_of(&*node.state()?)?;
+    let (client, key) = (NodeId(id), GrantKey(rand::random()));
+    let (name_of_bundle, volume_of_bundle) = (name.clone(), volume.clone());
+    let now_ms = now_ms();
+    let add = AddClient { name, id: client, is_admin, volume, read_only, subdir, squash_root, key, now_ms };
+    if let Some(refusal) = node.run(id, Command::AddClient(add)).await?.refusal {
+        bail!("{refusal}");
+    }
+    let (name, volume) = (name_of_bundle, volume_of_bundle);
+    match make_bundle(node, client, &name, volume.as_deref(), addresses).await {
+        Ok(bundle) => Ok(bundle),
+        Err(error) => {
+            let remove = Command::RemoveClient { name: name.clone(), now_ms };
+            match node.run(rand::random(), remove).await {
+                Ok(_) => Err(error.context("no client was added")),
+                Err(_) => Err(error.context(format!(
+                    "client '{name}' has no bundle: remove it with 'brickctl client remove {name}' and try again"
+                ))),
             }
         }
     }
+}
 
-    async fn make_bundle(
-        &self,
-        client: NodeId,
-        name: &str,
-        volume: Option<&str>,
-        addresses: Vec<String>,
-    ) -> anyhow::Result<BundleText> {
-        let key = NewKey::make()?;
-        let certificate = self.client_certificate(client, key.request()).await?;
-        let authority = self.credentials.identity().authority().clone();
-        let bundle = Bundle::new(name, volume, addresses, &certificate, &key.pem(), &authority)?;
-        let ends_ms = bundle.who().not_after_s.saturating_mul(1_000);
-        Ok(BundleText { bundle: SecretText(bundle.text()?.to_string()), ends_ms })
-    }
+async fn make_bundle(
+    node: &Node,
+    client: NodeId,
+    name: &str,
+    volume: Option<&str>,
+    addresses: Vec<String>,
+) -> anyhow::Result<BundleText> {
+    let key = NewKey::make()?;
+    let certificate = client_certificate(node, client, key.request()).await?;
+    let authority = node.credentials.identity().authority().clone();
+    let bundle = Bundle::new(name, volume, addresses, &certificate, &key.pem(), &authority)?;
+    let ends_ms = bundle.who().not_after_s.saturating_mul(1_000);
+    Ok(BundleText { bundle: SecretText(bundle.text()?.to_string()), ends_ms })
+}
 
-    /// A further certificate for a client, signed here or by a voter.
-    pub async fn client_certificate(&self, client: NodeId, request: &str) -> anyhow::Result<String> {
-        match self.authority() {
-            Some(_) => self.sign_client(client, request).await,
-            None => self.ask_for_renewal(request, Some(client)).await,
-        }
+/// A further certificate for a client, signed here or by a voter.
+pub async fn client_certificate(node: &Node, client: NodeId, request: &str) -> anyhow::Result<String> {
+    match node.authority() {
+        Some(_) => sign_client(node, client, request).await,
+        None => node.ask_for_renewal(request, Some(client)).await,
     }
+}
 
-    /// Signs a further certificate for a client; only with the authority's key.
-    pub async fn sign_client(&self, client: NodeId, request: &str) -> anyhow::Result<String> {
-        let authority = self.authority().context("this node is not a voter: it cannot sign certificates")?;
-        let known = self.hear_of_client(client).await?;
-        let now = now_ms();
-        // Before anything is written down: a client may ask as often as it likes.
-        if known.certificates.iter().filter(|certificate| certificate.ends_ms > now).count() >= CLIENT_CERTIFICATES_MAX
-        {
-            bail!("this client already has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit");
-        }
-        let role = if known.is_admin { Role::Admin } else { Role::Client };
-        let grant =
-            Grant { holder: Holder { role, id: client }, serial: Serial::random(), lifetime: self.certificate_life };
-        let certificate = authority.sign(request, &grant, SystemTime::now())?;
-        let life_ms = u64::try_from(self.certificate_life.as_millis()).unwrap_or(u64::MAX);
-        let (serial, ends_ms) = (grant.serial.in_state(), now.saturating_add(life_ms));
-        let renew = RenewClient { client, serial, ends_ms, now_ms: now };
-        match self.run(rand::random(), Command::RenewClient(renew)).await?.refusal {
-            None => Ok(certificate),
-            Some(refusal) => bail!("{refusal}"),
-        }
+/// Signs a further certificate for a client; only with the authority's key.
+pub async fn sign_client(node: &Node, client: NodeId, request: &str) -> anyhow::Result<String> {
+    let authority = node.authority().context("this node is not a voter: it cannot sign certificates")?;
+    let known = hear_of_client(node, client).await?;
+    let now = now_ms();
+    // Before anything is written down: a client may ask as often as it likes.
+    if known.certificates.iter().filter(|certificate| certificate.ends_ms > now).count() >= CLIENT_CERTIFICATES_MAX {
+        bail!("this client already has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit");
     }
+    let role = if known.is_admin { Role::Admin } else { Role::Client };
+    let grant =
+        Grant { holder: Holder { role, id: client }, serial: Serial::random(), lifetime: node.certificate_life };
+    let certificate = authority.sign(request, &grant, SystemTime::now())?;
+    let life_ms = u64::try_from(node.certificate_life.as_millis()).unwrap_or(u64::MAX);
+    let (serial, ends_ms) = (grant.serial.in_state(), now.saturating_add(life_ms));
+    let renew = RenewClient { client, serial, ends_ms, now_ms: now };
+    match node.run(rand::random(), Command::RenewClient(renew)).await?.refusal {
+        None => Ok(certificate),
+        Some(refusal) => bail!("{refusal}"),
+    }
+}
 
-    /// A client that was just added may not have been heard of here yet.
-    async fn hear_of_client(&self, client: NodeId) -> anyhow::Result<ClientState> {
-        let mut watched = self.member.watch();
-        let has_it = |state: &ClusterState| state.client_by_id(client).map(|(_, client)| client.clone());
-        let heard = watched.wait_for(|state| state.as_ref().is_some_and(|state| has_it(state).is_some()));
-        match timeout(HEAR_TIMEOUT, heard).await {
-            Ok(Ok(state)) => state.as_ref().and_then(|state| has_it(state)).context("no client"),
-            Ok(Err(_)) => Err(CommandError::NoState.into()),
-            Err(_) => bail!("this client is unknown or was removed"),
-        }
+/// A client that was just added may not have been heard of here yet.
+async fn hear_of_client(node: &Node, client: NodeId) -> anyhow::Result<ClientState> {
+    let mut watched = node.member.watch();
+    let has_it = |state: &ClusterState| state.client_by_id(client).map(|(_, client)| client.clone());
+    let heard = watched.wait_for(|state| state.as_ref().is_some_and(|state| has_it(state).is_some()));
+    match timeout(HEAR_TIMEOUT, heard).await {
+        Ok(Ok(state)) => state.as_ref().and_then(|state| has_it(state)).context("no client"),
+        Ok(Err(_)) => Err(CommandError::NoState.into()),
+        Err(_) => bail!("this client is unknown or was removed"),
     }
+}
 
-    /// The clients by name.
-    pub fn client_list(&self) -> Result<Vec<ClientInfo>, CommandError> {
-        let state = self.state()?;
-        Ok(state.clients.iter().map(|(name, client)| info(&state, name, client)).collect())
-    }
+/// The clients by name.
+pub fn client_list(node: &Node) -> Result<Vec<ClientInfo>, CommandError> {
+    let state = node.state()?;
+    Ok(state.clients.iter().map(|(name, client)| info(&state, name, client)).collect())
 }
 
 /// Where a client finds the cluster.

@@ -4,8 +4,9 @@ use crate::brick::activity::Activity;
 use crate::brick::status::BrickStatus;
 use crate::brick::volume::compare::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
-use crate::manager::activity::ActivityOrder;
+use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::node::now_ms;
+use crate::manager::reports;
 use crate::metrics::Source;
 use crate::metrics::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
 use crate::metrics::page::Overview;
@@ -41,110 +42,107 @@ impl Manager {
         LazyLock::force(&STARTED);
         (self.node.credentials.clone(), self.node.grants.clone(), self.node.audit.clone())
     }
+}
 
-    async fn cluster_figures(&self) -> ClusterFigures {
-        let look = self.node.look();
-        let raft = look.raft;
-        let (now, expires) = (SystemTime::now(), self.node.credentials.identity().expires());
-        let seconds = |left: Duration| i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
-        ClusterFigures {
-            term: raft.term,
-            is_leader: raft.leader == Some(self.node.id),
-            knows_leader: raft.led_by().is_some(),
-            last_log: raft.last_log,
-            committed: raft.committed,
-            applied: raft.applied,
-            commands: look.commands,
-            nodes: self.state().map_or(0, |state| state.nodes.len() as u64),
-            reachable_peers: look.sights.iter().filter(|sight| sight.is_reachable).count() as u64,
-            certificate_left_s: expires.duration_since(now).map_or_else(|past| -seconds(past.duration()), seconds),
-            client_certificates_left_s: self
-                .state()
-                .map(|state| client_certificates_left_s(&state))
-                .unwrap_or_default(),
-            audit_lines_lost: self.node.audit.lost_count(),
+async fn cluster_figures(manager: &Manager) -> ClusterFigures {
+    let look = manager.node.look();
+    let raft = look.raft;
+    let (now, expires) = (SystemTime::now(), manager.node.credentials.identity().expires());
+    let seconds = |left: Duration| i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
+    ClusterFigures {
+        term: raft.term,
+        is_leader: raft.leader == Some(manager.node.id),
+        knows_leader: raft.led_by().is_some(),
+        last_log: raft.last_log,
+        committed: raft.committed,
+        applied: raft.applied,
+        commands: look.commands,
+        nodes: manager.state().map_or(0, |state| state.nodes.len() as u64),
+        reachable_peers: look.sights.iter().filter(|sight| sight.is_reachable).count() as u64,
+        certificate_left_s: expires.duration_since(now).map_or_else(|past| -seconds(past.duration()), seconds),
+        client_certificates_left_s: manager.state().map(|state| client_certificates_left_s(&state)).unwrap_or_default(),
+        audit_lines_lost: manager.node.audit.lost_count(),
+    }
+}
+
+/// Asks the file systems of the bricks: on a thread that may block.
+pub(super) fn volume_figures(manager: &Manager) -> Vec<VolumeFigures> {
+    let Ok(state) = manager.state() else { return Vec::new() };
+    state.volumes.values().map(|volume| figures_of(manager, volume)).collect()
+}
+
+fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
+    let (id, is_started) = (volume.map.id, volume.started);
+    let bricks = if is_started { manager.bricks.status(id) } else { Vec::new() };
+    let activity = manager.bricks.host().activity(id);
+    let replicated = || volume.map.live_sets().filter(|set| is_started && set.bricks().count() > 1);
+    VolumeFigures {
+        name: volume.map.name.clone(),
+        is_started,
+        clients: manager.bricks.clients_count(id) as u64,
+        per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
+        bricks: bricks.iter().map(|brick| figures_of_brick(brick, activity.as_deref())).collect(),
+        backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),
+        sets: replicated().map(|set| set_report(manager, id, set)).collect(),
+        resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
+    }
+}
+
+/// The state of a set, from what this node knows without asking others.
+fn set_report(manager: &Manager, volume: VolumeId, set: &SetMap) -> SetReport {
+    let mut report = SetReport::from(set);
+    if manager.node.member.status().led_by().is_none() {
+        let away = set.bricks().filter(|at| at.node != manager.node.id && !manager.node.peers.is_reachable(at.node));
+        let away: Vec<String> = away.map(|at| format!("{}:{}", at.node_name, at.path)).collect();
+        report.wait_for(|name| away.iter().any(|other| other == name));
+        if manager.bricks.stands_in(volume) {
+            report.note_stand_in();
         }
     }
+    report
+}
 
-    /// Asks the file systems of the bricks: on a thread that may block.
-    pub(super) fn volume_figures(&self) -> Vec<VolumeFigures> {
-        let Ok(state) = self.state() else { return Vec::new() };
-        state.volumes.values().map(|volume| self.figures_of(volume)).collect()
+/// What the replicas of a set lack, if its primary is on this node and knows it.
+fn backlogs(manager: &Manager, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
+    let is_led = set.member_on(manager.node.id).is_some_and(|member| member.brick == set.primary);
+    if !is_led || set.bricks().all(|member| set.in_sync.contains(&member.brick)) {
+        return Vec::new();
     }
+    let Ok(Answer::Health(health)) = manager.bricks.answer_heal(volume, set.id, set.primary, Question::Health) else {
+        return Vec::new();
+    };
+    let backlog = |(brick, health): (BrickId, MemberHealth)| {
+        let left = health.left.filter(|_| !set.in_sync.contains(&brick))?;
+        Some(Backlog {
+            set: set.id.0,
+            brick: brick.to_string(),
+            path: set.member(brick)?.path.clone(),
+            items: left.names + left.objects + left.ranges,
+            bytes: left.bytes,
+            done_percent: health.stage.map(|_| health.done_percent),
+        })
+    };
+    health.others.into_iter().filter_map(backlog).collect()
+}
 
-    fn figures_of(&self, volume: &VolumeState) -> VolumeFigures {
-        let (id, is_started) = (volume.map.id, volume.started);
-        let bricks = if is_started { self.bricks.status(id) } else { Vec::new() };
-        let activity = self.bricks.host().activity(id);
-        let replicated = || volume.map.live_sets().filter(|set| is_started && set.bricks().count() > 1);
-        VolumeFigures {
-            name: volume.map.name.clone(),
-            is_started,
-            clients: self.bricks.clients_count(id) as u64,
-            per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
-            bricks: bricks.iter().map(|brick| figures_of_brick(brick, activity.as_deref())).collect(),
-            backlogs: replicated().flat_map(|set| self.backlogs(id, set)).collect(),
-            sets: replicated().map(|set| self.set_report(id, set)).collect(),
-            resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
+/// Everything on the status page. It asks all nodes, on a thread that may block.
+fn gather_overview(manager: &Manager, cluster: ClusterReport) -> anyhow::Result<Overview> {
+    let state = manager.state()?;
+    let nodes = state.bricks().map(|(_, brick)| brick.node).filter(|node| *node != manager.node.id);
+    let (others, unanswered) =
+        activity::ask_nodes::<Vec<VolumeFigures>>(manager, nodes, &ActivityOrder::Figures {}, ASK_TIMEOUT)?;
+    let describe = |volume: &Arc<VolumeState>| {
+        let mut figures = figures_of(manager, volume);
+        for other in others.iter().flatten().filter(|other| other.name == volume.map.name) {
+            // A mount has a session with every node of its volume.
+            figures.clients = figures.clients.max(other.clients);
+            figures.per_second += other.per_second;
+            figures.bricks.extend(other.bricks.iter().cloned());
+            figures.backlogs.extend(other.backlogs.iter().cloned());
         }
-    }
-
-    /// The state of a set, from what this node knows without asking others.
-    fn set_report(&self, volume: VolumeId, set: &SetMap) -> SetReport {
-        let mut report = SetReport::from(set);
-        if self.node.member.status().led_by().is_none() {
-            let away = set.bricks().filter(|at| at.node != self.node.id && !self.node.peers.is_reachable(at.node));
-            let away: Vec<String> = away.map(|at| format!("{}:{}", at.node_name, at.path)).collect();
-            report.wait_for(|name| away.iter().any(|other| other == name));
-            if self.bricks.stands_in(volume) {
-                report.note_stand_in();
-            }
-        }
-        report
-    }
-
-    /// What the replicas of a set lack, if its primary is on this node and knows it.
-    fn backlogs(&self, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
-        let is_led = set.member_on(self.node.id).is_some_and(|member| member.brick == set.primary);
-        if !is_led || set.bricks().all(|member| set.in_sync.contains(&member.brick)) {
-            return Vec::new();
-        }
-        let Ok(Answer::Health(health)) = self.bricks.answer_heal(volume, set.id, set.primary, Question::Health) else {
-            return Vec::new();
-        };
-        let backlog = |(brick, health): (BrickId, MemberHealth)| {
-            let left = health.left.filter(|_| !set.in_sync.contains(&brick))?;
-            Some(Backlog {
-                set: set.id.0,
-                brick: brick.to_string(),
-                path: set.member(brick)?.path.clone(),
-                items: left.names + left.objects + left.ranges,
-                bytes: left.bytes,
-                done_percent: health.stage.map(|_| health.done_percent),
-            })
-        };
-        health.others.into_iter().filter_map(backlog).collect()
-    }
-
-    /// Everything on the status page. It asks all nodes, on a thread that may block.
-    fn gather_overview(&self, cluster: ClusterReport) -> anyhow::Result<Overview> {
-        let state = self.state()?;
-        let nodes = state.bricks().map(|(_, brick)| brick.node).filter(|node| *node != self.node.id);
-        let (others, unanswered) =
-            self.ask_nodes::<Vec<VolumeFigures>>(nodes, &ActivityOrder::Figures {}, ASK_TIMEOUT)?;
-        let describe = |volume: &Arc<VolumeState>| {
-            let mut figures = self.figures_of(volume);
-            for other in others.iter().flatten().filter(|other| other.name == volume.map.name) {
-                // A mount has a session with every node of its volume.
-                figures.clients = figures.clients.max(other.clients);
-                figures.per_second += other.per_second;
-                figures.bricks.extend(other.bricks.iter().cloned());
-                figures.backlogs.extend(other.backlogs.iter().cloned());
-            }
-            (volume.clone(), figures)
-        };
-        Ok(Overview { cluster, volumes: state.volumes.values().map(describe).collect(), unanswered })
-    }
+        (volume.clone(), figures)
+    };
+    Ok(Overview { cluster, volumes: state.volumes.values().map(describe).collect(), unanswered })
 }
 
 /// Runs `look` on a thread that may wait for disks, unless too many others do so already.
@@ -160,8 +158,8 @@ async fn look_at_disks<T: Send + 'static>(look: impl FnOnce() -> T + Send + 'sta
 
 impl Source for Manager {
     async fn figures(self: Arc<Self>) -> Option<Figures> {
-        let cluster = self.cluster_figures().await;
-        look_at_disks(move || Figures { process: process_figures(), cluster, volumes: self.volume_figures() }).await
+        let cluster = cluster_figures(&self).await;
+        look_at_disks(move || Figures { process: process_figures(), cluster, volumes: volume_figures(&self) }).await
     }
 
     async fn overview(self: Arc<Self>) -> Option<Overview> {
@@ -169,7 +167,7 @@ impl Source for Manager {
         let _turn = PAGE_TURN.lock().await;
         let gather = move || {
             let node = self.node.clone();
-            self.gather_overview(self.block_on(async move { node.cluster_report().await })??)
+            gather_overview(&self, self.block_on(async move { reports::cluster_report(&node).await })??)
         };
         look_at_disks(gather).await?.inspect_err(|error| tracing::debug!("no status page: {error:#}")).ok()
     }

@@ -8,30 +8,28 @@ use brickfs_common::ids::NodeId;
 use brickfs_host::host_facts;
 use std::time::SystemTime;
 
-impl Manager {
-    /// Asks this node and all that it reaches. A node of an older release answers with an error.
-    pub(super) fn inspect_hosts(&self) -> anyhow::Result<Vec<HostReport>> {
-        let state = self.state()?;
-        let is_reachable = |node: &NodeId| *node == self.node.id || self.node.peers.is_reachable(*node);
-        let nodes: Vec<NodeId> = state.nodes.keys().copied().filter(is_reachable).collect();
-        let answers = self.give::<HostFacts>(nodes.iter().map(|node| (*node, BrickOrder::Inspect {})).collect())?;
-        let report = |(node, answer): (NodeId, anyhow::Result<HostFacts>)| HostReport {
-            node: name_of(&state, node),
-            error: answer.as_ref().err().map(|error| format!("{error:#}")),
-            facts: answer.ok(),
-        };
-        Ok(nodes.into_iter().zip(answers).map(report).collect())
-    }
+/// Asks this node and all that it reaches. A node of an older release answers with an error.
+pub(super) fn inspect_hosts(manager: &Manager) -> anyhow::Result<Vec<HostReport>> {
+    let state = manager.state()?;
+    let is_reachable = |node: &NodeId| *node == manager.node.id || manager.node.peers.is_reachable(*node);
+    let nodes: Vec<NodeId> = state.nodes.keys().copied().filter(is_reachable).collect();
+    let answers = manager.give::<HostFacts>(nodes.iter().map(|node| (*node, BrickOrder::Inspect {})).collect())?;
+    let report = |(node, answer): (NodeId, anyhow::Result<HostFacts>)| HostReport {
+        node: name_of(&state, node),
+        error: answer.as_ref().err().map(|error| format!("{error:#}")),
+        facts: answer.ok(),
+    };
+    Ok(nodes.into_iter().zip(answers).map(report).collect())
+}
 
-    /// Inspects this machine. Waits for its disks.
-    pub(super) fn inspect_here(&self) -> anyhow::Result<HostFacts> {
-        let (state, identity) = (self.state()?, self.node.credentials.identity());
-        // Overdue means that the node has had time for two attempts.
-        let earlier = SystemTime::now() - 2 * identity.renewal_pause();
-        Ok(HostFacts {
-            store_sync_ms: self.node.look().store.sync_ms,
-            is_renewal_overdue: identity.wants_renewal(earlier),
-            ..host_facts::gather(&self.node.state_dir, Some((&state, self.node.id)))
-        })
-    }
+/// Inspects this machine. Waits for its disks.
+pub(super) fn inspect_here(manager: &Manager) -> anyhow::Result<HostFacts> {
+    let (state, identity) = (manager.state()?, manager.node.credentials.identity());
+    // Overdue means that the node has had time for two attempts.
+    let earlier = SystemTime::now() - 2 * identity.renewal_pause();
+    Ok(HostFacts {
+        store_sync_ms: manager.node.look().store.sync_ms,
+        is_renewal_overdue: identity.wants_renewal(earlier),
+        ..host_facts::gather(&manager.node.state_dir, Some((&state, manager.node.id)))
+    })
 }

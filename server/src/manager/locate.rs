@@ -7,26 +7,24 @@ use brickfs_common::name::Name;
 use brickfs_common::stripes::Location;
 use brickfs_common::volume_spec::shorten;
 
-impl Manager {
-    /// Where the object at `path`, from the volume's root, is stored.
-    pub(super) fn locate(&self, name: &str, path: &str) -> anyhow::Result<Location> {
-        let volume = self.volume(name)?;
-        if !volume.started {
-            bail!("volume '{name}' is stopped: start it to locate its files");
-        }
-        let shown = shorten(path);
-        let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
-        let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
-        let Ok(names) = names else {
-            bail!("'{shown}' is not a valid path: give it from the root of the volume, without '..'");
-        };
-        self.bricks.host().locate(volume.map.id, &names).map_err(|error| match error {
-            Errno::ENOENT | Errno::ENOTDIR => anyhow!(
-                "volume '{name}' has no '{shown}': give the path from the root of the volume, without the mount point \
-                 or symbolic links"
-            ),
-            Errno::EBUSY => anyhow!("'{shown}' is being striped or truncated: try again"),
-            other => anyhow!("cannot locate '{shown}': {other}; see 'brickctl volume status {name}'"),
-        })
+/// Where the object at `path`, from the volume's root, is stored.
+pub(super) fn run(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Location> {
+    let volume = manager.volume(name)?;
+    if !volume.started {
+        bail!("volume '{name}' is stopped: start it to locate its files");
     }
+    let shown = shorten(path);
+    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
+    let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
+    let Ok(names) = names else {
+        bail!("'{shown}' is not a valid path: give it from the root of the volume, without '..'");
+    };
+    manager.bricks.host().locate(volume.map.id, &names).map_err(|error| match error {
+        Errno::ENOENT | Errno::ENOTDIR => anyhow!(
+            "volume '{name}' has no '{shown}': give the path from the root of the volume, without the mount point \
+             or symbolic links"
+        ),
+        Errno::EBUSY => anyhow!("'{shown}' is being striped or truncated: try again"),
+        other => anyhow!("cannot locate '{shown}': {other}; see 'brickctl volume status {name}'"),
+    })
 }

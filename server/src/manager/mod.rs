@@ -165,28 +165,28 @@ impl Manager {
                 self.create(&id, &order, *block_bytes)?;
             }
             AdminCall::VolumeResetSet { name, set, from, accept_loss } => {
-                self.reset_set(id, &ResetOrder { volume: name, set: *set, from, accept_loss: *accept_loss })?;
+                reset_set::run(self, id, &ResetOrder { volume: name, set: *set, from, accept_loss: *accept_loss })?;
             }
             AdminCall::VolumeReplaceBrick { name, old, new, force } => {
-                self.replace_brick(id, (name, old, new), *force)?;
+                replace::replace_brick(self, id, (name, old, new), *force)?;
             }
-            AdminCall::VolumeEndReplace { name, old } => self.end_replace(id, name, old)?,
-            AdminCall::VolumeResetBrick { name, brick, force } => self.reset_brick(id, name, brick, *force)?,
+            AdminCall::VolumeEndReplace { name, old } => replace::end_replace(self, id, name, old)?,
+            AdminCall::VolumeResetBrick { name, brick, force } => replace::reset_brick(self, id, name, brick, *force)?,
             AdminCall::VolumeAddBrick { name, replica, force, bricks } => {
-                self.add_brick(id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
+                resize::add::add_brick(self, id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
             }
-            AdminCall::VolumeRebalance { name, action } => self.rebalance(id, name, *action)?,
+            AdminCall::VolumeRebalance { name, action } => resize::rebalance(self, id, name, *action)?,
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
-                self.remove_brick(id, (name, bricks), *replica, *action)?;
+                resize::remove_brick(self, id, (name, bricks), *replica, *action)?;
             }
             AdminCall::VolumeAddReplicas { name, replica, force, bricks } => {
-                self.add_replicas(id, &ReplicaOrder { name, replica: *replica, bricks }, *force)?;
+                replicas::add_replicas(self, id, &ReplicaOrder { name, replica: *replica, bricks }, *force)?;
             }
             AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
-                self.remove_replicas(id, &ReplicaOrder { name, replica: *replica, bricks })?;
+                replicas::remove_replicas(self, id, &ReplicaOrder { name, replica: *replica, bricks })?;
             }
-            AdminCall::ClusterRestore { .. } => return self.restore(id, &call),
-            AdminCall::ClientAdd { .. } => return self.add_client(id, call),
+            AdminCall::ClusterRestore { .. } => return restore::restore(self, id, &call),
+            AdminCall::ClientAdd { .. } => return clients::add_client(self, id, call),
             AdminCall::PeerRemove { node } => {
                 let command = self.command_of(&call)?;
                 let is_unknown = matches!(command, Command::RemoveNode { node, .. } if node == NodeId::default());
@@ -213,7 +213,7 @@ impl Manager {
                  witness, so that other nodes vote too"
             );
         }
-        let reached = self.block_on(async move { node.look_at_all().await })?;
+        let reached = self.block_on(async move { reports::look_at_all(&node).await })?;
         let stays =
             |voter: &&NodeId| **voter != removed && state.nodes.contains_key(voter) && reached.contains_key(voter);
         let (left, all) = (voters.iter().filter(stays).count(), voters.len());
@@ -294,7 +294,7 @@ impl Manager {
     fn create(&self, id: &CommandId, order: &create::Order<'_>, block_bytes: Option<u64>) -> anyhow::Result<()> {
         // A panic in one call must not end administration: what a create leaves is put away by its record.
         let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.settle_record(id)?;
+        replace::settle_record(self, id)?;
         let (state, volume) = (self.state()?, VolumeId(*id));
         if state.volumes.get(order.name).is_some_and(|made| made.map.id == volume) {
             return Ok(());
@@ -320,7 +320,7 @@ impl Manager {
     fn answer(&self, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
         let node = self.node.clone();
         Ok(match call {
-            AdminCall::Node {} => AdminResult::Node(self.node_info()),
+            AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
             AdminCall::VolumeList {} => {
                 let state = self.state()?;
                 AdminResult::Volumes(state.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
@@ -332,27 +332,29 @@ impl Manager {
                 AdminResult::Volume(VolumeInfo { notes, ..VolumeInfo::from(&*self.volume(&name)?) })
             }
             AdminCall::VolumeStatus { name } | AdminCall::VolumeStart { name } => {
-                AdminResult::Status(self.volume_status(&*self.volume(&name)?)?)
+                AdminResult::Status(reports::volume_status(self, &*self.volume(&name)?)?)
             }
-            AdminCall::VolumeLocate { name, path } => AdminResult::Location(self.locate(&name, &path)?),
-            AdminCall::VolumeActivity { name, view } => AdminResult::Activity(self.activity(&name, view)?),
-            AdminCall::VolumeEvict { name, mount } => AdminResult::Activity(self.evict(&name, mount)?),
-            AdminCall::MountVersions {} => AdminResult::MountVersions(self.mount_versions()?),
-            AdminCall::VolumeSync { name } => self.sync_volume(&name).map(|()| AdminResult::Done {})?,
-            AdminCall::VolumeHeal { name } => AdminResult::Heal(self.heal_info(&name)?),
+            AdminCall::VolumeLocate { name, path } => AdminResult::Location(locate::run(self, &name, &path)?),
+            AdminCall::VolumeActivity { name, view } => AdminResult::Activity(activity::report(self, &name, view)?),
+            AdminCall::VolumeEvict { name, mount } => AdminResult::Activity(activity::evict(self, &name, mount)?),
+            AdminCall::MountVersions {} => AdminResult::MountVersions(activity::mount_versions(self)?),
+            AdminCall::VolumeSync { name } => volume_sync::run(self, &name).map(|()| AdminResult::Done {})?,
+            AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job } => {
-                AdminResult::HealJob(self.begin_heal(&name, action, job)?)
+                AdminResult::HealJob(heal::jobs::begin(self, &name, action, job)?)
             }
-            AdminCall::VolumeHealJob { job } => AdminResult::HealJob(self.heal_job(job)?),
+            AdminCall::VolumeHealJob { job } => AdminResult::HealJob(heal::jobs::poll(&self.heals, job)?),
             AdminCall::VolumeAddBrick { name, .. }
             | AdminCall::VolumeRebalance { name, .. }
-            | AdminCall::VolumeRemoveBrick { name, .. } => AdminResult::Resize(self.resize_status(&name, &[])?.into()),
+            | AdminCall::VolumeRemoveBrick { name, .. } => {
+                AdminResult::Resize(resize::resize_status(self, &name, &[])?.into())
+            }
             AdminCall::VolumeResizeStatus { name, bricks } => {
-                AdminResult::Resize(self.resize_status(&name, &bricks)?.into())
+                AdminResult::Resize(resize::resize_status(self, &name, &bricks)?.into())
             }
-            AdminCall::VolumeSurvey { name, replica, bricks, is_force, job } => {
-                AdminResult::Survey(self.survey(job, &SurveyOrder { name: &name, replica, bricks: &bricks, is_force })?)
-            }
+            AdminCall::VolumeSurvey { name, replica, bricks, is_force, job } => AdminResult::Survey(
+                resize::survey::run(self, job, &SurveyOrder { name: &name, replica, bricks: &bricks, is_force })?,
+            ),
             AdminCall::VolumeGet { name, key } => {
                 AdminResult::Options(option_values(&self.volume(&name)?.map.options, key.as_deref())?)
             }
@@ -362,14 +364,16 @@ impl Manager {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => AdminResult::Done {},
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => AdminResult::Done {},
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => AdminResult::Done {},
-            AdminCall::ClientList {} => AdminResult::Clients(self.node.client_list()?),
-            AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(self.backup(passphrase.as_ref())?),
+            AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
+            AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
             AdminCall::ClusterStatus {} => {
-                AdminResult::Cluster(self.block_on(async move { node.cluster_report().await })??)
+                AdminResult::Cluster(self.block_on(async move { reports::cluster_report(&node).await })??)
             }
-            AdminCall::ClusterRaft {} => AdminResult::Raft(self.block_on(async move { node.raft_report().await })??),
-            AdminCall::InspectHosts {} => AdminResult::Hosts(self.inspect_hosts()?),
-            AdminCall::PeerList {} => AdminResult::Peers(self.node.peer_list()?),
+            AdminCall::ClusterRaft {} => {
+                AdminResult::Raft(self.block_on(async move { reports::raft_report(&node).await })??)
+            }
+            AdminCall::InspectHosts {} => AdminResult::Hosts(inspection::inspect_hosts(self)?),
+            AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
             AdminCall::PeerToken { valid_s } => {
                 let made_by = caller.to_owned();
                 AdminResult::Token(self.block_on(async move { node.make_token(valid_s, made_by).await })??)

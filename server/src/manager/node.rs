@@ -6,6 +6,7 @@ use crate::manager::peers::look::{Look, StoreLook};
 use crate::manager::peers::{Peers, describe};
 use crate::manager::raft::{Outcome, Proposal, ProposeError, RaftMember};
 use crate::manager::set_asks::SetAsks;
+use crate::manager::set_care;
 use crate::security::audit::Audit;
 use crate::security::authority::Authority;
 use crate::security::grants::Grants;
@@ -204,7 +205,7 @@ impl Node {
 
     /// Applies a command for another node: only where this one leads.
     pub async fn propose_here(&self, id: CommandId, command: Command, deadline: Instant) -> Result<Outcome, Tried> {
-        if let Some(refusal) = self.refuse_command(&command) {
+        if let Some(refusal) = set_care::refuse_command(self, &command) {
             let number = self.member.state().map_or(0, |state| state.applied);
             return Ok(Outcome { number, refusal: Some(refusal) });
         }

@@ -176,54 +176,49 @@ fn plan_rebuild(own: &Look, others: &[Look]) -> Option<(NodeId, LogStart)> {
     is_chosen.then_some((newest.node, LogStart { term, index }))
 }
 
-impl Node {
-    /// Ends a recovery, and begins one when the other nodes show that it is needed. Runs until it is dropped.
-    pub(super) async fn watch_store(self: Arc<Self>) {
-        let mut ticks = every(INTERVAL);
-        loop {
-            ticks.tick().await;
-            match self.recover_once().await {
-                Ok(true) => return self.set_rejoined(),
-                Ok(false) => (),
-                Err(error) => tracing::warn!("the recovery of the cluster store is postponed: {error:#}"),
-            }
+/// Ends a recovery, and begins one when the other nodes show that it is needed. Runs until it is dropped.
+pub(super) async fn watch_store(node: Arc<Node>) {
+    let mut ticks = every(INTERVAL);
+    loop {
+        ticks.tick().await;
+        match recover_once(&node).await {
+            Ok(true) => return node.set_rejoined(),
+            Ok(false) => (),
+            Err(error) => tracing::warn!("the recovery of the cluster store is postponed: {error:#}"),
         }
     }
+}
 
-    /// Returns whether the node has to restart.
-    async fn recover_once(&self) -> anyhow::Result<bool> {
-        let (Ok(state), dir) = (self.state(), &self.state_dir) else { return Ok(false) };
-        if self.member.has_diverged() {
-            tracing::error!("the other nodes have lost changes that this node has: it adopts their cluster state");
-            Recovery { state: Box::new(ClusterState::clone(&state)), rebuild: None }.store(dir)?;
-            return Ok(true);
-        }
-        let (own, others) = (self.look(), self.peers.last_looks());
-        // A leader knows what is committed only once an entry of its own term is.
-        let is_settled =
-            |look: &&Look| look.raft.leader == Some(look.node) && look.raft.committed == look.raft.last_log;
-        let leader = others.iter().filter(is_settled).find(|leader| own.raft.leader == Some(leader.node));
-        if let Some(leader) =
-            leader.filter(|leader| own.store.is_recovering && own.raft.applied >= leader.raft.committed)
-        {
-            // The saved state is still published if it is ahead of the cluster's. A restart publishes the store's.
-            let is_ahead = Recovery::load(dir)?.is_some_and(|saved| saved.state.applied > leader.commands);
-            if is_ahead {
-                files::remove(&dir.join(JSON_NAME))?;
-            }
-            files::remove(&dir.join(FILE))?;
-            self.member.end_recovery();
-            tracing::info!("the cluster store has been recovered from the other nodes");
-            return Ok(is_ahead);
-        }
-        let have_all_answered = others.len() + 1 == state.nodes.len();
-        let Some((source, start)) = plan_rebuild(&own, &others).filter(|_| have_all_answered) else { return Ok(false) };
-        let state = match self.peers.client(source) {
-            Some(client) => ask_node(client, &BrickOrder::ClusterState {}).await?,
-            None => ClusterState::clone(&state),
-        };
-        tracing::warn!(%source, "the voters have lost the Raft log: rebuilding it from the newest cluster state");
-        Recovery { state: Box::new(state), rebuild: Some(start) }.store(dir)?;
-        Ok(true)
+/// Returns whether the node has to restart.
+async fn recover_once(node: &Node) -> anyhow::Result<bool> {
+    let (Ok(state), dir) = (node.state(), &node.state_dir) else { return Ok(false) };
+    if node.member.has_diverged() {
+        tracing::error!("the other nodes have lost changes that this node has: it adopts their cluster state");
+        Recovery { state: Box::new(ClusterState::clone(&state)), rebuild: None }.store(dir)?;
+        return Ok(true);
     }
+    let (own, others) = (node.look(), node.peers.last_looks());
+    // A leader knows what is committed only once an entry of its own term is.
+    let is_settled = |look: &&Look| look.raft.leader == Some(look.node) && look.raft.committed == look.raft.last_log;
+    let leader = others.iter().filter(is_settled).find(|leader| own.raft.leader == Some(leader.node));
+    if let Some(leader) = leader.filter(|leader| own.store.is_recovering && own.raft.applied >= leader.raft.committed) {
+        // The saved state is still published if it is ahead of the cluster's. A restart publishes the store's.
+        let is_ahead = Recovery::load(dir)?.is_some_and(|saved| saved.state.applied > leader.commands);
+        if is_ahead {
+            files::remove(&dir.join(JSON_NAME))?;
+        }
+        files::remove(&dir.join(FILE))?;
+        node.member.end_recovery();
+        tracing::info!("the cluster store has been recovered from the other nodes");
+        return Ok(is_ahead);
+    }
+    let have_all_answered = others.len() + 1 == state.nodes.len();
+    let Some((source, start)) = plan_rebuild(&own, &others).filter(|_| have_all_answered) else { return Ok(false) };
+    let state = match node.peers.client(source) {
+        Some(client) => ask_node(client, &BrickOrder::ClusterState {}).await?,
+        None => ClusterState::clone(&state),
+    };
+    tracing::warn!(%source, "the voters have lost the Raft log: rebuilding it from the newest cluster state");
+    Recovery { state: Box::new(state), rebuild: Some(start) }.store(dir)?;
+    Ok(true)
 }

@@ -61,86 +61,90 @@ fn try_out(state: &ClusterState, command: &Command) -> anyhow::Result<ClusterSta
     apply(state, command).map_err(|refusal| anyhow!(with_names(state, refusal.to_string())))
 }
 
-impl Manager {
-    /// Lets a brick take the place of another one. Asked again while it does, or under the same id, it changes nothing.
-    pub(super) fn replace_brick(
-        &self,
-        id: CommandId,
-        (name, old, new): (&str, &str, &str),
-        force: bool,
-    ) -> anyhow::Result<()> {
-        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.settle_record(&id)?;
-        let state = self.state()?;
-        let (volume, new) = (find_volume(&state, name)?, parse_brick(new)?);
-        let known = find(volume, &new);
-        // The new brick gets the command's id, as a new volume does: by that a retry of this very command is known.
-        let brick = BrickId(id);
-        if known.as_ref().is_some_and(|known| known.member.brick == brick) {
-            return Ok(());
-        }
-        let found = find_brick(&state, name, old).map_err(|error| match known {
-            Some(_) => anyhow!("{new} is a brick of the volume already, and {error}"),
-            None => error,
-        })?;
-        let takes_place = |brick: &Found<'_>| {
-            let incoming = found.set.incoming.as_ref();
-            incoming.is_some_and(|it| it.member.brick == brick.member.brick && it.replaces == found.member.brick)
-        };
-        match known {
-            Some(known) if takes_place(&known) => return Ok(()),
-            Some(known) if known.member.brick == found.member.brick => bail!(
-                "{new} is the same brick: to use a new disk at the same path, run 'brickctl volume reset-brick \
-                 {name} {new}'"
-            ),
-            _ => {}
-        }
-        let Some(node) = state.node_by_name(&new.node) else {
-            bail!("brick {new}: there is no node '{}'; the nodes are {}", new.node, node_names(&state));
-        };
-        let new = NewBrick { brick, node, path: new.path, weight: 1 };
-        let replace = ReplaceBrick { old: found.at(), new };
-        let command = Command::ReplaceBrick(replace.clone());
-        try_out(&state, &command)?;
-        let order = BrickOrder::MakeOne { id, replace, force, made_ms: now_ms(), applied: state.applied };
-        self.give_one(node, order)?;
-        let this = self.node.clone();
-        // Where the outcome is not known the record stays, and is looked at again.
-        let outcome = self.block_on(async move { this.run(id, command).await })??;
-        self.end_create(VolumeId(id), &[node].into(), outcome.refusal.is_none());
-        self.bricks.follow(&*self.state()?);
-        outcome.refusal.map_or(Ok(()), |refusal| bail!(with_names(&state, refusal)))
+/// Lets a brick take the place of another one. Asked again while it does, or under the same id, it changes nothing.
+pub(super) fn replace_brick(
+    manager: &Manager,
+    id: CommandId,
+    (name, old, new): (&str, &str, &str),
+    force: bool,
+) -> anyhow::Result<()> {
+    let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    settle_record(manager, &id)?;
+    let state = manager.state()?;
+    let (volume, new) = (find_volume(&state, name)?, parse_brick(new)?);
+    let known = find(volume, &new);
+    // The new brick gets the command's id, as a new volume does: by that a retry of this very command is known.
+    let brick = BrickId(id);
+    if known.as_ref().is_some_and(|known| known.member.brick == brick) {
+        return Ok(());
     }
+    let found = find_brick(&state, name, old).map_err(|error| match known {
+        Some(_) => anyhow!("{new} is a brick of the volume already, and {error}"),
+        None => error,
+    })?;
+    let takes_place = |brick: &Found<'_>| {
+        let incoming = found.set.incoming.as_ref();
+        incoming.is_some_and(|it| it.member.brick == brick.member.brick && it.replaces == found.member.brick)
+    };
+    match known {
+        Some(known) if takes_place(&known) => return Ok(()),
+        Some(known) if known.member.brick == found.member.brick => bail!(
+            "{new} is the same brick: to use a new disk at the same path, run 'brickctl volume reset-brick \
+             {name} {new}'"
+        ),
+        _ => {}
+    }
+    let Some(node) = state.node_by_name(&new.node) else {
+        bail!("brick {new}: there is no node '{}'; the nodes are {}", new.node, node_names(&state));
+    };
+    let new = NewBrick { brick, node, path: new.path, weight: 1 };
+    let replace = ReplaceBrick { old: found.at(), new };
+    let command = Command::ReplaceBrick(replace.clone());
+    try_out(&state, &command)?;
+    let order = BrickOrder::MakeOne { id, replace, force, made_ms: now_ms(), applied: state.applied };
+    manager.give_one(node, order)?;
+    let this = manager.node.clone();
+    // Where the outcome is not known the record stays, and is looked at again.
+    let outcome = manager.block_on(async move { this.run(id, command).await })??;
+    manager.end_create(VolumeId(id), &[node].into(), outcome.refusal.is_none());
+    manager.bricks.follow(&*manager.state()?);
+    outcome.refusal.map_or(Ok(()), |refusal| bail!(with_names(&state, refusal)))
+}
 
-    /// An earlier try of the same command, whose outcome was not known, is ended first.
-    pub(super) fn settle_record(&self, id: &CommandId) -> anyhow::Result<()> {
-        let pending = self.records.pending()?.into_iter().find(|pending| pending.command == Some(*id));
-        let Some(pending) = pending else { return Ok(()) };
-        let (node, records) = (self.node.clone(), self.records.clone());
-        self.block_on(async move { brick_orders::end_create_in_doubt(&node, &records, &pending).await })?
-    }
+/// An earlier try of the same command, whose outcome was not known, is ended first.
+pub(super) fn settle_record(manager: &Manager, id: &CommandId) -> anyhow::Result<()> {
+    let pending = manager.records.pending()?.into_iter().find(|pending| pending.command == Some(*id));
+    let Some(pending) = pending else { return Ok(()) };
+    let (node, records) = (manager.node.clone(), manager.records.clone());
+    manager.block_on(async move { brick_orders::end_create_in_doubt(&node, &records, &pending).await })?
+}
 
-    /// The brick stays: what was to take its place is nobody's.
-    pub(super) fn end_replace(&self, id: CommandId, name: &str, old: &str) -> anyhow::Result<()> {
-        let state = self.state()?;
-        let command = Command::EndReplace(find_brick(&state, name, old)?.at());
-        self.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
-    }
+/// The brick stays: what was to take its place is nobody's.
+pub(super) fn end_replace(manager: &Manager, id: CommandId, name: &str, old: &str) -> anyhow::Result<()> {
+    let state = manager.state()?;
+    let command = Command::EndReplace(find_brick(&state, name, old)?.at());
+    manager.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
+}
 
-    /// Another disk for a brick: it starts again empty.
-    pub(super) fn reset_brick(&self, id: CommandId, name: &str, brick: &str, force: bool) -> anyhow::Result<()> {
-        let state = self.state()?;
-        let found = find_brick(&state, name, brick)?;
-        let (at, node) = (found.at(), found.member.node);
-        let command = Command::RenewBrick(at);
-        try_out(&state, &command)?;
-        if !self.volume(name)?.started {
-            bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
-        }
-        self.asker().check_source(at.volume, found.set.id, at.brick)?;
-        self.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;
-        self.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
+/// Another disk for a brick: it starts again empty.
+pub(super) fn reset_brick(
+    manager: &Manager,
+    id: CommandId,
+    name: &str,
+    brick: &str,
+    force: bool,
+) -> anyhow::Result<()> {
+    let state = manager.state()?;
+    let found = find_brick(&state, name, brick)?;
+    let (at, node) = (found.at(), found.member.node);
+    let command = Command::RenewBrick(at);
+    try_out(&state, &command)?;
+    if !manager.volume(name)?.started {
+        bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
     }
+    manager.asker().check_source(at.volume, found.set.id, at.brick)?;
+    manager.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;
+    manager.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
 }
 
 /// Makes one brick of this node that is about to take the place of another one. Its record is that of a create with one

@@ -7,8 +7,10 @@ use crate::brick::conversion::check_complete;
 use crate::manager::brick_path::parse_brick;
 use crate::manager::create::{Site, place_bricks};
 use crate::manager::node::now_ms;
+use crate::manager::replace;
 use crate::manager::reset_set::with_names;
-use crate::manager::resize::add::MakeAdded;
+use crate::manager::resize;
+use crate::manager::resize::add::{self, MakeAdded};
 use crate::manager::{BrickOrder, CommandId, Manager};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_common::cluster::command::replicas::{AddReplicas, RemoveReplicas, check_addition};
@@ -52,126 +54,125 @@ fn find_bricks(volume: &VolumeState, typed: &[String]) -> anyhow::Result<BTreeSe
     Ok(found)
 }
 
-impl Manager {
-    /// Raises the replica count. A retry under the same id succeeds if the first attempt did.
-    pub(super) fn add_replicas(&self, id: CommandId, order: &ReplicaOrder<'_>, force: bool) -> anyhow::Result<()> {
-        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.settle_record(&id)?;
-        match self.check_new_replicas(id, order, force) {
-            Ok((make, nodes)) => self.make_and_commit(make, &nodes),
-            Err(_) if self.was_applied(id).unwrap_or(false) => Ok(()),
-            Err(refusal) => Err(refusal),
-        }
+/// Raises the replica count. A retry under the same id succeeds if the first attempt did.
+pub(super) fn add_replicas(
+    manager: &Manager,
+    id: CommandId,
+    order: &ReplicaOrder<'_>,
+    force: bool,
+) -> anyhow::Result<()> {
+    let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    replace::settle_record(manager, &id)?;
+    match check_new_replicas(manager, id, order, force) {
+        Ok((make, nodes)) => add::make_and_commit(manager, make, &nodes),
+        Err(_) if resize::was_applied(manager, id).unwrap_or(false) => Ok(()),
+        Err(refusal) => Err(refusal),
     }
+}
 
-    fn check_new_replicas(
-        &self,
-        id: CommandId,
-        order: &ReplicaOrder<'_>,
-        force: bool,
-    ) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
-        let (state, volume) = (self.state()?, self.volume(order.name)?);
-        let each = check_addition(&volume, order.replica, order.bricks.len())?;
-        let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
-        if let Some((_, brick)) = placed.iter().find(|(node, _)| self.node.peers.is_known_away(*node)) {
-            bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
-        }
-        let sites = self.check_sites(&state, order.name, force, &placed)?;
-        let new = |site: &Site| NewBrick {
-            brick: BrickId(rand::random()),
-            node: site.node,
-            path: site.path.clone(),
-            weight: site.total_bytes,
-        };
-        let (volume, bricks) = (volume.map.id, sites.iter().map(new).collect());
-        let command = Command::AddReplicas(AddReplicas { volume, replica: order.replica, bricks, now_ms: now_ms() });
+fn check_new_replicas(
+    manager: &Manager,
+    id: CommandId,
+    order: &ReplicaOrder<'_>,
+    force: bool,
+) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
+    let (state, volume) = (manager.state()?, manager.volume(order.name)?);
+    let each = check_addition(&volume, order.replica, order.bricks.len())?;
+    let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
+    if let Some((_, brick)) = placed.iter().find(|(node, _)| manager.node.peers.is_known_away(*node)) {
+        bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
+    }
+    let sites = manager.check_sites(&state, order.name, force, &placed)?;
+    let new = |site: &Site| NewBrick {
+        brick: BrickId(rand::random()),
+        node: site.node,
+        path: site.path.clone(),
+        weight: site.total_bytes,
+    };
+    let (volume, bricks) = (volume.map.id, sites.iter().map(new).collect());
+    let command = Command::AddReplicas(AddReplicas { volume, replica: order.replica, bricks, now_ms: now_ms() });
+    try_out(&state, &command)?;
+    let nodes = sites.iter().map(|site| site.node).collect();
+    Ok((MakeAdded { id, volume, command, force, made_ms: now_ms(), applied: state.applied }, nodes))
+}
+
+/// Lowers the replica count. The removed bricks keep their files.
+pub(super) fn remove_replicas(manager: &Manager, id: CommandId, order: &ReplicaOrder<'_>) -> anyhow::Result<()> {
+    resize::propose_checked(manager, id, || {
+        let (state, volume) = (manager.state()?, manager.volume(order.name)?);
+        let bricks = find_bricks(&volume, order.bricks)?;
+        let good = volume.map.live_sets().flat_map(good_members);
+        let staying: Vec<&MemberMap> = good.filter(|member| !bricks.contains(&member.brick)).collect();
+        let epochs = volume.map.sets.iter().map(|set| set.epoch).collect();
+        let (replica, now_ms) = (order.replica, now_ms());
+        let command =
+            Command::RemoveReplicas(RemoveReplicas { volume: volume.map.id, replica, bricks, epochs, now_ms });
         try_out(&state, &command)?;
-        let nodes = sites.iter().map(|site| site.node).collect();
-        Ok((MakeAdded { id, volume, command, force, made_ms: now_ms(), applied: state.applied }, nodes))
-    }
-
-    /// Lowers the replica count. The removed bricks keep their files.
-    pub(super) fn remove_replicas(&self, id: CommandId, order: &ReplicaOrder<'_>) -> anyhow::Result<()> {
-        self.propose_checked(id, || {
-            let (state, volume) = (self.state()?, self.volume(order.name)?);
-            let bricks = find_bricks(&volume, order.bricks)?;
-            let good = volume.map.live_sets().flat_map(good_members);
-            let staying: Vec<&MemberMap> = good.filter(|member| !bricks.contains(&member.brick)).collect();
-            let epochs = volume.map.sets.iter().map(|set| set.epoch).collect();
-            let (replica, now_ms) = (order.replica, now_ms());
-            let command =
-                Command::RemoveReplicas(RemoveReplicas { volume: volume.map.id, replica, bricks, epochs, now_ms });
-            try_out(&state, &command)?;
-            match volume.started {
-                true => self.check_served(&volume, &staying)?,
-                false => self.check_stopped(&volume, &staying, state.applied)?,
-            }
-            Ok(command)
-        })
-    }
-
-    fn check_served(&self, volume: &VolumeState, staying: &[&MemberMap]) -> anyhow::Result<()> {
-        let (served, _) = self.statuses(volume)?;
-        let is_well = |member: &MemberMap| {
-            served.iter().any(|it| it.brick == member.brick && it.online && it.error.is_none() && !it.is_mending)
-        };
-        match staying.iter().find(|member| !is_well(member)) {
-            Some(member) => bail!(
-                "brick {} would stay, but is down or recovering: see 'brickctl volume status {}' and try again",
-                shown(member),
-                volume.map.name
-            ),
-            None => Ok(()),
+        match volume.started {
+            true => check_served(manager, &volume, &staying)?,
+            false => check_stopped(manager, &volume, &staying, state.applied)?,
         }
-    }
+        Ok(command)
+    })
+}
 
-    fn check_stopped(&self, volume: &VolumeState, staying: &[&MemberMap], applied: u64) -> anyhow::Result<()> {
-        if let Some(member) = staying.iter().find(|member| self.node.peers.is_known_away(member.node)) {
-            bail!(
-                "brick {} would stay, but its node cannot be reached: start brickd on it and try again",
-                shown(member)
-            );
-        }
-        let nodes: BTreeSet<NodeId> = staying.iter().map(|member| member.node).collect();
-        let order = |node: NodeId| {
-            let bricks = staying.iter().filter(|member| member.node == node).map(|member| member.brick).collect();
-            (node, BrickOrder::CheckComplete { volume: volume.map.id, bricks, applied })
-        };
-        self.give::<()>(nodes.into_iter().map(order).collect())?.into_iter().collect::<anyhow::Result<()>>()?;
-        // A primary behind a network partition may still serve reads under its last lease, and a lone brick does not wait
-        // for that. The bricks that stay are closed now, so they renew it no more.
-        let (served, silent) = self.statuses(volume)?;
-        if !served.is_empty() || !silent.is_empty() {
-            std::thread::sleep(Duration::from_millis(lease_ms(&volume.map.options) * 11 / 10));
-        }
-        Ok(())
+fn check_served(manager: &Manager, volume: &VolumeState, staying: &[&MemberMap]) -> anyhow::Result<()> {
+    let (served, _) = manager.statuses(volume)?;
+    let is_well = |member: &MemberMap| {
+        served.iter().any(|it| it.brick == member.brick && it.online && it.error.is_none() && !it.is_mending)
+    };
+    match staying.iter().find(|member| !is_well(member)) {
+        Some(member) => bail!(
+            "brick {} would stay, but is down or recovering: see 'brickctl volume status {}' and try again",
+            shown(member),
+            volume.map.name
+        ),
+        None => Ok(()),
     }
+}
 
-    /// Examines bricks of this node while their volume is stopped.
-    pub(super) fn check_complete_here(
-        &self,
-        state: &ClusterState,
-        volume: VolumeId,
-        bricks: &[BrickId],
-    ) -> anyhow::Result<()> {
-        let map = &state.volume_by_id(volume).context("the volume has been deleted")?.map;
-        self.bricks.follow(state);
-        let (name, host) = (&map.name, self.bricks.host());
-        for brick in bricks {
-            let found = map.sets.iter().find_map(|set| Some((set, set.member(*brick)?)));
-            let (set, member) =
-                found.with_context(|| format!("the bricks of volume '{name}' have changed: try again"))?;
-            let checked = self.bricks.while_stopped(volume, || check_complete(map, set, member, host.notes_dir()));
-            checked
-                .with_context(|| format!("volume '{name}' is not stopped on node '{}'", member.node_name))?
-                .map_err(|error| {
-                    anyhow!(
-                        "brick {} would stay, but may not have everything ({error:#}): start the volume and wait until \
-                         'brickctl volume status {name}' shows it in sync",
-                        shown(member)
-                    )
-                })?;
-        }
-        Ok(())
+fn check_stopped(manager: &Manager, volume: &VolumeState, staying: &[&MemberMap], applied: u64) -> anyhow::Result<()> {
+    if let Some(member) = staying.iter().find(|member| manager.node.peers.is_known_away(member.node)) {
+        bail!("brick {} would stay, but its node cannot be reached: start brickd on it and try again", shown(member));
     }
+    let nodes: BTreeSet<NodeId> = staying.iter().map(|member| member.node).collect();
+    let order = |node: NodeId| {
+        let bricks = staying.iter().filter(|member| member.node == node).map(|member| member.brick).collect();
+        (node, BrickOrder::CheckComplete { volume: volume.map.id, bricks, applied })
+    };
+    manager.give::<()>(nodes.into_iter().map(order).collect())?.into_iter().collect::<anyhow::Result<()>>()?;
+    // A primary behind a network partition may still serve reads under its last lease, and a lone brick does not wait
+    // for that. The bricks that stay are closed now, so they renew it no more.
+    let (served, silent) = manager.statuses(volume)?;
+    if !served.is_empty() || !silent.is_empty() {
+        std::thread::sleep(Duration::from_millis(lease_ms(&volume.map.options) * 11 / 10));
+    }
+    Ok(())
+}
+
+/// Examines bricks of this node while their volume is stopped.
+pub(super) fn check_complete_here(
+    manager: &Manager,
+    state: &ClusterState,
+    volume: VolumeId,
+    bricks: &[BrickId],
+) -> anyhow::Result<()> {
+    let map = &state.volume_by_id(volume).context("the volume has been deleted")?.map;
+    manager.bricks.follow(state);
+    let (name, host) = (&map.name, manager.bricks.host());
+    for brick in bricks {
+        let found = map.sets.iter().find_map(|set| Some((set, set.member(*brick)?)));
+        let (set, member) = found.with_context(|| format!("the bricks of volume '{name}' have changed: try again"))?;
+        let checked = manager.bricks.while_stopped(volume, || check_complete(map, set, member, host.notes_dir()));
+        checked.with_context(|| format!("volume '{name}' is not stopped on node '{}'", member.node_name))?.map_err(
+            |error| {
+                anyhow!(
+                    "brick {} would stay, but may not have everything ({error:#}): start the volume and wait until \
+                     'brickctl volume status {name}' shows it in sync",
+                    shown(member)
+                )
+            },
+        )?;
+    }
+    Ok(())
 }

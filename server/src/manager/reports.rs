@@ -2,6 +2,7 @@
 //! say of themselves and of each other.
 
 use crate::manager::Manager;
+use crate::manager::client_paths;
 use crate::manager::majority::find_no_majority;
 use crate::manager::node::{CommandError, Node, now_ms};
 use crate::manager::peers::look::Look;
@@ -22,60 +23,58 @@ use std::collections::BTreeMap;
 
 type Looks = BTreeMap<NodeId, Look>;
 
-impl Node {
-    /// How the cluster is, as this node and those that it reaches see it.
-    pub async fn cluster_report(&self) -> Result<ClusterReport, CommandError> {
-        let state = self.state()?;
-        let looks = self.look_at_all().await;
-        let report = compute_report(&state, self.id, &looks);
-        // Bad news do not wait for a leader; good ones need its word (see `read_index::unconfirmed`).
-        if !report.healthy {
-            return Ok(report);
-        }
-        Ok(match self.read_index().await {
-            true => compute_report(&*self.state()?, self.id, &looks),
-            false => ClusterReport { healthy: false, may_be_old: true, ..report },
-        })
+/// How the cluster is, as this node and those that it reaches see it.
+pub async fn cluster_report(node: &Node) -> Result<ClusterReport, CommandError> {
+    let state = node.state()?;
+    let looks = look_at_all(node).await;
+    let report = compute_report(&state, node.id, &looks);
+    // Bad news do not wait for a leader; good ones need its word (see `read_index::unconfirmed`).
+    if !report.healthy {
+        return Ok(report);
     }
+    Ok(match node.read_index().await {
+        true => compute_report(&*node.state()?, node.id, &looks),
+        false => ClusterReport { healthy: false, may_be_old: true, ..report },
+    })
+}
 
-    /// Whether too few voters are there for anybody to lead.
-    pub async fn no_majority(&self) -> Option<NoMajority> {
-        if self.member.status().led_by().is_some() {
-            return None;
-        }
-        let state = self.state().ok()?;
-        find_no_majority(&state, self.id, &self.look_at_all().await, now_ms())
+/// Whether too few voters are there for anybody to lead.
+async fn no_majority(node: &Node) -> Option<NoMajority> {
+    if node.member.status().led_by().is_some() {
+        return None;
     }
+    let state = node.state().ok()?;
+    find_no_majority(&state, node.id, &look_at_all(node).await, now_ms())
+}
 
-    /// How Raft stands on each node.
-    pub async fn raft_report(&self) -> Result<RaftReport, CommandError> {
-        let state = self.state()?;
-        Ok(compute_raft_report(&state, &self.look_at_all().await))
-    }
+/// How Raft stands on each node.
+pub async fn raft_report(node: &Node) -> Result<RaftReport, CommandError> {
+    let state = node.state()?;
+    Ok(compute_raft_report(&state, &look_at_all(node).await))
+}
 
-    pub(super) async fn look_at_all(&self) -> Looks {
-        let mut looks = self.peers.look_at_all().await;
-        // After the others, so that what they did not answer is in it.
-        looks.insert(self.id, self.look());
-        looks
-    }
+pub(super) async fn look_at_all(node: &Node) -> Looks {
+    let mut looks = node.peers.look_at_all().await;
+    // After the others, so that what they did not answer is in it.
+    looks.insert(node.id, node.look());
+    looks
+}
 
-    /// The nodes by name.
-    pub fn peer_list(&self) -> Result<Vec<PeerInfo>, CommandError> {
-        let state = self.state()?;
-        let info = |(id, node): (&NodeId, &NodeState)| PeerInfo {
-            name: node.name.clone(),
-            id: *id,
-            role: node.role,
-            addresses: node.addresses.clone(),
-            bricks_count: state.bricks().filter(|(_, brick)| brick.node == *id).count(),
-            joined_ms: node.joined_ms,
-            certificate_ends_ms: node.certificates.last().map(|certificate| certificate.ends_ms),
-        };
-        let mut peers: Vec<PeerInfo> = state.nodes.iter().map(info).collect();
-        peers.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(peers)
-    }
+/// The nodes by name.
+pub fn peer_list(node: &Node) -> Result<Vec<PeerInfo>, CommandError> {
+    let state = node.state()?;
+    let info = |(id, node): (&NodeId, &NodeState)| PeerInfo {
+        name: node.name.clone(),
+        id: *id,
+        role: node.role,
+        addresses: node.addresses.clone(),
+        bricks_count: state.bricks().filter(|(_, brick)| brick.node == *id).count(),
+        joined_ms: node.joined_ms,
+        certificate_ends_ms: node.certificates.last().map(|certificate| certificate.ends_ms),
+    };
+    let mut peers: Vec<PeerInfo> = state.nodes.iter().map(info).collect();
+    peers.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    Ok(peers)
 }
 
 /// The report of node `own`, whose own look is among `looks`.
@@ -176,65 +175,63 @@ pub(super) fn name_of(state: &ClusterState, node: NodeId) -> String {
     state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
 }
 
-impl Manager {
-    pub(super) fn node_info(&self) -> NodeInfo {
-        NodeInfo {
-            cluster: self.node.credentials.identity().who().cluster,
-            node: self.node.id,
-            name: self.node.name(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            pid: std::process::id(),
-        }
+pub(super) fn node_info(manager: &Manager) -> NodeInfo {
+    NodeInfo {
+        cluster: manager.node.credentials.identity().who().cluster,
+        node: manager.node.id,
+        name: manager.node.name(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
     }
+}
 
-    pub(super) fn volume_status(&self, volume: &VolumeState) -> anyhow::Result<VolumeStatus> {
-        let (served, silent) = if volume.started { self.statuses(volume)? } else { Default::default() };
-        let absent = |node: NodeId| match silent.get(&node) {
-            Some(reason) => format!("its node does not answer: {reason}"),
-            None if volume.started => "not opened".to_owned(),
-            None => "the volume is stopped".to_owned(),
-        };
-        let mut bricks = Vec::new();
-        for set in &volume.map.sets {
-            for member in set.bricks() {
-                let status = served.iter().find(|status| status.brick == member.brick);
-                let left = served.iter().flat_map(|status| &status.left).find(|(brick, _)| *brick == member.brick);
-                bricks.push(BrickReport {
-                    node: member.node_name.clone(),
-                    path: member.path.clone(),
-                    set: set.id,
-                    brick: member.brick,
-                    online: status.is_some_and(|status| status.online),
-                    error: match status {
-                        Some(status) => status.error.clone(),
-                        None => Some(absent(member.node)),
-                    },
-                    total_bytes: status.map_or(0, |status| status.total_bytes),
-                    free_bytes: status.map_or(0, |status| status.free_bytes),
-                    full: status.is_some_and(|status| status.is_full),
-                    damage: status.map_or_else(Vec::new, |status| status.damage.clone()),
-                    mending: status.is_some_and(|status| status.is_mending),
-                    heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
-                    left: left.map(|(_, count)| *count),
-                });
-            }
+pub(super) fn volume_status(manager: &Manager, volume: &VolumeState) -> anyhow::Result<VolumeStatus> {
+    let (served, silent) = if volume.started { manager.statuses(volume)? } else { Default::default() };
+    let absent = |node: NodeId| match silent.get(&node) {
+        Some(reason) => format!("its node does not answer: {reason}"),
+        None if volume.started => "not opened".to_owned(),
+        None => "the volume is stopped".to_owned(),
+    };
+    let mut bricks = Vec::new();
+    for set in &volume.map.sets {
+        for member in set.bricks() {
+            let status = served.iter().find(|status| status.brick == member.brick);
+            let left = served.iter().flat_map(|status| &status.left).find(|(brick, _)| *brick == member.brick);
+            bricks.push(BrickReport {
+                node: member.node_name.clone(),
+                path: member.path.clone(),
+                set: set.id,
+                brick: member.brick,
+                online: status.is_some_and(|status| status.online),
+                error: match status {
+                    Some(status) => status.error.clone(),
+                    None => Some(absent(member.node)),
+                },
+                total_bytes: status.map_or(0, |status| status.total_bytes),
+                free_bytes: status.map_or(0, |status| status.free_bytes),
+                full: status.is_some_and(|status| status.is_full),
+                damage: status.map_or_else(Vec::new, |status| status.damage.clone()),
+                mending: status.is_some_and(|status| status.is_mending),
+                heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
+                left: left.map(|(_, count)| *count),
+            });
         }
-        let are_well = bricks.iter().all(|b| b.online && !b.full && b.error.is_none() && b.damage.is_empty());
-        let node = self.node.clone();
-        let no_majority = self.block_on(async move { node.no_majority().await })?;
-        let is_whole = volume.map.sets.iter().all(SetMap::is_whole);
-        let broken_paths = self.broken_paths(volume, &silent)?;
-        Ok(VolumeStatus {
-            name: volume.map.name.clone(),
-            started: volume.started,
-            healthy: volume.started && are_well && is_whole && no_majority.is_none() && broken_paths.is_empty(),
-            may_be_old: false,
-            sets: set_reports(volume, &bricks, no_majority.is_some(), self.bricks.stands_in(volume.map.id)),
-            bricks,
-            no_majority,
-            broken_paths,
-        })
     }
+    let are_well = bricks.iter().all(|b| b.online && !b.full && b.error.is_none() && b.damage.is_empty());
+    let node = manager.node.clone();
+    let no_majority = manager.block_on(async move { no_majority(&node).await })?;
+    let is_whole = volume.map.sets.iter().all(SetMap::is_whole);
+    let broken_paths = client_paths::broken_paths(manager, volume, &silent)?;
+    Ok(VolumeStatus {
+        name: volume.map.name.clone(),
+        started: volume.started,
+        healthy: volume.started && are_well && is_whole && no_majority.is_none() && broken_paths.is_empty(),
+        may_be_old: false,
+        sets: set_reports(volume, &bricks, no_majority.is_some(), manager.bricks.stands_in(volume.map.id)),
+        bricks,
+        no_majority,
+        broken_paths,
+    })
 }
 
 /// The sets of several bricks, with what follows for them where nobody can lead the cluster.

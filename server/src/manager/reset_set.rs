@@ -23,23 +23,21 @@ pub struct ResetOrder<'a> {
     pub accept_loss: bool,
 }
 
-impl Manager {
-    /// Resets a set in the epoch that it is in now. A repetition under the same id is answered as the first time.
-    pub(super) fn reset_set(&self, id: CommandId, order: &ResetOrder<'_>) -> anyhow::Result<()> {
-        let state = self.state()?;
-        let command = plan_reset(&state, order)?;
-        let from = parse_brick(order.from)?;
-        if state.node_by_name(&from.node).is_some_and(|node| self.node.peers.is_known_away(node)) {
-            bail!(
-                "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose \
-                 another brick"
-            );
-        }
-        self.command(id, command).map_err(|error| {
-            let line = format!("{error:#}");
-            anyhow!(with_names(&state, line))
-        })
+/// Resets a set in the epoch that it is in now. A repetition under the same id is answered as the first time.
+pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> anyhow::Result<()> {
+    let state = manager.state()?;
+    let command = plan_reset(&state, order)?;
+    let from = parse_brick(order.from)?;
+    if state.node_by_name(&from.node).is_some_and(|node| manager.node.peers.is_known_away(node)) {
+        bail!(
+            "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose \
+             another brick"
+        );
     }
+    manager.command(id, command).map_err(|error| {
+        let line = format!("{error:#}");
+        anyhow!(with_names(&state, line))
+    })
 }
 
 fn plan_reset(state: &ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<Command> {

@@ -105,69 +105,67 @@ impl Restoring {
     }
 }
 
-impl Manager {
-    /// A backup of the state as this node has it; with a passphrase the authority is in it, which only voters have.
-    pub(super) fn backup(&self, passphrase: Option<&SecretText>) -> anyhow::Result<BackupText> {
-        let state = self.state()?;
-        let authority = self.node.authority();
-        let sealed = match (passphrase, &authority) {
-            (None, _) => None,
-            (Some(passphrase), Some(authority)) => Some((&**authority, passphrase.0.as_str())),
-            (Some(_), None) => {
-                let voters = self.node.member.voters();
-                let names = voters.iter().filter_map(|voter| Some(state.nodes.get(voter)?.name.as_str()));
-                let names = names.collect::<Vec<_>>().join(", ");
-                bail!("only voters have the CA key: run a backup with a passphrase on one of {names}");
-            }
-        };
-        Ok(BackupText {
-            text: SecretText(write_backup(&state, sealed, now_ms())?),
-            cluster: state.cluster,
-            nodes_count: state.nodes.len(),
-            volumes_count: state.volumes.len(),
-            has_key: sealed.is_some(),
-        })
-    }
+/// A backup of the state as this node has it; with a passphrase the authority is in it, which only voters have.
+pub(super) fn backup(manager: &Manager, passphrase: Option<&SecretText>) -> anyhow::Result<BackupText> {
+    let state = manager.state()?;
+    let authority = manager.node.authority();
+    let sealed = match (passphrase, &authority) {
+        (None, _) => None,
+        (Some(passphrase), Some(authority)) => Some((&**authority, passphrase.0.as_str())),
+        (Some(_), None) => {
+            let voters = manager.node.member.voters();
+            let names = voters.iter().filter_map(|voter| Some(state.nodes.get(voter)?.name.as_str()));
+            let names = names.collect::<Vec<_>>().join(", ");
+            bail!("only voters have the CA key: run a backup with a passphrase on one of {names}");
+        }
+    };
+    Ok(BackupText {
+        text: SecretText(write_backup(&state, sealed, now_ms())?),
+        cluster: state.cluster,
+        nodes_count: state.nodes.len(),
+        volumes_count: state.volumes.len(),
+        has_key: sealed.is_some(),
+    })
+}
 
-    /// Begins a cluster with the state of a backup, on a node that is alone. Everything on it starts anew then; asked
-    /// again, it says that it is done.
-    pub(super) fn restore(&self, id: CommandId, call: &AdminCall) -> anyhow::Result<AdminResult> {
-        let AdminCall::ClusterRestore { text, passphrase, as_node, new_authority } = call else {
-            bail!("this is not a restore request");
-        };
-        let backup = Backup::read(&text.0)?;
-        let state = &backup.state;
-        if self.node.peers.protocol != PEER_VERSIONS {
-            bail!("a restored cluster has the newest cluster version: restart brickd without the setting max_protocol");
-        }
-        // Neither a create nor a repetition of this call comes between what is looked at and what is written.
-        let _alone = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_done = self.records.restored()? == Some(id);
-        let node = match is_done {
-            true => self.node.id,
-            false => choose_node(state, as_node.as_deref(), &self.node.name())?,
-        };
-        let (waits_for, dropped) = others(state, node);
-        let name = state.nodes.get(&node).map_or_else(String::new, |node| node.name.clone());
-        let keeps_authority = passphrase.is_some();
-        if !is_done && !Restoring::is_under_way(&self.node.state_dir, id)? {
-            self.node.check_alone()?;
-            if !waits_for.is_empty() && self.addresses.is_empty() {
-                bail!(
-                    "other nodes have to join, but this one listens only on its Unix socket: start brickd with \
-                     --listen"
-                );
-            }
-            let authority = authority_of(&backup, passphrase.as_ref(), *new_authority)?;
-            let state = restored_state(state, node, self.addresses.clone(), keeps_authority, now_ms());
-            Restoring { state, command: id, node, authority }.store(&self.node.state_dir)?;
-            tracing::info!(made_ms = backup.made_ms, name, "a backup was restored, restarting");
-            self.node.set_rejoined();
-        }
-        let (cluster, volumes_count) = (state.cluster, state.volumes.len());
-        let restored = Restored { cluster, name, volumes_count, waits_for, dropped, keeps_authority, is_done };
-        Ok(AdminResult::Restored(restored))
+/// Begins a cluster with the state of a backup, on a node that is alone. Everything on it starts anew then; asked
+/// again, it says that it is done.
+pub(super) fn restore(manager: &Manager, id: CommandId, call: &AdminCall) -> anyhow::Result<AdminResult> {
+    let AdminCall::ClusterRestore { text, passphrase, as_node, new_authority } = call else {
+        bail!("this is not a restore request");
+    };
+    let backup = Backup::read(&text.0)?;
+    let state = &backup.state;
+    if manager.node.peers.protocol != PEER_VERSIONS {
+        bail!("a restored cluster has the newest cluster version: restart brickd without the setting max_protocol");
     }
+    // Neither a create nor a repetition of this call comes between what is looked at and what is written.
+    let _alone = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_done = manager.records.restored()? == Some(id);
+    let node = match is_done {
+        true => manager.node.id,
+        false => choose_node(state, as_node.as_deref(), &manager.node.name())?,
+    };
+    let (waits_for, dropped) = others(state, node);
+    let name = state.nodes.get(&node).map_or_else(String::new, |node| node.name.clone());
+    let keeps_authority = passphrase.is_some();
+    if !is_done && !Restoring::is_under_way(&manager.node.state_dir, id)? {
+        manager.node.check_alone()?;
+        if !waits_for.is_empty() && manager.addresses.is_empty() {
+            bail!(
+                "other nodes have to join, but this one listens only on its Unix socket: start brickd with \
+                 --listen"
+            );
+        }
+        let authority = authority_of(&backup, passphrase.as_ref(), *new_authority)?;
+        let state = restored_state(state, node, manager.addresses.clone(), keeps_authority, now_ms());
+        Restoring { state, command: id, node, authority }.store(&manager.node.state_dir)?;
+        tracing::info!(made_ms = backup.made_ms, name, "a backup was restored, restarting");
+        manager.node.set_rejoined();
+    }
+    let (cluster, volumes_count) = (state.cluster, state.volumes.len());
+    let restored = Restored { cluster, name, volumes_count, waits_for, dropped, keeps_authority, is_done };
+    Ok(AdminResult::Restored(restored))
 }
 
 /// The authority of the restored cluster: the old one, or, where the operator says so or there is none, a new one.

@@ -62,113 +62,111 @@ impl Returns {
     }
 }
 
-impl Node {
-    /// Cares for the sets while this node leads, until it is dropped.
-    pub async fn care_for_sets(self: Arc<Self>) {
-        let mut ticks = every(INTERVAL);
-        let (mut returns, mut leads) = (Returns::default(), Leads::default());
-        loop {
-            ticks.tick().await;
-            // One thing after the other, until nothing is left to do or something could not be done.
-            while self.care_once(&mut returns).await {}
-            if let Some((state, heard)) = self.heard_as_leader(LEASE_MS) {
-                self.propose_all(leads.plan(&state, &heard, now_ms()), &mut returns).await;
+/// Cares for the sets while this node leads, until it is dropped.
+pub async fn run(node: Arc<Node>) {
+    let mut ticks = every(INTERVAL);
+    let (mut returns, mut leads) = (Returns::default(), Leads::default());
+    loop {
+        ticks.tick().await;
+        // One thing after the other, until nothing is left to do or something could not be done.
+        while care_once(&node, &mut returns).await {}
+        if let Some((state, heard)) = heard_as_leader(&node, LEASE_MS) {
+            propose_all(&node, leads.plan(&state, &heard, now_ms()), &mut returns).await;
+        }
+        if node.member.fault().is_some() {
+            return;
+        }
+    }
+}
+
+/// Does what is to be done next; whether something was done, so that more may follow from it.
+async fn care_once(node: &Node, returns: &mut Returns) -> bool {
+    if plan_care(node, returns).is_empty() {
+        return false;
+    }
+    // A leader that was replaced, or is cut off, decides nothing; and what was committed before is in the state then.
+    if node.member.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
+        return false;
+    }
+    propose_all(node, plan_care(node, returns), returns).await
+}
+
+/// Whether any of them was applied.
+async fn propose_all(node: &Node, commands: Vec<Command>, returns: &mut Returns) -> bool {
+    let deadline = Instant::now() + node.stretched(PROPOSE_TIMEOUT);
+    let propose = |command: Command| async move {
+        let outcome = node.propose_here(rand::random(), command.clone(), deadline).await;
+        (command, outcome)
+    };
+    let mut has_done = false;
+    for (command, outcome) in join_all(commands.into_iter().map(propose)).await {
+        match outcome {
+            Ok(Outcome { refusal: None, .. }) => {
+                has_done = true;
+                tell_done(node, &command, returns);
             }
-            if self.member.fault().is_some() {
-                return;
+            Ok(Outcome { refusal: Some(refusal), .. }) => {
+                tracing::info!(refusal, ?command, "a set membership change was refused and will be planned again");
+            }
+            Err(error) => tracing::info!(?error, ?command, "a set membership change is postponed"),
+        }
+    }
+    has_done
+}
+
+fn plan_care(node: &Node, returns: &Returns) -> Vec<Command> {
+    let Ok(state) = node.state() else { return Vec::new() };
+    let leases: BTreeSet<u64> = state.volumes.values().map(|volume| lease_ms(&volume.map.options)).collect();
+    leases.into_iter().flat_map(|lease| plan_care_of(node, lease, returns)).collect()
+}
+
+/// The plan for the volumes with one lease, which decides how long a node may be silent.
+fn plan_care_of(node: &Node, lease: u64, returns: &Returns) -> Vec<Command> {
+    let Some((mut state, heard)) = heard_as_leader(node, lease) else { return Vec::new() };
+    let has_lease = |volume: &Arc<VolumeState>| lease_ms(&volume.map.options) == lease;
+    if !state.volumes.values().all(has_lease) {
+        Arc::make_mut(&mut state).volumes.retain(|_, volume| has_lease(volume));
+    }
+    if let Some(own_loss) = plan_own_loss(&state, &heard, node.id, now_ms()) {
+        return vec![own_loss];
+    }
+    let now = Instant::now();
+    plan_set_care(&state, &heard, now_ms(), |volume, set, brick| returns.may_return((volume, set, brick), now))
+}
+
+/// The state, and who is heard; none where this node does not lead, or cannot say yet.
+fn heard_as_leader(node: &Node, lease_ms: u64) -> Option<(Arc<ClusterState>, Heard)> {
+    if node.member.leader() != Some(node.id) {
+        return None;
+    }
+    let state = node.state().ok()?;
+    let heard = node.peers.heard(state.nodes.keys().copied(), lease_ms)?;
+    Some((state, heard))
+}
+
+/// Why this node, as the leader, does not propose a command that a member of a set has asked for.
+pub fn refuse_command(node: &Node, command: &Command) -> Option<String> {
+    let Command::ChangeSet(ask @ ChangeSet { change: SetChange::StartCatchUp { .. }, .. }) = command else {
+        return None;
+    };
+    let (state, heard) = heard_as_leader(node, LEASE_MS)?;
+    refuse_ask(&state, &heard, ask)
+}
+
+fn tell_done(node: &Node, command: &Command, returns: &mut Returns) {
+    match command {
+        Command::NodeLost(lost) => {
+            let name = node.state().ok().and_then(|state| Some(state.nodes.get(&lost.node)?.name.clone()));
+            let (name, sets) = (name.unwrap_or_default(), lost.sets.len());
+            tracing::warn!(node = name, sets, "the node is lost: its bricks are out of sync or held");
+        }
+        Command::ChangeSet(ChangeSet { set, change, .. }) => {
+            tracing::info!(volume = %set.volume, set = %set.set, ?change, "a set resumes");
+            if let SetChange::MemberBack { brick } = change {
+                returns.note((set.volume, set.set, *brick), Instant::now());
             }
         }
-    }
-
-    /// Does what is to be done next; whether something was done, so that more may follow from it.
-    async fn care_once(&self, returns: &mut Returns) -> bool {
-        if self.plan_care(returns).is_empty() {
-            return false;
-        }
-        // A leader that was replaced, or is cut off, decides nothing; and what was committed before is in the state then.
-        if self.member.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
-            return false;
-        }
-        self.propose_all(self.plan_care(returns), returns).await
-    }
-
-    /// Whether any of them was applied.
-    async fn propose_all(&self, commands: Vec<Command>, returns: &mut Returns) -> bool {
-        let deadline = Instant::now() + self.stretched(PROPOSE_TIMEOUT);
-        let propose = |command: Command| async move {
-            let outcome = self.propose_here(rand::random(), command.clone(), deadline).await;
-            (command, outcome)
-        };
-        let mut has_done = false;
-        for (command, outcome) in join_all(commands.into_iter().map(propose)).await {
-            match outcome {
-                Ok(Outcome { refusal: None, .. }) => {
-                    has_done = true;
-                    self.tell_done(&command, returns);
-                }
-                Ok(Outcome { refusal: Some(refusal), .. }) => {
-                    tracing::info!(refusal, ?command, "a set membership change was refused and will be planned again");
-                }
-                Err(error) => tracing::info!(?error, ?command, "a set membership change is postponed"),
-            }
-        }
-        has_done
-    }
-
-    fn plan_care(&self, returns: &Returns) -> Vec<Command> {
-        let Ok(state) = self.state() else { return Vec::new() };
-        let leases: BTreeSet<u64> = state.volumes.values().map(|volume| lease_ms(&volume.map.options)).collect();
-        leases.into_iter().flat_map(|lease| self.plan_care_of(lease, returns)).collect()
-    }
-
-    /// The plan for the volumes with one lease, which decides how long a node may be silent.
-    fn plan_care_of(&self, lease: u64, returns: &Returns) -> Vec<Command> {
-        let Some((mut state, heard)) = self.heard_as_leader(lease) else { return Vec::new() };
-        let has_lease = |volume: &Arc<VolumeState>| lease_ms(&volume.map.options) == lease;
-        if !state.volumes.values().all(has_lease) {
-            Arc::make_mut(&mut state).volumes.retain(|_, volume| has_lease(volume));
-        }
-        if let Some(own_loss) = plan_own_loss(&state, &heard, self.id, now_ms()) {
-            return vec![own_loss];
-        }
-        let now = Instant::now();
-        plan_set_care(&state, &heard, now_ms(), |volume, set, brick| returns.may_return((volume, set, brick), now))
-    }
-
-    /// The state, and who is heard; none where this node does not lead, or cannot say yet.
-    fn heard_as_leader(&self, lease_ms: u64) -> Option<(Arc<ClusterState>, Heard)> {
-        if self.member.leader() != Some(self.id) {
-            return None;
-        }
-        let state = self.state().ok()?;
-        let heard = self.peers.heard(state.nodes.keys().copied(), lease_ms)?;
-        Some((state, heard))
-    }
-
-    /// Why this node, as the leader, does not propose a command that a member of a set has asked for.
-    pub fn refuse_command(&self, command: &Command) -> Option<String> {
-        let Command::ChangeSet(ask @ ChangeSet { change: SetChange::StartCatchUp { .. }, .. }) = command else {
-            return None;
-        };
-        let (state, heard) = self.heard_as_leader(LEASE_MS)?;
-        refuse_ask(&state, &heard, ask)
-    }
-
-    fn tell_done(&self, command: &Command, returns: &mut Returns) {
-        match command {
-            Command::NodeLost(lost) => {
-                let node = self.state().ok().and_then(|state| Some(state.nodes.get(&lost.node)?.name.clone()));
-                let (node, sets) = (node.unwrap_or_default(), lost.sets.len());
-                tracing::warn!(node, sets, "the node is lost: its bricks are out of sync or held");
-            }
-            Command::ChangeSet(ChangeSet { set, change, .. }) => {
-                tracing::info!(volume = %set.volume, set = %set.set, ?change, "a set resumes");
-                if let SetChange::MemberBack { brick } = change {
-                    returns.note((set.volume, set.set, *brick), Instant::now());
-                }
-            }
-            _ => (),
-        }
+        _ => (),
     }
 }
 

@@ -35,30 +35,28 @@ impl Deafness {
     }
 }
 
-impl Node {
-    /// Restrains the Raft member while nothing is served here, until it is dropped.
-    pub async fn mind_standstill(self: Arc<Self>) {
-        let (mut ticks, started) = (every(INTERVAL), Instant::now());
-        let (mut deafness, mut was_still) = (Deafness::default(), false);
-        loop {
-            ticks.tick().await;
-            let silence = self.peers.own_silence();
-            let is_still = silence >= STILL_AFTER;
-            match (was_still, is_still) {
-                (false, true) => {
-                    tracing::warn!(
-                        "file serving is stalled, possibly by a hung disk: other nodes take over where they can"
-                    );
-                }
-                (true, false) => tracing::info!("file serving has resumed"),
-                _ => (),
+/// Restrains the Raft member while nothing is served here, until it is dropped.
+pub async fn watch(node: Arc<Node>) {
+    let (mut ticks, started) = (every(INTERVAL), Instant::now());
+    let (mut deafness, mut was_still) = (Deafness::default(), false);
+    loop {
+        ticks.tick().await;
+        let silence = node.peers.own_silence();
+        let is_still = silence >= STILL_AFTER;
+        match (was_still, is_still) {
+            (false, true) => {
+                tracing::warn!(
+                    "file serving is stalled, possibly by a hung disk: other nodes take over where they can"
+                );
             }
-            was_still = is_still;
-            // Who votes alone has nobody to leave the lead to.
-            let may_lead = !is_still || self.member.voters() == BTreeSet::from([self.id]);
-            let may_stand = self.review_candidacy(started.elapsed());
-            self.member.restrain(deafness.may_elect(silence, Instant::now()) && may_stand, may_lead);
+            (true, false) => tracing::info!("file serving has resumed"),
+            _ => (),
         }
+        was_still = is_still;
+        // Who votes alone has nobody to leave the lead to.
+        let may_lead = !is_still || node.member.voters() == BTreeSet::from([node.id]);
+        let may_stand = node.review_candidacy(started.elapsed());
+        node.member.restrain(deafness.may_elect(silence, Instant::now()) && may_stand, may_lead);
     }
 }
 

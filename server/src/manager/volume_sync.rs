@@ -12,40 +12,34 @@ use std::time::{Duration, Instant};
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-impl Manager {
-    /// Returns when every set has flushed its in-sync bricks.
-    pub(super) fn sync_volume(&self, name: &str) -> anyhow::Result<()> {
-        let volume = self.volume(name)?;
-        self.bricks.follow(&*self.state()?);
-        let served = self.bricks.host().volume(volume.map.id);
-        let served = served.with_context(|| format!("volume '{name}' is not started, so it cannot be synced"))?;
-        let not_synced = |set: SetId, why: &str| {
-            format!("volume '{name}' is not synced: set {set} {why}; see 'brickctl volume status {name}'")
-        };
-        let (mut left, started): (Vec<SetId>, _) = (volume.map.sets_in_use().collect(), Instant::now());
-        loop {
-            let failed = block_on(served.flush_all(&left));
-            if let Some((set, error)) = failed.iter().find(|(_, error)| *error != Errno::EHOSTDOWN) {
-                bail!(not_synced(*set, &format!("cannot flush: {error}")));
-            }
-            left = failed.into_iter().map(|(set, _)| set).collect();
-            match left.first() {
-                None => break,
-                Some(set) if started.elapsed() >= RETRY_FOR => bail!(not_synced(*set, "does not answer")),
-                Some(_) => std::thread::sleep(RETRY_EVERY),
-            }
+/// Returns when every set has flushed its in-sync bricks.
+pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
+    let volume = manager.volume(name)?;
+    manager.bricks.follow(&*manager.state()?);
+    let served = manager.bricks.host().volume(volume.map.id);
+    let served = served.with_context(|| format!("volume '{name}' is not started, so it cannot be synced"))?;
+    let not_synced = |set: SetId, why: &str| {
+        format!("volume '{name}' is not synced: set {set} {why}; see 'brickctl volume status {name}'")
+    };
+    let (mut left, started): (Vec<SetId>, _) = (volume.map.sets_in_use().collect(), Instant::now());
+    loop {
+        let failed = block_on(served.flush_all(&left));
+        if let Some((set, error)) = failed.iter().find(|(_, error)| *error != Errno::EHOSTDOWN) {
+            bail!(not_synced(*set, &format!("cannot flush: {error}")));
         }
-        // The kernel reports a write-back error once, so an earlier flush may have been the one to fail. A replica that
-        // fails leaves its set; the only brick of a set stays in it.
-        let is_alone = |set: SetId| volume.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() == 1);
-        let (bricks, _) = self.statuses(&volume)?;
-        match bricks
-            .iter()
-            .filter(|brick| is_alone(brick.set))
-            .find_map(|brick| Some((brick.set, brick.error.as_ref()?)))
-        {
-            Some((set, error)) => bail!(not_synced(set, &format!("has a failed brick: {error}"))),
-            None => Ok(()),
+        left = failed.into_iter().map(|(set, _)| set).collect();
+        match left.first() {
+            None => break,
+            Some(set) if started.elapsed() >= RETRY_FOR => bail!(not_synced(*set, "does not answer")),
+            Some(_) => std::thread::sleep(RETRY_EVERY),
         }
+    }
+    // The kernel reports a write-back error once, so an earlier flush may have been the one to fail. A replica that
+    // fails leaves its set; the only brick of a set stays in it.
+    let is_alone = |set: SetId| volume.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() == 1);
+    let (bricks, _) = manager.statuses(&volume)?;
+    match bricks.iter().filter(|brick| is_alone(brick.set)).find_map(|brick| Some((brick.set, brick.error.as_ref()?))) {
+        Some((set, error)) => bail!(not_synced(set, &format!("has a failed brick: {error}"))),
+        None => Ok(()),
     }
 }

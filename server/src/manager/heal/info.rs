@@ -15,24 +15,21 @@ use std::collections::BTreeMap;
 
 type Healths = BTreeMap<BrickId, Result<Health, String>>;
 
-impl Manager {
-    /// How the healing of a volume stands.
-    pub(in crate::manager) fn heal_info(&self, name: &str) -> anyhow::Result<HealInfo> {
-        let volume = find_volume(&*self.state()?, name)?;
-        let asker = self.asker();
-        let is_compared = read_check_of(&volume.map.options) != ReadCheck::Off;
-        let look = |set: &SetMap| {
-            let of = SetNow { volume: volume.map.id, set: set.clone() };
-            let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
-            SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
-        };
-        let sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
-        let is_well = |member: &MemberHeal| member.state == "in_sync" && member.left.is_none();
-        let is_whole =
-            |set: &SetHeal| set.note.is_none() && set.undecided.is_empty() && set.members.iter().all(is_well);
-        let healthy = sets.iter().all(is_whole);
-        Ok(HealInfo { volume: name.to_owned(), healthy, may_be_old: false, sets })
-    }
+/// How the healing of a volume stands.
+pub(in crate::manager) fn report(manager: &Manager, name: &str) -> anyhow::Result<HealInfo> {
+    let volume = find_volume(&*manager.state()?, name)?;
+    let asker = manager.asker();
+    let is_compared = read_check_of(&volume.map.options) != ReadCheck::Off;
+    let look = |set: &SetMap| {
+        let of = SetNow { volume: volume.map.id, set: set.clone() };
+        let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
+        SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
+    };
+    let sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
+    let is_well = |member: &MemberHeal| member.state == "in_sync" && member.left.is_none();
+    let is_whole = |set: &SetHeal| set.note.is_none() && set.undecided.is_empty() && set.members.iter().all(is_well);
+    let healthy = sets.iter().all(is_whole);
+    Ok(HealInfo { volume: name.to_owned(), healthy, may_be_old: false, sets })
 }
 
 impl Asker {

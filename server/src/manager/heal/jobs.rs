@@ -84,43 +84,40 @@ impl Jobs {
     }
 }
 
-impl Manager {
-    /// Begins to compare the bricks of a volume, and to heal what differs.
-    pub(in crate::manager) fn begin_heal(
-        &self,
-        name: &str,
-        action: HealAction,
-        number: u64,
-    ) -> anyhow::Result<HealJob> {
-        // The parts of striped files are checked also where there are no replicas.
-        let striped = self.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
-        let volume = striped.map_or_else(|| find_volume(&*self.state()?, name), Ok)?;
-        let (job, is_new) = self.heals.begin(number, name)?;
-        if is_new {
-            let (asker, run) = (self.asker(), job.clone());
-            let compare = move || {
-                let begin = |set| Comparing::new(asker.clone(), volume.map.id, set, action, run.clone());
-                let ended =
-                    catch_unwind(AssertUnwindSafe(|| check_stripes(&asker, &volume, compare_all(&volume, begin)?)));
-                let ended = ended.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
-                let mut now = lock(&run.now);
-                match ended {
-                    Ok(report) => now.result = Some(report),
-                    Err(error) => now.error = Some(format!("{error:#}")),
-                }
-            };
-            let started = std::thread::Builder::new().name("heal-compare".into()).spawn(compare);
-            if let Err(error) = started {
-                lock(&job.now).error = Some(format!("cannot start a thread for it: {error}"));
+/// Begins to compare the bricks of a volume, and to heal what differs.
+pub(in crate::manager) fn begin(
+    manager: &Manager,
+    name: &str,
+    action: HealAction,
+    number: u64,
+) -> anyhow::Result<HealJob> {
+    // The parts of striped files are checked also where there are no replicas.
+    let striped = manager.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
+    let volume = striped.map_or_else(|| find_volume(&*manager.state()?, name), Ok)?;
+    let (job, is_new) = manager.heals.begin(number, name)?;
+    if is_new {
+        let (asker, run) = (manager.asker(), job.clone());
+        let compare = move || {
+            let begin = |set| Comparing::new(asker.clone(), volume.map.id, set, action, run.clone());
+            let ended = catch_unwind(AssertUnwindSafe(|| check_stripes(&asker, &volume, compare_all(&volume, begin)?)));
+            let ended = ended.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
+            let mut now = lock(&run.now);
+            match ended {
+                Ok(report) => now.result = Some(report),
+                Err(error) => now.error = Some(format!("{error:#}")),
             }
+        };
+        let started = std::thread::Builder::new().name("heal-compare".into()).spawn(compare);
+        if let Err(error) = started {
+            lock(&job.now).error = Some(format!("cannot start a thread for it: {error}"));
         }
-        Ok(job.look())
     }
+    Ok(job.look())
+}
 
-    /// How that stands.
-    pub(in crate::manager) fn heal_job(&self, number: u64) -> anyhow::Result<HealJob> {
-        Ok(self.heals.find(number)?.look())
-    }
+/// How that stands.
+pub(in crate::manager) fn poll(heals: &Jobs, number: u64) -> anyhow::Result<HealJob> {
+    Ok(heals.find(number)?.look())
 }
 
 fn compare_all(volume: &VolumeState, begin: impl Fn((SetId, BrickId)) -> Comparing) -> anyhow::Result<CompareReport> {

@@ -10,8 +10,8 @@
 //! ```
 
 mod compare;
-mod info;
-mod jobs;
+pub(super) mod info;
+pub(super) mod jobs;
 mod mend;
 
 use crate::brick::volume::compare::{Answer, Question};

@@ -4,6 +4,7 @@
 use crate::brick::host::Host;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
+use crate::manager::clients;
 use crate::manager::node::{COMMAND_TIMEOUT, Node, write_reply};
 use crate::manager::peers::{WIRE_MAX_BYTES, describe};
 use crate::manager::raft::RaftCall;
@@ -168,8 +169,8 @@ impl Cluster for ClusterService {
         }
         let signed = match (identity.role, of) {
             (Role::Peer, None) => self.node.sign_renewal(identity.id, asked).await,
-            (Role::Peer, Some(client)) => self.node.sign_client(client, asked).await,
-            (Role::Client | Role::Admin, None) => self.node.client_certificate(identity.id, asked).await,
+            (Role::Peer, Some(client)) => clients::sign_client(&self.node, client, asked).await,
+            (Role::Client | Role::Admin, None) => clients::client_certificate(&self.node, identity.id, asked).await,
             (Role::Client | Role::Admin, Some(_)) => {
                 Err(anyhow::anyhow!("a client can renew only its own certificate"))
             }

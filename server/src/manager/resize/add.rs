@@ -7,13 +7,14 @@
 //! New bricks are removed again only when Raft has recorded that the command will never be applied. While the outcome is
 //! unknown the records stay, and each node settles its own (`brick_orders::end_create_in_doubt`).
 
-use super::checks::disk_at;
+use super::checks::{self, disk_at};
 use super::{check_replica, command_for};
 use crate::brick::format::BrickIdentity;
 use crate::manager::brick_path::{BrickPath, check_brick};
 use crate::manager::create::{Site, make_brick, place_bricks, undo};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
+use crate::manager::replace;
 use crate::manager::{BrickOrder, CommandId, Manager};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::command::elastic::check_addition;
@@ -58,78 +59,76 @@ pub struct MakeAdded {
     pub applied: u64,
 }
 
-impl Manager {
-    /// Adds replica sets to a volume. A retry under the same id succeeds if the first attempt did.
-    pub(in crate::manager) fn add_brick(&self, id: CommandId, order: &AddOrder<'_>) -> anyhow::Result<()> {
-        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.settle_record(&id)?;
-        let state = self.state()?;
-        // The first new brick has the command's id.
-        if state.bricks().any(|(_, member)| member.brick == BrickId(id)) {
-            return Ok(());
-        }
-        match self.check_add(&state, id, order) {
-            Ok((make, nodes)) => self.make_and_commit(make, &nodes),
-            Err(_) if self.was_applied(id).unwrap_or(false) => Ok(()),
-            Err(refusal) => Err(refusal),
-        }
+/// Adds replica sets to a volume. A retry under the same id succeeds if the first attempt did.
+pub(in crate::manager) fn add_brick(manager: &Manager, id: CommandId, order: &AddOrder<'_>) -> anyhow::Result<()> {
+    let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    replace::settle_record(manager, &id)?;
+    let state = manager.state()?;
+    // The first new brick has the command's id.
+    if state.bricks().any(|(_, member)| member.brick == BrickId(id)) {
+        return Ok(());
     }
+    match check_add(manager, &state, id, order) {
+        Ok((make, nodes)) => make_and_commit(manager, make, &nodes),
+        Err(_) if super::was_applied(manager, id).unwrap_or(false) => Ok(()),
+        Err(refusal) => Err(refusal),
+    }
+}
 
-    /// Runs every check and changes nothing. Returns the order that creates the bricks, and the nodes that get it.
-    fn check_add(
-        &self,
-        state: &ClusterState,
-        id: CommandId,
-        order: &AddOrder<'_>,
-    ) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
-        let volume = self.volume(order.name)?;
-        check_replica(&volume, order.replica)?;
-        check_addition(&volume, order.bricks.len())?;
-        let placed = place_bricks(state, volume.replica, order.bricks)?;
-        if let Some((_, brick)) = placed.iter().find(|(node, _)| self.node.peers.is_known_away(*node)) {
-            bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
-        }
-        let sites = self.check_sites(state, order.name, order.force, &placed)?;
-        let disks = self.check_sets_ready(&volume)?;
-        let disk = |site: &Site| Disk {
-            node: site.node,
-            device: site.device,
-            total_bytes: site.total_bytes,
-            available_bytes: 0,
-        };
-        let weights = weights_of_added(&volume.map, &disks, &sites.iter().map(disk).collect::<Vec<Disk>>());
-        let ids = std::iter::once(id).chain(std::iter::repeat_with(rand::random)).map(BrickId);
-        let new = |((site, weight), brick): ((&Site, u64), BrickId)| NewBrick {
-            brick,
-            node: site.node,
-            path: site.path.clone(),
-            weight,
-        };
-        let bricks = sites.iter().zip(weights).zip(ids).map(new).collect();
-        let command = command_for(&volume.map, ResizeAction::AddSets { bricks, weights: weights_of(&volume.map) });
-        apply(state, &command)?;
-        let (volume, force, applied) = (volume.map.id, order.force, state.applied);
-        let nodes = sites.iter().map(|site| site.node).collect();
-        Ok((MakeAdded { id, volume, command, force, made_ms: now_ms(), applied }, nodes))
+/// Runs every check and changes nothing. Returns the order that creates the bricks, and the nodes that get it.
+fn check_add(
+    manager: &Manager,
+    state: &ClusterState,
+    id: CommandId,
+    order: &AddOrder<'_>,
+) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
+    let volume = manager.volume(order.name)?;
+    check_replica(&volume, order.replica)?;
+    check_addition(&volume, order.bricks.len())?;
+    let placed = place_bricks(state, volume.replica, order.bricks)?;
+    if let Some((_, brick)) = placed.iter().find(|(node, _)| manager.node.peers.is_known_away(*node)) {
+        bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
     }
+    let sites = manager.check_sites(state, order.name, order.force, &placed)?;
+    let disks = checks::check_sets_ready(manager, &volume)?;
+    let disk =
+        |site: &Site| Disk { node: site.node, device: site.device, total_bytes: site.total_bytes, available_bytes: 0 };
+    let weights = weights_of_added(&volume.map, &disks, &sites.iter().map(disk).collect::<Vec<Disk>>());
+    let ids = std::iter::once(id).chain(std::iter::repeat_with(rand::random)).map(BrickId);
+    let new = |((site, weight), brick): ((&Site, u64), BrickId)| NewBrick {
+        brick,
+        node: site.node,
+        path: site.path.clone(),
+        weight,
+    };
+    let bricks = sites.iter().zip(weights).zip(ids).map(new).collect();
+    let command = command_for(&volume.map, ResizeAction::AddSets { bricks, weights: weights_of(&volume.map) });
+    apply(state, &command)?;
+    let (volume, force, applied) = (volume.map.id, order.force, state.applied);
+    let nodes = sites.iter().map(|site| site.node).collect();
+    Ok((MakeAdded { id, volume, command, force, made_ms: now_ms(), applied }, nodes))
+}
 
-    /// Creates the new bricks on `nodes` and proposes the command that adds them.
-    pub(in crate::manager) fn make_and_commit(&self, make: MakeAdded, nodes: &BTreeSet<NodeId>) -> anyhow::Result<()> {
-        let id = make.id;
-        let orders = nodes.iter().map(|node| (*node, BrickOrder::MakeAdded(Box::new(make.clone())))).collect();
-        let made: anyhow::Result<()> = self.give::<()>(orders)?.into_iter().collect();
-        let outcome = match made {
-            Ok(()) => self.propose(id, make.command)?.map_or(Ok(()), |refusal| Err(anyhow!(refusal))),
-            Err(error) => match self.was_applied(id) {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(error),
-                Err(_) => return Err(error),
-            },
-        };
-        self.end_create(VolumeId(id), nodes, outcome.is_ok());
-        self.bricks.follow(&*self.state()?);
-        outcome
-    }
+/// Creates the new bricks on `nodes` and proposes the command that adds them.
+pub(in crate::manager) fn make_and_commit(
+    manager: &Manager,
+    make: MakeAdded,
+    nodes: &BTreeSet<NodeId>,
+) -> anyhow::Result<()> {
+    let id = make.id;
+    let orders = nodes.iter().map(|node| (*node, BrickOrder::MakeAdded(Box::new(make.clone())))).collect();
+    let made: anyhow::Result<()> = manager.give::<()>(orders)?.into_iter().collect();
+    let outcome = match made {
+        Ok(()) => super::propose(manager, id, make.command)?.map_or(Ok(()), |refusal| Err(anyhow!(refusal))),
+        Err(error) => match super::was_applied(manager, id) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(error),
+            Err(_) => return Err(error),
+        },
+    };
+    manager.end_create(VolumeId(id), nodes, outcome.is_ok());
+    manager.bricks.follow(&*manager.state()?);
+    outcome
 }
 
 /// Creates this node's part of the bricks that a command adds. After an error nothing is left of them.

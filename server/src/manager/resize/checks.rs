@@ -14,55 +14,57 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-impl Manager {
-    /// The file systems of a volume's bricks. Bricks that are missing, or whose node does not answer, are left out.
-    pub(super) fn disks(&self, volume: &VolumeState) -> anyhow::Result<Disks> {
-        let order = BrickOrder::Disks { volume: volume.map.id, applied: self.state()?.applied };
-        let nodes: BTreeSet<NodeId> = volume.members().map(|member| member.node).collect();
-        let asked = nodes.into_iter().filter(|node| !self.node.peers.is_known_away(*node));
-        let answers = self.give::<Vec<(BrickId, Disk)>>(asked.map(|node| (node, order.clone())).collect())?;
-        Ok(answers.into_iter().flatten().flatten().collect())
-    }
+/// The file systems of a volume's bricks. Bricks that are missing, or whose node does not answer, are left out.
+fn disks(manager: &Manager, volume: &VolumeState) -> anyhow::Result<Disks> {
+    let order = BrickOrder::Disks { volume: volume.map.id, applied: manager.state()?.applied };
+    let nodes: BTreeSet<NodeId> = volume.members().map(|member| member.node).collect();
+    let asked = nodes.into_iter().filter(|node| !manager.node.peers.is_known_away(*node));
+    let answers = manager.give::<Vec<(BrickId, Disk)>>(asked.map(|node| (node, order.clone())).collect())?;
+    Ok(answers.into_iter().flatten().flatten().collect())
+}
 
-    /// Refuses if a set could not take part in a layout change or a run, or if a connected mount would misread the
-    /// result. Returns the file systems of the bricks.
-    pub(super) fn check_sets_ready(&self, volume: &VolumeState) -> anyhow::Result<Disks> {
-        let (map, disks) = (&volume.map, self.disks(volume)?);
-        let is_down = |set: &&SetMap| !disks.contains_key(&set.primary) || (volume.started && set.is_read_only());
-        if let Some(set) = map.live_sets().find(is_down) {
-            return Err(set_is_down(map, set.id));
-        }
-        if volume.started {
-            let facts = self.bricks.host().set_facts(map.id).map_err(|failure| set_failed(map, failure))?;
-            if facts.values().any(|set| set.old_mounts > 0) {
-                bail!(
-                    "volume '{}' is mounted by a brickfs that is too old to follow a layout change: upgrade brickfs on \
-                     all clients and mount the volume again",
-                    map.name
-                );
-            }
-        }
-        Ok(disks)
+/// Refuses if a set could not take part in a layout change or a run, or if a connected mount would misread the
+/// result. Returns the file systems of the bricks.
+pub(super) fn check_sets_ready(manager: &Manager, volume: &VolumeState) -> anyhow::Result<Disks> {
+    let (map, disks) = (&volume.map, disks(manager, volume)?);
+    let is_down = |set: &&SetMap| !disks.contains_key(&set.primary) || (volume.started && set.is_read_only());
+    if let Some(set) = map.live_sets().find(is_down) {
+        return Err(set_is_down(map, set.id));
     }
-
-    /// Refuses to give up a set whose files could still be moved. A set whose drain has ended may be given up although it
-    /// is up: that is the only way past a file that cannot be read.
-    pub(super) fn check_beyond_saving(&self, volume: &VolumeState, leaving: &BTreeSet<SetId>) -> anyhow::Result<()> {
-        let (map, disks) = (&volume.map, self.disks(volume)?);
-        let (served, _) = self.statuses(volume)?;
-        let is_served = |brick: &BrickId| {
-            disks.contains_key(brick) && served.iter().any(|it| it.brick == *brick && it.online && it.error.is_none())
-        };
-        let is_up = |set: &SetMap| !set.is_read_only() && set.in_sync.iter().any(is_served);
-        let has_ended = map.run().is_some_and(|run| matches!(run.state, RunState::Completed | RunState::Failed));
-        let mut given_up = map.live_sets().filter(|set| leaving.contains(&set.id));
-        match given_up.find(|set| is_up(set) && !(has_ended && map.is_leaving(set.id))) {
-            Some(set) => bail!(
-                "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'",
-                describe_set(map, set.id)
-            ),
-            None => Ok(()),
+    if volume.started {
+        let facts = manager.bricks.host().set_facts(map.id).map_err(|failure| set_failed(map, failure))?;
+        if facts.values().any(|set| set.old_mounts > 0) {
+            bail!(
+                "volume '{}' is mounted by a brickfs that is too old to follow a layout change: upgrade brickfs on \
+                 all clients and mount the volume again",
+                map.name
+            );
         }
+    }
+    Ok(disks)
+}
+
+/// Refuses to give up a set whose files could still be moved. A set whose drain has ended may be given up although it
+/// is up: that is the only way past a file that cannot be read.
+pub(super) fn check_beyond_saving(
+    manager: &Manager,
+    volume: &VolumeState,
+    leaving: &BTreeSet<SetId>,
+) -> anyhow::Result<()> {
+    let (map, disks) = (&volume.map, disks(manager, volume)?);
+    let (served, _) = manager.statuses(volume)?;
+    let is_served = |brick: &BrickId| {
+        disks.contains_key(brick) && served.iter().any(|it| it.brick == *brick && it.online && it.error.is_none())
+    };
+    let is_up = |set: &SetMap| !set.is_read_only() && set.in_sync.iter().any(is_served);
+    let has_ended = map.run().is_some_and(|run| matches!(run.state, RunState::Completed | RunState::Failed));
+    let mut given_up = map.live_sets().filter(|set| leaving.contains(&set.id));
+    match given_up.find(|set| is_up(set) && !(has_ended && map.is_leaving(set.id))) {
+        Some(set) => bail!(
+            "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'",
+            describe_set(map, set.id)
+        ),
+        None => Ok(()),
     }
 }
 

@@ -24,104 +24,102 @@ use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{SetId, VolumeId};
 use std::collections::BTreeSet;
 
-impl Manager {
-    /// Starts or steers a rebalance. `pause` and `resume` apply to a remove-brick too, which has no such subcommands.
-    pub(super) fn rebalance(&self, id: CommandId, name: &str, action: RebalanceAction) -> anyhow::Result<()> {
-        self.propose_checked(id, || {
-            let volume = self.volume(name)?;
-            let map = &volume.map;
-            let action = match action {
-                RebalanceAction::Start => return self.checked_start(&volume, BTreeSet::new()),
-                RebalanceAction::Pause => ResizeAction::Pause,
-                RebalanceAction::Resume => ResizeAction::Resume,
-                RebalanceAction::Stop if map.run().is_some_and(|run| run.is_removal()) => bail!(
-                    "bricks are being removed from volume '{name}': stop that with 'brickctl volume remove-brick {name} \
-                     BRICK... stop'"
-                ),
-                RebalanceAction::Stop => ResizeAction::Stop,
-            };
-            Ok(command_for(map, action))
-        })
-    }
+/// Starts or steers a rebalance. `pause` and `resume` apply to a remove-brick too, which has no such subcommands.
+pub(super) fn rebalance(manager: &Manager, id: CommandId, name: &str, action: RebalanceAction) -> anyhow::Result<()> {
+    propose_checked(manager, id, || {
+        let volume = manager.volume(name)?;
+        let map = &volume.map;
+        let action = match action {
+            RebalanceAction::Start => return checked_start(manager, &volume, BTreeSet::new()),
+            RebalanceAction::Pause => ResizeAction::Pause,
+            RebalanceAction::Resume => ResizeAction::Resume,
+            RebalanceAction::Stop if map.run().is_some_and(|run| run.is_removal()) => bail!(
+                "bricks are being removed from volume '{name}': stop that with 'brickctl volume remove-brick {name} \
+                 BRICK... stop'"
+            ),
+            RebalanceAction::Stop => ResizeAction::Stop,
+        };
+        Ok(command_for(map, action))
+    })
+}
 
-    /// Starts, stops or ends the removal of whole replica sets.
-    pub(super) fn remove_brick(
-        &self,
-        id: CommandId,
-        (name, bricks): (&str, &[String]),
-        replica: Option<u16>,
-        action: RemoveAction,
-    ) -> anyhow::Result<()> {
-        self.propose_checked(id, || {
-            let volume = self.volume(name)?;
-            check_replica(&volume, replica)?;
-            let (map, leaving) = (&volume.map, sets_of(&volume.map, bricks)?);
-            match action {
-                RemoveAction::Start => self.checked_start(&volume, leaving),
-                RemoveAction::Stop => check_run_removes(map, &leaving).map(|()| command_for(map, ResizeAction::Stop)),
-                RemoveAction::Commit => Ok(command_for(map, ResizeAction::Commit { leaving })),
-                RemoveAction::Force => self.checked_force(&volume, leaving),
-            }
-        })
-    }
-
-    /// The status of the current or last run. If `bricks` are given, that run must be their removal.
-    pub(super) fn resize_status(&self, name: &str, bricks: &[String]) -> anyhow::Result<ResizeStatus> {
-        let volume = self.volume(name)?;
-        if !bricks.is_empty() {
-            check_run_removes(&volume.map, &sets_of(&volume.map, bricks)?)?;
+/// Starts, stops or ends the removal of whole replica sets.
+pub(super) fn remove_brick(
+    manager: &Manager,
+    id: CommandId,
+    (name, bricks): (&str, &[String]),
+    replica: Option<u16>,
+    action: RemoveAction,
+) -> anyhow::Result<()> {
+    propose_checked(manager, id, || {
+        let volume = manager.volume(name)?;
+        check_replica(&volume, replica)?;
+        let (map, leaving) = (&volume.map, sets_of(&volume.map, bricks)?);
+        match action {
+            RemoveAction::Start => checked_start(manager, &volume, leaving),
+            RemoveAction::Stop => check_run_removes(map, &leaving).map(|()| command_for(map, ResizeAction::Stop)),
+            RemoveAction::Commit => Ok(command_for(map, ResizeAction::Commit { leaving })),
+            RemoveAction::Force => checked_force(manager, &volume, leaving),
         }
-        Ok(ResizeStatus::from(&*volume))
-    }
+    })
+}
 
-    fn checked_start(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
-        let command = self.try_start(volume, leaving)?;
-        self.check_sets_ready(volume)?;
-        Ok(command)
+/// The status of the current or last run. If `bricks` are given, that run must be their removal.
+pub(super) fn resize_status(manager: &Manager, name: &str, bricks: &[String]) -> anyhow::Result<ResizeStatus> {
+    let volume = manager.volume(name)?;
+    if !bricks.is_empty() {
+        check_run_removes(&volume.map, &sets_of(&volume.map, bricks)?)?;
     }
+    Ok(ResizeStatus::from(&*volume))
+}
 
-    /// The command that starts a run, if the cluster state allows it.
-    fn try_start(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
-        let command = command_for(&volume.map, ResizeAction::Start { leaving, weights: weights_of(&volume.map) });
-        apply(&*self.state()?, &command)?;
-        check_started(volume)?;
-        Ok(command)
-    }
+fn checked_start(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+    let command = try_start(manager, volume, leaving)?;
+    checks::check_sets_ready(manager, volume)?;
+    Ok(command)
+}
 
-    fn checked_force(&self, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
-        let action = ResizeAction::Force { leaving: leaving.clone(), weights: weights_of(&volume.map) };
-        let command = command_for(&volume.map, action);
-        apply(&*self.state()?, &command)?;
-        check_started(volume)?;
-        self.check_beyond_saving(volume, &leaving)?;
-        Ok(command)
-    }
+/// The command that starts a run, if the cluster state allows it.
+fn try_start(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+    let command = command_for(&volume.map, ResizeAction::Start { leaving, weights: weights_of(&volume.map) });
+    apply(&*manager.state()?, &command)?;
+    check_started(volume)?;
+    Ok(command)
+}
 
-    /// Proposes the command that `check` returns. A retry after a lost answer usually fails the checks, because its first
-    /// attempt has changed the state. It succeeds if that attempt did.
-    pub(super) fn propose_checked(
-        &self,
-        id: CommandId,
-        check: impl FnOnce() -> anyhow::Result<Command>,
-    ) -> anyhow::Result<()> {
-        match check() {
-            Ok(command) => self.command(id, command),
-            Err(_) if self.was_applied(id).unwrap_or(false) => Ok(()),
-            Err(refusal) => Err(refusal),
-        }
-    }
+fn checked_force(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+    let action = ResizeAction::Force { leaving: leaving.clone(), weights: weights_of(&volume.map) };
+    let command = command_for(&volume.map, action);
+    apply(&*manager.state()?, &command)?;
+    check_started(volume)?;
+    checks::check_beyond_saving(manager, volume, &leaving)?;
+    Ok(command)
+}
 
-    /// Whether a command with this id has been applied. If not, none ever will be: Raft remembers the first outcome of
-    /// each id, and `GiveUpCreate` is always refused.
-    pub(super) fn was_applied(&self, id: CommandId) -> anyhow::Result<bool> {
-        self.propose(id, Command::GiveUpCreate { volume: VolumeId(id) }).map(|refusal| refusal.is_none())
+/// Proposes the command that `check` returns. A retry after a lost answer usually fails the checks, because its first
+/// attempt has changed the state. It succeeds if that attempt did.
+pub(super) fn propose_checked(
+    manager: &Manager,
+    id: CommandId,
+    check: impl FnOnce() -> anyhow::Result<Command>,
+) -> anyhow::Result<()> {
+    match check() {
+        Ok(command) => manager.command(id, command),
+        Err(_) if was_applied(manager, id).unwrap_or(false) => Ok(()),
+        Err(refusal) => Err(refusal),
     }
+}
 
-    /// Proposes a command and returns its refusal, if any. An error means that the outcome is unknown.
-    fn propose(&self, id: CommandId, command: Command) -> anyhow::Result<Option<String>> {
-        let node = self.node.clone();
-        Ok(self.block_on(async move { node.run(id, command).await })??.refusal)
-    }
+/// Whether a command with this id has been applied. If not, none ever will be: Raft remembers the first outcome of
+/// each id, and `GiveUpCreate` is always refused.
+pub(super) fn was_applied(manager: &Manager, id: CommandId) -> anyhow::Result<bool> {
+    propose(manager, id, Command::GiveUpCreate { volume: VolumeId(id) }).map(|refusal| refusal.is_none())
+}
+
+/// Proposes a command and returns its refusal, if any. An error means that the outcome is unknown.
+fn propose(manager: &Manager, id: CommandId, command: Command) -> anyhow::Result<Option<String>> {
+    let node = manager.node.clone();
+    Ok(manager.block_on(async move { node.run(id, command).await })??.refusal)
 }
 
 fn command_for(map: &VolumeMap, action: ResizeAction) -> Command {

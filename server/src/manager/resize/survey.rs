@@ -2,7 +2,7 @@
 //! may outlast an admin call, so it runs on its own thread. `brickctl` repeats its request, with a job number of its
 //! choice, until the answer is there. A survey changes nothing, so a restarted node simply begins again.
 
-use super::checks::set_failed;
+use super::checks::{self, set_failed};
 use super::{check_replica, sets_of};
 use crate::manager::Manager;
 use anyhow::{Context as _, anyhow, bail};
@@ -91,37 +91,35 @@ impl Surveys {
     }
 }
 
-impl Manager {
-    /// Starts the survey with this number unless it is known, and waits briefly for its result.
-    pub(in crate::manager) fn survey(&self, number: u64, order: &SurveyOrder<'_>) -> anyhow::Result<SurveyAnswer> {
-        match self.surveys.find(number) {
-            Some(job) => job.wait(),
-            None => self.surveys.start(number, self.prepare_survey(order)?)?.wait(),
-        }
+/// Starts the survey with this number unless it is known, and waits briefly for its result.
+pub(in crate::manager) fn run(manager: &Manager, number: u64, order: &SurveyOrder<'_>) -> anyhow::Result<SurveyAnswer> {
+    match manager.surveys.find(number) {
+        Some(job) => job.wait(),
+        None => manager.surveys.start(number, prepare_survey(manager, order)?)?.wait(),
     }
+}
 
-    /// Refuses what the command itself would refuse, so that nobody waits for a walk in vain.
-    fn prepare_survey(&self, order: &SurveyOrder<'_>) -> anyhow::Result<Work> {
-        let (volume, host) = (self.volume(order.name)?, self.bricks.host());
-        check_replica(&volume, order.replica)?;
-        let is_removal = order.is_force || !order.bricks.is_empty();
-        let leaving = if is_removal { sets_of(&volume.map, order.bricks)? } else { BTreeSet::new() };
-        if order.is_force {
-            self.checked_force(&volume, leaving.clone())?;
-            return Ok(Box::new(move || {
-                let found = host.names_on(volume.map.id, &leaving);
-                let (lost_count, lost) = found.map_err(|failure| set_failed(&volume.map, failure))?;
-                Ok(SurveyAnswer::Loss(Loss { lost_count, lost }))
-            }));
-        }
-        self.try_start(&volume, leaving.clone())?;
-        let disks = self.check_sets_ready(&volume)?;
-        Ok(Box::new(move || {
-            let map = &volume.map;
-            let layout =
-                if is_removal { map.layout_without(&weights_of(map), &leaving) } else { map.coming_layout().clone() };
-            let surveys = host.survey(map.id, &layout, &leaving).map_err(|failure| set_failed(map, failure))?;
-            Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks)))
-        }))
+/// Refuses what the command itself would refuse, so that nobody waits for a walk in vain.
+fn prepare_survey(manager: &Manager, order: &SurveyOrder<'_>) -> anyhow::Result<Work> {
+    let (volume, host) = (manager.volume(order.name)?, manager.bricks.host());
+    check_replica(&volume, order.replica)?;
+    let is_removal = order.is_force || !order.bricks.is_empty();
+    let leaving = if is_removal { sets_of(&volume.map, order.bricks)? } else { BTreeSet::new() };
+    if order.is_force {
+        super::checked_force(manager, &volume, leaving.clone())?;
+        return Ok(Box::new(move || {
+            let found = host.names_on(volume.map.id, &leaving);
+            let (lost_count, lost) = found.map_err(|failure| set_failed(&volume.map, failure))?;
+            Ok(SurveyAnswer::Loss(Loss { lost_count, lost }))
+        }));
     }
+    super::try_start(manager, &volume, leaving.clone())?;
+    let disks = checks::check_sets_ready(manager, &volume)?;
+    Ok(Box::new(move || {
+        let map = &volume.map;
+        let layout =
+            if is_removal { map.layout_without(&weights_of(map), &leaving) } else { map.coming_layout().clone() };
+        let surveys = host.survey(map.id, &layout, &leaving).map_err(|failure| set_failed(map, failure))?;
+        Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks)))
+    }))
 }
