@@ -222,7 +222,8 @@ pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: 
     let is_emptied = store.has_shown_names() == Ok(false) && store.has_nameless_file() == Ok(true);
     ensure!(!is_older && !is_emptied, "it is an older copy of the brick, or was emptied");
     let lost_power = store.lost_power() || reading.lost_at.is_some() || Torn::open(&dot_dir)?.is_torn();
-    let engine = SetEngine::new(set.id, store, Position::default()).map_err(|error| cannot_open(path, error))?;
+    let engine =
+        SetEngine::new(set.id, Box::new(store), Position::default()).map_err(|error| cannot_open(path, error))?;
     ensure!(!lost_power && !engine.is_unseen(), "it has not recovered from a power loss");
     Ok(())
 }

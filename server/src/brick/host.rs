@@ -6,38 +6,35 @@
 pub mod mounts;
 
 use crate::brick::activity::Activity;
-use crate::brick::format::note_layout;
-use crate::brick::open::{Ways, open_volume};
+use crate::brick::open::open_volume;
 use crate::brick::replica::MemberMessage;
-use crate::brick::slots::tell_map;
 use crate::brick::status::{BrickStatus, brick_status};
-use crate::brick::store::posix::PosixStore;
 use crate::brick::visitors::OPENS_MAX;
 use crate::brick::volume::clients::CLIENT_LEASE;
 use crate::brick::volume::compare::{Answer, Question};
 use crate::brick::volume::dispatch::Outcome;
 use crate::brick::volume::elastic::locate::Address;
 use crate::brick::volume::elastic::{driver, holders};
-use crate::brick::volume::stand_in::{call_in_scope, in_scope};
+use crate::brick::volume::handshake::{self, Accepted};
 use crate::brick::volume::stripes;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, State, Volume};
+use crate::brick::volume::upkeep;
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume};
+use crate::brick::world::{ThisNode, Ways};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{
-    CallHeader, FEATURE_ELASTIC, FEATURE_STAND_IN, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, OwnedLock,
-    VolumeNews, Welcome,
-};
-use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
+use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, VolumeNews, Welcome};
+use brickfs_common::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
 use bytes::Bytes;
 use futures::executor::block_on;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// How often leases are looked at, and barriers are passed where transactions wait for one.
 const TICK: Duration = Duration::from_secs(1);
@@ -71,7 +68,7 @@ pub struct Host {
 
 /// A volume, and what has changed about it.
 struct Served {
-    volume: Arc<Volume<PosixStore>>,
+    volume: Volume,
     /// How many commands have made the state that its map is of.
     applied: u64,
     changes: watch::Sender<Changes>,
@@ -87,7 +84,7 @@ impl Served {
 /// A client's session with one volume.
 #[derive(Clone)]
 pub struct SessionHandle {
-    volume: Arc<Volume<PosixStore>>,
+    volume: Volume,
     client: ClientId,
     session: u64,
     changes: watch::Receiver<Changes>,
@@ -121,8 +118,10 @@ impl SessionHandle {
         SessionHandle { volume, client: hello.client, session: hello.session, changes, activity, takes_stand_in }
     }
 
-    fn needs_no_lease(&self, fop: &Fop) -> bool {
-        self.takes_stand_in && self.volume.stands_in() && fop.only_reads()
+    /// The handle with which an operation runs.
+    fn volume_for(&self, fop: &Fop) -> Volume {
+        let needs_no_lease = self.takes_stand_in && self.volume.stands_in() && fop.only_reads();
+        if needs_no_lease { self.volume.without_lease() } else { self.volume.clone() }
     }
 
     fn call(&self, header: &CallHeader, fop: Fop) -> Outcome {
@@ -132,8 +131,7 @@ impl SessionHandle {
         let address = Address::of(self.client, header, &fop);
         let measurement = self.activity.begin(self.client, header, &fop);
         let outcome =
-            call_in_scope(self.needs_no_lease(&fop), || self.volume.call(self.client, self.session, header, fop))
-                .with_new_homes(&self.volume, address);
+            self.volume_for(&fop).call(self.client, self.session, header, fop).with_new_homes(&self.volume, address);
         let Some(measurement) = measurement else { return outcome };
         outcome.map(move |reply| {
             measurement.end(&reply);
@@ -143,7 +141,8 @@ impl SessionHandle {
 
     fn refuse(&self, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
         let address = Address::of(self.client, header, &fop);
-        call_in_scope(self.needs_no_lease(&fop), || self.volume.refuse(self.client, self.session, header, fop, refusal))
+        self.volume_for(&fop)
+            .refuse(self.client, self.session, header, fop, refusal)
             .with_new_homes(&self.volume, address)
     }
 
@@ -164,50 +163,6 @@ struct Nodes {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic in an operation has been reported; the log makes the state whole at the next start.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Notes a new client on the bricks.
-fn note_client(state: &mut State<PosixStore>, hello: &Hello) {
-    for engine in state.bricks() {
-        if let Err(error) = engine.store.note_client(&hello.client) {
-            let brick = engine.store.path.display();
-            tracing::warn!(client = %hello.client, %brick, "cannot record this client, so a restart will not wait for it to reclaim its locks: {error}");
-        }
-    }
-}
-
-/// Whether a client is of a release that cannot follow a layout change.
-fn is_too_old(hello: &Hello) -> bool {
-    hello.features & FEATURE_ELASTIC == 0
-}
-
-/// Starts a client's session with the open files and locks that it announces.
-fn take_announced(state: &mut State<PosixStore>, hello: &Hello, owner: Option<NodeId>) {
-    // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
-    let epochs = match hello.epochs.is_empty() {
-        true => state.map.sets.iter().map(|set| set.epoch).collect(),
-        false => hello.epochs.clone(),
-    };
-    let opens = hello.open_objects.iter().filter(|(_, count)| *count > 0);
-    let closed = state.clients.announce(hello.client, opens.map(|(it, count)| (it.gfid, (it.home, *count))).collect());
-    let client = state.clients.client(hello.client);
-    (client.session, client.owner, client.is_too_old) = (hello.session, owner, is_too_old(hello));
-    client.epochs.clone_from(&epochs);
-    client.seen(hello.lowest_unanswered);
-    let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
-    let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
-    state.locks.announce(hello.client, &locks);
-    state.clients.note_handshake(hello);
-    holders::note_announced(state, hello.client, &hello.open_objects);
-    stripes::reaper::note_announced(state, &hello.open_objects);
-    if state.has_begun_to_lead_since(&epochs) {
-        // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
-        state.clients.expect_again(hello.client);
-    }
-    state.look_at_grace();
-    for (gfid, home) in closed {
-        state.delete_if_orphan(ObjectRef { gfid, home });
-    }
 }
 
 impl Host {
@@ -240,48 +195,37 @@ impl Host {
             followers,
         });
         let this = Arc::downgrade(&host);
-        let tick = move |volume: &Arc<Volume<PosixStore>>| this.upgrade().iter().for_each(|host| host.tick(volume));
+        let tick = move |volume: &Volume| this.upgrade().iter().for_each(|host| host.tick(volume));
         // Apart: a barrier waits for disks and other nodes, and a lease must end in time.
-        let pass = |volume: &Arc<Volume<PosixStore>>| block_on(volume.pass_barriers());
+        let pass = |volume: &Volume| block_on(volume.pass_barriers());
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
         start_ticking("brick-barrier", &host, (barrier_ticks, TICK), pass);
         start_ticking("brick-reap", &host, (reap_ticks, TICK), |volume| block_on(stripes::reaper::run(volume)));
-        let settle = |volume: &Arc<Volume<PosixStore>>| block_on(volume.settle_unfinished());
+        let settle = |volume: &Volume| block_on(volume.settle_unfinished());
         start_ticking("brick-settle", &host, (settle_ticks, TICK), settle);
         let this = Arc::downgrade(&host);
-        let members = move |volume: &Arc<Volume<PosixStore>>| {
-            volume.close_wiped();
-            volume.tick_members();
-            volume.watch_disks();
+        let members = move |volume: &Volume| {
+            upkeep::tick_replicas(volume);
             this.upgrade().into_iter().for_each(|host| host.look_at_stand_in(volume));
         };
         start_ticking("brick-members", &host, (member_ticks, MEMBER_TICK), members);
-        start_ticking("brick-flush", &host, (flush_ticks, FLUSH_TICK), |volume| {
-            volume.flush_members();
-            volume.flush_unreplicated();
-        });
+        start_ticking("brick-flush", &host, (flush_ticks, FLUSH_TICK), upkeep::flush);
         let (this, started) = (Arc::downgrade(&host), Instant::now());
-        let open = move |volume: &Arc<Volume<PosixStore>>| {
+        let open = move |volume: &Volume| {
             let is_late = started.elapsed().as_secs().is_multiple_of(LATE_S);
-            this.upgrade().into_iter().for_each(|host| host.open_missing(volume, is_late));
+            this.upgrade().into_iter().for_each(|host| upkeep::open_bricks(volume, host.node, &host.ways, is_late));
         };
         start_ticking("brick-open", &host, (open_ticks, TICK), open);
         let this = Arc::downgrade(&host);
-        let resize = move |volume: &Arc<Volume<PosixStore>>| this.upgrade().iter().for_each(|host| host.resize(volume));
+        let resize = move |volume: &Volume| this.upgrade().iter().for_each(|host| host.resize(volume));
         start_ticking("brick-resize", &host, (resize_ticks, MEMBER_TICK), resize);
         host
     }
 
-    fn tick(&self, volume: &Arc<Volume<PosixStore>>) {
-        volume.tick();
-        let mut state = volume.lock();
-        forget_ended(&mut state);
+    fn tick(&self, volume: &Volume) {
+        upkeep::tick_clients(volume);
+        let state = volume.lock();
         self.activity(state.map.id).iter().for_each(|activity| activity.forget_ended(|id| state.clients.has_lease(id)));
-        let is_due = state.mend_at.take_if(|at| *at <= Instant::now()).is_some();
-        drop(state);
-        if is_due {
-            volume.mend_beside();
-        }
     }
 
     /// Takes over where nodes are reached, as a state says that so many commands have made. What is told of volumes from
@@ -303,14 +247,14 @@ impl Host {
         self.is_voter_lost.store(is_lost, Ordering::Relaxed);
     }
 
-    fn look_at_stand_in(&self, volume: &Volume<PosixStore>) {
+    fn look_at_stand_in(&self, volume: &Volume) {
         if volume.look_at_stand_in(self.is_voter_lost.load(Ordering::Relaxed)) {
             let id = volume.lock().map.id;
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
     }
 
-    fn resize(&self, volume: &Arc<Volume<PosixStore>>) {
+    fn resize(&self, volume: &Volume) {
         if driver::tick(volume, &self.ways.resize) {
             let id = volume.lock().map.id;
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
@@ -318,7 +262,7 @@ impl Host {
     }
 
     /// A volume that is served, for questions to all its sets.
-    pub(crate) fn volume(&self, id: VolumeId) -> Option<Arc<Volume<PosixStore>>> {
+    pub(crate) fn volume(&self, id: VolumeId) -> Option<Volume> {
         lock(&self.volumes).get(&id).map(|served| served.volume.clone())
     }
 
@@ -355,7 +299,8 @@ impl Host {
     /// Opens and recovers this node's bricks of a volume and serves them.
     pub fn start_volume(&self, applied: u64, map: VolumeMap) -> Vec<BrickStatus> {
         let (id, activity) = (map.id, Activity::new(&map));
-        let volume = open_volume(applied, map, self.node, &self.ways);
+        let world = ThisNode::new(&map, &self.ways);
+        let volume = open_volume(applied, map, self.node, &self.ways, world);
         volume.mend_beside();
         lock(&self.activities).insert(id, activity.clone());
         lock(&self.volumes).insert(id, Served { volume, applied, changes: watch::Sender::default(), activity });
@@ -367,16 +312,7 @@ impl Host {
         lock(&self.activities).remove(&id);
         if let Some(Served { volume, changes, .. }) = lock(&self.volumes).remove(&id) {
             changes.send_modify(|changes| changes.is_stopped = true);
-            let mut state = volume.lock();
-            state.is_stopped = true;
-            state.clients.by_id.clear();
-            state.locks.clear();
-            for engine in state.bricks().filter(|engine| engine.failed.is_none()) {
-                engine.store.note_clean();
-            }
-            for slot in &mut state.sets {
-                *slot = Slot::Failed("the volume is stopped".into());
-            }
+            upkeep::stop(&volume);
         }
     }
 
@@ -390,27 +326,11 @@ impl Host {
             served.volume.clone()
         });
         if let Some(volume) = volume {
-            let id = map.id;
-            // This waits for disks: between the next two a brick could be opened by the former map.
-            volume.note_map(&map);
-            volume.close_former(&map, self.node);
-            volume.note_resets(&map);
-            let is_elastic = map.elastic.is_some();
-            if is_elastic {
-                note_layouts(&volume, &map);
-            }
-            volume.on_map(applied, map);
+            let (id, is_elastic) = (map.id, map.elastic.is_some());
+            upkeep::update_map(&volume, self.node, applied, map);
             self.followers.iter().filter(|_| is_elastic).for_each(|follower| follower.send(()).unwrap_or_default());
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
-    }
-
-    /// Opens bricks that a map has named since, and those that could not be opened; sets go on without the others.
-    fn open_missing(&self, volume: &Arc<Volume<PosixStore>>, is_late: bool) {
-        if volume.open_missing(self.node, &self.ways, is_late) {
-            tell_map(volume);
-        }
-        volume.give_up_missing(self.node, &self.ways);
     }
 
     /// The bricks of a served volume.
@@ -420,7 +340,7 @@ impl Host {
         let state = volume.lock();
         let map = state.map.clone();
         let reserve = brickfs_common::volume_spec::reserve_percent(&map.options);
-        let report = |(set, slot): (_, &Slot<PosixStore>)| brick_status(self.node, set, slot, reserve);
+        let report = |(set, slot): (_, &Slot)| brick_status(self.node, set, slot, reserve);
         map.sets.iter().zip(&state.sets).filter_map(report).collect()
     }
 
@@ -497,65 +417,17 @@ impl Host {
             return Err(format!("this node belongs to cluster {}", self.cluster));
         }
         let session = self.find_volume(hello)?;
-        let mut state = session.volume.lock();
-        let known = state.clients.by_id.get(&hello.client).map_or(0, |client| client.session);
-        if hello.session <= known {
-            return Err(format!("session {} of this client was superseded by session {known}", hello.session));
-        }
-        if is_too_old(hello) && state.map.elastic.is_some() {
-            return Err(format!(
-                "volume '{}' has been resized, which this brickfs is too old for: upgrade it",
-                state.map.name
-            ));
-        }
-        if hello.features & FEATURE_STRIPES == 0 && state.map.stripes.is_some() {
-            return Err(format!(
-                "volume '{}' is striped, which this brickfs is too old for: upgrade it",
-                state.map.name
-            ));
-        }
-        state.clients.check_owner(&hello.client, owner)?;
-        if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
-            return Err(
-                "an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned()
-            );
-        }
-        let is_known = state.clients.has_lease(&hello.client);
-        let news = self.news_of(&state.map, session.volume.stands_in())?;
-        let mut welcome = Welcome {
+        let Accepted { map, locks_lost, arrivals } = handshake::accept(&session.volume, self.node, hello, owner)?;
+        let welcome = Welcome {
             protocol,
             features: 0,
             lease_ms: CLIENT_LEASE.as_millis() as u32,
-            locks_lost: false,
+            locks_lost,
             node: self.node,
-            news,
+            news: VolumeNews { arrivals, ..self.news_of(&map, session.volume.stands_in())? },
             identity_path: String::new(),
             root: None,
         };
-        if state.clients.refuses_reclaim(hello) || !is_known && !hello.locks.is_empty() {
-            let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
-            let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
-            let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
-            if locked.map(|(object, _)| object.home).any(|set| state.is_about_to_lead(self.node, set, epoch_of(set))) {
-                return Err("this node is becoming the primary of a set in which the client holds locks".to_owned());
-            }
-            // It was away for longer than its lease. It is not known before it has heard that, and greets without them.
-            welcome.locks_lost = true;
-            drop(state);
-            return Ok((welcome, session));
-        }
-        if !is_known && !hello.epochs.is_empty() && state.has_begun_to_lead_since(&hello.epochs) {
-            // What it has locked of that set it brings when it has heard the news, and may be another's by now: it is not known
-            // before that greeting either, which would else be believed (PROTOCOL 16).
-            drop(state);
-            return Ok((welcome, session));
-        }
-        if !is_known {
-            note_client(&mut state, hello);
-        }
-        take_announced(&mut state, hello, owner);
-        welcome.news.arrivals = holders::arrivals_for(&mut state, hello.client);
-        drop(state);
         Ok((welcome, session))
     }
 
@@ -614,7 +486,7 @@ impl Host {
         let (session, header) = (session.clone(), header.clone());
         let request = header.request;
         let mut run: BoxFuture<Outcome> = Box::pin(async move {
-            match in_scope(session.needs_no_lease(&fop), session.volume.judge(header.uid, &fop)).await {
+            match session.volume_for(&fop).judge(header.uid, &fop).await {
                 Ok(()) => session.call(&header, fop),
                 Err(errno) => session.refuse(&header, fop, FopReply::failed(request, errno)),
             }
@@ -632,47 +504,18 @@ impl Host {
     }
 }
 
-/// Marks the open bricks before they act on a map. May wait for their disks.
-fn note_layouts(volume: &Volume<PosixStore>, map: &VolumeMap) {
-    let paths: Vec<_> = volume.lock().bricks().map(|engine| engine.store.path.clone()).collect();
-    for path in paths {
-        if let Err(error) = note_layout(&path, map) {
-            tracing::warn!(brick = %path.display(), "cannot note the layout, so an outdated backup would go unnoticed: {error:#}");
-        }
-    }
-}
-
-/// Clients that are gone are no more waited for after a restart.
-fn forget_ended(state: &mut State<PosixStore>) {
-    for id in state.clients.ended.clone() {
-        for engine in state.bricks() {
-            if let Err(error) = engine.store.forget_client(&id) {
-                tracing::warn!(client = %id, set = %engine.id, "cannot remove the client's record: {error}");
-            }
-        }
-        // After its record: were it the other way round, a restart in between would believe its greeting.
-        state.locks.end_client(id);
-    }
-    state.clients.ended.clear();
-    state.look_at_grace();
-}
-
 fn start_ticking(
     name: &str,
     host: &Arc<Host>,
     ticks: (mpsc::Receiver<()>, Duration),
-    tick: impl Fn(&Arc<Volume<PosixStore>>) + Send + 'static,
+    tick: impl Fn(&Volume) + Send + 'static,
 ) {
     let host = Arc::downgrade(host);
     let started = std::thread::Builder::new().name(name.into()).spawn(move || tick_until_dropped(&host, &ticks, tick));
     started.map_or_else(|error| tracing::error!("cannot start the thread for leases and barriers: {error}"), |_| ());
 }
 
-fn tick_until_dropped(
-    host: &Weak<Host>,
-    (ticks, pause): &(mpsc::Receiver<()>, Duration),
-    tick: impl Fn(&Arc<Volume<PosixStore>>),
-) {
+fn tick_until_dropped(host: &Weak<Host>, (ticks, pause): &(mpsc::Receiver<()>, Duration), tick: impl Fn(&Volume)) {
     while let Ok(()) | Err(mpsc::RecvTimeoutError::Timeout) = ticks.recv_timeout(*pause) {
         let Some(host) = host.upgrade() else { return };
         let volumes: Vec<_> = lock(&host.volumes).values().map(|served| served.volume.clone()).collect();

@@ -2,7 +2,6 @@
 //! any node, block until the answers are in, and change nothing. An error names the set that did not answer.
 
 use crate::brick::host::Host;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::Volume;
 use crate::brick::volume::elastic::inquiry::{self, Answered};
 use crate::brick::volume::stripes;
@@ -14,16 +13,15 @@ use brickfs_common::name::Name;
 use brickfs_common::stripes::Location;
 use futures::executor::block_on;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 impl Host {
-    fn started(&self, id: VolumeId) -> Answered<Arc<Volume<PosixStore>>> {
+    fn started(&self, id: VolumeId) -> Answered<Volume> {
         self.volume(id).ok_or((SetId(0), Errno::EHOSTDOWN))
     }
 
     /// The space and the mounts of every set.
     pub fn set_facts(&self, id: VolumeId) -> Answered<BTreeMap<SetId, SetFacts>> {
-        block_on(inquiry::facts(&*self.started(id)?))
+        block_on(inquiry::facts(&self.started(id)?))
     }
 
     /// What every set would move under a layout: all that it has if it is `leaving`, and nothing if others are.
@@ -33,7 +31,7 @@ impl Host {
         layout: &Layout,
         leaving: &BTreeSet<SetId>,
     ) -> Answered<BTreeMap<SetId, Survey>> {
-        block_on(inquiry::survey(&*self.started(id)?, layout, leaving))
+        block_on(inquiry::survey(&self.started(id)?, layout, leaving))
     }
 
     /// One line for each missing part and each part without a file.
@@ -48,6 +46,6 @@ impl Host {
 
     /// How many names the other sets know to lead to the `lost` ones, and the first of them.
     pub fn names_on(&self, id: VolumeId, lost: &BTreeSet<SetId>) -> Answered<(u64, Vec<Skipped>)> {
-        block_on(inquiry::names_on(&*self.started(id)?, lost))
+        block_on(inquiry::names_on(&self.started(id)?, lost))
     }
 }

@@ -26,3 +26,4 @@ pub mod stripe_record;
 pub mod transit;
 pub mod visitors;
 pub mod volume;
+pub mod world;

@@ -19,14 +19,14 @@ use crate::brick::replica::payload::encode_payload;
 use crate::brick::replica::torn::Torn;
 use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::set::SetEngine;
-use crate::brick::store::BrickStore as _;
+use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::volume::replay::{first_seq, make_whole, untold};
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume, World};
+use crate::brick::volume::{Slot, Volume, World};
+use crate::brick::world::Ways;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
@@ -39,48 +39,11 @@ use brickfs_common::replicate::message::{Message, Ordered, Request};
 use brickfs_common::volume_spec::lease_ms;
 use futures::executor::block_on;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::Arc;
 
 /// A brick is looked through from so long before the last barrier.
 const SCAN_MARGIN_S: i64 = 2;
-
-/// Asks a set of a volume on another node.
-pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Errno>> + Send + Sync>;
-/// Sends a message to a member of a set on another node. It may be lost.
-pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
-/// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
-pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
-/// Proposes a step of a layout change or a run, and waits for the outcome. True if it was applied.
-pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> bool + Send + Sync>;
-
-/// The ways from the bricks of this node to others.
-#[derive(Clone)]
-pub struct Ways {
-    /// To sets.
-    pub ask: AskNode,
-    /// To members of the same set.
-    pub tell: TellMember,
-    /// To the manager.
-    pub manager: AskManager,
-    /// To the manager, for layout changes and runs.
-    pub resize: AskResize,
-    /// Where this node notes what it knows of its bricks (`notes`).
-    pub notes: PathBuf,
-}
-
-/// The clock and the randomness of this node, and the nodes of the volume's other sets.
-struct ThisNode {
-    volume: VolumeId,
-    /// The node of who leads each set.
-    nodes: Mutex<Vec<Option<NodeId>>>,
-    ask: AskNode,
-}
-
-/// The node of the primary of each set.
-fn nodes_of(map: &VolumeMap) -> Vec<Option<NodeId>> {
-    map.sets.iter().map(|set| set.member(set.primary).map(|member| member.node)).collect()
-}
 
 /// What is around one member of this node.
 struct Member {
@@ -116,59 +79,15 @@ pub(super) fn now() -> Timestamp {
     Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }
 
-impl ThisNode {
-    fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
-        // A plain table: nothing can leave it half changed.
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl World for ThisNode {
-    fn now(&self) -> Timestamp {
-        now()
-    }
-
-    fn random_id(&self) -> [u8; 16] {
-        rand::random()
-    }
-
-    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
-        let node = self.nodes().get(usize::from(to.0)).copied().flatten();
-        match node {
-            Some(node) => (self.ask)(node, self.volume, to, call),
-            None => Box::pin(std::future::ready(Err(Errno::EIO))),
-        }
-    }
-
-    fn follow(&self, map: &VolumeMap) {
-        *self.nodes() = nodes_of(map);
-    }
-
-    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(work)),
-            Err(_) => drop(std::thread::spawn(work)),
-        }
-    }
-
-    fn spawn(&self, task: BoxFuture<()>) {
-        // The thread of leases and barriers has no runtime of its own.
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(task)),
-            Err(_) => drop(std::thread::spawn(move || block_on(task))),
-        }
-    }
-}
-
 /// Opens this node's bricks of a volume. A brick that does not open is reported; the others are served.
-pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Arc<Volume<PosixStore>> {
+pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, world: Arc<dyn World>) -> Volume {
     let mut last = Vec::new();
     let (mut results, mut lost) = (Vec::new(), Vec::new());
     let is_elsewhere = |set: &SetMap| set.member_on(node).is_none();
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
         Ok((mut engine, mut effects)) => {
             if engine.replica.is_none() {
-                lost.push((set.id, void_lost(&mut engine.store, &mut effects)));
+                lost.push((set.id, void_lost(&mut *engine.store, &mut effects)));
                 last.extend(untold(&effects).map(|effect| (set.id, effect.clone())));
             }
             results.extend(effects.into_iter().map(|effect| (set.id, effect)));
@@ -182,9 +101,7 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> A
     };
     let mut slot = |set: &SetMap| if is_elsewhere(set) { Slot::Elsewhere } else { open(set) };
     let sets = map.sets.iter().map(&mut slot).collect();
-    let world = ThisNode { volume: map.id, nodes: Mutex::new(nodes_of(&map)), ask: ways.ask.clone() };
-    let volume = Volume::new(map.clone(), sets, Arc::new(world));
-    volume.drive_members();
+    let volume = Volume::new(map.clone(), sets, world);
     {
         let mut state = volume.lock();
         state.applied = applied;
@@ -220,7 +137,7 @@ pub(super) fn open_set(
     set: &SetMap,
     node: NodeId,
     ways: &Ways,
-) -> anyhow::Result<(SetEngine<PosixStore>, Vec<Effect>)> {
+) -> anyhow::Result<(SetEngine, Vec<Effect>)> {
     let member = set.member_on(node).context("the set has no brick here")?;
     let path = Path::new(&member.path);
     if let Some(reason) = set.describe_recall() {
@@ -237,12 +154,12 @@ pub(super) fn open_set(
     let mut effects = convert(&mut store, set, member.brick, effects)?;
     let lost_power = store.lost_power();
     if set.members.len() > 1 {
-        return open_member(applied, map, set, member, store, effects, ways);
+        return open_member(applied, map, set, member, Box::new(store), effects, ways);
     }
     make_whole(&mut store, set.id, &mut effects, lost_power).map_err(open_error)?;
     let seq = first_seq(&effects, now());
     let position = Position { epoch: u32::try_from(set.epoch).context("the epoch is out of range")?, seq };
-    let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
+    let mut engine = SetEngine::new(set.id, Box::new(store), position).map_err(open_error)?;
     if lost_power {
         engine.note_lost_power();
         engine.store.note_loss(Position::default());
@@ -253,7 +170,7 @@ pub(super) fn open_set(
 
 /// Takes back the results of what the only member of a set may have lost with the power, now or before an earlier start.
 /// Answers the effects of which the log does not say that yet.
-pub(super) fn void_lost(store: &mut PosixStore, effects: &mut [Effect]) -> Vec<Position> {
+pub(super) fn void_lost(store: &mut dyn BrickStore, effects: &mut [Effect]) -> Vec<Position> {
     let lost = match store.lost_power() {
         true => find_lost(effects.iter().collect(), |effect| store.outlived(effect)),
         false => BTreeSet::new(),
@@ -286,7 +203,7 @@ pub(super) struct Ending {
 }
 
 /// Finds that out, and finishes the last effect where that can be done.
-pub(super) fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> Ending {
+pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) -> Ending {
     let (mut notes, mut cut_write) = (Vec::new(), None);
     if store.lost_power() {
         // Each time: what was written over is in doubt anew.
@@ -295,7 +212,7 @@ pub(super) fn find_ending(store: &mut PosixStore, reading: &mut LogReading) -> E
     } else if let Some(last) = reading.last_applied().cloned() {
         // The process may have died while it was applied.
         let stands = store.redo(&last).unwrap_or_else(|error| {
-            tracing::warn!(set = %store.set, "the last effect before the restart needs healing: {error}");
+            tracing::warn!(brick = %store.path().display(), "the last effect before the restart needs healing: {error}");
             false
         });
         if !stands {
@@ -313,10 +230,10 @@ fn open_member(
     map: &VolumeMap,
     set: &SetMap,
     member: &MemberMap,
-    mut store: PosixStore,
+    mut store: Box<dyn BrickStore>,
     log: Vec<Effect>,
     ways: &Ways,
-) -> anyhow::Result<(SetEngine<PosixStore>, Vec<Effect>)> {
+) -> anyhow::Result<(SetEngine, Vec<Effect>)> {
     let path = Path::new(&member.path);
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let mut reading = LogReading::of(log);
@@ -328,7 +245,7 @@ fn open_member(
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
     let has_no_name = store.has_shown_names() == Ok(false);
-    let Ending { notes, cut_write } = find_ending(&mut store, &mut reading);
+    let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot read the directory {}", dot_dir.display()))?;
     let now = now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
@@ -349,7 +266,7 @@ fn open_member(
         engine.note_at(time, position, note).map_err(open_error)?;
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
-    let scanned = find_doubtful(&mut engine.store, &reading, older.is_some()).map_err(open_error)?;
+    let scanned = find_doubtful(&mut *engine.store, &reading, older.is_some()).map_err(open_error)?;
     let stored = StoredIndex::open(&dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
     let mut journal = reading.journal(stored.load(reading.turned), scanned, older_since);
@@ -397,7 +314,7 @@ fn in_doubt(reading: &LogReading) -> Result<Vec<Ordered>, Errno> {
 
 /// What is in doubt on a brick after a loss of power; `None`: more than can be told. The loss gets its number, and the root
 /// directory, which bears it, is in doubt too: the number stays only where the state of this member counts.
-fn find_doubtful(store: &mut PosixStore, reading: &LogReading, is_older: bool) -> Result<Option<Vec<Key>>, Errno> {
+fn find_doubtful(store: &mut dyn BrickStore, reading: &LogReading, is_older: bool) -> Result<Option<Vec<Key>>, Errno> {
     // All of an older copy is in doubt, and it leads only if an operator has chosen it (`SetEngine::told_loss`).
     let Some((flushed, barrier)) = reading.lost_at.filter(|_| !is_older) else { return Ok(Some(Vec::new())) };
     let scanned = scan_since(store, barrier, &reading.lost_overwrites)?;
@@ -408,14 +325,14 @@ fn find_doubtful(store: &mut PosixStore, reading: &LogReading, is_older: bool) -
 
 /// What may have changed on a brick since a barrier before power was lost (PROTOCOL 19); `None`: more than can be told.
 fn scan_since(
-    store: &mut PosixStore,
+    store: &mut dyn BrickStore,
     barrier: Timestamp,
     overwritten: &BTreeSet<Gfid>,
 ) -> Result<Option<Vec<Key>>, Errno> {
     // Times of files are those of the last tick of the kernel's clock.
     let since = Timestamp { sec: barrier.sec.saturating_sub(SCAN_MARGIN_S), ..barrier };
     let scan = store.scan_changed_since(since)?;
-    tracing::info!(brick = %store.path.display(), keys = scan.keys.len(), "the recovery scan after a power loss has finished");
+    tracing::info!(brick = %store.path().display(), keys = scan.keys.len(), "the recovery scan after a power loss has finished");
     let scanned = (!scan.is_cut).then_some(scan.keys);
     Ok(scanned.zip(doubtful(overwritten)).map(|(scanned, written_over)| [scanned, written_over].concat()))
 }

@@ -10,16 +10,15 @@
 //! Closing comes first: a process that knows the new epoch would answer for a disk that is not the member's any more (R7).
 //! Opening waits for disks, and comes apart: sets that have lost a member wait for their map.
 
-use crate::brick::open::{Ways, open_set};
+use crate::brick::open::open_set;
 use crate::brick::replica::SetAsk;
 use crate::brick::set::SetEngine;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::{Slot, State, Volume};
+use crate::brick::world::Ways;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::membership::set::{LeaveReason, Standing};
 use brickfs_common::membership::transition::SetChange;
-use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
 pub const TO_OPEN: &str = "it is about to be opened";
@@ -33,21 +32,21 @@ fn named(set: &SetMap, node: NodeId) -> Option<(BrickId, u64)> {
 }
 
 /// The brick that is open.
-fn opened(slot: &Slot<PosixStore>) -> Option<(BrickId, u64)> {
+fn opened(slot: &Slot) -> Option<(BrickId, u64)> {
     match slot {
         Slot::Open(engine) => engine.replica.as_ref().map(|replica| replica.disk()),
         Slot::Failed(_) | Slot::Elsewhere => None,
     }
 }
 
-fn is_wiped(engine: &mut SetEngine<PosixStore>) -> bool {
+fn is_wiped(engine: &mut SetEngine) -> bool {
     let Some(replica) = &engine.replica else { return false };
     let is_in_sync = replica.member.map().standing(replica.me) == Some(Standing::InSync);
     let is_whole = is_in_sync && !replica.is_to_be_made_good() && !engine.is_unseen();
     engine.store.is_wiped() || is_whole && engine.store.was_emptied()
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.
     pub fn close_former(&self, map: &VolumeMap, node: NodeId) {
         let mut state = self.lock();
@@ -98,14 +97,14 @@ impl Volume<PosixStore> {
     /// Opens bricks of sets with several members that the map names here and that are not open; `is_late`: also those that
     /// could not be opened before. Answers whether any is open now: it has to hear of the newest map.
     pub fn open_missing(&self, node: NodeId, ways: &Ways, is_late: bool) -> bool {
-        let missing = |slot: &Slot<PosixStore>| matches!(slot, Slot::Failed(why) if is_late || why == TO_OPEN);
+        let missing = |slot: &Slot| matches!(slot, Slot::Failed(why) if is_late || why == TO_OPEN);
         let (applied, map, sets) = {
             let state = self.lock();
             if state.is_stopped {
                 return false;
             }
             // A single brick is opened here only when it is added. Later it needs the recovery of a start.
-            let is_new = |slot: &Slot<PosixStore>| matches!(slot, Slot::Failed(why) if why == TO_OPEN);
+            let is_new = |slot: &Slot| matches!(slot, Slot::Failed(why) if why == TO_OPEN);
             let all = state.map.sets.iter().zip(&state.sets);
             let eligible = all.filter(|(set, slot)| set.members.len() > 1 || is_new(slot));
             let sets: Vec<SetId> = eligible.filter(|(_, slot)| missing(slot)).map(|(set, _)| set.id).collect();
@@ -160,7 +159,7 @@ impl Volume<PosixStore> {
             return;
         }
         // One that nobody has tried to open yet may be in sync since a restore.
-        let is_missing = |slot: &Slot<PosixStore>| matches!(slot, Slot::Failed(why) if why != TO_OPEN);
+        let is_missing = |slot: &Slot| matches!(slot, Slot::Failed(why) if why != TO_OPEN);
         for (set, slot) in state.map.sets.iter().zip(&state.sets) {
             let Some((brick, _)) = named(set, node).filter(|_| is_missing(slot)) else { continue };
             if set.members.len() == 1 || set.standing(brick) == Some(Standing::Out) || set.held.contains_key(&brick) {
@@ -173,7 +172,7 @@ impl Volume<PosixStore> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// Whether a set that is led here by a client's epoch of it, or by the map, is not led yet. Until then it is not known
     /// which clients are expected (PROTOCOL 16).
     pub fn is_about_to_lead(&self, node: NodeId, set: SetId, epoch: u64) -> bool {
@@ -184,7 +183,7 @@ impl State<PosixStore> {
 }
 
 /// The volume, shared, has opened a brick: its member hears of what has been committed since.
-pub fn tell_map(volume: &Arc<Volume<PosixStore>>) {
+pub fn tell_map(volume: &Volume) {
     let (applied, map) = {
         let state = volume.lock();
         (state.applied, state.map.clone())

@@ -1,7 +1,6 @@
 //! What a node reports of each of its bricks.
 
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::ids::{BrickId, NodeId, SetId};
@@ -43,12 +42,7 @@ pub struct BrickStatus {
 }
 
 /// How a node's brick of a set is; `None` if it has none.
-pub(super) fn brick_status(
-    node: NodeId,
-    set: &SetMap,
-    slot: &Slot<PosixStore>,
-    reserve_percent: u8,
-) -> Option<BrickStatus> {
+pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot, reserve_percent: u8) -> Option<BrickStatus> {
     let member = set.member_on(node)?;
     let store = match slot {
         Slot::Open(engine) => Ok(&engine.store),
@@ -80,7 +74,7 @@ pub(super) fn brick_status(
         free_bytes: space.available_bytes,
         is_full: space.is_full(reserve_percent, replica.is_some()),
         reserve_bytes: space.free(reserve_percent, replica.is_some()).reserve_bytes,
-        damage: store.as_ref().map(|store| store.damage.clone()).unwrap_or_default(),
+        damage: store.as_ref().map(|store| store.damage().to_vec()).unwrap_or_default(),
         is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || engine.is_to_be_looked_through()),
         heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),
         error: store.err().or(failed),

@@ -10,8 +10,8 @@
 //!
 //! Each arrow is durable before the next one, and each start goes on where the last one ended.
 
-use crate::brick::open::{AskManager, AskResize, Ways};
 use crate::brick::replica::SetAsk;
+use crate::brick::world::{AskManager, AskResize, Ways};
 use crate::config::Config;
 use crate::manager::care;
 use crate::manager::cluster_db::ClusterDb;

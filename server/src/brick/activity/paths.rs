@@ -6,7 +6,7 @@
 use super::Activity;
 use crate::brick::format::DOT_DIR;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::{PosixStore, handle_path};
+use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
 use brickfs_common::ids::{Gfid, SetId};
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags};
@@ -40,8 +40,9 @@ pub enum Hint {
 }
 
 /// The paths, from the volume's root, of those files that a primary on this node stores and can find.
-pub fn find(volume: &Volume<PosixStore>, activity: &Activity, files: &[Gfid]) -> Vec<(Gfid, String)> {
-    let bricks: Vec<(SetId, PathBuf)> = volume.lock().open_sets().map(|set| (set.id, set.store.path.clone())).collect();
+pub fn find(volume: &Volume, activity: &Activity, files: &[Gfid]) -> Vec<(Gfid, String)> {
+    let bricks: Vec<(SetId, PathBuf)> =
+        volume.lock().open_sets().map(|set| (set.id, set.store.path().to_owned())).collect();
     let (deadline, mut found) = (Instant::now() + SEARCH_TIME, Vec::new());
     for (set, brick) in bricks {
         let mut wanted = HashMap::new();
@@ -70,7 +71,7 @@ fn inode_of(path: &Path) -> Option<u64> {
 }
 
 /// The path, relative to the brick, that a hint stands for now.
-fn follow(volume: &Volume<PosixStore>, set: SetId, hint: Hint) -> Option<PathBuf> {
+fn follow(volume: &Volume, set: SetId, hint: Hint) -> Option<PathBuf> {
     let (mut directory, mut path) = match hint {
         Hint::Path(path) => return Some(path),
         Hint::Name { parent, name } => (parent, PathBuf::from(OsStr::from_bytes(&name))),

@@ -1,7 +1,6 @@
 //! Turns the counters of a volume, its open files and its locks into this node's part of an `ActivityReport`.
 
 use super::{Activity, Mount};
-use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::Volume;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, MountReport, Traffic, View};
@@ -15,12 +14,7 @@ pub type MountRelease = (ClientId, Option<String>, u32);
 
 impl Activity {
     /// This node's part of a view. It waits for the volume's lock.
-    pub fn report(
-        &self,
-        volume: &Volume<PosixStore>,
-        (cluster, node): (&ClusterState, NodeId),
-        view: View,
-    ) -> ActivityReport {
+    pub fn report(&self, volume: &Volume, (cluster, node): (&ClusterState, NodeId), view: View) -> ActivityReport {
         let mut report = ActivityReport::default();
         match view {
             View::Clients => {}
@@ -73,7 +67,7 @@ impl Activity {
         .collect()
     }
 
-    fn mounts(&self, volume: &Volume<PosixStore>, cluster: &ClusterState, node: NodeId) -> Vec<MountReport> {
+    fn mounts(&self, volume: &Volume, cluster: &ClusterState, node: NodeId) -> Vec<MountReport> {
         let (mounts, rates) = {
             let mut counters = self.lock();
             (counters.mounts.clone(), counters.busy_mounts.rates(self.now_ms()))

@@ -3,7 +3,7 @@
 use crate::brick::effect::{Effect, Step};
 use crate::brick::meta::META_XATTR;
 use crate::brick::store::BrickStore;
-use crate::brick::store::posix::{Allocation, PosixStore};
+use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::space::{FsLimits, Growth};
@@ -34,7 +34,7 @@ pub fn growth_of(effect: &Effect) -> Growth {
 }
 
 /// Refuses an effect that exceeds `limits`, with the error that the more limited file system would give.
-pub fn check_limits(store: &mut impl BrickStore, limits: FsLimits, effect: &Effect) -> Result<(), Errno> {
+pub fn check_limits(store: &mut dyn BrickStore, limits: FsLimits, effect: &Effect) -> Result<(), Errno> {
     for step in &effect.steps {
         let size = match step {
             Step::Write { offset, length, .. } => offset.saturating_add(u64::from(*length)),
@@ -58,7 +58,7 @@ pub fn check_limits(store: &mut impl BrickStore, limits: FsLimits, effect: &Effe
 
 /// Refuses to set an extended attribute if the object's attributes would then exceed `limits`.
 pub fn check_xattr(
-    store: &mut PosixStore,
+    store: &mut dyn BrickStore,
     limits: FsLimits,
     gfid: &Gfid,
     (name, value): (&[u8], &[u8]),

@@ -6,7 +6,8 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Files that are remembered of each kind.
 const FILES_MAX: usize = 100;

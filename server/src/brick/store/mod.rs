@@ -1,8 +1,12 @@
-//! What a set's engine needs of a brick: `BrickStore`. `posix` keeps ordinary files in ordinary
-//! directories; `model` keeps the namespace in memory, for simulation.
+//! The interface between a replica set's engine and its brick. `BrickStore` has the namespace and the effect log, and
+//! includes the traits for file data (`files`), healing (`heal`) and the brick's condition (`condition`). `posix` keeps
+//! ordinary files in ordinary directories; `model` keeps everything in memory, for the simulator.
 //!
-//! A store finds, applies what was decided, and decides nothing. One thread at a time uses it.
+//! A store looks things up and applies effects. It decides nothing, and one thread uses it at a time.
 
+pub mod condition;
+pub mod files;
+pub mod heal;
 #[cfg(test)]
 pub mod model;
 pub mod posix;
@@ -15,6 +19,9 @@ use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::replicate::space::{FreeSpace, Growth};
+use condition::BrickCondition;
+use files::FileStore;
+use heal::HealStore;
 use serde::{Deserialize, Serialize};
 
 /// Directories that a way up may lead through; a bound for damaged handles, not for users.
@@ -103,7 +110,7 @@ impl TouchedAt {
 }
 
 /// The store of one brick.
-pub trait BrickStore: Send + 'static {
+pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     /// The device of the brick's file system: bricks of one device share journal and power loss.
     fn device(&self) -> u64;
     /// Free and total space of that file system.
@@ -185,8 +192,6 @@ pub trait BrickStore: Send + 'static {
     fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno>;
     /// Reads the data of a file, with its holes.
     fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno>;
-    /// Writes the data of a logged `Step::Write`.
-    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno>;
     /// The names in a directory for which claims are kept.
     fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno>;
 

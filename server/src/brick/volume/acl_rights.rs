@@ -17,7 +17,7 @@ const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 
 /// Answers `PeerCall::AccessAcl`.
-pub(super) fn read(store: &mut impl BrickStore, gfid: &Gfid) -> Result<PeerReply, Errno> {
+pub(super) fn read(store: &mut dyn BrickStore, gfid: &Gfid) -> Result<PeerReply, Errno> {
     let mut xattrs = store.image(gfid)?.xattrs.into_iter();
     Ok(PeerReply::AccessAcl(xattrs.find(|(name, _)| name == ACCESS_ACL).map(|(_, acl)| acl)))
 }

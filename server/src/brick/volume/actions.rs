@@ -2,12 +2,12 @@
 //! What is written into the log goes before what it says.
 
 use super::State;
-use crate::brick::effect::{Effect, Note, Outcome, Step};
+use crate::brick::effect::{Effect, Note, Step};
 use crate::brick::replica::overwrites::overwritten;
-use crate::brick::replica::payload::{Payload, decode_payload, encode_payload};
+use crate::brick::replica::payload::{decode_payload, encode_payload};
 use crate::brick::set::SetEngine;
-use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
+use crate::brick::set::effects::Write;
+use crate::brick::store::BrickStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Files, or effects, that one record of the log names.
 const NAMED_AT_ONCE: usize = 8_192;
@@ -34,20 +34,20 @@ fn encode_results(results: &[Effect], leased: &[ClientId]) -> Result<Bytes, Errn
 }
 
 /// What the heal of a key changes, and what the primary is answered (`HealPlan::done`).
-fn keys_of_heal(store: &mut PosixStore, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
+fn keys_of_heal(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
     let alone = vec![key.clone()];
     let (Key::Object { gfid } | Key::Touch { gfid }) = key else { return (alone.clone(), alone) };
     let with_data = vec![key.clone(), Key::Data { gfid: *gfid, start: 0, end: TO_END }];
     if store.lacks_data(gfid, content) {
         (with_data.clone(), with_data)
-    } else if PosixStore::is_gone(content) {
+    } else if store.says_gone(content) {
         (with_data, alone)
     } else {
         (alone.clone(), alone)
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// See `SetEngine::tell_cut_write`. What cannot be told now is told with one of the next events.
     pub(super) fn tell_cut_write(&mut self, set: SetId) {
         let now = self.now();
@@ -92,7 +92,7 @@ impl State<PosixStore> {
             }
             Action::Compare { stream, from, number, keys, for_read: false } => {
                 let Some(engine) = self.replicated(set) else { return Ok(()) };
-                let answer = super::compare::compared(&mut engine.store, stream, number, &keys);
+                let answer = super::compare::compared(&mut *engine.store, stream, number, &keys);
                 engine.tell(from, answer);
                 Ok(())
             }
@@ -116,11 +116,11 @@ impl State<PosixStore> {
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.delay(action.clone()));
             }
             Action::Apply { stream, from, effect, is_dropped } => {
-                let (outcome, result) = match engine.take_effect(&effect, is_dropped) {
+                let (outcome, result) = match engine.receive(&effect, is_dropped) {
                     Ok(done) => (MemberOutcome::Done, Some(done)),
                     Err(error) => (MemberOutcome::Refused(error), None),
                 };
-                let free = engine.store.free_space(percent).unwrap_or(FreeSpace::UNKNOWN);
+                let free = engine.store.space().map_or(FreeSpace::UNKNOWN, |space| space.free(percent, true));
                 if let Some(replica) = &mut engine.replica {
                     replica.note_recent(&effect);
                     replica.member.applied((stream, from), &effect, is_dropped, outcome, free);
@@ -133,7 +133,7 @@ impl State<PosixStore> {
             }
             Action::Adopt { effect } => {
                 engine.name_adopted(&effect.keys)?;
-                let done = engine.take_effect(&effect, false)?;
+                let done = engine.receive(&effect, false)?;
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.note_recent(&effect));
                 self.clients.remember(set, &done);
             }
@@ -163,7 +163,7 @@ impl State<PosixStore> {
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.delay(action.clone()));
             }
             Action::TakeOver { stream, from, position, key, content } => {
-                let (changed, answered) = keys_of_heal(&mut engine.store, &key, &content);
+                let (changed, answered) = keys_of_heal(&mut *engine.store, &key, &content);
                 engine.note(position, Note::Healed(changed))?;
                 engine.note_position(position);
                 if let Err(error) = engine.store.take_over(&key, &content) {
@@ -298,20 +298,15 @@ impl State<PosixStore> {
     }
 }
 
-impl SetEngine<PosixStore> {
+impl SetEngine {
     /// A write that the death of this process cut short may have left some of its bytes: the others get what is there, as an
     /// effect that nobody asked for. Who asked asks again, and writes all.
     pub(super) fn tell_cut_write(&mut self, time: Timestamp) -> Result<(), Errno> {
         let Some((gfid, offset, length)) = self.cut_write else { return Ok(()) };
-        let found =
-            self.store.file(&gfid).and_then(|file| Ok((super::data::read_all(&file, offset, length as usize)?, file)));
-        if let Ok((data, file)) = found
+        if let Ok(data) = self.store.open_file(&gfid).and_then(|file| file.read(offset, length as usize))
             && !data.is_empty()
         {
-            let step = Step::Write { gfid: gfid.0, offset, length: data.len() as u32, append: false };
-            let effect = self.log(None, time, vec![step], Outcome::default())?;
-            self.applied += 1;
-            self.replicate(&effect, Some(super::data::mtime_of(&file)?), Some(&data))?;
+            self.replicate_written(time, Write { gfid, offset, data: &data, is_append: false })?;
         }
         self.cut_write = None;
         Ok(())
@@ -356,54 +351,6 @@ impl SetEngine<PosixStore> {
         self.replica.as_ref().map(|replica| replica.member.journal().mark()).unwrap_or_default()
     }
 
-    /// Logs an effect of another member, and applies it unless it is to be healed.
-    fn take_effect(&mut self, ordered: &Ordered, is_dropped: bool) -> Result<Effect, Errno> {
-        if self.failed.is_some() {
-            return Err(Errno::EROFS);
-        }
-        let (Payload { effect, mtime }, data) = decode_payload(&ordered.payload)?;
-        if effect.position != ordered.position {
-            return Err(Errno::EPROTO);
-        }
-        if is_dropped {
-            let mut record = effect.clone();
-            record.steps.insert(0, Step::Note(Note::Dropped));
-            self.store.append(&record)?;
-        } else {
-            self.store.append(&effect)?;
-        }
-        self.note_position(effect.position);
-        let applied = if is_dropped { Ok(()) } else { self.apply_of_other(&effect, mtime, &data) };
-        if let Err(error) = applied {
-            self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
-            tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
-            return Err(error);
-        }
-        self.applied += 1;
-        Ok(effect)
-    }
-
-    fn apply_of_other(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: &Bytes) -> Result<(), Errno> {
-        let at = effect.stamp();
-        for step in &effect.steps {
-            if let Step::Write { gfid, offset, length, .. } = step {
-                let data = data.get(..*length as usize).ok_or(Errno::EPROTO)?;
-                let file = self.store.file(&Gfid(*gfid))?;
-                super::data::write_all(&file, *offset, data)?;
-                if let Some(mtime) = mtime {
-                    let latest = match &mut self.replica {
-                        Some(replica) => replica.written.mtime_after(Gfid(*gfid), effect.position, mtime),
-                        None => mtime,
-                    };
-                    super::data::set_mtime(&file, latest)?;
-                }
-            } else {
-                self.store.apply(step, &at)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Effects above the mark, with the data of writes as they are now: what was written over them is in doubt as well,
     /// and comes after.
     fn load(&mut self, positions: &[Position]) -> Vec<Ordered> {
@@ -433,7 +380,7 @@ impl SetEngine<PosixStore> {
             _ => None,
         });
         let Some((gfid, offset, length)) = write.filter(|(_, _, length)| data.len() < *length) else { return Ok(None) };
-        let file = match self.store.file(&Gfid(gfid)) {
+        let file = match self.store.open_file(&Gfid(gfid)) {
             Ok(file) => file,
             // It was removed since, which is in doubt as well and comes behind: what it held does not matter.
             Err(Errno::ESTALE | Errno::ENOENT) => {
@@ -441,10 +388,10 @@ impl SetEngine<PosixStore> {
             }
             Err(error) => return Err(error),
         };
-        let mut data = super::data::read_all(&file, offset, length)?.to_vec();
+        let mut data = file.read(offset, length)?.to_vec();
         // It was cut since.
         data.resize(length, 0);
-        let mtime = super::data::mtime_of(&file)?;
+        let mtime = file.mtime()?;
         encode_payload(&payload.effect, Some(mtime), Some(&data.into())).map(Some)
     }
 }

@@ -8,7 +8,6 @@ use crate::brick::effect::{Outcome, Step};
 use crate::brick::replica::capacity::check_xattr;
 use crate::brick::set::Asker;
 use crate::brick::store::BrickStore;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
@@ -22,7 +21,7 @@ const XATTR_REPLACE: u32 = 2;
 const XATTR_VALUE_MAX: usize = 65536;
 const SETGID: u32 = 0o2000;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     pub(super) async fn set_attr(&self, ask: Ask, object: ObjectRef, set: SetAttr) -> Ran {
         let (reply, inherits) = {
             let mut state = self.lock();
@@ -48,7 +47,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     pub(super) async fn change_xattr(
         &self,
         ask: Ask,
@@ -91,7 +90,7 @@ fn inherited_part(attr: &Attr) -> (u32, u32, u32) {
     (attr.gid, attr.perm & SETGID, attr.project)
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// An object's attributes at its home: ESTALE if it is another set's by now.
     pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Errno> {
         let attr = self.set(object.home)?.store.attr(&object.gfid)?;
@@ -143,7 +142,7 @@ impl<S: BrickStore> State<S> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     pub(super) fn get_attr(&mut self, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
         Ok(FopReply { attr: Some(self.attr_at_home(object)?), ..done(request) })
     }
@@ -181,7 +180,7 @@ impl State<PosixStore> {
             self.check_space(object.home, 0)?;
             let engine = self.set(object.home)?;
             if let Some(replica) = &engine.replica {
-                check_xattr(&mut engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
+                check_xattr(&mut *engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
             }
         }
         let time = self.now();

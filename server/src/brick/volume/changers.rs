@@ -46,7 +46,7 @@ impl Changers {
     }
 }
 
-impl<S> State<S> {
+impl State {
     /// A reply about a file of this node, with `FopReply::others`.
     pub(super) fn with_others(&self, client: ClientId, reply: FopReply) -> FopReply {
         let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };

@@ -9,7 +9,8 @@ use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::membership::set::FIRST_EPOCH;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a silent client keeps what it has open.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(15);

@@ -5,9 +5,8 @@
 //! without it.
 
 use super::Volume;
-use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
-use crate::brick::store::posix::copies::look::Looker;
+use crate::brick::store::BrickStore;
+use crate::brick::store::heal::Scanner;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::heal_report::{HealFailure, HealLeft};
 use brickfs_common::errno::Errno;
@@ -22,9 +21,9 @@ use brickfs_common::replicate::progress::Progress;
 use brickfs_common::replicate::stream::Stage;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::os::fd::AsFd as _;
-use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::sync::mpsc;
+use std::time::Duration;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 /// Objects of a portion.
@@ -109,13 +108,13 @@ fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
     })
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Answers a question about a brick of this node. May take seconds.
-    pub fn answer_heal(self: &Arc<Self>, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
+    pub fn answer_heal(&self, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
         self.with_brick(set, brick, |_| ())?;
         Ok(match question {
             Question::Portion(from) => Answer::Portion(self.tell_portion(set, brick, &from)?),
-            Question::Pieces(gfid, from) => Answer::Pieces(self.looker(set, brick)?.pieces(&gfid, from)?),
+            Question::Pieces(gfid, from) => Answer::Pieces(self.scanner(set, brick)?.pieces(&gfid, from)?),
             Question::Names(dir, part, parts) => Answer::Names(self.tell_names(set, brick, &dir, (part, parts))?),
             Question::Exactly(keys) => Answer::Exactly(self.compare_exactly(set, &keys)),
             Question::Mend(brick, keys) => Answer::Mending(self.mend_member(set, brick, &keys)),
@@ -126,17 +125,22 @@ impl Volume<PosixStore> {
     }
 
     /// Uses the store of a brick; EHOSTDOWN if it is not served here, or not any more.
-    fn with_brick<R>(&self, set: SetId, brick: BrickId, look: impl FnOnce(&mut PosixStore) -> R) -> Result<R, Errno> {
+    fn with_brick<R>(
+        &self,
+        set: SetId,
+        brick: BrickId,
+        look: impl FnOnce(&mut dyn BrickStore) -> R,
+    ) -> Result<R, Errno> {
         let mut state = self.lock();
-        let is_meant = |engine: &&mut crate::brick::set::SetEngine<PosixStore>| {
+        let is_meant = |engine: &&mut crate::brick::set::SetEngine| {
             engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.store.is_wiped()
         };
         let engine = state.replicated(set).filter(is_meant).ok_or(Errno::EHOSTDOWN)?;
-        Ok(look(&mut engine.store))
+        Ok(look(&mut *engine.store))
     }
 
-    pub(super) fn looker(&self, set: SetId, brick: BrickId) -> Result<Looker, Errno> {
-        self.with_brick(set, brick, |store| store.looker())?
+    pub(super) fn scanner(&self, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Errno> {
+        self.with_brick(set, brick, |store| store.scanner())?
     }
 
     /// Looks at things of a brick, a few at a time.
@@ -144,7 +148,7 @@ impl Volume<PosixStore> {
         &self,
         (set, brick): (SetId, BrickId),
         things: &[T],
-        mut look: impl FnMut(&mut PosixStore, &T) -> R,
+        mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
     ) -> Result<Vec<R>, Errno> {
         let mut found = Vec::with_capacity(things.len());
         for turn in things.chunks(TURN_KEYS) {
@@ -157,17 +161,16 @@ impl Volume<PosixStore> {
     }
 
     fn tell_portion(&self, set: SetId, brick: BrickId, from: &Gfid) -> Result<Portion, Errno> {
-        let looker = self.looker(set, brick)?;
-        let (ids, until) = looker.ids(from, PORTION_OBJECTS)?;
-        ids.iter().for_each(|gfid| looker.warm(gfid));
+        let scanner = self.scanner(set, brick)?;
+        let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
+        ids.iter().for_each(|gfid| scanner.warm(gfid));
         let outlines = self.look_in_turns((set, brick), &ids, |store, gfid| store.outline(gfid))?;
         let mut items = Vec::with_capacity(ids.len());
         for (gfid, (object, kind, dir)) in ids.into_iter().zip(outlines) {
             let inside = match kind {
-                Some(Kind::File) => looker.data_of(&gfid)?,
+                Some(Kind::File) => scanner.data_of(&gfid)?,
                 Some(Kind::Directory) | None => {
-                    let dir = dir.as_ref().map(|dir| dir.as_fd());
-                    let (names, count) = looker.names(&gfid, dir, SMALL_DIR_NAMES, |_| true)?;
+                    let (names, count) = scanner.names(&gfid, &dir, SMALL_DIR_NAMES, &|_| true)?;
                     match count {
                         0 if kind.is_none() => Inside::Nothing,
                         _ if count > SMALL_DIR_NAMES as u64 => Inside::ManyNames(count),
@@ -203,18 +206,18 @@ impl Volume<PosixStore> {
         dir: &Gfid,
         (part, parts): (u64, u64),
     ) -> Result<Digests<Vec<u8>>, Errno> {
-        let looker = self.looker(set, brick)?;
+        let scanner = self.scanner(set, brick)?;
         let fd = self.with_brick(set, brick, |store| store.outline(dir).2)?;
         let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
         // One more than fits would be a directory that has doubled meanwhile: it is told up to there.
         let max = 2 * NAMES_MAX as usize;
-        let (mut names, count) = looker.names(dir, fd.as_ref().map(|fd| fd.as_fd()), max, is_wanted)?;
+        let (mut names, count) = scanner.names(dir, &fd, max, &is_wanted)?;
         let until = if count > max as u64 { names.pop_last() } else { None };
         Ok(Digests { of: self.tell_entries(set, brick, dir, names)?, until })
     }
 
     /// What the members in sync have of keys, each at the same place of the order.
-    fn compare_exactly(self: &Arc<Self>, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
+    fn compare_exactly(&self, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
         let keys = keys.get(..keys.len().min(EXACT_KEYS_MAX))?;
         let (number, answers, mut missing, mut states) = {
             let mut state = self.lock();
@@ -246,7 +249,7 @@ impl Volume<PosixStore> {
         missing.is_empty().then_some(states)
     }
 
-    fn mend_member(self: &Arc<Self>, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
+    fn mend_member(&self, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
         let mut state = self.lock();
         let replica = state.replica(set);
         let mending = replica.map_or(Mending::NotPrimary, |replica| {
@@ -269,7 +272,7 @@ impl Volume<PosixStore> {
         let missing = keys.iter().zip(&paths).filter(|(_, path)| path.is_none()).filter_map(|(key, _)| gfid_of(key));
         let missing: Vec<Gfid> = missing.collect();
         if !missing.is_empty() {
-            let found = self.looker(set, brick)?.paths(&missing)?;
+            let found = self.scanner(set, brick)?.paths(&missing)?;
             for (key, path) in keys.iter().zip(&mut paths).filter(|(_, path)| path.is_none()) {
                 *path = gfid_of(key).and_then(|gfid| found.get(&gfid).cloned());
             }
@@ -328,7 +331,7 @@ impl MemberHealth {
 }
 
 /// A member's answer to its primary, which asks for it in the order of effects.
-pub(super) fn compared(store: &mut PosixStore, stream: Stream, number: u64, keys: &[Key]) -> Message {
+pub(super) fn compared(store: &mut dyn BrickStore, stream: Stream, number: u64, keys: &[Key]) -> Message {
     let states: Vec<KeyState> = keys.iter().map(|key| store.describe(key)).collect();
     let content = postcard::to_allocvec(&states).ok().map(bytes::Bytes::from);
     Message::ToPrimary(stream, ToPrimary::Compared { number, content })

@@ -3,7 +3,7 @@
 use super::clients::Clients;
 use brickfs_common::ids::{ClientId, NodeId};
 use serde::{Deserialize, Serialize};
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Most mounts that one answer lists, so that it fits into a message between nodes.
 const MOUNTS_MAX: usize = 4_096;

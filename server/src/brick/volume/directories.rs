@@ -25,7 +25,7 @@ enum Ensured {
     Gone(Gfid),
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Makes sure that a set has a directory and takes entries in it, after asking the home whether it
     /// lives: ESTALE if it does not.
     pub(super) async fn ensure_dir(&self, set: SetId, dir: ObjectRef) -> Result<(), Errno> {
@@ -163,7 +163,7 @@ impl<S: BrickStore> Volume<S> {
 /// Who is told what of a directory: its home, the touch, subdirectories on this set now.
 type Told = (SetId, Touch, Option<u32>);
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// The home of a directory of which `set` has a copy.
     fn foreign_home(&mut self, set: SetId, dir: Gfid) -> Option<SetId> {
         let home = if dir == Gfid::ROOT { self.map.root_home } else { self.set(set).ok()?.store.meta(&dir).ok()?.home };
@@ -191,7 +191,7 @@ impl<S: BrickStore> State<S> {
     }
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// Homes are to be told of what an effect touched, now or long ago (`is_late`).
     pub(super) fn note_touches(&mut self, effect: &Effect, is_late: bool) {
         for (dir, _) in touched(effect) {

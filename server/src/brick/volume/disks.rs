@@ -2,7 +2,6 @@
 
 use super::{State, Volume, done};
 use crate::brick::set::SetEngine;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::store::{BrickStore as _, Space};
 use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;
@@ -11,7 +10,8 @@ use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
 use brickfs_common::replicate::space::DiskReport;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often the disks are examined. Other programs may fill or free them, and a full set exchanges no effects whose
 /// answers would show that.
@@ -30,19 +30,19 @@ pub(super) struct DiskWatch {
     warned_at: HashMap<SetId, Instant>,
 }
 
-fn report_of(engine: &SetEngine<PosixStore>, space: &Space, reserve_percent: u8) -> DiskReport {
+fn report_of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> DiskReport {
     DiskReport {
         device: engine.store.device(),
         total_bytes: space.total_bytes,
         privileged_bytes: space.free_bytes.saturating_sub(space.available_bytes),
         total_inodes: space.total_inodes,
         free: space.free(reserve_percent, engine.replica.is_some()),
-        limits: engine.store.limits,
+        limits: engine.store.limits(),
     }
 }
 
 impl DiskWatch {
-    fn watch(&mut self, engine: &mut SetEngine<PosixStore>, reserve_percent: u8) {
+    fn watch(&mut self, engine: &mut SetEngine, reserve_percent: u8) {
         engine.store.refill_ballast();
         let Ok(space) = engine.store.space() else { return };
         if space.is_full(reserve_percent, engine.replica.is_some())
@@ -50,7 +50,7 @@ impl DiskWatch {
         {
             self.warned_at.insert(engine.id, Instant::now());
             tracing::warn!(
-                brick = %engine.store.path.display(),
+                brick = %engine.store.path().display(),
                 free_bytes = space.available_bytes,
                 free_inodes = space.free_inodes,
                 "the brick is full, so writes to its set fail with ENOSPC: delete files, grow its file system or add bricks"
@@ -70,7 +70,7 @@ impl DiskWatch {
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Logs bricks that are full, and tells the other replicas about changes of free space. Called several times a second.
     pub fn watch_disks(&self) {
         let mut state = self.lock();
@@ -84,7 +84,7 @@ impl Volume<PosixStore> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// Sends a disk report if `message` starts a replication stream, so that both ends have one before the first change.
     pub(super) fn report_disk_at_start(&mut self, set: SetId, from: BrickId, message: &Message) {
         if !matches!(message, Message::ToMember(_, ToMember::Begin) | Message::ToPrimary(_, ToPrimary::Report(_))) {

@@ -3,19 +3,16 @@
 use super::data::Reply;
 use super::elastic::locate::{self, Address};
 use super::ranges::Span;
-use super::stand_in::is_without_lease;
 use super::stripes::gate::{self, Verdict};
 use super::turns::Called;
 use super::{Ask, BoxFuture, Ran, Stop, Volume};
 use crate::brick::set::Asker;
 use crate::brick::store::BrickStore;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Making};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 
@@ -51,7 +48,7 @@ impl Outcome {
 
 impl Outcome {
     /// The same, unless it is ESTALE because an object has got another home. Then the reply says which.
-    pub fn with_new_homes(self, volume: &Arc<Volume<PosixStore>>, address: Address) -> Outcome {
+    pub fn with_new_homes(self, volume: &Volume, address: Address) -> Outcome {
         let reply: BoxFuture<FopReply> = match self {
             Outcome::Reply(reply) if locate::needs_explaining(volume, &reply) => Box::pin(std::future::ready(reply)),
             Outcome::Waiting(reply) => reply,
@@ -90,10 +87,10 @@ pub(super) enum Admission {
     Join(oneshot::Receiver<FopReply>),
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Runs one operation of a client's session.
-    pub fn call(self: &Arc<Self>, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
-        let is_of_set = self.has_replicas && !matches!(fop, Fop::Renew | Fop::StatFs) && !is_without_lease();
+    pub fn call(&self, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
+        let is_of_set = self.has_replicas() && !matches!(fop, Fop::Renew | Fop::StatFs) && !self.is_without_lease;
         match is_of_set && self.lock().is_replicated(SetId(header.set)) {
             // Each reply gets it when it may go (`gate`).
             true => self.call_in_turn(Called::new(client, session, header, fop)),
@@ -103,16 +100,16 @@ impl Volume<PosixStore> {
 
     /// See `SetEngine::told_loss`.
     fn loss_of(&self, set: u16) -> u64 {
-        let mut state = self.has_replicas.then(|| self.lock());
+        let mut state = self.has_replicas().then(|| self.lock());
         let replicated = state.as_mut().and_then(|state| state.replicated(SetId(set)));
         match replicated {
             Some(engine) => engine.told_loss(),
-            None => self.losses.get(usize::from(set)).copied().unwrap_or(0),
+            None => self.shared.losses.get(usize::from(set)).copied().unwrap_or(0),
         }
     }
 
     /// Decides an operation and runs it as far as it goes.
-    pub(super) fn decide(self: &Arc<Self>, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
+    pub(super) fn decide(&self, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Outcome {
         let request = header.request;
         let ask = Ask::new(client, header);
         if gate::holds_back(self, &fop) {
@@ -143,7 +140,7 @@ impl Volume<PosixStore> {
     }
 
     /// Runs an admitted operation as far as it goes.
-    fn execute(self: &Arc<Self>, ask: Ask, fop: Fop) -> Outcome {
+    fn execute(&self, ask: Ask, fop: Fop) -> Outcome {
         let Asker { client, request } = ask.asker;
         if let Some(outcome) = self.run_locks(&ask, &fop) {
             return outcome;
@@ -156,7 +153,7 @@ impl Volume<PosixStore> {
                     return Err(Errno::EHOSTDOWN.into());
                 }
                 match me.run_at_once(&ask, &fop) {
-                    Some(reply) => Ok(super::turns::reply_of(request, reply.into()).await),
+                    Some(reply) => Ok(super::turns::reply_of(&me, request, reply.into()).await),
                     None => me.run(ask, fop).await,
                 }
             });
@@ -172,14 +169,7 @@ impl Volume<PosixStore> {
 
     /// Refuses an operation that would not be run now. What ran before, when it was not refused, is answered from its
     /// result: its reply was lost, and what is judged may be its own doing.
-    pub fn refuse(
-        self: &Arc<Self>,
-        client: ClientId,
-        session: u64,
-        header: &CallHeader,
-        fop: Fop,
-        refusal: FopReply,
-    ) -> Outcome {
+    pub fn refuse(&self, client: ClientId, session: u64, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
         let loss = self.loss_of(header.set);
         let outcome = match self.admit(client, session, header, &fop) {
             // The client has no right to change anything: no set was asked for that, and no disk.
@@ -199,19 +189,13 @@ impl Volume<PosixStore> {
     }
 
     /// Answers what ran before.
-    fn repeat(
-        self: &Arc<Self>,
-        client: ClientId,
-        request: u64,
-        fop: Fop,
-        outcome: crate::brick::effect::Outcome,
-    ) -> Outcome {
+    fn repeat(&self, client: ClientId, request: u64, fop: Fop, outcome: crate::brick::effect::Outcome) -> Outcome {
         let me = self.clone();
         self.start(client, request, async move { me.answer_again(&fop, request, &outcome).await })
     }
 
     /// Operations on one object at its home.
-    fn run_at_once(self: &Arc<Self>, ask: &Ask, fop: &Fop) -> Option<Reply> {
+    fn run_at_once(&self, ask: &Ask, fop: &Fop) -> Option<Reply> {
         let (asker, request) = (ask.asker, ask.asker.request);
         match fop {
             Fop::Fsync { object, data_only } => return Some(self.fsync(request, *object, *data_only)),
@@ -284,7 +268,7 @@ impl Volume<PosixStore> {
 
     /// Runs an operation as far as it goes now; usually to its end.
     pub(super) fn start(
-        self: &Arc<Self>,
+        &self,
         client: ClientId,
         request: u64,
         operation: impl Future<Output = Ran> + Send + 'static,
@@ -317,7 +301,7 @@ fn join(request: u64, receiver: oneshot::Receiver<FopReply>) -> Outcome {
     Outcome::Waiting(Box::pin(async move { receiver.await.unwrap_or_else(|_| FopReply::failed(request, Errno::EIO)) }))
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// A late duplicate in an old connection must not run over newer data, a retry gets the result of the
     /// first try, who knows an old layout or epoch is sent back (PROTOCOL 10, 13; R2).
     pub(super) fn admit(&self, client: ClientId, session: u64, header: &CallHeader, fop: &Fop) -> Admission {

@@ -7,14 +7,13 @@ use crate::brick::replica::flushes::Begun;
 use crate::brick::replica::lock;
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::FopReply;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::message::Flusher;
 use brickfs_common::replicate::position::Position;
-use std::sync::{Arc, MutexGuard};
+use std::sync::MutexGuard;
 use tokio::sync::oneshot;
 
 /// A flush or a sync of all members of a set.
@@ -48,15 +47,10 @@ fn is_of_directory(reply: &FopReply) -> bool {
     reply.attr.as_ref().is_some_and(|attr| attr.kind == Kind::Directory)
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Flushes a brick for those who asked, with nothing locked meanwhile. The mark is in the log before, and said to be on
     /// the disk after.
-    pub(super) fn begin_flush(
-        self: &Arc<Self>,
-        state: &mut State<PosixStore>,
-        set: SetId,
-        asked: Option<Vec<Flusher>>,
-    ) {
+    pub(super) fn begin_flush(&self, state: &mut State, set: SetId, asked: Option<Vec<Flusher>>) {
         let (at, Some(asked)) = (state.now(), asked) else { return };
         let Some(engine) = state.replicated(set) else { return };
         let (flusher, applied) = (engine.store.flusher(), engine.applied);
@@ -73,7 +67,7 @@ impl Volume<PosixStore> {
         }));
     }
 
-    fn end_flush(self: &Arc<Self>, flushing: Flushing, flushed: Result<(), Errno>) {
+    fn end_flush(&self, flushing: Flushing, flushed: Result<(), Errno>) {
         let Flushing { set, process, asked, mark, sure, applied, barrier, is_good, at } = flushing;
         let mut state = self.lock();
         let Some(engine) = state.replicated(set) else { return };
@@ -116,7 +110,7 @@ impl Volume<PosixStore> {
     }
 
     /// Syncs objects of a brick for those who asked, also while it is being flushed.
-    pub(super) fn begin_sync(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId, begun: Option<Begun>) {
+    pub(super) fn begin_sync(&self, state: &mut State, set: SetId, begun: Option<Begun>) {
         let (Some((asked, objects)), Some(engine)) = (begun, state.replicated(set)) else { return };
         let process = engine.replica.as_ref().map(|replica| replica.process());
         // A member that is killed later is healed of what came after this, not of all since the last barrier.
@@ -126,13 +120,7 @@ impl Volume<PosixStore> {
         state.world.run_blocking(Box::new(move || me.end_sync(set, process, &asked, noted.and_then(|()| syncer()))));
     }
 
-    fn end_sync(
-        self: &Arc<Self>,
-        set: SetId,
-        process: Option<(BrickId, u64, u64)>,
-        asked: &[Flusher],
-        synced: Result<(), Errno>,
-    ) {
+    fn end_sync(&self, set: SetId, process: Option<(BrickId, u64, u64)>, asked: &[Flusher], synced: Result<(), Errno>) {
         let mut state = self.lock();
         let Some(engine) = state.replicated(set) else { return };
         if engine.replica.as_ref().map(|replica| replica.process()) != process {
@@ -153,7 +141,7 @@ impl Volume<PosixStore> {
     }
 
     /// Stores what is new of a change index, and lets others work meanwhile.
-    fn store_index(&self, mut state: MutexGuard<'_, State<PosixStore>>, set: SetId) {
+    fn store_index(&self, mut state: MutexGuard<'_, State>, set: SetId) {
         let Some(replica) = state.replica(set) else { return };
         let (index, part) = replica.index_to_store();
         let mut index = lock(&index);
@@ -170,7 +158,7 @@ impl Volume<PosixStore> {
 
     /// A reply that goes when everything before it is on the disks, as `flush_sets` has asked for, and what the object needs
     /// of sets that other nodes lead.
-    pub(super) async fn flushed(self: &Arc<Self>, own: SetId, flushing: Vec<FlushOfSet>, reply: FopReply) -> FopReply {
+    pub(super) async fn flushed(&self, own: SetId, flushing: Vec<FlushOfSet>, reply: FopReply) -> FopReply {
         let is_directory = is_of_directory(&reply);
         let here = async {
             let mut is_flushed = true;
@@ -202,10 +190,10 @@ impl Volume<PosixStore> {
     /// What the fsync of an object of a replicated set waits for: its sync, and a flush of the other sets that this node leads and
     /// that have changed, for its names may be on any of them (PROTOCOL 35). A directory of a volume of several sets is on all of
     /// them, and all are flushed.
-    pub(super) fn flush_sets(self: &Arc<Self>, own: SetId, object: Gfid, reply: &FopReply) -> Vec<FlushOfSet> {
+    pub(super) fn flush_sets(&self, own: SetId, object: Gfid, reply: &FopReply) -> Vec<FlushOfSet> {
         let mut state = self.lock();
         let is_spread = is_of_directory(reply) && state.sets.len() > 1;
-        let changed = |engine: &&mut SetEngine<PosixStore>| {
+        let changed = |engine: &&mut SetEngine| {
             let replica = engine.replica.as_ref();
             replica.is_some_and(|replica| engine.id == own || engine.applied != replica.flushed_everywhere)
         };
@@ -224,7 +212,7 @@ impl Volume<PosixStore> {
     }
 }
 
-impl SetEngine<PosixStore> {
+impl SetEngine {
     /// The disk has not taken what it was given: this member leaves (R8).
     fn fail_flush(&mut self, error: Errno) {
         if self.failed.is_none() {

@@ -28,7 +28,7 @@ const TRIES_MAX: usize = 8;
 /// Directories of a set of which others may not know, beyond which no further one is changed.
 const UNTOLD_MAX: usize = 16_384;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Tells all other sets what children of a directory inherit. One that cannot be told keeps none of the others from
     /// hearing it.
     pub(super) async fn pass_on(&self, object: ObjectRef) -> Result<(), Errno> {
@@ -118,7 +118,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// This set's copy of a directory, if it has one, takes over what children inherit.
     pub(super) fn inherit(&mut self, time: Timestamp, copy: &CopyOf) -> Result<PeerReply, Errno> {
         let gfid = Gfid(copy.gfid);
@@ -158,7 +158,7 @@ impl<S: BrickStore> SetEngine<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// The other sets have to hear what children of this directory inherit.
     pub(super) fn note_untold(&mut self, object: ObjectRef) -> Result<(), Errno> {
         self.set(object.home)?.untold.insert(object.gfid);
@@ -194,7 +194,7 @@ impl<S: BrickStore> State<S> {
     }
 
     fn all_untold(&mut self) -> Vec<ObjectRef> {
-        let of = |engine: &mut SetEngine<S>| {
+        let of = |engine: &mut SetEngine| {
             let home = engine.id;
             engine.untold.iter().map(|gfid| ObjectRef { gfid: *gfid, home }).collect::<Vec<_>>()
         };

@@ -17,7 +17,7 @@ use brickfs_common::name::Name;
 /// Most names that a file gets: the least of the local file systems that we know (ext4), less the handle.
 const LINK_MAX: u32 = 64_999;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     pub(super) async fn link(&self, ask: Ask, object: ObjectRef, new_parent: ObjectRef, new_name: &Name) -> Ran {
         if new_parent.gfid == Gfid::ROOT && new_name.is_reserved_in_root() {
             return Err(Errno::EPERM.into());

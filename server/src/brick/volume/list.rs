@@ -3,13 +3,11 @@
 //! effects that follow: those that touch what was listed are healed of it.
 
 use super::{State, Volume};
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
 use brickfs_common::replicate::primary::Listed;
-use std::sync::Arc;
 
 /// Objects whose ids are read at once.
 const OBJECTS: usize = 4_096;
@@ -33,9 +31,9 @@ impl Wanted {
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Begins to list objects of a brick, unless the same is under way: it is asked for again and again.
-    pub(super) fn begin_list(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId, wanted: Wanted) {
+    pub(super) fn begin_list(&self, state: &mut State, set: SetId, wanted: Wanted) {
         let Some(replica) = state.replica(set) else { return };
         if !replica.listings.insert(wanted.key()) {
             return;
@@ -48,24 +46,18 @@ impl Volume<PosixStore> {
     }
 
     fn list_objects(&self, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Errno> {
-        let looker = self.looker(set, brick)?;
-        let (gfids, next) = looker.ids(&from, OBJECTS)?;
-        gfids.iter().for_each(|gfid| looker.warm(gfid));
+        let scanner = self.scanner(set, brick)?;
+        let (gfids, next) = scanner.ids(&from, OBJECTS)?;
+        gfids.iter().for_each(|gfid| scanner.warm(gfid));
         let dirs = self.look_in_turns((set, brick), &gfids, |store, gfid| store.dir_to_list(gfid))?;
         let mut keys = Vec::new();
         for (gfid, dir) in gfids.iter().zip(dirs) {
-            keys.extend(looker.keys(gfid, dir?.as_deref())?);
+            keys.extend(scanner.keys(gfid, &dir?)?);
         }
         Ok((keys, next))
     }
 
-    fn end_list(
-        self: &Arc<Self>,
-        set: SetId,
-        brick: BrickId,
-        wanted: Wanted,
-        listed: Result<(Vec<Key>, Option<Gfid>), Errno>,
-    ) {
+    fn end_list(&self, set: SetId, brick: BrickId, wanted: Wanted, listed: Result<(Vec<Key>, Option<Gfid>), Errno>) {
         let Wanted { stream, to, of, from } = wanted;
         let mut state = self.lock();
         let Some(engine) = state.replicated(set) else { return };

@@ -1,7 +1,6 @@
 //! Directory listings in the order of the names' cookies (PROTOCOL 34): an entry is listed by the home of
 //! its object, so every name is listed by exactly one set.
 
-use super::stand_in::is_without_lease;
 use super::{State, Volume, done};
 use crate::brick::effect::Place;
 use crate::brick::store::{BrickStore, NameReader};
@@ -15,7 +14,8 @@ use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Listings kept between the pages of a reader.
 const SNAPSHOTS: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
@@ -131,7 +131,7 @@ impl Snapshots {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// A page of a directory's entries on one set. A transaction that is committed and not yet finished
     /// here is waited for: a name is listed once.
     pub(super) async fn read_dir(
@@ -145,7 +145,7 @@ impl<S: BrickStore> Volume<S> {
         let holders = {
             let mut state = self.lock();
             let engine = state.settled(set)?;
-            if engine.held.is_empty() || is_without_lease() {
+            if engine.held.is_empty() || self.is_without_lease {
                 Vec::new()
             } else {
                 engine.held.holders_in(&directory.gfid)
@@ -195,14 +195,14 @@ impl<S: BrickStore> Volume<S> {
             Names::ToRead(read, reader) => (read, reader),
         };
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        self.world.run_blocking(Box::new(move || drop(sender.send(reader().map(sort_by_cookie)))));
+        self.world().run_blocking(Box::new(move || drop(sender.send(reader().map(sort_by_cookie)))));
         let names = receiver.await.map_err(|_| Errno::EIO)??;
         self.lock().snapshots.put_late((set, directory), read, names.clone());
         Ok(names)
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// Drops the cached listings that lack an object which has arrived from another set.
     pub(super) fn forget_grown(&mut self, set: SetId) {
         let grown = self.set(set).map(|engine| std::mem::take(&mut engine.transit.grown)).unwrap_or_default();
@@ -263,7 +263,7 @@ impl<S: BrickStore> State<S> {
         let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
         let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
         let attr = if plus { store.attr(&meta.gfid).ok() } else { None };
-        if is_without_lease() && self.is_replaced(meta.gfid, &name, parent) {
+        if self.is_without_lease && self.is_replaced(meta.gfid, &name, parent) {
             return Ok(None);
         }
         Ok(Some(DirEntry { name, cookie, gfid: meta.gfid, kind: meta.kind, attr }))

@@ -3,12 +3,10 @@
 use super::dispatch::Outcome;
 use super::lock_table::{Asked, LockOwner, Wanted};
 use super::{Ask, State, Volume, done};
-use crate::brick::store::BrickStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::ClientId;
 use brickfs_common::locks::{LockKind, LockRange};
-use std::sync::Arc;
 
 /// A lock as a client asks for it.
 struct Asking {
@@ -20,9 +18,9 @@ struct Asking {
     waits: bool,
 }
 
-impl<S: BrickStore + Send + 'static> Volume<S> {
+impl Volume {
     /// Runs an operation on locks; `None` if it is another one.
-    pub(super) fn run_locks(self: &Arc<Self>, ask: &Ask, fop: &Fop) -> Option<Outcome> {
+    pub(super) fn run_locks(&self, ask: &Ask, fop: &Fop) -> Option<Outcome> {
         let (client, request) = (ask.asker.client, ask.asker.request);
         let (Fop::Lock { object, .. } | Fop::TestLock { object, .. } | Fop::CancelLock { object, .. }) = fop else {
             return None;
@@ -51,7 +49,7 @@ impl<S: BrickStore + Send + 'static> Volume<S> {
         Some(Outcome::Reply(result))
     }
 
-    fn lock_file(self: &Arc<Self>, request: u64, asking: Asking) -> Outcome {
+    fn lock_file(&self, request: u64, asking: Asking) -> Outcome {
         let (object, client) = (asking.object, asking.owner.client);
         let asked = self.lock().ask_for_lock(request, asking);
         match asked {
@@ -68,7 +66,7 @@ impl<S: BrickStore + Send + 'static> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     fn ask_for_lock(&mut self, request: u64, asking: Asking) -> Asked {
         let Asking { object, owner, range, kind, pid, waits } = asking;
         if self.map.has_moves() && self.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {

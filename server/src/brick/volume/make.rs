@@ -39,7 +39,7 @@ enum Attempt {
     InTheWay,
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     pub(super) async fn make(
         &self,
         ask: Ask,
@@ -126,7 +126,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// Makes the object if nothing is in the way. `denied` is a claim that its home has denied, as of
     /// `SetEngine::name_changes`.
     fn try_make(&mut self, set: SetId, order: &Order<'_>, denied: Option<(Claim, u64)>) -> Result<Attempt, Errno> {

@@ -10,7 +10,6 @@ use super::clients::epoch_of;
 use super::list::Wanted;
 use super::listing::Snapshots;
 use super::replay::untold;
-use super::stand_in::is_without_lease;
 use super::sync::expect_unflushed;
 use super::turns::Called;
 use super::{BoxFuture, Slot, State, Volume};
@@ -22,7 +21,6 @@ use crate::brick::replica::{Replica, past};
 use crate::brick::set::{Asker, SetEngine};
 use crate::brick::slots::TO_OPEN;
 use crate::brick::store::BrickStore;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
@@ -32,15 +30,15 @@ use brickfs_common::replicate::message::{Action, Message};
 use brickfs_common::replicate::rollback::Rollback;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Lets a reply of a set wait until all that it may have looked at is on all members that are needed (R1, R10), and
     /// this member still leads. False: it must not go, who asked asks again.
     pub(super) async fn settle_reply(&self, set: SetId) -> bool {
-        if !self.has_replicas || is_without_lease() {
-            if let Some(played) = self.world.acknowledgement() {
+        if !self.has_replicas() || self.is_without_lease {
+            if let Some(played) = self.world().acknowledgement() {
                 played.await;
             }
             return true;
@@ -59,7 +57,7 @@ impl<S: BrickStore> Volume<S> {
 
     /// Whether a replicated set is led here, and no other one.
     pub(super) fn leads_only(&self, set: SetId) -> bool {
-        if !self.has_replicas {
+        if !self.has_replicas() {
             return false;
         }
         let mut state = self.lock();
@@ -75,9 +73,7 @@ impl<S: BrickStore> Volume<S> {
             let engine = state.set(set)?;
             let waiting = engine.replica.as_mut().and_then(|replica| replica.flush());
             // Now: until the flush has begun nothing that comes behind it leaves the set, and the next tick is 100 ms away.
-            if let (Some(drive), Some(me)) = (self.drive.get(), self.me.upgrade()) {
-                drive(&me, &mut state, set);
-            }
+            self.drive(&mut state, set);
             waiting
         };
         if let Some(waiting) = waiting
@@ -89,14 +85,9 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl Volume<PosixStore> {
-    /// Lets the code that is for every kind of store drive members, which only real bricks have. Before the volume is used.
-    pub fn drive_members(&self) {
-        self.drive.get_or_init(|| Volume::drive);
-    }
-
+impl Volume {
     /// A message of another member.
-    pub fn on_member_message(self: &Arc<Self>, set: SetId, from: BrickId, to: BrickId, message: Message) {
+    pub fn on_member_message(&self, set: SetId, from: BrickId, to: BrickId, message: Message) {
         let mut state = self.lock();
         state.report_disk_at_start(set, from, &message);
         let Some(engine) = state.replicated(set) else { return };
@@ -123,7 +114,7 @@ impl Volume<PosixStore> {
         let in_sync = state.bricks().filter_map(|engine| {
             let me = engine.replica.as_ref()?.me;
             let set = map.sets.get(usize::from(engine.id.0)).filter(|set| set.in_sync.contains(&me))?;
-            Some((set, me, engine.store.path.join(DOT_DIR)))
+            Some((set, me, engine.store.path().join(DOT_DIR)))
         });
         let in_sync: Vec<(&SetMap, BrickId, PathBuf)> = in_sync.collect();
         drop(state);
@@ -137,7 +128,7 @@ impl Volume<PosixStore> {
     }
 
     /// A newer map, or the one in force for a brick that was opened by an older one.
-    pub fn on_map(self: &Arc<Self>, applied: u64, map: VolumeMap) {
+    pub fn on_map(&self, applied: u64, map: VolumeMap) {
         // Before its member acts by it.
         self.note_map(&map);
         let mut state = self.lock();
@@ -168,8 +159,8 @@ impl Volume<PosixStore> {
     }
 
     /// Time has passed. Called several times a second.
-    pub fn tick_members(self: &Arc<Self>) {
-        if !self.has_replicas {
+    pub fn tick_members(&self) {
+        if !self.has_replicas() {
             return;
         }
         let mut state = self.lock();
@@ -187,8 +178,8 @@ impl Volume<PosixStore> {
     }
 
     /// Time for barriers.
-    pub fn flush_members(self: &Arc<Self>) {
-        if !self.has_replicas {
+    pub fn flush_members(&self) {
+        if !self.has_replicas() {
             return;
         }
         let mut state = self.lock();
@@ -207,7 +198,7 @@ impl Volume<PosixStore> {
     }
 
     /// Does what a member asks for, and begins to lead where it is time to.
-    pub(super) fn drive(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId) {
+    pub(super) fn drive(&self, state: &mut State, set: SetId) {
         while let Some(engine) = state.replicated(set)
             && let Some(action) = engine.replica.as_mut().and_then(|replica| replica.next_action())
         {
@@ -262,7 +253,7 @@ impl Volume<PosixStore> {
     }
 
     /// From now on operations are decided here.
-    fn begin_to_lead(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId) {
+    fn begin_to_lead(&self, state: &mut State, set: SetId) {
         let context = state.peer_context();
         let Some(engine) = state.replicated(set) else { return };
         match engine.read_transactions().and_then(|()| engine.store.loss()) {
@@ -312,8 +303,8 @@ impl Volume<PosixStore> {
     }
 
     /// A reply of a replicated set, once it may go: also where the effect is another set's, the home of what was renamed.
-    pub(super) fn gate(self: &Arc<Self>, called: &Called, reply: FopReply) -> Result<FopReply, BoxFuture<FopReply>> {
-        if is_without_lease() {
+    pub(super) fn gate(&self, called: &Called, reply: FopReply) -> Result<FopReply, BoxFuture<FopReply>> {
+        if self.is_without_lease {
             return Ok(reply);
         }
         let (set, mut state) = (SetId(called.header.set), self.lock());
@@ -344,12 +335,12 @@ impl Volume<PosixStore> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// Marks a brick that went back in time and takes it out of service. It is reopened as an older copy, and healed.
-    fn close_as_older_copy(&mut self, set: SetId) -> Option<Slot<PosixStore>> {
+    fn close_as_older_copy(&mut self, set: SetId) -> Option<Slot> {
         let engine = self.replicated(set)?;
         let epoch = engine.replica.as_ref()?.member.map().epoch;
-        let reason = match OlderCopy::look(&engine.store.path.join(DOT_DIR), Some(epoch)) {
+        let reason = match OlderCopy::look(&engine.store.path().join(DOT_DIR), Some(epoch)) {
             Ok(_) => TO_OPEN.to_owned(),
             Err(error) => {
                 tracing::error!(%set, "the brick lacks acknowledged changes and is not served: {error:#}");
@@ -371,7 +362,7 @@ async fn let_go(waiting: Vec<oneshot::Receiver<bool>>, reply: FopReply) -> FopRe
     reply
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// An operation that waited while another member led may have been asked again there, and have run: it does not run a
     /// second time (R6). Who asks again gets that result.
     pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Errno> {
@@ -399,7 +390,7 @@ impl<S: BrickStore> State<S> {
     }
 
     /// A set of several members of which one is here, whether it leads or not.
-    pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine<S>> {
+    pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine> {
         match self.sets.get_mut(usize::from(set.0)) {
             Some(Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
             _ => None,

@@ -21,7 +21,8 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// What was mended may let other things be seen; this many times is looked.
 const PASSES_MAX: usize = 6;
@@ -78,7 +79,7 @@ impl Pass {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Looks through the bricks of this node, until there is nothing to mend.
     pub async fn mend(&self) -> Mended {
         self.wait_until_settled().await;
@@ -348,15 +349,15 @@ impl<S: BrickStore> Volume<S> {
     /// Looks at what another set's loss of power has left here: only its own bricks are looked through. Beside the caller,
     /// because names may be held; what cannot be asked now is looked at with the next barrier.
     pub(super) fn mend_strays(&self) {
-        let Some(me) = self.me.upgrade() else { return };
-        let take = |engine: &mut SetEngine<S>| (engine.id, std::mem::take(&mut engine.strays));
+        let me = self.for_background();
+        let take = |engine: &mut SetEngine| (engine.id, std::mem::take(&mut engine.strays));
         let strays: Vec<(SetId, BTreeSet<Place>)> = self.lock().open_sets().map(take).collect();
         let each = |(set, places): (SetId, BTreeSet<Place>)| places.into_iter().map(move |place| (set, place));
         let strays: Vec<(SetId, Place)> = strays.into_iter().flat_map(each).collect();
         if strays.is_empty() {
             return;
         }
-        self.world.spawn(Box::pin(async move {
+        self.world().spawn(Box::pin(async move {
             me.wait_until_settled().await;
             for (set, place) in strays {
                 let pass = Pass { again: true, has_left: AtomicBool::new(false) };
@@ -489,7 +490,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// A set is led here that is to be looked through: with the others that are led soon.
     pub fn look_soon(&mut self, now: Instant) {
         self.mend_pause = Duration::ZERO;
@@ -505,12 +506,7 @@ impl<S: BrickStore> State<S> {
 }
 
 /// Takes away a name that leads nowhere, with what has no other one; `None` if that cannot be now.
-fn drop_native<S: BrickStore>(
-    state: &mut State<S>,
-    set: SetId,
-    place: Place,
-    meta: &Meta,
-) -> Result<Option<()>, Errno> {
+fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Result<Option<()>, Errno> {
     let context = state.peer_context();
     let engine = state.set(set)?;
     // It may have been renamed since it was looked at.

@@ -22,6 +22,7 @@ mod disks;
 pub mod dispatch;
 pub mod elastic;
 mod flushing;
+pub mod handshake;
 mod heirs;
 mod link;
 mod list;
@@ -58,6 +59,7 @@ mod tests;
 mod transaction;
 mod turns;
 mod unseen;
+pub mod upkeep;
 mod write_over;
 
 use crate::brick::effect::{Effect, Outcome, Step};
@@ -78,15 +80,15 @@ use listing::Snapshots;
 use lock_table::LockTable;
 pub use peer_call::{PeerCall, PeerReply};
 use room::Room;
-use stand_in::is_without_lease;
 use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use streams::Writeback;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// A future that another set's answer or a background task is.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -104,6 +106,10 @@ pub trait World: Send + Sync + 'static {
     /// Runs what sleeps on a disk beside the caller.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         self.spawn(Box::pin(async move { work() }));
+    }
+    /// Runs a long task that may wait for disks, on a thread of its own.
+    fn run_apart(&self, _name: &str, task: BoxFuture<()>) {
+        self.spawn(task);
     }
     /// What an answer of a set without other members waits for: nothing, but where a simulation plays their acknowledgement.
     fn acknowledgement(&self) -> Option<BoxFuture<()>> {
@@ -145,9 +151,9 @@ pub struct Ask {
 }
 
 /// A set of the volume as this node has it.
-pub enum Slot<S> {
+pub enum Slot {
     /// Its brick is open.
-    Open(Box<SetEngine<S>>),
+    Open(Box<SetEngine>),
     /// Its brick is on this node and is not served.
     Failed(String),
     /// Its brick is on another node.
@@ -155,13 +161,13 @@ pub enum Slot<S> {
 }
 
 /// What the volume's lock guards.
-pub struct State<S> {
+pub struct State {
     /// The map in force.
     pub map: Arc<VolumeMap>,
     /// How many commands have made the state that it is of.
     pub applied: u64,
     /// The sets, by number.
-    pub sets: Vec<Slot<S>>,
+    pub sets: Vec<Slot>,
     /// The clients.
     pub clients: Clients,
     /// Their locks.
@@ -175,6 +181,8 @@ pub struct State<S> {
     /// They are being looked through.
     pub is_mending: bool,
     world: Arc<dyn World>,
+    /// Copied from the handle that holds the lock.
+    is_without_lease: bool,
     /// Operations that wait for other sets, with who asked again meanwhile.
     running: HashMap<(ClientId, u64), Vec<oneshot::Sender<FopReply>>>,
     devices: Arc<[Option<u64>]>,
@@ -193,19 +201,22 @@ pub struct State<S> {
     read_check: ReadCheck,
 }
 
-/// Does what the member of a set has asked for.
-type Drive<S> = fn(&Arc<Volume<S>>, &mut State<S>, SetId);
+/// A handle to a volume. Clones are cheap and share the state.
+#[derive(Clone)]
+pub struct Volume {
+    shared: Arc<Shared>,
+    /// The handle belongs to a request that reads without a lease (`stand_in`).
+    is_without_lease: bool,
+}
 
-/// The volume.
-pub struct Volume<S: BrickStore> {
-    state: Mutex<State<S>>,
+/// What all handles of a volume share.
+struct Shared {
+    state: Mutex<State>,
     world: Arc<dyn World>,
     /// Some set has several members.
     has_replicas: bool,
     /// `SetEngine::told_loss` of the sets with one member, by number: it stays while the brick is open.
     losses: Box<[u64]>,
-    /// See `drive_members`.
-    drive: OnceLock<Drive<S>>,
     /// See `stand_in`.
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
@@ -213,20 +224,19 @@ pub struct Volume<S: BrickStore> {
     /// `VolumeMap::stripes`, which never changes.
     stripes: Option<Stripes>,
     stripe_turns: stripes::Turns,
-    me: Weak<Volume<S>>,
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// A volume over opened bricks; `recover` before it is served.
-    pub fn new(map: VolumeMap, sets: Vec<Slot<S>>, world: Arc<dyn World>) -> Arc<Volume<S>> {
-        let device = |slot: &Slot<S>| match slot {
+    pub fn new(map: VolumeMap, sets: Vec<Slot>, world: Arc<dyn World>) -> Volume {
+        let device = |slot: &Slot| match slot {
             // Who leads a set of several members may change: no two sets end together.
             Slot::Open(set) if set.replica.is_none() => Some(set.store.device()),
             Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => None,
         };
         let has_replicas = map.sets.iter().any(|set| set.members.len() > 1);
         let devices = sets.iter().map(device).collect();
-        let loss = |slot: &Slot<S>| match slot {
+        let loss = |slot: &Slot| match slot {
             Slot::Open(set) if set.replica.is_none() => set.told_loss(),
             Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => 0,
         };
@@ -244,6 +254,7 @@ impl<S: BrickStore> Volume<S> {
             mend_pause: Duration::ZERO,
             is_mending: false,
             world: world.clone(),
+            is_without_lease: false,
             running: HashMap::new(),
             devices,
             are_orphans_swept: false,
@@ -261,25 +272,54 @@ impl<S: BrickStore> Volume<S> {
         };
         state.read_options();
         state.hold_again();
-        let (state, drive, stands_in) = (Mutex::new(state), OnceLock::new(), AtomicBool::new(false));
-        Arc::new_cyclic(|me| Volume {
-            state,
+        let shared = Shared {
+            state: Mutex::new(state),
             world,
             has_replicas,
             losses,
-            drive,
-            stands_in,
+            stands_in: AtomicBool::new(false),
             jobs: Default::default(),
             stripes,
             stripe_turns: Default::default(),
-            me: me.clone(),
-        })
+        };
+        Volume { shared: Arc::new(shared), is_without_lease: false }
     }
 
     /// The volume's state. A panic in an operation has been reported; the log makes the bricks whole at
     /// the next start.
-    pub fn lock(&self) -> MutexGuard<'_, State<S>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.is_without_lease = self.is_without_lease;
+        state
+    }
+
+    /// A handle for one request that reads without a lease.
+    pub fn without_lease(&self) -> Volume {
+        Volume { shared: self.shared.clone(), is_without_lease: true }
+    }
+
+    /// A handle for work that outlives the request that starts it. Such work always needs the lease.
+    pub fn for_background(&self) -> Volume {
+        Volume { shared: self.shared.clone(), is_without_lease: false }
+    }
+
+    fn world(&self) -> &dyn World {
+        &*self.shared.world
+    }
+
+    fn has_replicas(&self) -> bool {
+        self.shared.has_replicas
+    }
+
+    fn stripes(&self) -> Option<Stripes> {
+        self.shared.stripes
+    }
+
+    /// Runs work that waits for a disk on another thread. `None` if it was dropped or has panicked.
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.world().run_blocking(Box::new(move || drop(sender.send(work()))));
+        receiver.await.ok()
     }
 
     fn is_here(&self, set: SetId) -> bool {
@@ -384,7 +424,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// Takes over a changed map: options may have changed.
     pub fn update_map(&mut self, map: VolumeMap) {
         while self.sets.len() < map.sets.len() {
@@ -395,7 +435,7 @@ impl<S: BrickStore> State<S> {
     }
 
     /// Serves the brick of a set that was opened after the volume.
-    pub fn put_brick(&mut self, engine: SetEngine<S>) {
+    pub fn put_brick(&mut self, engine: SetEngine) {
         let (at, mut devices) = (usize::from(engine.id.0), self.devices.to_vec());
         devices.resize(self.sets.len(), None);
         devices[at] = engine.replica.is_none().then(|| engine.store.device());
@@ -427,7 +467,7 @@ impl<S: BrickStore> State<S> {
     fn is_here(&self, set: SetId) -> bool {
         match self.sets.get(usize::from(set.0)) {
             Some(Slot::Open(engine)) => {
-                engine.replica.as_ref().is_none_or(|replica| replica.is_primary()) || is_without_lease()
+                engine.replica.as_ref().is_none_or(|replica| replica.is_primary()) || self.is_without_lease
             }
             Some(Slot::Failed(_)) => self.map.sets.get(usize::from(set.0)).is_none_or(|set| set.members.len() == 1),
             Some(Slot::Elsewhere) => false,
@@ -436,12 +476,12 @@ impl<S: BrickStore> State<S> {
     }
 
     /// A set of this node: EIO if its brick is not served here, and is the only one.
-    pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine<S>, Errno> {
+    pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine, Errno> {
         // Whatever is going to be done with it finds room in its log.
         self.make_log_room(set);
         let has_others = !self.is_stopped && self.is_replicated(set);
         match self.sets.get_mut(usize::from(set.0)) {
-            Some(Slot::Open(engine)) if engine.leads() || is_without_lease() => Ok(engine),
+            Some(Slot::Open(engine)) if engine.leads() || self.is_without_lease => Ok(engine),
             // Another member leads it, or this one not yet.
             Some(Slot::Open(_)) => Err(Errno::EHOSTDOWN),
             // It will be opened, or another member will lead.
@@ -455,12 +495,13 @@ impl<S: BrickStore> State<S> {
     }
 
     /// The sets that are decided about here.
-    pub fn open_sets(&mut self) -> impl Iterator<Item = &mut SetEngine<S>> {
-        self.bricks().filter(|engine| engine.leads() || is_without_lease())
+    pub fn open_sets(&mut self) -> impl Iterator<Item = &mut SetEngine> {
+        let is_without_lease = self.is_without_lease;
+        self.bricks().filter(move |engine| engine.leads() || is_without_lease)
     }
 
     /// The sets of which a brick is open here.
-    pub fn bricks(&mut self) -> impl Iterator<Item = &mut SetEngine<S>> {
+    pub fn bricks(&mut self) -> impl Iterator<Item = &mut SetEngine> {
         self.sets.iter_mut().filter_map(|slot| match slot {
             Slot::Open(engine) => Some(&mut **engine),
             Slot::Failed(_) | Slot::Elsewhere => None,
@@ -468,7 +509,7 @@ impl<S: BrickStore> State<S> {
     }
 
     /// The numbers of all sets of the volume that have not been removed.
-    fn set_ids(&self) -> impl Iterator<Item = SetId> + use<S> {
+    fn set_ids(&self) -> impl Iterator<Item = SetId> + use<> {
         let map = self.map.clone();
         (0..map.sets.len() as u16).map(SetId).filter(move |set| !map.is_retired(*set))
     }

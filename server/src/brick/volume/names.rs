@@ -2,7 +2,6 @@
 
 use super::elastic::owner::owner_of;
 use super::peer_call::TxState;
-use super::stand_in::is_without_lease;
 use super::transaction::ATTEMPTS_MAX;
 use super::{Ask, PeerCall, PeerReply, Ran, Stop, Volume, done};
 use crate::brick::effect::{Claim, Old, Place};
@@ -43,7 +42,7 @@ pub enum Seen {
     Absent(Option<(Claim, u64)>),
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Looks a name up at its dentry set. A name in the middle of a transaction is still what it was
     /// until that is committed; `waits` is for those who want to change it: they wait for the end.
     ///
@@ -94,7 +93,7 @@ impl<S: BrickStore> Volume<S> {
                 (look, engine.name_changes)
             };
             match look {
-                Look::Held(tx) if is_without_lease() => {
+                Look::Held(tx) if self.is_without_lease => {
                     match self.lock().committed_claim(set, tx, &Place::new(parent, name))? {
                         Some(claim) => return Ok((Old::Claim(claim), name_changes)),
                         None => below = true,

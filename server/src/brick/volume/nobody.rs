@@ -9,7 +9,6 @@
 use super::names::Seen;
 use super::{PeerCall, PeerReply, Volume, acl_rights};
 use crate::brick::access::NOBODY;
-use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
@@ -24,7 +23,7 @@ const SETGID: u32 = 0o2000;
 
 type Checked = Result<(), Errno>;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Whether a user may do this.
     pub async fn judge(&self, who: u32, fop: &Fop) -> Checked {
         match fop {
@@ -81,7 +80,7 @@ impl<S: BrickStore> Volume<S> {
     /// group and others are replaced by the rights that it gives to `who`.
     async fn attr_to_check(&self, who: u32, object: ObjectRef) -> Result<Attr, Errno> {
         // A part is judged by the mode of its file, which is elsewhere than expected only after a move.
-        if let Some(stripes) = self.stripes.filter(|_| brickfs_common::stripes::piece_of(object.gfid) != 0) {
+        if let Some(stripes) = self.stripes().filter(|_| brickfs_common::stripes::piece_of(object.gfid) != 0) {
             let attr = self.sure_attr_of(stripes.file_of(object)).await?.ok_or(Errno::ESTALE)?;
             return self.with_acl(who, attr.home, attr).await;
         }

@@ -67,7 +67,7 @@ enum Certainty {
 /// A transaction that a set has lost: who decided it, what it means here.
 type Lost = (TxId, SetId, Vec<Item>);
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// A set is going to be asked to prepare a transaction.
     pub(super) fn note_asked(&self, tx: &Tx, set: SetId) {
         if let Ok(engine) = self.lock().set(tx.set)
@@ -80,7 +80,7 @@ impl<S: BrickStore> Volume<S> {
 
     /// Brings sets of this node that lost power as far as others can be asked.
     pub(super) async fn end_doubts(&self) {
-        let begin = |engine: &mut SetEngine<S>| engine.begin_doubt().then_some(engine.id);
+        let begin = |engine: &mut SetEngine| engine.begin_doubt().then_some(engine.id);
         let doubtful: Vec<SetId> = self.lock().open_sets().filter_map(begin).collect();
         for set in doubtful {
             let ended = self.end_doubt(set).await;
@@ -201,10 +201,10 @@ pub(super) fn may_pass(error: Errno) -> bool {
     matches!(error, Errno::EHOSTDOWN | Errno::EIO | Errno::EPROTO | Errno::EAGAIN)
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// A set of this node that may answer for names: EHOSTDOWN while it may have lost what others decided, and
     /// during the freeze of a layout change.
-    pub(super) fn settled(&mut self, set: SetId) -> Result<&mut SetEngine<S>, Errno> {
+    pub(super) fn settled(&mut self, set: SetId) -> Result<&mut SetEngine, Errno> {
         let engine = self.set(set)?;
         match engine.doubt.stage {
             Certainty::Settled if !engine.transit.is_frozen() => Ok(engine),
@@ -213,7 +213,7 @@ impl<S: BrickStore> State<S> {
     }
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// Power may have been lost since this set was closed.
     pub fn note_lost_power(&mut self) {
         self.in_doubt = true;

@@ -5,7 +5,6 @@
 use super::Volume;
 use super::elastic::{Site, calls, retired};
 use super::peer_call::{Described, PeerCall, PeerReply, TxState};
-use super::stand_in::is_without_lease;
 use crate::brick::effect::{CopyOf, Item, Old, Place, Step};
 use crate::brick::handover::Role;
 use crate::brick::held::HELD_MAX;
@@ -26,7 +25,7 @@ pub(super) enum Answer {
     After(oneshot::Receiver<()>),
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Asks a set, or tells it something that stands on answers of sets alone. An answer is on all members of the set that
     /// gives it, and cannot be lost any more. Where this node leads no other set that is not waited for: all that comes of
     /// it is in the same log behind it, or goes out by `tell` or the client's reply, which wait.
@@ -44,7 +43,7 @@ impl<S: BrickStore> Volume<S> {
             return self.serve_here(to, call).await;
         }
         let map = self.lock().map.clone();
-        if map.is_retired(to) { retired::answer(&map, &call) } else { self.world.send(to, call).await }
+        if map.is_retired(to) { retired::answer(&map, &call) } else { self.world().send(to, call).await }
     }
 
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
@@ -110,7 +109,7 @@ impl<S: BrickStore> Volume<S> {
                     return result;
                 }
                 // Half of an exchange, which nobody can finish now.
-                Answer::After(_) if is_without_lease() => return Err(Errno::EIO),
+                Answer::After(_) if self.is_without_lease => return Err(Errno::EIO),
                 // The sender is dropped only with the volume: then the next round answers with an error.
                 Answer::After(receiver) => drop(receiver.await),
             }
@@ -118,12 +117,12 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Tells homes of changes on a set beside the caller, who must not wait for a third set.
     pub(super) fn tell_touches_later(&self, set: SetId) {
-        let Some(me) = self.me.upgrade() else { return };
+        let me = self.for_background();
         if me.lock().set(set).is_ok_and(|engine| !engine.to_be_told(false).is_empty()) {
-            self.world.spawn(Box::pin(async move { drop(me.tell_touches(set).await) }));
+            self.world().spawn(Box::pin(async move { drop(me.tell_touches(set).await) }));
         }
     }
 }
@@ -138,7 +137,7 @@ pub(super) struct Context {
     pub opens: super::clients::OpenObjects,
 }
 
-impl<S: BrickStore> super::State<S> {
+impl super::State {
     pub(super) fn peer_context(&mut self) -> Context {
         Context {
             now: self.now(),
@@ -158,7 +157,7 @@ impl Context {
     }
 }
 
-fn serve<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &PeerCall) -> Answer {
+fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
     if let Err(error) = set.may_answer(call).and_then(|()| super::elastic::gate::check(set, call)) {
         return Answer::Now(Err(error));
     }
@@ -248,7 +247,7 @@ fn rename_lock() -> Item {
     Item::Close { gfid: [0; 16] }
 }
 
-fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &PeerCall) -> Result<PeerReply, Errno> {
+fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<PeerReply, Errno> {
     match call {
         PeerCall::MakeCopies { closings, copies } => make_copies(set, context, *closings, copies),
         PeerCall::GetAttr { gfid } => match set.store.attr(gfid) {
@@ -300,7 +299,7 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
             set.commit(None, context.now, vec![step], Default::default())?;
             Ok(PeerReply::Done)
         }
-        PeerCall::AccessAcl { gfid } => super::acl_rights::read(&mut set.store, gfid),
+        PeerCall::AccessAcl { gfid } => super::acl_rights::read(&mut *set.store, gfid),
         PeerCall::Inherit { copy } => set.inherit(context.now, copy),
         PeerCall::Follow { dir, to, position } => {
             set.follow(context.now, dir, to, *position)?;
@@ -315,7 +314,7 @@ fn serve_now<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, call: &Pe
     }
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// Moves this set's copy of a directory to where its home has it.
     pub(super) fn follow(&mut self, now: Timestamp, dir: &Gfid, to: &Place, position: Position) -> Result<(), Errno> {
         // What has lost the name and does not know yet is in the way: then the copy stays.
@@ -376,8 +375,8 @@ impl<S: BrickStore> SetEngine<S> {
 
 /// Makes copies of directories for who has asked their homes. `Busy`: a closing came
 /// in between, so that the homes must be asked again.
-fn make_copies<S: BrickStore>(
-    set: &mut SetEngine<S>,
+fn make_copies(
+    set: &mut SetEngine,
     context: &Context,
     closings: u64,
     copies: &[(Place, CopyOf)],
@@ -409,7 +408,7 @@ fn make_copies<S: BrickStore>(
 
 /// Whether an object of this set bears a name. An exchange or a replacement that is under way has not
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
-fn confirm<S: BrickStore>(set: &mut SetEngine<S>, gfid: &Gfid, place: &Place) -> Result<PeerReply, Errno> {
+fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Errno> {
     if !set.store.bears(gfid, &place.parent(), &place.name)? {
         return Ok(if set.held.may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
@@ -426,7 +425,7 @@ fn confirm<S: BrickStore>(set: &mut SetEngine<S>, gfid: &Gfid, place: &Place) ->
     }
 }
 
-fn describe<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, dir: &Gfid) -> Result<PeerReply, Errno> {
+fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerReply, Errno> {
     let meta = set.store.meta(dir)?;
     if meta.kind != Kind::Directory || meta.home != set.id {
         return Err(Errno::ENOENT);
@@ -438,12 +437,12 @@ fn describe<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, dir: &Gfid
 }
 
 /// The home of a directory that this set has, as home or as a copy.
-fn home_of_dir<S: BrickStore>(set: &mut SetEngine<S>, context: &Context, dir: &Gfid) -> Result<SetId, Errno> {
+fn home_of_dir(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<SetId, Errno> {
     if *dir == Gfid::ROOT { Ok(context.root_home) } else { Ok(set.store.meta(dir)?.home) }
 }
 
 /// What copies of a directory have of it.
-pub(super) fn describe_copy<S: BrickStore>(set: &mut SetEngine<S>, dir: &Gfid, meta: &Meta) -> Result<CopyOf, Errno> {
+pub(super) fn describe_copy(set: &mut SetEngine, dir: &Gfid, meta: &Meta) -> Result<CopyOf, Errno> {
     let attr = set.store.attr(dir)?;
     Ok(CopyOf {
         gfid: dir.0,
@@ -457,8 +456,8 @@ pub(super) fn describe_copy<S: BrickStore>(set: &mut SetEngine<S>, dir: &Gfid, m
     })
 }
 
-pub(super) fn prepare<S: BrickStore>(
-    set: &mut SetEngine<S>,
+pub(super) fn prepare(
+    set: &mut SetEngine,
     context: &Context,
     tx: TxId,
     coordinator: SetId,
@@ -525,8 +524,8 @@ pub(super) fn prepare<S: BrickStore>(
 }
 
 /// Holds items, with a record of it where this set may outlive its coordinator.
-pub(super) fn hold<S: BrickStore>(
-    set: &mut SetEngine<S>,
+pub(super) fn hold(
+    set: &mut SetEngine,
     context: &Context,
     tx: TxId,
     coordinator: SetId,

@@ -9,7 +9,6 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 
 /// The periodic flushes of a volume on this node.
 #[derive(Default)]
@@ -27,13 +26,13 @@ struct Flush {
     covered: Vec<(SetId, u64, u64)>,
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Starts a flush of each file system on which a set without replicas has changed.
-    pub fn flush_unreplicated(self: &Arc<Self>) {
+    pub fn flush_unreplicated(&self) {
         let due = self.lock().begin_flushes();
         for (device, Flush { work, covered }) in due {
             let me = self.clone();
-            self.world.run_blocking(Box::new(move || {
+            self.world().run_blocking(Box::new(move || {
                 let flushed = work();
                 me.lock().end_periodic_flush(device, &covered, flushed);
             }));
@@ -41,7 +40,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     fn begin_flushes(&mut self) -> HashMap<u64, Flush> {
         let (mut flushes, mut due) = (std::mem::take(&mut self.periodic_flushes), HashMap::new());
         for engine in self.bricks().filter(|engine| engine.replica.is_none() && engine.failed.is_none()) {

@@ -5,16 +5,14 @@
 //! asks for the rest.
 
 use super::attrs::of;
-use super::data::{FILE_SIZE_MAX, has_blocks, mark_read, read_all};
+use super::data::FILE_SIZE_MAX;
 use super::{Ask, State, done};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::{Allocation, PosixStore, copy_range, errno};
+use crate::brick::store::files::{Allocation, OpenFile};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef, WriteFlags};
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
 
 /// Most bytes that one call copies: some milliseconds where both files are in memory.
 const COPY_BYTES_MAX: u64 = 4 << 20;
@@ -36,7 +34,7 @@ fn touch(object: ObjectRef, time: Timestamp) -> Step {
     Step::SetAttr { gfid: object.gfid.0, perm: None, uid: None, gid: None, size: None, atime: None, mtime: Some(time) }
 }
 
-impl State<PosixStore> {
+impl State {
     pub(super) fn fallocate(
         &mut self,
         ask: &Ask,
@@ -54,18 +52,18 @@ impl State<PosixStore> {
         if offset.saturating_add(length) > FILE_SIZE_MAX {
             return Err(Errno::EFBIG);
         }
-        let file = self.set(object.home)?.store.file(&object.gfid)?;
+        let file = self.set(object.home)?.store.open_file(&object.gfid)?;
         // All of it, also where it is done in pieces: who is refused has changed nothing.
         if allocation.takes_space()
             && let Err(full) = self.check_space(object.home, length)
-            && !has_blocks(&file, offset, length)?
+            && !file.has_blocks(offset, length)?
         {
             return Err(full);
         }
         if ask.uid != 0 {
             self.kill_priv(object, ask.asker)?;
         }
-        let piece = length.min(self.set(object.home)?.store.allocation_piece(&file, allocation, offset)?);
+        let piece = length.min(self.set(object.home)?.store.allocation_step(&object.gfid, allocation, offset)?);
         // What is all done says no more than that.
         let written = u32::try_from(piece).ok().filter(|_| piece < length).map(|count| (count, offset));
         let time = self.now();
@@ -83,7 +81,7 @@ impl State<PosixStore> {
             return Err(Errno::EOPNOTSUPP);
         }
         let (from, to) = (self.file_to_copy(source.object)?, self.file_to_copy(target.object)?);
-        let size = rustix::fs::fstat(&*from).map_err(errno)?.st_size as u64;
+        let size = from.size()?;
         let length = length.min(size.saturating_sub(source.offset));
         if source.object == target.object && source.offset.abs_diff(target.offset) < length {
             return Err(Errno::EINVAL);
@@ -96,7 +94,7 @@ impl State<PosixStore> {
             return self.copied(ask, target, 0);
         }
         if let Err(full) = self.check_space(target.object.home, length)
-            && !has_blocks(&to, target.offset, length)?
+            && !to.has_blocks(target.offset, length)?
         {
             return Err(full);
         }
@@ -108,20 +106,20 @@ impl State<PosixStore> {
             // The other members have to get the bytes.
             true => {
                 let piece = length.min(REPLICATED_BYTES_MAX) as usize;
-                let data = read_all(&from, source.offset, piece)?;
+                let data = from.read(source.offset, piece)?;
                 self.write(ask.asker, target.object, target.offset, &data, WriteFlags::default())?;
                 data.len() as u32
             }
-            false => self.copy_logged(ask, (&to, target), (&from, source), length as u32)?,
+            false => self.copy_logged(ask, target, source, length as u32)?,
         };
         let ctime = self.set(source.object.home)?.store.meta(&source.object.gfid)?.ctime;
-        mark_read(&from, self.atime, ctime);
+        from.note_read(self.atime, ctime);
         self.copied(ask, target, count)
     }
 
-    fn file_to_copy(&mut self, object: ObjectRef) -> Result<Arc<OwnedFd>, Errno> {
+    fn file_to_copy(&mut self, object: ObjectRef) -> Result<OpenFile, Errno> {
         match self.attr_at_home(object)?.kind {
-            Kind::File => self.set(object.home)?.store.file(&object.gfid),
+            Kind::File => self.set(object.home)?.store.open_file(&object.gfid),
             Kind::Directory => Err(Errno::EISDIR),
             _ => Err(Errno::EINVAL),
         }
@@ -133,20 +131,15 @@ impl State<PosixStore> {
         Ok(FopReply { result: Ok(answer), attr, ..done(ask.asker.request) })
     }
 
-    fn copy_logged(
-        &mut self,
-        ask: &Ask,
-        (to, target): (&OwnedFd, Span),
-        (from, source): (&OwnedFd, Span),
-        length: u32,
-    ) -> Result<u32, Errno> {
+    fn copy_logged(&mut self, ask: &Ask, target: Span, source: Span, length: u32) -> Result<u32, Errno> {
         let (object, asker, time) = (target.object, Some(ask.asker), self.now());
         let write = |length| Step::Write { gfid: object.gfid.0, offset: target.offset, length, append: false };
         let outcome = |count| Outcome { written: Some((count, target.offset)), ..of(object) };
         let touched = touch(object, time);
         let engine = self.set(object.home)?;
         let mut effect = engine.log(asker, time, vec![write(length), touched.clone()], outcome(length))?;
-        let copied = copy_range((from, source.offset), (to, target.offset), u64::from(length)).and_then(|count| {
+        let (from, to) = ((&source.object.gfid, source.offset), (&object.gfid, target.offset));
+        let copied = engine.store.copy_range(from, to, u64::from(length)).and_then(|count| {
             let count = count as u32;
             if count < length {
                 // A disk that is full or fails in the middle: what a retry is answered with has to say so.
@@ -168,20 +161,11 @@ impl State<PosixStore> {
         offset: u64,
         whence: i32,
     ) -> Result<FopReply, Errno> {
-        use rustix::fs::SeekFrom;
         // Beyond what lseek(2) takes there is nothing.
         if i64::try_from(offset).is_err() {
             return Err(Errno::ENXIO);
         }
-        let from = match whence {
-            libc::SEEK_DATA => SeekFrom::Data(offset),
-            libc::SEEK_HOLE => SeekFrom::Hole(offset),
-            libc::SEEK_SET => SeekFrom::Start(offset),
-            _ => return Err(Errno::EINVAL),
-        };
-        let engine = self.set(object.home)?;
-        let file = engine.store.file(&object.gfid)?;
-        let found = engine.store.seek(&file, from)?;
+        let found = self.set(object.home)?.store.seek_in(&object.gfid, offset, whence)?;
         Ok(FopReply { result: Ok(Answer::Offset(found)), ..done(request) })
     }
 }

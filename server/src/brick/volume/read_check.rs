@@ -16,12 +16,11 @@
 //! A call that waits keeps nobody else: what is not in memory is read past the volume's lock. A member that does not answer is
 //! asked again until it is removed. Reads alone are compared, not what `stat` says, and no names.
 
-use super::data::{read_all, read_cached};
 use super::turns::{Called, reply_of};
 use super::{State, Volume};
 use crate::brick::replica::compare::Compared;
 use crate::brick::replica::differing::Looking;
-use crate::brick::store::posix::PosixStore;
+use crate::brick::store::files::OpenFile;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, PIECE_BYTES};
 use brickfs_common::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
@@ -33,10 +32,9 @@ use brickfs_common::volume_spec::{REPLICA_MAX, ReadCheck};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -64,7 +62,7 @@ pub(super) struct Part {
 enum Here {
     Known(Seen, Bytes),
     /// The bytes are not in memory.
-    NotCached(Arc<OwnedFd>),
+    NotCached(OpenFile),
     /// It cannot be said now; that is no fault of the disk.
     Failed(Errno),
 }
@@ -74,7 +72,7 @@ enum Asked {
     /// It is on its way.
     Members(Question),
     /// The bytes are not in memory here.
-    NotCached(Arc<OwnedFd>),
+    NotCached(OpenFile),
     /// It cannot be asked now.
     Later,
 }
@@ -171,7 +169,7 @@ fn seek_plainly(size: u64, offset: u64, whence: i32) -> Result<Answer, Errno> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// What has to be compared before a call is decided.
     pub(super) fn to_compare(&self, called: &Called) -> Option<Part> {
         if self.read_check == ReadCheck::Off || called.is_compared {
@@ -198,12 +196,12 @@ impl State<PosixStore> {
 
     fn see(&mut self, set: SetId, part: Part) -> Here {
         let Some(engine) = self.replicated(set) else { return Here::Failed(Errno::EHOSTDOWN) };
-        let (file, open) = match engine.store.see_file(&part.gfid) {
+        let (file, open) = match engine.store.inspect_file(&part.gfid) {
             Ok(Some(found)) => found,
             Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
             Err(error) => return Here::failed(error),
         };
-        match read_cached(&open, part.offset, part.size as usize) {
+        match open.read_cached(part.offset, part.size as usize) {
             Ok(Some(data)) => Here::Known(Seen::File(FileSeen { data: xxh3_128(&data), ..file }), data),
             Ok(None) => Here::NotCached(open),
             Err(error) => Here::failed(error),
@@ -224,16 +222,16 @@ impl State<PosixStore> {
             Here::Known(seen, _) => answer(Some(seen)),
             Here::Failed(_) => answer(None),
             Here::NotCached(file) => self.world.run_blocking(Box::new(move || {
-                let read = read_all(&file, part.offset, part.size as usize);
+                let read = file.read(part.offset, part.size as usize);
                 answer(read.is_err_and(Errno::is_of_disk).then_some(Seen::Damaged));
             })),
         }
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Answers a call once what it reads is the same on all members, or known to be right here.
-    pub(super) async fn call_compared(self: Arc<Self>, called: Called, part: Part) -> FopReply {
+    pub(super) async fn call_compared(self, called: Called, part: Part) -> FopReply {
         let (request, set) = (called.header.request, called.set());
         let found = match self.compare_part(set, part).await {
             Ok(found) => found,
@@ -244,7 +242,7 @@ impl Volume<PosixStore> {
             _ => None,
         };
         let called = Called { is_compared: true, ..called };
-        let mut reply = reply_of(request, self.call_in_turn(called)).await;
+        let mut reply = reply_of(&self, request, self.call_in_turn(called)).await;
         if let Some((file, data)) = found.file {
             reply.result = match (reply.result, seeks) {
                 // Not what is here now, which a hand may have changed since.
@@ -266,7 +264,7 @@ impl Volume<PosixStore> {
     }
 
     /// Compares a part of a file until it may be read here.
-    async fn compare_part(self: &Arc<Self>, set: SetId, part: Part) -> Result<Found, Errno> {
+    async fn compare_part(&self, set: SetId, part: Part) -> Result<Found, Errno> {
         let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
         while begun.elapsed() < PATIENCE {
             if let Some(Looked { told, data, epoch }) = self.look(set, part).await?
@@ -282,13 +280,13 @@ impl Volume<PosixStore> {
     }
 
     /// Asks all members in sync once. `None`: not now, but in a moment.
-    async fn look(self: &Arc<Self>, set: SetId, part: Part) -> Result<Option<Looked>, Errno> {
+    async fn look(&self, set: SetId, part: Part) -> Result<Option<Looked>, Errno> {
         let mut question = match self.ask_members(set, part)? {
             Asked::Members(question) => question,
             Asked::Later => return Ok(None),
             Asked::NotCached(file) => {
-                let read = move || read_all(&file, part.offset, part.size as usize);
-                let read = tokio::task::spawn_blocking(read).await.unwrap_or(Err(Errno::EIO));
+                let read = move || file.read(part.offset, part.size as usize);
+                let read = self.blocking(read).await.unwrap_or(Err(Errno::EIO));
                 return read.map(|_| None).map_err(|error| self.read_failed(set, error));
             }
         };
@@ -300,7 +298,7 @@ impl Volume<PosixStore> {
         Ok(told.map(|told| Looked { told, data, epoch }))
     }
 
-    fn ask_members(self: &Arc<Self>, set: SetId, part: Part) -> Result<Asked, Errno> {
+    fn ask_members(&self, set: SetId, part: Part) -> Result<Asked, Errno> {
         let mut state = self.lock();
         let engine = state.replicated(set).filter(|engine| engine.leads()).ok_or(Errno::EHOSTDOWN)?;
         if engine.cut_write.is_some() {
@@ -328,7 +326,7 @@ impl Volume<PosixStore> {
 
     /// What follows for who reads. `None`: it is to be compared again. Else what is here may be read, and whether all of the
     /// file is known to be the same everywhere.
-    fn judge_part(self: &Arc<Self>, set: SetId, part: Part, told: &[Told]) -> Result<Option<bool>, Errno> {
+    fn judge_part(&self, set: SetId, part: Part, told: &[Told]) -> Result<Option<bool>, Errno> {
         let verdict = judge(told);
         let mut state = self.lock();
         let replica = state.replica(set).ok_or(Errno::EHOSTDOWN)?;
@@ -347,7 +345,7 @@ impl Volume<PosixStore> {
             false => differing.begin(Instant::now(), part.gfid, is_right),
         };
         if let Looking::Begun(wait) = looking {
-            self.world.spawn(Box::pin(self.clone().settle_difference(set, part.gfid, wait)));
+            self.world().spawn(Box::pin(self.clone().settle_difference(set, part.gfid, wait)));
         }
         match looking {
             _ if is_right => Ok(Some(false)),
@@ -361,7 +359,7 @@ impl Volume<PosixStore> {
     }
 
     /// Compares all of a file in which members differ, and has it healed from one who is right everywhere.
-    async fn settle_difference(self: Arc<Self>, set: SetId, gfid: Gfid, wait: Duration) {
+    async fn settle_difference(self, set: SetId, gfid: Gfid, wait: Duration) {
         sleep(wait).await;
         let is_done = match self.find_sides(set, gfid).await {
             // It could not be compared to its end: who reads next begins anew.
@@ -377,7 +375,7 @@ impl Volume<PosixStore> {
     }
 
     /// Compares all of a file. `None`: nobody can say who is right, or it is too large.
-    async fn find_sides(self: &Arc<Self>, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Errno> {
+    async fn find_sides(&self, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Errno> {
         let (mut sides, mut first_epoch) = (None::<Sides>, None);
         let (mut part, mut asked_at) = (Part { gfid, offset: 0, size: PART_BYTES_MAX as u32 }, Instant::now());
         loop {
@@ -415,7 +413,7 @@ impl Volume<PosixStore> {
     }
 
     /// Has the others healed of a file. False: the set needs one of them as it is.
-    fn heal_wrong(self: &Arc<Self>, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
+    fn heal_wrong(&self, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
         let mut state = self.lock();
         let Some(replica) = state.replica(set) else { return true };
         let keys = [Key::Object { gfid }, Key::Data { gfid, start: 0, end: TO_END }];
@@ -426,7 +424,7 @@ impl Volume<PosixStore> {
     }
 
     /// Asks for a primary who is right, until there is another one than this. False: there cannot be.
-    async fn give_lead(self: &Arc<Self>, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
+    async fn give_lead(&self, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
         tracing::warn!(%set, %gfid, right = ?sides.right, "a file differs on this replica; other replicas are correct");
         let (begun, right) = (Instant::now(), sides.right.iter().copied().collect::<Vec<_>>());
         while begun.elapsed() < PATIENCE {
@@ -440,7 +438,7 @@ impl Volume<PosixStore> {
     }
 
     /// Whether one of these can lead, and was asked for; `None`: this member does not lead any more.
-    fn ask_to_lead(self: &Arc<Self>, set: SetId, right: &[BrickId]) -> Option<bool> {
+    fn ask_to_lead(&self, set: SetId, right: &[BrickId]) -> Option<bool> {
         let mut state = self.lock();
         let replica = state.replica(set);
         let is_asked = replica.filter(|replica| replica.is_primary())?.member.hand_over(right);

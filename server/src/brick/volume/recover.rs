@@ -14,7 +14,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use futures::future::join_all;
 use std::collections::BTreeMap;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Orphans that are deleted in one tick: half a second's work, so that the next one is not late.
 const SWEEP_MAX: usize = 4_096;
@@ -23,7 +23,7 @@ const SWEEP_TURN: usize = 32;
 /// Transactions that are looked after together: they share their messages, and a program waits behind no more.
 const TRANSACTIONS_TURN: usize = 16;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Settles what an earlier process of any node has left between the sets. `last` are the effects of the sets of
     /// this node that homes may not have been told of (`replay::untold`).
     /// What cannot be told now is told with the next barrier.
@@ -329,7 +329,7 @@ type Holder = (SetId, TxId, SetId);
 /// A transaction on its way through the barriers: its set, itself, its stage, the other sets.
 type Waiting = (SetId, TxId, Stage, Vec<SetId>);
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// What is held for others, and is finished here or is not.
     fn held_for_others(&mut self, are_finished: bool) -> Vec<Holder> {
         let mut held = Vec::new();
@@ -427,7 +427,7 @@ impl<S: BrickStore> State<S> {
     }
 }
 
-impl<S: BrickStore> crate::brick::set::SetEngine<S> {
+impl crate::brick::set::SetEngine {
     /// Deletes an object without a name.
     pub(super) fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Errno> {
         if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {

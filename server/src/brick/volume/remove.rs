@@ -13,7 +13,7 @@ use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::name::Name;
 use futures::future::join;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     pub(super) async fn unlink(&self, ask: Ask, parent: ObjectRef, name: &Name) -> Ran {
         for _ in 0..ATTEMPTS_MAX {
             let found = self.find_for_change(&ask, parent, name).await?;

@@ -73,7 +73,7 @@ impl Move<'_> {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     pub(super) async fn rename(
         &self,
         ask: Ask,
@@ -419,7 +419,7 @@ impl<S: BrickStore> Volume<S> {
         for place in [&it.new.place, &it.old.place] {
             engine.check_way(place, &own)?;
         }
-        if !bear_their_names(&mut engine.store, it, tx.set)? {
+        if !bear_their_names(&mut *engine.store, it, tx.set)? {
             return Ok(None);
         }
         // Before the change of the object, by whose record a restart knows whether any of this is missing.
@@ -467,7 +467,7 @@ impl<S: BrickStore> Volume<S> {
 
 /// Whether those of the objects that are homed on a set are still where they were seen, and have a directory to go to.
 /// An unlink is its home's affair alone, and goes on although the name is held elsewhere by now.
-fn bear_their_names(store: &mut impl BrickStore, it: &Move<'_>, set: SetId) -> Result<bool, Errno> {
+fn bear_their_names(store: &mut dyn BrickStore, it: &Move<'_>, set: SetId) -> Result<bool, Errno> {
     if it.source.object.home == set && !store.has_dir(&it.new.parent.gfid)? {
         return Ok(false);
     }
@@ -512,7 +512,7 @@ fn exchange_step(tx: &Tx, it: &Move<'_>, one: &Found, two: &Found) -> Step {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// The 0/0 character device that RENAME_WHITEOUT leaves; homed with the coordinator.
     fn choose_whiteout(&self, it: &Move<'_>, set: SetId) -> Result<NewObject, Errno> {
         let mut state = self.lock();

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// Void effects that one record names: 240 KiB at most, half of what a record may have.
 const VOID_MAX: usize = 16_384;
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// Writes down which effects of a set with one member count no more, on the disk, before anything else is done there:
     /// a later start cannot see it any more (R6).
     pub fn log_void(&mut self, set: SetId, positions: &[Position]) -> Result<(), Errno> {
@@ -53,8 +53,8 @@ pub fn first_seq(effects: &[Effect], now: Timestamp) -> u64 {
 
 /// Makes a brick whole before it is used: what its log says of the end of the last process, and what a power loss has left
 /// of transactions.
-pub fn make_whole<S: BrickStore>(
-    store: &mut S,
+pub fn make_whole(
+    store: &mut dyn BrickStore,
     set: SetId,
     effects: &mut Vec<Effect>,
     lost_power: bool,
@@ -70,7 +70,7 @@ pub fn make_whole<S: BrickStore>(
 
 /// Takes back commitments whose change here a power loss has lost: nobody has let go anything for them, because that
 /// takes a barrier of this set. What `redo_last` does again gets its record again.
-fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno> {
+fn drop_unchanged(store: &mut dyn BrickStore, set: SetId) -> Result<(), Errno> {
     for (tx, commitment, is_flushed) in store.commits()? {
         let Some(change) = commitment.change.as_ref().filter(|_| !is_flushed) else { continue };
         let (gfid, position) = (Gfid(change.gfid), change.position);
@@ -96,7 +96,7 @@ fn drop_unchanged<S: BrickStore>(store: &mut S, set: SetId) -> Result<(), Errno>
 
 /// What a commit whose object has not moved may have done to the claims of its own set, which come before the move. Its record
 /// does not name them, but what the others have to do tells who had the new name.
-fn changed_claims<S: BrickStore>(store: &mut S, set: SetId, commitment: &Commitment) -> Vec<Item> {
+fn changed_claims(store: &mut dyn BrickStore, set: SetId, commitment: &Commitment) -> Vec<Item> {
     let Some(name) = commitment.change.as_ref().and_then(|change| change.name.as_ref()) else { return Vec::new() };
     let all = || commitment.participants.iter().flat_map(|(home, items)| items.iter().map(|item| (*home, item)));
     // Of those that close a directory its home is the first (`Tx::put_first`).
@@ -118,7 +118,7 @@ fn changed_claims<S: BrickStore>(store: &mut S, set: SetId, commitment: &Commitm
 /// Finishes the effect of a set's log that was cut and says what of the log still counts. After the death of a
 /// process that is the last one; a power loss may leave a log that is newer than the brick, and then it is the
 /// first that the brick has not seen. What comes behind it is lost.
-fn redo_last<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, lost_power: bool) {
+fn redo_last(store: &mut dyn BrickStore, effects: &mut Vec<Effect>, lost_power: bool) {
     let Some(cut) = find_cut(store, effects) else { return };
     let mut lost: Vec<Effect> = effects.extract_if(.., |effect| effect.position > cut.position).collect();
     let is_out_of_turn = lost_power && (has_moved(store, &cut) || would_lose_name(store, effects, &cut));
@@ -142,7 +142,7 @@ fn redo_last<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, lost_power
 }
 
 /// Whether an effect was to give an object a name that it does not bear.
-fn is_unnamed<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
+fn is_unnamed(store: &mut dyn BrickStore, effect: &Effect) -> bool {
     let Some(change) = effect.steps.iter().find_map(|step| step.change(effect.position)) else { return false };
     change.name.is_some_and(|place| store.bears(&Gfid(change.gfid), &place.parent(), &place.name) == Ok(false))
 }
@@ -150,7 +150,7 @@ fn is_unnamed<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
 /// Whether an effect made a directory of which there is a handle that leads nowhere. It may never have got its name, or a
 /// later effect that the log has lost gave it another: made again, it would be there twice. A copy may be anywhere, and is
 /// made again when it is needed.
-fn has_moved<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
+fn has_moved(store: &mut dyn BrickStore, effect: &Effect) -> bool {
     let is_it = |step: &Step| match step {
         Step::Make { object, .. } if object.kind == Kind::Directory => {
             let gfid = Gfid(object.gfid);
@@ -164,7 +164,7 @@ fn has_moved<S: BrickStore>(store: &mut S, effect: &Effect) -> bool {
 
 /// Whether an effect has still to give a file a name that a transaction had taken from it. The power may have taken that too,
 /// or only the note that it is done: then it is done again after the start, and would take the name for good.
-fn would_lose_name<S: BrickStore>(store: &mut S, before: &[Effect], effect: &Effect) -> bool {
+fn would_lose_name(store: &mut dyn BrickStore, before: &[Effect], effect: &Effect) -> bool {
     let change = effect.steps.iter().find_map(|step| step.change(effect.position));
     let Some(Change { gfid, name: Some(place), .. }) = change else { return false };
     let takes_it = |other: &&Effect| {
@@ -178,7 +178,7 @@ fn would_lose_name<S: BrickStore>(store: &mut S, before: &[Effect], effect: &Eff
 
 /// What did not happen must not be found in the log again: each of it gets a record that says so, in its
 /// order, with a gap before each, so that nothing behind is taken for a part of what comes.
-fn write_off<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, mut lost: Vec<Effect>) {
+fn write_off(store: &mut dyn BrickStore, effects: &mut Vec<Effect>, mut lost: Vec<Effect>) {
     lost.sort_unstable_by_key(|effect| effect.position);
     let Some(mut position) = lost.last().map(|effect| effect.position) else { return };
     for effect in lost {
@@ -192,7 +192,7 @@ fn write_off<S: BrickStore>(store: &mut S, effects: &mut Vec<Effect>, mut lost: 
     }
 }
 
-fn find_cut<S: BrickStore>(store: &mut S, effects: &[Effect]) -> Option<Effect> {
+fn find_cut(store: &mut dyn BrickStore, effects: &[Effect]) -> Option<Effect> {
     let mut order: Vec<&Effect> =
         effects.iter().filter(|effect| !effect.steps.is_empty() || effect.outcome.aborted).collect();
     order.sort_unstable_by_key(|effect| std::cmp::Reverse(effect.position));
@@ -210,7 +210,7 @@ fn find_cut<S: BrickStore>(store: &mut S, effects: &[Effect]) -> Option<Effect> 
 }
 
 /// Whether the objects of an effect have seen it; `None` if that cannot be seen.
-fn is_applied<S: BrickStore>(store: &mut S, effect: &Effect) -> Option<bool> {
+fn is_applied(store: &mut dyn BrickStore, effect: &Effect) -> Option<bool> {
     let is_made = |step: &Step| matches!(step, Step::Make { object, .. } if store.meta(&Gfid(object.gfid)).is_ok());
     if effect.steps.iter().any(is_made) {
         return Some(true);

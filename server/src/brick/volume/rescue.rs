@@ -17,7 +17,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// Its permission bits.
 const LOST_AND_FOUND_PERM: u32 = 0o700;
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Moves an object that is homed on `set` to `lost+found`; `None` if that cannot be now.
     pub(super) async fn rescue(&self, set: SetId, from: Place, meta: &Meta) -> Result<Option<()>, Errno> {
         let Some(dir) = self.lost_and_found(set).await? else { return Ok(None) };
@@ -110,7 +110,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// Makes the directory, if nobody has given its name to something.
     pub(super) fn make_lost_and_found(
         &mut self,

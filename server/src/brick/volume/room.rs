@@ -7,7 +7,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use brickfs_common::replicate::space::Growth;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Figures are at most this old, or this many written bytes.
 const AGE: Duration = Duration::from_secs(1);
@@ -41,7 +42,7 @@ pub(super) fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
     (u128::from(available_bytes) * 100).checked_div(u128::from(total_bytes)).map_or(100, |percent| percent as u64)
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     fn figures(&mut self, set: SetId) -> Result<&mut Figures, Errno> {
         let engine = self.set(set)?;
         let device = engine.store.device();

@@ -10,11 +10,11 @@
 use super::attrs::check_owner;
 use super::{Ask, State, Volume};
 use crate::brick::effect::{Outcome, Step};
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::{Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A turn ends after this time or this many steps. Steps are fast while the file is not in the page cache.
 const TURN: Duration = Duration::from_millis(5);
@@ -32,7 +32,7 @@ pub(super) struct Truncation {
     drops_suidgid: bool,
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// The truncation that a request asks for, if it is allowed and needs steps.
     pub(super) fn long_truncation(&self, ask: &Ask, fop: &Fop) -> Option<Truncation> {
         let (object, size, drops_suidgid, needs_owner) = match fop {
@@ -72,11 +72,9 @@ impl Volume<PosixStore> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     fn next_size(&mut self, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Errno> {
-        let store = &mut self.set(object.home)?.store;
-        let file = store.file(&object.gfid)?;
-        store.truncation_step(&file, size)
+        self.set(object.home)?.store.next_truncation(&object.gfid, size)
     }
 
     /// Commits some steps. Returns false if no more are needed.

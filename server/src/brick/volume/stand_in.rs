@@ -11,58 +11,30 @@
 //! The scope belongs to one call, not to the volume: transactions, barriers and other clients never see a copy that has no lease,
 //! and decide nothing on it. Nor can the call itself change one, for every effect needs `Replica::order`.
 
-use super::dispatch::Outcome;
 use super::listing::Snapshots;
 use super::{State, Volume};
 use crate::brick::effect::{Claim, Item, Place};
 use crate::brick::set::SetEngine;
-use crate::brick::store::BrickStore;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 use brickfs_common::volume_spec::reads_without_lease;
 use std::sync::atomic::Ordering;
 
-tokio::task_local! {
-    static WITHOUT_LEASE: bool;
-}
-
-/// Whether the call that runs now is answered without a lease.
-pub(super) fn is_without_lease() -> bool {
-    WITHOUT_LEASE.try_with(|is_on| *is_on).unwrap_or(false)
-}
-
-/// Runs a call, and what is left of it for later, without a lease if `is_on`.
-pub fn call_in_scope(is_on: bool, call: impl FnOnce() -> Outcome) -> Outcome {
-    if !is_on {
-        return call();
-    }
-    match WITHOUT_LEASE.sync_scope(true, call) {
-        Outcome::Waiting(reply) => Outcome::Waiting(Box::pin(in_scope(true, reply))),
-        outcome => outcome,
-    }
-}
-
-/// Runs what only looks at the volume, without a lease if `is_on`.
-pub fn in_scope<F: Future>(is_on: bool, look: F) -> impl Future<Output = F::Output> {
-    WITHOUT_LEASE.scope(is_on, look)
-}
-
-impl Volume<PosixStore> {
+impl Volume {
     /// Whether this node offers reads without a lease.
     pub fn stands_in(&self) -> bool {
-        self.stands_in.load(Ordering::Relaxed)
+        self.shared.stands_in.load(Ordering::Relaxed)
     }
 
     /// Makes the offer or takes it back; true if clients have to hear of it. Called several times a second.
     pub fn look_at_stand_in(&self, is_voter_lost: bool) -> bool {
         let before = self.stands_in();
-        if !self.has_replicas || !(is_voter_lost || before) {
+        if !self.has_replicas() || !(is_voter_lost || before) {
             return false;
         }
         let mut state = self.lock();
         let stands_in = is_voter_lost && state.can_stand_in() && (before || state.begin_to_stand_in().is_ok());
-        self.stands_in.store(stands_in, Ordering::Relaxed);
+        self.shared.stands_in.store(stands_in, Ordering::Relaxed);
         let volume = &state.map.name;
         match (before, stands_in) {
             (false, true) => {
@@ -75,7 +47,7 @@ impl Volume<PosixStore> {
     }
 }
 
-impl State<PosixStore> {
+impl State {
     /// All sets or none: a listing needs them all. Where each goes on alone here there is nothing to stand in for.
     fn can_stand_in(&mut self) -> bool {
         reads_without_lease(&self.map.options)
@@ -94,14 +66,14 @@ impl State<PosixStore> {
 }
 
 /// Whether a brick has all that was acknowledged, as far as this node can know (R4, R7, R8, PROTOCOL 19).
-fn is_good_copy(engine: &SetEngine<PosixStore>) -> bool {
+fn is_good_copy(engine: &SetEngine) -> bool {
     let Some(replica) = &engine.replica else { return false };
     let map = replica.member.map();
     let is_in_sync = map.in_sync.contains(&replica.me) && !map.held.contains_key(&replica.me);
     is_in_sync && engine.failed.is_none() && !engine.in_doubt && !replica.is_to_be_made_good()
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     /// The claim that a transaction gives a name which it holds, if the copy of its coordinator here has the commit. Nobody
     /// can finish it now, and the object has lost its old name already (N1).
     pub(super) fn committed_claim(&mut self, set: SetId, tx: TxId, at: &Place) -> Result<Option<Claim>, Errno> {

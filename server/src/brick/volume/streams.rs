@@ -3,9 +3,7 @@
 
 use super::{Slot, State};
 use crate::brick::effect::{Effect, Step};
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_host::page_cache;
 use std::sync::Arc;
 
 /// The disk is given what a file has each time that it has grown by so much.
@@ -15,7 +13,7 @@ const STRETCH_BYTES: u64 = 8 << 20;
 #[derive(Default)]
 pub struct Writeback(Arc<()>);
 
-impl State<PosixStore> {
+impl State {
     /// An effect was applied to a brick, as a primary's or as a backup's.
     pub(super) fn follow_stream(&mut self, set: SetId, effect: &Effect) {
         let [Step::Write { gfid, offset, length, .. }] = effect.steps[..] else { return };
@@ -24,12 +22,12 @@ impl State<PosixStore> {
             return;
         }
         let Some(Slot::Open(engine)) = self.sets.get_mut(usize::from(set.0)) else { return };
-        let Ok(file) = engine.store.file(&Gfid(gfid)) else { return };
+        let Ok(file) = engine.store.open_file(&Gfid(gfid)) else { return };
         // What is written over may be so again before the kernel would have begun.
-        if rustix::fs::fstat(&*file).is_ok_and(|stat| stat.st_size as u64 == end) {
+        if file.size() == Ok(end) {
             let working = self.writeback.0.clone();
             self.world.run_blocking(Box::new(move || {
-                page_cache::start_writeback(&file);
+                file.start_writeback();
                 drop(working);
             }));
         }

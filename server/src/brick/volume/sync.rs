@@ -6,13 +6,12 @@
 //! one flush, what is made in an old one costs none.
 
 use super::{PeerCall, PeerReply, Slot, State, Volume};
-use crate::brick::store::BrickStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use futures::future::join_all;
 
 /// An earlier process may have made copies of directories whose homes were not flushed since.
-pub(super) fn expect_unflushed<S>(sets: &mut [Slot<S>]) {
+pub(super) fn expect_unflushed(sets: &mut [Slot]) {
     let all: Vec<SetId> = (0..sets.len() as u16).map(SetId).collect();
     for slot in sets {
         if let Slot::Open(engine) = slot {
@@ -21,7 +20,7 @@ pub(super) fn expect_unflushed<S>(sets: &mut [Slot<S>]) {
     }
 }
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// Flushes the in-sync bricks of these sets, for `volume sync`. Answers the sets that failed. May sleep on the disk.
     pub async fn flush_all(&self, sets: &[SetId]) -> Vec<(SetId, Errno)> {
         let flush = |set: SetId| async move { Some((set, self.peer(set, PeerCall::Barrier).await.err()?)) };
@@ -42,7 +41,7 @@ impl<S: BrickStore> Volume<S> {
     }
 }
 
-impl<S: BrickStore> State<S> {
+impl State {
     fn unflushed_elsewhere(&mut self, set: SetId, is_directory: bool) -> Result<Vec<(SetId, u64)>, Errno> {
         let unflushed = self.set(set)?.unflushed_homes.clone();
         let elsewhere: Vec<SetId> = self.map.sets_in_use().filter(|other| !self.is_here(*other)).collect();

@@ -5,11 +5,11 @@ use super::turns::Called;
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
 use crate::brick::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
-use crate::brick::open::{Ways, open_volume};
+use crate::brick::open;
 use crate::brick::replica::disk_check::DiskCheck;
 use crate::brick::replica::{MemberMessage, SetAsk};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
+use crate::brick::world::{ThisNode, Ways};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
@@ -71,7 +71,12 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
     }
 }
 
-fn was_disk_checked(volume: &Volume<PosixStore>) -> bool {
+fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Volume {
+    let world = ThisNode::new(&map, ways);
+    open::open_volume(applied, map, node, ways, world)
+}
+
+fn was_disk_checked(volume: &Volume) -> bool {
     volume.lock().replica(SetId(0)).unwrap().disk_check != DiskCheck::default()
 }
 
@@ -128,7 +133,7 @@ fn a_brick_that_is_about_to_be_opened_after_a_restore_is_not_given_up() {
 }
 
 /// Runs a request of the client, which has the answers to all before it.
-fn ask(volume: &Arc<Volume<PosixStore>>, request: u64, fop: Fop) -> FopReply {
+fn ask(volume: &Volume, request: u64, fop: Fop) -> FopReply {
     volume.lock().clients.client(CLIENT).session = 1;
     let header = CallHeader { request, lowest_unanswered: request, generation: 1, epoch: 1, ..Default::default() };
     let Outcome::Reply(reply) = volume.call(CLIENT, 1, &header, fop) else { panic!("request {request} waits") };

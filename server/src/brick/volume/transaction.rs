@@ -54,10 +54,10 @@ impl From<Errno> for NotPrepared {
 /// What a transaction has parked: the number of its item, the object, what becomes of a file.
 type Parked = (u16, [u8; 16], Option<Rest>);
 
-impl<S: BrickStore> Volume<S> {
+impl Volume {
     /// A new transaction of a set. The first attempt tries, later ones wait.
     pub(super) fn begin(&self, set: SetId, attempt: usize) -> Result<Tx, Errno> {
-        let id = TxId(self.world.random_id());
+        let id = TxId(self.world().random_id());
         self.lock().set(set)?.undecided.insert(id, Default::default());
         Ok(Tx { id, set, participants: Vec::new(), is_patient: attempt > 0 })
     }
@@ -118,7 +118,7 @@ impl<S: BrickStore> Volume<S> {
     /// Commits: `steps` on the coordinator's set, with a record of what the others have to do.
     pub(super) fn commit_tx(
         &self,
-        state: &mut State<S>,
+        state: &mut State,
         tx: &Tx,
         asker: crate::brick::set::Asker,
         time: brickfs_common::attr::Timestamp,
@@ -196,18 +196,17 @@ impl<S: BrickStore> Volume<S> {
     /// Tells the participants that a transaction is committed; objects first, names last, so that whoever
     /// waits for a name finds its object in place. Done at once on this node, else in the background.
     pub(super) async fn finish(&self, set: SetId, tx: TxId) {
-        let Some(me) = self.me.upgrade() else { return };
+        let me = self.for_background();
         let Some(participants) = self.begin_to_finish(set, tx) else { return };
         if participants.iter().all(|(set, _)| self.is_here(*set)) {
             finish_all(&me, set, tx, participants).await;
         } else {
-            let world = self.world.clone();
-            world.spawn(Box::pin(async move { finish_all(&me, set, tx, participants).await }));
+            self.world().spawn(Box::pin(async move { finish_all(&me, set, tx, participants).await }));
         }
     }
 }
 
-async fn finish_all<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, participants: Vec<Participant>) {
+async fn finish_all(volume: &Volume, set: SetId, tx: TxId, participants: Vec<Participant>) {
     let sets: Vec<SetId> = participants.iter().map(|(to, _)| *to).collect();
     let is_done = finish_each(volume, set, tx, participants).await;
     if let Ok(engine) = volume.lock().set(set)
@@ -225,7 +224,7 @@ async fn finish_all<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, par
 }
 
 /// Objects before names; one that is away keeps no names of the others held.
-async fn finish_each<S: BrickStore>(volume: &Volume<S>, set: SetId, tx: TxId, participants: Vec<Participant>) -> bool {
+async fn finish_each(volume: &Volume, set: SetId, tx: TxId, participants: Vec<Participant>) -> bool {
     let holds_name = |(_, items): &Participant| items.iter().any(|item| matches!(item, Item::Name { .. }));
     let (last, first): (Vec<_>, Vec<_>) = participants.into_iter().partition(holds_name);
     let mut is_done = true;
@@ -324,7 +323,7 @@ fn without_moved(items: &[Item]) -> Vec<Item> {
     items.iter().map(without).collect()
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// A transaction is decided: does what it means here, or undoes it. What was prepared counts; for a
     /// commit whose preparation is lost, the coordinator's items do.
     pub(super) fn finish_part(

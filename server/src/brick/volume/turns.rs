@@ -16,14 +16,12 @@ use super::Volume;
 use super::dispatch::Outcome;
 use super::read_check::Part;
 use crate::brick::replica::Waiting;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::replicate::base::Admission;
 use brickfs_common::replicate::message::Request;
-use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// A call as it came.
 #[derive(Clone)]
@@ -74,33 +72,31 @@ enum Turn {
 }
 
 /// The reply that an outcome comes to.
-pub(super) async fn reply_of(request: u64, outcome: Outcome) -> FopReply {
+pub(super) async fn reply_of(volume: &Volume, request: u64, outcome: Outcome) -> FopReply {
     match outcome {
         Outcome::Reply(reply) => reply,
         Outcome::Waiting(reply) => reply.await,
-        Outcome::Later(work) => {
-            tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| FopReply::failed(request, Errno::EIO))
-        }
+        Outcome::Later(work) => volume.blocking(work).await.unwrap_or_else(|| FopReply::failed(request, Errno::EIO)),
         // It is told so when it asks again.
         Outcome::SessionOver => FopReply::failed(request, Errno::EHOSTDOWN),
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Whether a call of this epoch would wait here until it is heard of, and all others of its set behind it.
     pub fn is_unheard_of(&self, set: SetId, epoch: u64) -> bool {
         self.lock().replica(set).is_some_and(|replica| epoch > replica.member.map().epoch)
     }
 
     /// Decides a call, in its turn.
-    pub(super) fn call_in_turn(self: &Arc<Self>, called: Called) -> Outcome {
+    pub(super) fn call_in_turn(&self, called: Called) -> Outcome {
         match self.try_call(&called, None) {
             Ok(outcome) => outcome,
             Err(later) => Outcome::Waiting(Box::pin(self.clone().wait_for_turn(called, later))),
         }
     }
 
-    async fn wait_for_turn(self: Arc<Self>, called: Called, mut later: (Woken, Waiting)) -> FopReply {
+    async fn wait_for_turn(self, called: Called, mut later: (Woken, Waiting)) -> FopReply {
         let request = called.header.request;
         let outcome = loop {
             let (woken, waiting) = later;
@@ -116,7 +112,7 @@ impl Volume<PosixStore> {
                 Err(again) => later = again,
             }
         };
-        reply_of(request, outcome).await
+        reply_of(&self, request, outcome).await
     }
 
     fn turn(&self, called: &Called, woken: Option<Woken>) -> Turn {
@@ -158,7 +154,7 @@ impl Volume<PosixStore> {
     }
 
     /// Decides a call. `Err`: it has to wait first.
-    fn try_call(self: &Arc<Self>, called: &Called, woken: Option<Woken>) -> Result<Outcome, (Woken, Waiting)> {
+    fn try_call(&self, called: &Called, woken: Option<Woken>) -> Result<Outcome, (Woken, Waiting)> {
         let outcome = match self.turn(called, woken) {
             Turn::Later(wait, waiting) => return Err((wait, waiting)),
             Turn::Refused(errno) => Outcome::Reply(FopReply::failed(called.header.request, errno)),
@@ -175,7 +171,7 @@ impl Volume<PosixStore> {
     }
 
     /// Lets a call wait if what it changes is being healed; else it is done with.
-    fn block(self: &Arc<Self>, called: &Called, may_be_blocked: bool) -> Option<Waiting> {
+    fn block(&self, called: &Called, may_be_blocked: bool) -> Option<Waiting> {
         let mut state = self.lock();
         let replica = state.replicated(called.set())?.replica.as_mut()?;
         let keys = replica.blocked.take_refusal(called.request()).filter(|_| may_be_blocked);
@@ -197,7 +193,7 @@ impl Volume<PosixStore> {
     }
 
     /// Decides a call now; its reply goes when all that it stands on is on all members that are needed.
-    fn call_replicated(self: &Arc<Self>, called: &Called) -> Outcome {
+    fn call_replicated(&self, called: &Called) -> Outcome {
         let Called { client, session, header, fop, .. } = called;
         let (set, mut fop) = (SetId(header.set), fop.clone());
         let flushes = match &mut fop {
@@ -223,8 +219,8 @@ impl Volume<PosixStore> {
                 let (request, called) = (header.request, called.clone());
                 // Not in the threads of all volumes: it may wait for other members.
                 Outcome::Waiting(Box::pin(async move {
-                    let done = tokio::task::spawn_blocking(work).await;
-                    let reply = done.unwrap_or_else(|_| FopReply::failed(request, Errno::EIO));
+                    let done = me.blocking(work).await;
+                    let reply = done.unwrap_or_else(|| FopReply::failed(request, Errno::EIO));
                     // What sleeps here reads the disk, and nothing else.
                     let reply = match reply.result {
                         Err(error) => FopReply::failed(request, me.read_failed(set, error)),
@@ -246,7 +242,7 @@ impl Volume<PosixStore> {
         self.lock().replicated(set).map_or(error, |engine| engine.disk_failed("a read", error))
     }
 
-    async fn let_reply_go(self: Arc<Self>, called: Called, flushes: bool, reply: FopReply) -> FopReply {
+    async fn let_reply_go(self, called: Called, flushes: bool, reply: FopReply) -> FopReply {
         let set = SetId(called.header.set);
         // Members flush behind what is on its way to them: one round trip for both.
         let flushing = match &called.fop {

@@ -7,19 +7,16 @@ use super::mend::Mended;
 use super::peer::Context;
 use crate::brick::effect::Step;
 use crate::brick::set::SetEngine;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
-use futures::executor::block_on;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// The record. No transaction has this id.
 const UNSEEN: TxId = TxId([0xfe; 16]);
 
-impl SetEngine<PosixStore> {
+impl SetEngine {
     /// Whether all members have lost power, and nobody has looked through the set since.
     pub fn is_unseen(&self) -> bool {
         self.store.is_unseen() || self.has_record()
@@ -58,7 +55,7 @@ impl SetEngine<PosixStore> {
     }
 }
 
-impl Volume<PosixStore> {
+impl Volume {
     /// A set that an operator has reset goes back in time, and with it names and directories of what lives on other sets:
     /// all of them are looked through.
     pub fn note_resets(&self, map: &VolumeMap) {
@@ -77,7 +74,7 @@ impl Volume<PosixStore> {
     }
 
     /// Looks through the bricks on a thread of its own, if power may have been lost.
-    pub fn mend_beside(self: &Arc<Self>) {
+    pub fn mend_beside(&self) {
         let mut state = self.lock();
         let context = state.peer_context();
         // Each with since when it is led here.
@@ -97,26 +94,21 @@ impl Volume<PosixStore> {
             return state.look_soon(Instant::now());
         }
         drop(state);
-        let volume = self.clone();
-        if let Err(error) =
-            std::thread::Builder::new().name("brick-mend".into()).spawn(move || volume.look_at(concerned))
-        {
-            tracing::error!("cannot start the recovery scan thread: {error}");
-        }
+        self.world().run_apart("brick-mend", Box::pin(self.clone().look_at(concerned)));
     }
 
-    fn look_at(&self, concerned: BTreeMap<SetId, Option<u64>>) {
+    async fn look_at(self, concerned: BTreeMap<SetId, Option<u64>>) {
         tracing::info!("power may have been lost: starting a recovery scan");
         for set in concerned.keys() {
             // With the record on all members the mark here is needed no more: it would stay if another member went on.
-            if block_on(self.settle_reply(*set))
+            if self.settle_reply(*set).await
                 && let Some(engine) = self.lock().replicated(*set)
                 && engine.has_record()
             {
                 engine.store.note_unseen(false);
             }
         }
-        let Mended { total, is_done } = block_on(self.mend());
+        let Mended { total, is_done } = self.mend().await;
         let mut state = self.lock();
         state.is_mending = false;
         if !is_done {

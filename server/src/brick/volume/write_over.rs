@@ -3,15 +3,13 @@
 
 use super::{State, Volume};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::Action;
-use std::sync::Arc;
 
-impl Volume<PosixStore> {
+impl Volume {
     /// Names files in the log of a set that are to be written over, and flushes it with nothing locked meanwhile.
-    pub(super) fn name_overwritten(self: &Arc<Self>, state: &mut State<PosixStore>, set: SetId) {
+    pub(super) fn name_overwritten(&self, state: &mut State, set: SetId) {
         let Some(replica) = state.replica(set) else { return };
         let Some(note) = replica.overwrites.begin_naming() else { return };
         replica.naming_since_ms = Some(replica.now_ms());
@@ -27,7 +25,7 @@ impl Volume<PosixStore> {
         }));
     }
 
-    fn end_naming(self: &Arc<Self>, set: SetId, process: Option<(BrickId, u64, u64)>, named: Result<(), Errno>) {
+    fn end_naming(&self, set: SetId, process: Option<(BrickId, u64, u64)>, named: Result<(), Errno>) {
         let mut state = self.lock();
         let Some(engine) = state.replicated(set) else { return };
         if engine.replica.as_ref().map(|replica| replica.process()) != process {

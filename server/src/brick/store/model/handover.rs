@@ -110,15 +110,4 @@ impl ModelStore {
             })
         })
     }
-
-    pub(super) fn write_bytes(&mut self, gfid: Gfid, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
-        self.meta(&gfid)?;
-        self.call(|fs| {
-            let (data, end) = (fs.data.entry(gfid).or_default(), offset as usize + bytes.len());
-            data.resize(data.len().max(end), 0);
-            data[offset as usize..end].copy_from_slice(bytes);
-            fs.inodes.get_mut(&gfid).into_iter().for_each(|inode| inode.size = inode.size.max(end as u64));
-            Ok(())
-        })
-    }
 }

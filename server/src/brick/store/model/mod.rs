@@ -11,6 +11,7 @@ pub mod disk;
 mod handover;
 mod redo;
 mod transactions;
+mod unmodelled;
 
 use super::{BrickStore, DEPTH_MAX, PendingPart, Space, TouchedAt};
 use crate::brick::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
@@ -364,10 +365,6 @@ impl BrickStore for ModelStore {
 
     fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
         Ok(self.piece_reader(*gfid))
-    }
-
-    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno> {
-        self.write_bytes(*gfid, offset, data)
     }
 
     fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {

@@ -257,10 +257,6 @@ impl BrickStore for PosixStore {
         self.piece_reader(gfid)
     }
 
-    fn write(&mut self, gfid: &Gfid, offset: u64, data: &[u8]) -> Result<(), Errno> {
-        self.write_data(gfid, offset, data)
-    }
-
     fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
         match open_dir(self.claims.as_fd(), dir.hex().as_bytes()) {
             Ok(claims) => self.own_names(claims.as_fd()),

@@ -2,6 +2,7 @@
 //! same end when they are begun again after they were cut.
 
 use super::{PosixStore, errno};
+use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno as Sys;
@@ -23,44 +24,6 @@ const BLOCK_BYTES: u64 = 4096;
 const EXTENT_FLAG: u32 = 0x0008_0000;
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
-
-/// What fallocate(2) is asked to do with a range.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Allocation {
-    /// To reserve it.
-    Reserve {
-        /// FALLOC_FL_KEEP_SIZE: the file does not grow.
-        keeps_size: bool,
-    },
-    /// To make it a hole.
-    Punch,
-    /// To make it zeros that are reserved.
-    Zero {
-        /// FALLOC_FL_KEEP_SIZE: the file does not grow.
-        keeps_size: bool,
-    },
-}
-
-impl Allocation {
-    /// Reads a mode of fallocate(2); EOPNOTSUPP for what moves bytes and for what nobody knows.
-    pub fn of(mode: i32) -> Result<Allocation, Errno> {
-        match mode {
-            0 => Ok(Allocation::Reserve { keeps_size: false }),
-            libc::FALLOC_FL_KEEP_SIZE => Ok(Allocation::Reserve { keeps_size: true }),
-            _ if mode == libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE => Ok(Allocation::Punch),
-            libc::FALLOC_FL_ZERO_RANGE => Ok(Allocation::Zero { keeps_size: false }),
-            _ if mode == libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE => {
-                Ok(Allocation::Zero { keeps_size: true })
-            }
-            _ => Err(Errno::EOPNOTSUPP),
-        }
-    }
-
-    /// Whether room is needed for it.
-    pub fn takes_space(self) -> bool {
-        self != Allocation::Punch
-    }
-}
 
 /// Which file system a brick lies on, as far as ranges go.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

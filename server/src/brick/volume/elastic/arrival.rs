@@ -6,13 +6,13 @@ use super::{Site, steps};
 use crate::brick::effect::{Item, Outcome, Place, Step};
 use crate::brick::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::meta::Position;
+use crate::brick::set::effects::Write;
 use crate::brick::set::{SetEngine, Stage, Touch};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::{PeerReply, State, peer};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE.
@@ -20,13 +20,13 @@ const PUNCH_HOLE: i32 = 3;
 
 /// Whether a transaction may still act on an earlier life of the object here. A departure that is repeated after a
 /// restart would remove what has come back.
-fn is_in_use<S: BrickStore>(engine: &SetEngine<S>, gfid: &Gfid) -> bool {
+fn is_in_use(engine: &SetEngine, gfid: &Gfid) -> bool {
     let mut open = engine.committed.values().filter(|it| matches!(it.stage, Stage::Finishing | Stage::Finished));
     engine.held.concerns(gfid) || open.any(|it| it.commitment.handover().is_some_and(|(_, left, _)| left == *gfid))
 }
 
-pub(super) fn stage<S: BrickStore>(
-    site: Site<'_, S>,
+pub(super) fn stage(
+    site: Site<'_>,
     (tx, from): (TxId, SetId),
     (gfid, kind): (Gfid, Kind),
     target: &[u8],
@@ -57,12 +57,7 @@ pub(super) fn stage<S: BrickStore>(
     Ok(Reply::Done)
 }
 
-pub(super) fn edit<S: BrickStore>(
-    site: Site<'_, S>,
-    (tx, gfid): (TxId, Gfid),
-    round: u32,
-    edit: &Edit,
-) -> Result<Reply, Errno> {
+pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &Edit) -> Result<Reply, Errno> {
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = state.set(site.set)?;
@@ -88,34 +83,19 @@ pub(super) fn edit<S: BrickStore>(
     Ok(Reply::Done)
 }
 
-fn fill<S: BrickStore>(state: &mut State<S>, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Errno> {
+fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Errno> {
     for (offset, data) in &piece.extents {
         state.check_space(set, data.len() as u64)?;
         let now = state.now();
-        write(state.set(set)?, now, (gfid, *offset), data)?;
+        let engine = state.set(set)?;
+        engine.commit_write(None, now, Write { gfid, offset: *offset, data, is_append: false }, Outcome::default())?;
+        engine.applied += 1;
     }
     Ok(())
 }
 
-/// Logs, applies and replicates a write. What a failed one leaves goes with the staged file.
-fn write<S: BrickStore>(
-    engine: &mut SetEngine<S>,
-    now: Timestamp,
-    (gfid, offset): (Gfid, u64),
-    data: &Bytes,
-) -> Result<(), Errno> {
-    let step = Step::Write { gfid: gfid.0, offset, length: data.len() as u32, append: false };
-    let effect = engine.log(None, now, vec![step], Outcome::default())?;
-    if let Err(error) = engine.store.write(&gfid, offset, data) {
-        engine.log_aborted(None, now);
-        return Err(if error.is_of_disk() { engine.leave_half_done(error) } else { error });
-    }
-    engine.applied += 1;
-    engine.replicate(&effect, None, Some(data))
-}
-
-pub(super) fn hold<S: BrickStore>(
-    site: Site<'_, S>,
+pub(super) fn hold(
+    site: Site<'_>,
     (tx, from): (TxId, SetId),
     items: &[Item],
     image: Option<&Image>,
@@ -147,8 +127,8 @@ pub(super) fn hold<S: BrickStore>(
 }
 
 /// Checks that the object can take its names here, and puts the copy of a directory at its name.
-fn make_way<S: BrickStore>(
-    engine: &mut SetEngine<S>,
+fn make_way(
+    engine: &mut SetEngine,
     now: Timestamp,
     (tx, gfid): (TxId, Gfid),
     arrival: &Arrival,
@@ -178,8 +158,8 @@ fn make_way<S: BrickStore>(
     engine.store.bears(&gfid, &place.parent(), &place.name)
 }
 
-pub(super) fn follow<S: BrickStore>(
-    site: Site<'_, S>,
+pub(super) fn follow(
+    site: Site<'_>,
     home: SetId,
     (dir, to): (Gfid, &Place),
     position: Position,
@@ -194,7 +174,7 @@ pub(super) fn follow<S: BrickStore>(
 }
 
 /// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
-pub fn steps_to_finish<S: BrickStore>(engine: &mut SetEngine<S>, items: &[Item]) -> Result<Vec<Step>, Errno> {
+pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Errno> {
     let mut steps = Vec::new();
     for item in items {
         let Item::Handover { gfid, role } = item else { continue };
@@ -226,8 +206,8 @@ pub fn steps_to_finish<S: BrickStore>(engine: &mut SetEngine<S>, items: &[Item])
 
 /// A handover is no change of the parent directories. These steps keep their times, and count a subdirectory that
 /// comes (`change` is 1) or goes (-1).
-pub(super) fn restore_parents<S: BrickStore>(
-    engine: &mut SetEngine<S>,
+pub(super) fn restore_parents(
+    engine: &mut SetEngine,
     arrival: &Arrival,
     change: i32,
 ) -> Result<Vec<HandoverStep>, Errno> {
@@ -248,7 +228,7 @@ pub(super) fn restore_parents<S: BrickStore>(
 }
 
 /// Moves change the counts of subdirectories without any program's doing, so no fsync has made the home's total durable.
-pub(super) fn recount<S: BrickStore>(site: Site<'_, S>, dir: &Gfid) -> Result<Reply, Errno> {
+pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Errno> {
     site.with(|engine, _| {
         if engine.store.has_dir(dir)? {
             engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
@@ -258,7 +238,7 @@ pub(super) fn recount<S: BrickStore>(site: Site<'_, S>, dir: &Gfid) -> Result<Re
 }
 
 /// A transaction with these items has been finished or aborted here.
-pub fn note_decided<S: BrickStore>(engine: &mut SetEngine<S>, items: &[Item], is_committed: bool) {
+pub fn note_decided(engine: &mut SetEngine, items: &[Item], is_committed: bool) {
     for item in items {
         let Item::Handover { gfid, role } = item else { continue };
         engine.transit.receiving.remove(&Gfid(*gfid));
@@ -271,7 +251,7 @@ pub fn note_decided<S: BrickStore>(engine: &mut SetEngine<S>, items: &[Item], is
 }
 
 /// Deletes the staged files of handovers that were aborted.
-pub fn collect_garbage<S: BrickStore>(site: Site<'_, S>) -> Result<(), Errno> {
+pub fn collect_garbage(site: Site<'_>) -> Result<(), Errno> {
     let orphans =
         site.with(|engine, _| match engine.is_settled() && std::mem::take(&mut engine.transit.has_garbage) {
             true => engine.store.orphans(),

@@ -5,7 +5,6 @@ use super::{Site, arrival, inquiry, locate, overflow, owner, parts, steps, sweep
 use crate::brick::effect::{Item, Old, Place};
 use crate::brick::handover::{Image, Piece};
 use crate::brick::meta::Position;
-use crate::brick::store::BrickStore;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};
 use brickfs_common::errno::Errno;
@@ -110,7 +109,7 @@ impl Call {
 }
 
 /// Answers a call to a set that is led here.
-pub fn serve<S: BrickStore>(site: Site<'_, S>, call: &Call) -> Result<Reply, Errno> {
+pub fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Errno> {
     match call {
         Call::Former { place } => owner::answer_former(site, place),
         Call::Facts { full } => overflow::answer_facts(site, *full).map(Reply::Facts),

@@ -44,7 +44,7 @@ impl DataCopy {
     }
 
     /// Copies until so little is left that the file can be sealed.
-    pub async fn converge<S: BrickStore>(&mut self, site: Site<'_, S>, pace: &dyn Pace) -> Result<(), Refused> {
+    pub async fn converge(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
         let size = site.with(|engine, _| Ok(engine.store.attr(&self.gfid)?.size))?;
         self.send(site, vec![(0, size)], false, Some(pace)).await?;
         for _ in 0..ROUNDS_MAX {
@@ -57,7 +57,7 @@ impl DataCopy {
     }
 
     /// Bytes that have changed since they were copied.
-    fn left<S: BrickStore>(&self, site: Site<'_, S>) -> Result<u64, Errno> {
+    fn left(&self, site: Site<'_>) -> Result<u64, Errno> {
         site.with(|engine, _| {
             let size = engine.store.attr(&self.gfid)?.size;
             Ok(engine.transit.leaving.get(&self.gfid).ok_or(Errno::EHOSTDOWN)?.dirty.bytes(size))
@@ -65,12 +65,12 @@ impl DataCopy {
     }
 
     /// Whether the rest can be copied while programs wait for the file.
-    pub fn may_be_sealed<S: BrickStore>(&self, site: Site<'_, S>) -> Result<bool, Errno> {
+    pub fn may_be_sealed(&self, site: Site<'_>) -> Result<bool, Errno> {
         Ok(self.left(site)? <= SEALED_BYTES_MAX)
     }
 
     /// Copies what has changed. Without a `pace` it runs at full speed, because the file is sealed.
-    pub async fn catch_up<S: BrickStore>(&mut self, site: Site<'_, S>, pace: Option<&dyn Pace>) -> Result<(), Refused> {
+    pub async fn catch_up(&mut self, site: Site<'_>, pace: Option<&dyn Pace>) -> Result<(), Refused> {
         let (dirty, size) = site.with(|engine, _| {
             let size = engine.store.attr(&self.gfid)?.size;
             let leaving = engine.transit.leaving.get_mut(&self.gfid).filter(|leaving| leaving.tx == self.tx);
@@ -90,7 +90,7 @@ impl DataCopy {
 
     /// Sends one piece. A destination whose replication window is full refuses it, and has room again after a flush.
     /// Repeating a piece within its round changes nothing.
-    async fn deliver<S: BrickStore>(&self, site: Site<'_, S>, edit: Edit) -> Result<(), Errno> {
+    async fn deliver(&self, site: Site<'_>, edit: Edit) -> Result<(), Errno> {
         for _ in 1..ATTEMPTS_MAX {
             match ask(site.volume, self.to, self.call(edit.clone())).await {
                 Err(Errno::EHOSTDOWN) => super::flush(site.volume, self.to).await?,
@@ -101,9 +101,9 @@ impl DataCopy {
     }
 
     /// Sends ranges that do not overlap, as one round.
-    async fn send<S: BrickStore>(
+    async fn send(
         &mut self,
-        site: Site<'_, S>,
+        site: Site<'_>,
         mut ranges: Vec<(u64, u64)>,
         replaces: bool,
         pace: Option<&dyn Pace>,

@@ -13,7 +13,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 
 /// Rebuilds what is in transit from the transactions on the brick.
-pub fn restore<S: BrickStore>(engine: &mut SetEngine<S>) {
+pub fn restore(engine: &mut SetEngine) {
     let mut transit = Transit { map: engine.transit.map.take(), has_garbage: true, ..Transit::default() };
     for (tx, committed) in engine.committed.iter().filter(|(_, it)| it.stage == Stage::Finishing) {
         if let Some((_, gfid, _)) = committed.commitment.handover() {
@@ -31,7 +31,7 @@ pub fn restore<S: BrickStore>(engine: &mut SetEngine<S>) {
 }
 
 /// Removes the object of a commit that is on the disk, and lets the others learn of the commit.
-pub(super) fn depart<S: BrickStore>(engine: &mut SetEngine<S>, now: Timestamp, tx: &TxId) -> Result<(), Errno> {
+pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Errno> {
     let committed = engine.committed.get(tx).filter(|_| engine.transit.withheld.contains_key(tx));
     let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
     let arrival = arrival.clone();
@@ -52,7 +52,7 @@ pub(super) fn depart<S: BrickStore>(engine: &mut SetEngine<S>, now: Timestamp, t
 }
 
 /// Ends the departures that a restart, a failover or a failed flush has interrupted.
-pub async fn resume<S: BrickStore>(site: Site<'_, S>) -> Result<(), Errno> {
+pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
     let interrupted: Vec<(TxId, SetId)> = site.with(|engine, _| {
         let recovered = engine.transit.withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
         Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.committed.get(tx)?.commitment.handover()?.0))).collect())
@@ -70,7 +70,7 @@ pub async fn resume<S: BrickStore>(site: Site<'_, S>) -> Result<(), Errno> {
 
 /// The destination keeps its record until this set has flushed the departure. If it has none, it was given up or reset,
 /// and the object here is the only one.
-async fn resume_one<S: BrickStore>(site: Site<'_, S>, tx: TxId, to: SetId) -> Result<(), Errno> {
+async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Errno> {
     let is_lost =
         site.map().is_retired(to) || matches!(ask(site.volume, to, Call::Holds { tx }).await?, Reply::Holds(false));
     site.with(|engine, now| {

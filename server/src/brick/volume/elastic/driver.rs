@@ -3,9 +3,8 @@
 
 use super::worker::{Pace, Worked, Worker};
 use super::{Site, arrival, holders, steps};
-use crate::brick::open::AskResize;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::Volume;
+use crate::brick::world::AskResize;
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::elastic::{Report, RunState};
 use brickfs_common::cluster::map::VolumeMap;
@@ -56,7 +55,7 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> bool {
 }
 
 /// Starts what the map asks for. Returns whether clients have to be told of files that have arrived.
-pub fn tick(volume: &Arc<Volume<PosixStore>>, resize: &AskResize) -> bool {
+pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
     let (map, led, has_news) = {
         let mut state = volume.lock();
         if state.map.elastic.is_none() || state.is_stopped {
@@ -71,13 +70,13 @@ pub fn tick(volume: &Arc<Volume<PosixStore>>, resize: &AskResize) -> bool {
         if let Err(error) = arrival::collect_garbage(Site { volume, set }) {
             tracing::debug!(%set, "the remains of an aborted move cannot be deleted yet: {error}");
         }
-        if awaited.contains(&set) && lock(&volume.jobs.running).insert(set) {
+        if awaited.contains(&set) && lock(&volume.shared.jobs.running).insert(set) {
             let job = Job { volume: volume.clone(), resize: resize.clone(), set, step };
             // Dropping the job makes room for the next one, also if the thread does not start.
             spawn(move || job.run());
         }
     }
-    if is_thaw_due(&volume.jobs, &map, step) {
+    if is_thaw_due(&volume.shared.jobs, &map, step) {
         let (resize, waiting) = (resize.clone(), awaited);
         tracing::warn!(volume = %map.name, sets = ?waiting, "the layout change is postponed: some sets are not ready");
         spawn(move || {
@@ -101,7 +100,7 @@ fn is_thaw_due(jobs: &Jobs, map: &VolumeMap, step: u64) -> bool {
 
 /// The work of one set for one step.
 struct Job {
-    volume: Arc<Volume<PosixStore>>,
+    volume: Volume,
     resize: AskResize,
     set: SetId,
     step: u64,
@@ -109,12 +108,12 @@ struct Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        lock(&self.volume.jobs.running).remove(&self.set);
+        lock(&self.volume.shared.jobs.running).remove(&self.set);
     }
 }
 
 impl Job {
-    fn site(&self) -> Site<'_, PosixStore> {
+    fn site(&self) -> Site<'_> {
         Site { volume: &self.volume, set: self.set }
     }
 
@@ -173,7 +172,7 @@ impl Job {
 
     /// Ends transactions sooner than the barrier of each second would.
     fn pass_barriers(&self) {
-        if let Ok(_passing) = self.volume.jobs.barriers.try_lock() {
+        if let Ok(_passing) = self.volume.shared.jobs.barriers.try_lock() {
             block_on(self.volume.pass_barriers());
         }
         self.rest(WAIT);

@@ -8,7 +8,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 
 /// Checks a call before the set answers it.
-pub fn check<S: BrickStore>(engine: &mut SetEngine<S>, call: &PeerCall) -> Result<(), Errno> {
+pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
     let (transit, held) = (&engine.transit, &engine.held);
     let Some(map) = &transit.map else { return Ok(()) };
     let mut home_of = |dir: &Gfid| engine.store.meta(dir).ok().filter(|_| map.has_moves()).map(|meta| meta.home);

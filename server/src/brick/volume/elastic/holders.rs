@@ -2,7 +2,6 @@
 //! news. The holder answers with a session handshake that announces its opens and locks, as it does after a failover.
 //! Nobody can use the file until every holder has done so or has lost its lease.
 
-use crate::brick::store::BrickStore;
 use crate::brick::volume::State;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::ClientId;
@@ -11,7 +10,7 @@ use brickfs_common::ids::ClientId;
 const ARRIVALS_MAX: usize = 4096;
 
 /// The files that wait for a client to announce them.
-pub fn arrivals_for<S: BrickStore>(state: &mut State<S>, client: ClientId) -> Vec<ObjectRef> {
+pub fn arrivals_for(state: &mut State, client: ClientId) -> Vec<ObjectRef> {
     let mut arrivals = Vec::new();
     for engine in state.open_sets() {
         let awaited = engine.transit.awaited.iter().filter(|(_, clients)| clients.contains(&client));
@@ -22,7 +21,7 @@ pub fn arrivals_for<S: BrickStore>(state: &mut State<S>, client: ClientId) -> Ve
 }
 
 /// A client has announced these objects, with a count of 0 for those that it has closed meanwhile.
-pub fn note_announced<S: BrickStore>(state: &mut State<S>, client: ClientId, objects: &[(ObjectRef, u32)]) {
+pub fn note_announced(state: &mut State, client: ClientId, objects: &[(ObjectRef, u32)]) {
     let mut has_waited = false;
     for engine in state.open_sets().filter(|engine| !engine.transit.awaited.is_empty()) {
         has_waited = true;
@@ -35,7 +34,7 @@ pub fn note_announced<S: BrickStore>(state: &mut State<S>, client: ClientId, obj
 }
 
 /// Stops waiting for clients whose lease has ended. Returns whether there are arrivals to tell clients of.
-pub fn tick<S: BrickStore>(state: &mut State<S>) -> bool {
+pub fn tick(state: &mut State) -> bool {
     if state.open_sets().all(|engine| engine.transit.awaited.is_empty()) {
         return false;
     }

@@ -24,7 +24,7 @@ const PAGE_DIRS: usize = 256;
 pub type Answered<T> = Result<T, (SetId, Errno)>;
 
 /// The facts of every set.
-pub async fn facts<S: BrickStore>(volume: &Volume<S>) -> Answered<BTreeMap<SetId, SetFacts>> {
+pub async fn facts(volume: &Volume) -> Answered<BTreeMap<SetId, SetFacts>> {
     let of_set = async |set| match ask(volume, set, Call::Facts { full: None }).await {
         Ok(Reply::Facts(facts)) => Ok((set, facts)),
         other => Err((set, other.err().unwrap_or(Errno::EPROTO))),
@@ -33,11 +33,7 @@ pub async fn facts<S: BrickStore>(volume: &Volume<S>) -> Answered<BTreeMap<SetId
 }
 
 /// What every set would move under a layout.
-pub async fn survey<S: BrickStore>(
-    volume: &Volume<S>,
-    layout: &Layout,
-    leaving: &BTreeSet<SetId>,
-) -> Answered<BTreeMap<SetId, Survey>> {
+pub async fn survey(volume: &Volume, layout: &Layout, leaving: &BTreeSet<SetId>) -> Answered<BTreeMap<SetId, Survey>> {
     let of_set = async |set| {
         let mut survey = survey_set(volume, set, layout, leaving.contains(&set)).await.map_err(|error| (set, error))?;
         if !leaving.is_empty() && !leaving.contains(&set) {
@@ -48,8 +44,8 @@ pub async fn survey<S: BrickStore>(
     Ok(try_join_all(live_sets(volume).into_iter().map(of_set)).await?.into_iter().collect())
 }
 
-pub(super) async fn survey_set<S: BrickStore>(
-    volume: &Volume<S>,
+pub(super) async fn survey_set(
+    volume: &Volume,
     set: SetId,
     layout: &Layout,
     is_leaving: bool,
@@ -67,12 +63,7 @@ pub(super) async fn survey_set<S: BrickStore>(
     Ok(sum)
 }
 
-pub(super) fn survey_page<S: BrickStore>(
-    site: Site<'_, S>,
-    from: Cursor,
-    layout: &Layout,
-    is_leaving: bool,
-) -> Result<Reply, Errno> {
+pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leaving: bool) -> Result<Reply, Errno> {
     if layout.runs.is_empty() {
         return Err(Errno::EPROTO);
     }
@@ -98,7 +89,7 @@ pub(super) fn survey_page<S: BrickStore>(
 }
 
 /// How many names the other sets know to lead to these sets, and the first of them.
-pub async fn names_on<S: BrickStore>(volume: &Volume<S>, lost: &BTreeSet<SetId>) -> Answered<(u64, Vec<Skipped>)> {
+pub async fn names_on(volume: &Volume, lost: &BTreeSet<SetId>) -> Answered<(u64, Vec<Skipped>)> {
     let (mut total, mut listed) = (0, Vec::new());
     for set in live_sets(volume).into_iter().filter(|set| !lost.contains(set)) {
         let mut after = None;
@@ -120,11 +111,7 @@ pub async fn names_on<S: BrickStore>(volume: &Volume<S>, lost: &BTreeSet<SetId>)
     Ok((total, listed))
 }
 
-pub(super) fn names_page<S: BrickStore>(
-    site: Site<'_, S>,
-    after: Option<Gfid>,
-    sets: &BTreeSet<SetId>,
-) -> Result<Reply, Errno> {
+pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<SetId>) -> Result<Reply, Errno> {
     let mut dirs = site.with(|engine, _| engine.store.claim_parents())?;
     dirs.retain(|dir| Some(*dir) > after);
     dirs.sort_unstable();
@@ -138,7 +125,7 @@ pub(super) fn names_page<S: BrickStore>(
                 if is_own && engine.store.claim(&dir, &name)?.is_some_and(|claim| sets.contains(&claim.home)) {
                     count += 1;
                     let place = Place { parent: dir.0, name };
-                    paths.extend((paths.len() < LISTED_MAX).then(|| path_of(&engine.store, &place)));
+                    paths.extend((paths.len() < LISTED_MAX).then(|| path_of(&*engine.store, &place)));
                 }
                 Ok(())
             })?;

@@ -32,7 +32,7 @@ impl Address {
 
 /// Refuses a call that has not run yet: with EHOSTDOWN while its object is in transit, and with ESTALE if its object or
 /// the set that it was sent to has gone.
-pub fn admit<S: BrickStore>(state: &mut State<S>, header: &CallHeader, fop: &Fop) -> Result<(), Errno> {
+pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Errno> {
     let Some(first) = fop.objects()[0].filter(|_| state.map.elastic.is_some()) else { return Ok(()) };
     let map = state.map.clone();
     if matches!(fop, Fop::Release { .. }) {
@@ -72,12 +72,12 @@ pub fn admit<S: BrickStore>(state: &mut State<S>, header: &CallHeader, fop: &Fop
 }
 
 /// Whether `explain` can have another answer than this one.
-pub fn needs_explaining<S: BrickStore>(volume: &Volume<S>, reply: &FopReply) -> bool {
+pub fn needs_explaining(volume: &Volume, reply: &FopReply) -> bool {
     reply.result == Err(Errno::ESTALE) && volume.lock().map.has_moves()
 }
 
 /// The reply to a call that failed with ESTALE: where to send it, or that its object is really gone.
-pub async fn explain<S: BrickStore>(volume: &Volume<S>, address: Address, reply: FopReply) -> FopReply {
+pub async fn explain(volume: &Volume, address: Address, reply: FopReply) -> FopReply {
     let map = volume.lock().map.clone();
     if address.is_listing && map.is_retired(address.set) {
         return FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..reply };
@@ -96,11 +96,7 @@ pub async fn explain<S: BrickStore>(volume: &Volume<S>, address: Address, reply:
 }
 
 /// The new home of each object that has one. ESTALE if one of them is nowhere.
-async fn find_homes<S: BrickStore>(
-    volume: &Volume<S>,
-    map: &VolumeMap,
-    address: Address,
-) -> Result<[Option<SetId>; 2], Errno> {
+async fn find_homes(volume: &Volume, map: &VolumeMap, address: Address) -> Result<[Option<SetId>; 2], Errno> {
     let mut homes = [None; 2];
     for (home, object) in homes.iter_mut().zip(address.objects) {
         let Some(object) = object else { continue };
@@ -115,11 +111,7 @@ async fn find_homes<S: BrickStore>(
 }
 
 /// The home of an object; `None` if it is gone. A silent set is never taken for an absence.
-pub async fn find<S: BrickStore>(
-    volume: &Volume<S>,
-    gfid: Gfid,
-    client: Option<ClientId>,
-) -> Result<Option<SetId>, Errno> {
+pub async fn find(volume: &Volume, gfid: Gfid, client: Option<ClientId>) -> Result<Option<SetId>, Errno> {
     // One round can ask the destination before a move and the source after it. The second round then finds it.
     for _ in 0..2 {
         let sets = live_sets(volume);
@@ -137,11 +129,7 @@ pub async fn find<S: BrickStore>(
     if map.is_after_loss() && map.layout_change().is_some() { Err(Errno::EHOSTDOWN) } else { Ok(None) }
 }
 
-pub(super) fn answer<S: BrickStore>(
-    site: Site<'_, S>,
-    gfid: &Gfid,
-    client: Option<ClientId>,
-) -> Result<Presence, Errno> {
+pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> Result<Presence, Errno> {
     site.with(|engine, _| {
         let is_awaited = client.is_some_and(|id| engine.transit.awaited.get(gfid).is_some_and(|all| all.contains(&id)));
         if is_awaited || engine.transit.may_have_left(gfid) {

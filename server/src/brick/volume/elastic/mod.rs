@@ -40,7 +40,6 @@ pub(super) mod worker;
 
 use super::{PeerCall, PeerReply, Volume};
 use crate::brick::set::SetEngine;
-use crate::brick::store::BrickStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -49,35 +48,35 @@ use calls::{Call, Reply};
 use std::sync::Arc;
 
 /// A set that is led on this node, as the work for it sees it.
-pub struct Site<'a, S: BrickStore> {
+pub struct Site<'a> {
     /// The volume.
-    pub volume: &'a Volume<S>,
+    pub volume: &'a Volume,
     /// The set.
     pub set: SetId,
 }
 
-impl<S: BrickStore> Clone for Site<'_, S> {
+impl Clone for Site<'_> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<S: BrickStore> Copy for Site<'_, S> {}
+impl Copy for Site<'_> {}
 
-impl<S: BrickStore> Site<'_, S> {
+impl Site<'_> {
     fn map(self) -> Arc<VolumeMap> {
         self.volume.lock().map.clone()
     }
 
     /// Runs `work` on the set under the volume's lock. EHOSTDOWN if the set is not led here any more.
-    fn with<T>(self, work: impl FnOnce(&mut SetEngine<S>, Timestamp) -> Result<T, Errno>) -> Result<T, Errno> {
+    fn with<T>(self, work: impl FnOnce(&mut SetEngine, Timestamp) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut state = self.volume.lock();
         let now = state.now();
         work(state.set(self.set)?, now)
     }
 }
 
-async fn ask<S: BrickStore>(volume: &Volume<S>, to: SetId, call: Call) -> Result<Reply, Errno> {
+async fn ask(volume: &Volume, to: SetId, call: Call) -> Result<Reply, Errno> {
     match volume.peer(to, PeerCall::Elastic(Box::new(call))).await? {
         PeerReply::Elastic(reply) => Ok(*reply),
         _ => Err(Errno::EPROTO),
@@ -85,13 +84,13 @@ async fn ask<S: BrickStore>(volume: &Volume<S>, to: SetId, call: Call) -> Result
 }
 
 /// Flushes a set on all its replicas. Returns the set's life, which changes when it may have lost unflushed changes.
-async fn flush<S: BrickStore>(volume: &Volume<S>, set: SetId) -> Result<u64, Errno> {
+async fn flush(volume: &Volume, set: SetId) -> Result<u64, Errno> {
     match volume.peer(set, PeerCall::Barrier).await? {
         PeerReply::DoneIn { life } => Ok(life),
         _ => Err(Errno::EPROTO),
     }
 }
 
-fn live_sets<S: BrickStore>(volume: &Volume<S>) -> Vec<SetId> {
+fn live_sets(volume: &Volume) -> Vec<SetId> {
     volume.lock().set_ids().collect()
 }

@@ -103,11 +103,7 @@ struct Handover<'a> {
 }
 
 /// Moves a batch of objects. Returns what became of each.
-pub async fn move_all<S: BrickStore>(
-    site: Site<'_, S>,
-    batch: &[Candidate],
-    pace: &dyn Pace,
-) -> Vec<Result<(), Refused>> {
+pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> Vec<Result<(), Refused>> {
     let mut begun: Vec<Result<Handover<'_>, Refused>> = batch.iter().map(|what| Handover::begin(site, what)).collect();
     let mut all: Vec<&mut Handover<'_>> = begun.iter_mut().flatten().collect();
     join_all(going(&mut all).map(|it| async move { it.outcome = it.stage(site, pace).await })).await;
@@ -133,7 +129,7 @@ fn going<'a, 'b>(all: &'b mut [&mut Handover<'a>]) -> impl Iterator<Item = &'b m
 }
 
 /// The lives of the sets that could be flushed.
-async fn flush_all<S: BrickStore>(site: Site<'_, S>, sets: BTreeSet<SetId>) -> BTreeMap<SetId, u64> {
+async fn flush_all(site: Site<'_>, sets: BTreeSet<SetId>) -> BTreeMap<SetId, u64> {
     // Other nodes are asked first, because the flush of a brick on this node blocks the thread.
     let mut sets: Vec<SetId> = sets.into_iter().collect();
     sets.sort_by_key(|set| site.volume.is_here(*set));
@@ -142,7 +138,7 @@ async fn flush_all<S: BrickStore>(site: Site<'_, S>, sets: BTreeSet<SetId>) -> B
 }
 
 /// The set, if objects may leave it now. During the grace period it is not known who has them open.
-fn source<S: BrickStore>(state: &mut State<S>, set: SetId) -> Result<&mut SetEngine<S>, Refused> {
+fn source(state: &mut State, set: SetId) -> Result<&mut SetEngine, Refused> {
     if !state.map.moves_files() {
         return Err(Refused::Stopped);
     }
@@ -152,7 +148,7 @@ fn source<S: BrickStore>(state: &mut State<S>, set: SetId) -> Result<&mut SetEng
 }
 
 /// Checks that the object has exactly the candidate's names, and that no transaction can change them.
-fn check_names<S: BrickStore>(engine: &mut SetEngine<S>, what: &Candidate) -> Result<(), Refused> {
+fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
     if engine.store.meta(&what.gfid)?.home != engine.id {
         return Err(Refused::Gone);
     }
@@ -167,7 +163,7 @@ fn check_names<S: BrickStore>(engine: &mut SetEngine<S>, what: &Candidate) -> Re
 
 impl<'a> Handover<'a> {
     /// Starts to note changes of the object.
-    fn begin<S: BrickStore>(site: Site<'_, S>, what: &'a Candidate) -> Result<Handover<'a>, Refused> {
+    fn begin(site: Site<'_>, what: &'a Candidate) -> Result<Handover<'a>, Refused> {
         let name_bytes = |place: &Place| 3 * place.name.len() + NAME_OVERHEAD_BYTES;
         if what.places.iter().map(name_bytes).sum::<usize>() > RECORD_BYTES_MAX {
             return Err(Refused::TooLarge);
@@ -189,13 +185,13 @@ impl<'a> Handover<'a> {
         Ok(Handover { what, tx, copy, holders, asked, participants, lives, may_abort: true, outcome })
     }
 
-    fn note_asked<S: BrickStore>(&mut self, site: Site<'_, S>, set: SetId) {
+    fn note_asked(&mut self, site: Site<'_>, set: SetId) {
         site.volume.note_asked(&self.tx, set);
         self.asked.insert(set);
     }
 
     /// Gives the destination the directories and the data.
-    async fn stage<S: BrickStore>(&mut self, site: Site<'_, S>, pace: &dyn Pace) -> Result<(), Refused> {
+    async fn stage(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
         let Candidate { gfid, kind, to, amount, .. } = *self.what;
         let mut dirs: BTreeSet<Gfid> = self.what.places.iter().map(Place::parent).collect();
         dirs.extend((kind == Kind::Directory).then_some(gfid));
@@ -224,7 +220,7 @@ impl<'a> Handover<'a> {
     }
 
     /// From now on nothing changes the object, opens it or locks it.
-    fn seal<S: BrickStore>(&mut self, site: Site<'_, S>) -> Result<Image, Refused> {
+    fn seal(&mut self, site: Site<'_>) -> Result<Image, Refused> {
         let (gfid, mut state) = (self.what.gfid, site.volume.lock());
         let engine = source(&mut state, site.set)?;
         check_names(engine, self.what)?;
@@ -241,7 +237,7 @@ impl<'a> Handover<'a> {
     }
 
     /// Seals the object, completes the copy, and prepares all participants.
-    async fn prepare<S: BrickStore>(&mut self, site: Site<'_, S>) -> Result<(), Refused> {
+    async fn prepare(&mut self, site: Site<'_>) -> Result<(), Refused> {
         if !self.copy.as_ref().map_or(Ok(true), |copy| copy.may_be_sealed(site))? {
             return Err(Refused::WrittenTooFast);
         }
@@ -273,7 +269,7 @@ impl<'a> Handover<'a> {
     }
 
     /// What each set has to do.
-    fn parts<S: BrickStore>(&self, site: Site<'_, S>, image: &Image) -> Result<BTreeMap<SetId, Vec<Item>>, Refused> {
+    fn parts(&self, site: Site<'_>, image: &Image) -> Result<BTreeMap<SetId, Vec<Item>>, Refused> {
         let Candidate { gfid, kind, to, .. } = *self.what;
         let (places, holders) = (self.what.places.clone(), self.holders.clone());
         let role = Role::Arrive(Arrival { kind, places, holders, mtime: image.mtime });
@@ -297,7 +293,7 @@ impl<'a> Handover<'a> {
     }
 
     /// `flushed` has the life in which each set was flushed. One that has restarted since it prepared may have lost data.
-    fn commit<S: BrickStore>(&mut self, site: Site<'_, S>, flushed: &BTreeMap<SetId, u64>) -> Result<(), Refused> {
+    fn commit(&mut self, site: Site<'_>, flushed: &BTreeMap<SetId, u64>) -> Result<(), Refused> {
         if self.lives.iter().any(|(set, life)| flushed.get(set) != Some(life)) {
             return Err(Refused::Unavailable);
         }
@@ -320,7 +316,7 @@ impl<'a> Handover<'a> {
     }
 
     /// If this fails, the handover is committed all the same, and `departure::resume` goes on with it.
-    fn depart<S: BrickStore>(&self, site: Site<'_, S>, flushed: Result<(), Errno>) {
+    fn depart(&self, site: Site<'_>, flushed: Result<(), Errno>) {
         let tx = self.tx.id;
         let departed = site.with(|engine, now| {
             let departed = flushed.and_then(|()| match engine.transit.withheld.get(&tx) {
@@ -336,7 +332,7 @@ impl<'a> Handover<'a> {
         }
     }
 
-    async fn abort_if_failed<S: BrickStore>(&mut self, site: Site<'_, S>) {
+    async fn abort_if_failed(&mut self, site: Site<'_>) {
         let (tx, gfid) = (self.tx.id, self.what.gfid);
         if self.outcome.is_ok() {
             return;

@@ -19,7 +19,8 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::volume_spec;
 use futures::future::join_all;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long the choice of the set with the most room is used.
 const CHOICE_AGE: Duration = Duration::from_secs(1);
@@ -46,7 +47,7 @@ pub(super) fn free_percent(facts: &SetFacts) -> u64 {
     percent_of(facts.available_bytes, facts.total_bytes)
 }
 
-pub(super) fn answer_facts<S: BrickStore>(site: Site<'_, S>, full: Option<SetId>) -> Result<SetFacts, Errno> {
+pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Errno> {
     let mut state = site.volume.lock();
     if let Some(full) = full.filter(|set| usize::from(set.0) < state.map.sets.len()) {
         state.overflow.full.insert(full, Instant::now());
@@ -59,7 +60,7 @@ pub(super) fn answer_facts<S: BrickStore>(site: Site<'_, S>, full: Option<SetId>
 }
 
 /// The facts of the sets that answer.
-pub(super) async fn ask_all<S: BrickStore>(volume: &Volume<S>, full: Option<SetId>) -> BTreeMap<SetId, SetFacts> {
+pub(super) async fn ask_all(volume: &Volume, full: Option<SetId>) -> BTreeMap<SetId, SetFacts> {
     let sets = live_sets(volume);
     let answers = join_all(sets.iter().map(|set| ask(volume, *set, Call::Facts { full }))).await;
     let facts = |(set, answer)| if let Ok(Reply::Facts(facts)) = answer { Some((set, facts)) } else { None };
@@ -67,7 +68,7 @@ pub(super) async fn ask_all<S: BrickStore>(volume: &Volume<S>, full: Option<SetI
 }
 
 /// The set that takes new files in place of `owner`, which is led here. `None` if that has room, or no other one has.
-pub async fn choose<S: BrickStore>(volume: &Volume<S>, owner: SetId) -> Result<Option<SetId>, Errno> {
+pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Errno> {
     let least = {
         let mut state = volume.lock();
         let least = volume_spec::min_free_percent(&state.map.options);
@@ -95,8 +96,8 @@ pub fn takes_files(map: &VolumeMap, set: SetId) -> bool {
 }
 
 /// Makes a file on `home`, which is led here, with a claim on `owner`. `None`: the name was taken or in use.
-pub(in crate::brick::volume) async fn make<S: BrickStore>(
-    volume: &Volume<S>,
+pub(in crate::brick::volume) async fn make(
+    volume: &Volume,
     order: &Order<'_>,
     (owner, home): (SetId, SetId),
     attempt: usize,
@@ -113,8 +114,8 @@ pub(in crate::brick::volume) async fn make<S: BrickStore>(
     Ok(Some(volume.reply_names(order.ask, Some(made), order.parent, None, &fresh).await))
 }
 
-async fn prepare_and_commit<S: BrickStore>(
-    volume: &Volume<S>,
+async fn prepare_and_commit(
+    volume: &Volume,
     order: &Order<'_>,
     owner: SetId,
     tx: &mut Tx,

@@ -7,7 +7,6 @@
 use super::calls::{Call, Reply};
 use super::{Site, ask, live_sets};
 use crate::brick::effect::{Claim, Item, Old, Place};
-use crate::brick::store::BrickStore;
 use crate::brick::volume::names::Seen;
 use crate::brick::volume::peer::old_of;
 use crate::brick::volume::transaction::ATTEMPTS_MAX;
@@ -17,7 +16,7 @@ use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::Name;
 
 /// The dentry set of a name, which knows the name when this returns. Call it before holding anything.
-pub async fn owner_of<S: BrickStore>(volume: &Volume<S>, parent: Gfid, name: &Name) -> Result<SetId, Errno> {
+pub async fn owner_of(volume: &Volume, parent: Gfid, name: &Name) -> Result<SetId, Errno> {
     let (owner, former) = {
         let state = volume.lock();
         let owner = state.dentry_set(&parent, name);
@@ -31,12 +30,7 @@ pub async fn owner_of<S: BrickStore>(volume: &Volume<S>, parent: Gfid, name: &Na
     Ok(owner)
 }
 
-async fn fetch<S: BrickStore>(
-    volume: &Volume<S>,
-    (owner, former): (SetId, SetId),
-    parent: Gfid,
-    name: &Name,
-) -> Result<(), Errno> {
+async fn fetch(volume: &Volume, (owner, former): (SetId, SetId), parent: Gfid, name: &Name) -> Result<(), Errno> {
     // The claims of a set that was given up are lost, but every home still has its names.
     let is_lost = volume.lock().map.is_retired(former);
     for set in if is_lost { live_sets(volume) } else { vec![former] } {
@@ -54,8 +48,8 @@ async fn fetch<S: BrickStore>(
 }
 
 /// Gives the owner a claim, unless the claim is not true or the name leads to an object there already.
-pub(super) async fn install<S: BrickStore>(
-    volume: &Volume<S>,
+pub(super) async fn install(
+    volume: &Volume,
     owner: SetId,
     (parent, name): (Gfid, &Name),
     claim: Claim,
@@ -84,7 +78,7 @@ pub(super) async fn install<S: BrickStore>(
     Err(Errno::EHOSTDOWN)
 }
 
-pub(super) fn answer_former<S: BrickStore>(site: Site<'_, S>, place: &Place) -> Result<Reply, Errno> {
+pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Errno> {
     let look = site.volume.lock().settled(site.set)?.look_below(&place.parent(), &place.name)?;
     Ok(Reply::Name(old_of(look)))
 }

@@ -23,11 +23,7 @@ const PAGE_TURNS: usize = 32;
 const PAGE_PARTS: usize = 4_096;
 
 /// The set on which a part belongs. `None` if its file exists nowhere, and the part has been deleted.
-pub(super) async fn destination<S: BrickStore>(
-    site: Site<'_, S>,
-    map: &VolumeMap,
-    gfid: Gfid,
-) -> Result<Option<SetId>, Errno> {
+pub(super) async fn destination(site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<Option<SetId>, Errno> {
     let stripes = map.stripes.ok_or(Errno::EPROTO)?;
     let file = stripes.file_of(ObjectRef { gfid, home: site.set });
     let is_in_place = !map.is_retired(file.home)
@@ -42,13 +38,13 @@ pub(super) async fn destination<S: BrickStore>(
 
 /// Adds the parts on a set to its survey. A part is counted as moving if its set is leaving, or in the proportion in
 /// which the set's files move, and as spread evenly: finding the future home of every file would take another walk.
-pub(super) async fn survey<S: BrickStore>(
-    volume: &Volume<S>,
+pub(super) async fn survey(
+    volume: &Volume,
     (set, is_leaving): (SetId, bool),
     layout: &Layout,
     sum: &mut Survey,
 ) -> Result<(), Errno> {
-    let Some(stripes) = volume.stripes else { return Ok(()) };
+    let Some(stripes) = volume.stripes() else { return Ok(()) };
     let (mut held, mut after) = (Amount::default(), None);
     loop {
         let page = ask_parts(volume, set, after).await?;
@@ -71,8 +67,8 @@ pub(super) async fn survey<S: BrickStore>(
 }
 
 /// A page of the striped files that are homed on a set, with their paths, and where the next page starts.
-pub async fn ask_files<S: BrickStore>(
-    volume: &Volume<S>,
+pub async fn ask_files(
+    volume: &Volume,
     set: SetId,
     from: Cursor,
 ) -> Result<(Vec<(Gfid, String)>, Option<Cursor>), Errno> {
@@ -82,31 +78,27 @@ pub async fn ask_files<S: BrickStore>(
     }
 }
 
-pub(super) fn files_page<S: BrickStore>(site: Site<'_, S>, from: Cursor) -> Result<Reply, Errno> {
+pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Errno> {
     let (mut files, mut walk) = (Vec::new(), Walk::from(from));
     for _ in 0..PAGE_TURNS {
         let Some(found) = walk.next(site)? else { return Ok(Reply::StripedFiles(files, None)) };
         for found in found {
             let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
-            files.push((attr.gfid, site.with(|engine, _| Ok(path_of(&engine.store, &found.place)))?));
+            files.push((attr.gfid, site.with(|engine, _| Ok(path_of(&*engine.store, &found.place)))?));
         }
     }
     Ok(Reply::StripedFiles(files, Some(walk.cursor())))
 }
 
 /// The next parts on a set with their allocated bytes, in ascending order; none at the end.
-pub async fn ask_parts<S: BrickStore>(
-    volume: &Volume<S>,
-    set: SetId,
-    after: Option<Gfid>,
-) -> Result<Vec<(Gfid, u64)>, Errno> {
+pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Result<Vec<(Gfid, u64)>, Errno> {
     match ask(volume, set, Call::Parts { after }).await? {
         Reply::Parts(parts) => Ok(parts),
         _ => Err(Errno::EPROTO),
     }
 }
 
-pub(super) fn parts_page<S: BrickStore>(site: Site<'_, S>, after: Option<Gfid>) -> Result<Reply, Errno> {
+pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Errno> {
     let (map, mut parts) = (site.map(), site.with(|engine, _| engine.store.orphans())?);
     parts.retain(|gfid| map.is_part(*gfid) && Some(*gfid) > after);
     parts.sort_unstable();

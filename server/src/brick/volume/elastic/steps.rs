@@ -17,7 +17,7 @@ use brickfs_common::ids::{Gfid, SetId};
 
 /// Does the work of the step that `map` is at, unless that is the moving of files. EAGAIN: transactions have to pass
 /// their barriers first.
-pub async fn run<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     match map.layout_change().map(|change| (change.phase, change.root_home)) {
         Some((Phase::Preparing, _)) => prepare(site, map).await,
         Some((Phase::Frozen, root_home)) => freeze(site, map, root_home).await,
@@ -30,7 +30,7 @@ pub async fn run<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<()
     }
 }
 
-async fn prepare<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     // The freeze would have to wait for the recovery scan. After a loss, the scan itself waits for this change.
     if site.volume.lock().settled(site.set)?.in_doubt && !map.is_after_loss() {
         return Err(Errno::EHOSTDOWN);
@@ -40,7 +40,7 @@ async fn prepare<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<()
     flush(site.volume, site.set).await.map(drop)
 }
 
-async fn pass_on_root<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+async fn pass_on_root(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     match map.root_home == site.set {
         true => site.volume.pass_on(ObjectRef { gfid: Gfid::ROOT, home: site.set }).await,
         false => Ok(()),
@@ -48,13 +48,13 @@ async fn pass_on_root<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Resu
 }
 
 /// Whether no transaction of this set can still be finished or undone, here or elsewhere.
-fn is_quiet<S: BrickStore>(engine: &SetEngine<S>) -> bool {
+fn is_quiet(engine: &SetEngine) -> bool {
     let are_flushed = engine.committed.values().all(|it| matches!(it.stage, Stage::Flushed | Stage::Released));
     let holds_nothing = engine.held.decided_elsewhere(engine.id).is_empty();
     engine.is_settled() && are_flushed && holds_nothing && engine.undecided.is_empty()
 }
 
-async fn freeze<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap, root_home: SetId) -> Result<(), Errno> {
+async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(), Errno> {
     let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life) } else { Err(Errno::EAGAIN) })?;
     let step = map.elastic.as_ref().map_or(0, |elastic| elastic.step);
     if map.root_home == site.set && root_home != site.set {
@@ -68,7 +68,7 @@ async fn freeze<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap, root_home: Se
 
 /// The root cannot change during the freeze (`Transit::is_root_closed`). The map decides which set is its home, so the
 /// copy does no harm if the freeze is lifted.
-async fn hand_over_root<S: BrickStore>(site: Site<'_, S>, step: u64, to: SetId) -> Result<(), Errno> {
+async fn hand_over_root(site: Site<'_>, step: u64, to: SetId) -> Result<(), Errno> {
     let image = site.with(|engine, _| image_of(engine, &Gfid::ROOT))?;
     let life = flush(site.volume, to).await?;
     ask(site.volume, to, Call::TakeRoot { step, image }).await?;
@@ -76,7 +76,7 @@ async fn hand_over_root<S: BrickStore>(site: Site<'_, S>, step: u64, to: SetId) 
 }
 
 /// The image of an object as its next home needs it.
-pub(super) fn image_of<S: BrickStore>(engine: &mut SetEngine<S>, gfid: &Gfid) -> Result<Image, Errno> {
+pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Errno> {
     let mut image = engine.store.image(gfid)?;
     let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
     // The ctime that programs see also depends on the local file's, which does not move with it.
@@ -86,7 +86,7 @@ pub(super) fn image_of<S: BrickStore>(engine: &mut SetEngine<S>, gfid: &Gfid) ->
     Ok(image)
 }
 
-pub(super) fn take_root<S: BrickStore>(site: Site<'_, S>, step: u64, image: &Image) -> Result<Reply, Errno> {
+pub(super) fn take_root(site: Site<'_>, step: u64, image: &Image) -> Result<Reply, Errno> {
     site.with(|engine, now| {
         let elastic = engine.transit.map.as_ref().and_then(|map| map.elastic.as_ref());
         if elastic.is_none_or(|elastic| elastic.step != step) {
@@ -99,8 +99,8 @@ pub(super) fn take_root<S: BrickStore>(site: Site<'_, S>, step: u64, image: &Ima
 }
 
 /// Commits handover steps as one effect.
-pub(super) fn apply<S: BrickStore>(
-    engine: &mut SetEngine<S>,
+pub(super) fn apply(
+    engine: &mut SetEngine,
     now: Timestamp,
     steps: impl IntoIterator<Item = HandoverStep>,
 ) -> Result<(), Errno> {
@@ -110,13 +110,13 @@ pub(super) fn apply<S: BrickStore>(
 }
 
 /// Whether objects that left this set may not have reached their destinations.
-pub(super) fn has_handovers<S: BrickStore>(engine: &SetEngine<S>) -> bool {
+pub(super) fn has_handovers(engine: &SetEngine) -> bool {
     let is_open = |stage| matches!(stage, Stage::Finishing | Stage::Finished);
     !engine.transit.leaving.is_empty()
         || engine.committed.values().any(|it| is_open(it.stage) && it.commitment.handover().is_some())
 }
 
-async fn end_run<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     site.with(|engine, _| if has_handovers(engine) { Err(Errno::EAGAIN) } else { Ok(()) })?;
     if map.is_after_loss() && !site.volume.mend_sets(vec![site.set]).await.is_done {
         return Err(Errno::EHOSTDOWN);

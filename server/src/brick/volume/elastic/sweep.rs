@@ -25,7 +25,7 @@ struct Moved {
     claim: Claim,
 }
 
-pub async fn run<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     let Some(previous) = map.previous_layout() else { return Ok(()) };
     let flush_all = async || try_join_all(live_sets(site.volume).into_iter().map(|set| flush(site.volume, set))).await;
     let lives = flush_all().await?;
@@ -54,7 +54,7 @@ pub async fn run<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<()
 
 /// One message is enough in the usual case, where the owner knows nothing of the name. If the object has just lost the
 /// name, the claim is harmless, because the home denies it.
-async fn tell_owner<S: BrickStore>(site: Site<'_, S>, moved: Moved) -> Result<(), Errno> {
+async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Errno> {
     let Moved { owner, parent, name, claim } = moved;
     if site.with(|engine, _| Ok(engine.held.object_holder(&Gfid(claim.gfid)).is_none()))? {
         let reclaim = PeerCall::Reclaim { place: Place::new(parent, &name), old: Old::Absent, claim };
@@ -66,7 +66,7 @@ async fn tell_owner<S: BrickStore>(site: Site<'_, S>, moved: Moved) -> Result<()
 }
 
 /// The first set that has a copy of a lost directory becomes its home, so the files below it keep their paths.
-async fn find_new_homes<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Result<(), Errno> {
+async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     let mut result = Ok(());
     for bucket in 0..=u8::MAX {
         for dir in dirs_in(site, bucket)?.into_iter().filter(|dir| *dir != Gfid::ROOT) {
@@ -79,7 +79,7 @@ async fn find_new_homes<S: BrickStore>(site: Site<'_, S>, map: &VolumeMap) -> Re
     result
 }
 
-async fn find_new_home<S: BrickStore>(site: Site<'_, S>, gfid: Gfid) -> Result<(), Errno> {
+async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Errno> {
     let mut first_copy = None;
     for set in live_sets(site.volume) {
         match ask(site.volume, set, Call::Remains { dir: gfid }).await? {
@@ -102,7 +102,7 @@ async fn find_new_home<S: BrickStore>(site: Site<'_, S>, gfid: Gfid) -> Result<(
     }
 }
 
-pub(super) fn answer_remains<S: BrickStore>(site: Site<'_, S>, dir: &Gfid) -> Result<Presence, Errno> {
+pub(super) fn answer_remains(site: Site<'_>, dir: &Gfid) -> Result<Presence, Errno> {
     site.with(|engine, _| {
         let Some((parent, name)) = engine.store.dir_place(dir)? else { return Ok(Presence::Absent) };
         Ok(match engine.store.entry(&parent, &name)?.filter(|meta| meta.gfid == *dir) {

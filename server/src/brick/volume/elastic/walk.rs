@@ -53,7 +53,7 @@ impl Walk {
     }
 
     /// The next few names, perhaps none; `None` at the end.
-    pub fn next<S: BrickStore>(&mut self, site: Site<'_, S>) -> Result<Option<Vec<Found>>, Errno> {
+    pub fn next(&mut self, site: Site<'_>) -> Result<Option<Vec<Found>>, Errno> {
         if self.names.is_empty() && !self.open_next_dir(site)? {
             return Ok(None);
         }
@@ -70,7 +70,7 @@ impl Walk {
         Ok(Some(found))
     }
 
-    fn open_next_dir<S: BrickStore>(&mut self, site: Site<'_, S>) -> Result<bool, Errno> {
+    fn open_next_dir(&mut self, site: Site<'_>) -> Result<bool, Errno> {
         while self.dirs.is_empty() {
             let Some(bucket) = self.bucket else { return Ok(false) };
             let mut dirs = dirs_in(site, bucket)?;
@@ -88,7 +88,7 @@ impl Walk {
 }
 
 /// The directories and copies of directories whose gfids start with a byte, in ascending order.
-pub fn dirs_in<S: BrickStore>(site: Site<'_, S>, bucket: u8) -> Result<Vec<Gfid>, Errno> {
+pub fn dirs_in(site: Site<'_>, bucket: u8) -> Result<Vec<Gfid>, Errno> {
     let handles = site.with(|engine, _| engine.store.handles(bucket))?;
     let mut dirs: Vec<Gfid> = handles.into_iter().filter_map(|(gfid, is_dir)| is_dir.then_some(gfid)).collect();
     dirs.extend((bucket == Gfid::ROOT.0[0]).then_some(Gfid::ROOT));
@@ -103,7 +103,7 @@ pub fn amount_of(attr: &Attr) -> Amount {
 }
 
 /// The path of a name in the volume, for people. A directory that this brick cannot name is shown by its gfid.
-pub fn path_of(store: &impl BrickStore, place: &Place) -> String {
+pub fn path_of(store: &dyn BrickStore, place: &Place) -> String {
     let (mut parts, mut at) = (vec![printable(&place.name)], place.parent());
     while at != Gfid::ROOT {
         let Some((parent, name)) = store.dir_place(&at).ok().flatten().filter(|_| parts.len() < SHOWN_DEPTH_MAX) else {

@@ -88,7 +88,7 @@ impl Worker {
     }
 
     /// Moves one batch. After an error it can be called again.
-    pub async fn work<S: BrickStore>(&mut self, site: Site<'_, S>, pace: &dyn Pace) -> Result<Worked, Errno> {
+    pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Errno> {
         if site.with(|engine, _| Ok(engine.committed.len() >= UNFLUSHED_MAX))? || site.volume.lock().clients.is_grace()
         {
             return Ok(Worked::Blocked);
@@ -129,7 +129,7 @@ impl Worker {
         }
     }
 
-    async fn end_pass<S: BrickStore>(&mut self, site: Site<'_, S>, pass: Pass) -> Result<Worked, Errno> {
+    async fn end_pass(&mut self, site: Site<'_>, pass: Pass) -> Result<Worked, Errno> {
         let gives_up_on_busy = !self.is_leaving && self.passes >= BUSY_PASSES_MAX;
         let may_move_later = pass.has_unavailable || pass.has_busy && !gives_up_on_busy;
         self.passes = self.passes.saturating_add(1);
@@ -185,7 +185,7 @@ impl Pass {
     }
 
     /// Looks at a few more objects. A stage begins only when the one before has moved all that it found.
-    fn scan<S: BrickStore>(&mut self, site: Site<'_, S>, map: &VolumeMap, is_leaving: bool) -> Result<(), Errno> {
+    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<(), Errno> {
         match &mut self.scan {
             Scan::Names(walk) => match walk.next(site)? {
                 Some(found) => {
@@ -223,9 +223,9 @@ impl Pass {
         Ok(())
     }
 
-    fn see_name<S: BrickStore>(
+    fn see_name(
         &mut self,
-        site: Site<'_, S>,
+        site: Site<'_>,
         map: &VolumeMap,
         (place, attr): (Place, &Attr),
         is_leaving: bool,
@@ -251,7 +251,7 @@ impl Pass {
         Ok(())
     }
 
-    fn see_handle<S: BrickStore>(&mut self, site: Site<'_, S>, map: &VolumeMap, gfid: Gfid) -> Result<(), Errno> {
+    fn see_handle(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<(), Errno> {
         let (attr, place) = site.with(|engine, _| Ok((engine.store.attr(&gfid), engine.store.dir_place(&gfid)?)))?;
         match (attr, place) {
             (Ok(attr), _) if attr.home != site.set || gfid == Gfid::ROOT => {}
@@ -276,13 +276,7 @@ impl Pass {
         Ok(())
     }
 
-    fn see_orphan<S: BrickStore>(
-        &mut self,
-        site: Site<'_, S>,
-        map: &VolumeMap,
-        gfid: Gfid,
-        is_leaving: bool,
-    ) -> Result<(), Errno> {
+    fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Errno> {
         let is_open = site.volume.lock().clients.opens().is_open(&gfid);
         let attr = match site.with(|engine, _| Ok(engine.store.attr(&gfid)))? {
             Ok(attr) if attr.home == site.set => attr,
@@ -301,7 +295,7 @@ impl Pass {
     }
 
     /// A candidate with its destination: that of a part depends on where its file is now. `None` if it stays.
-    async fn place<S: BrickStore>(&mut self, site: Site<'_, S>, map: &VolumeMap, what: Candidate) -> Option<Candidate> {
+    async fn place(&mut self, site: Site<'_>, map: &VolumeMap, what: Candidate) -> Option<Candidate> {
         if !map.is_part(what.gfid) {
             return Some(what);
         }
@@ -311,12 +305,7 @@ impl Pass {
     }
 
     /// The next objects, each with a destination that has room for it.
-    async fn take_batch<S: BrickStore>(
-        &mut self,
-        site: Site<'_, S>,
-        map: &VolumeMap,
-        is_leaving: bool,
-    ) -> Vec<Candidate> {
+    async fn take_batch(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Vec<Candidate> {
         if self.queue.is_empty() {
             return Vec::new();
         }
@@ -345,7 +334,7 @@ impl Pass {
         batch
     }
 
-    fn skip<S: BrickStore>(&mut self, site: Site<'_, S>, what: &Candidate, why: Refused) {
+    fn skip(&mut self, site: Site<'_>, what: &Candidate, why: Refused) {
         self.has_busy |= matches!(why, Refused::Busy | Refused::WrittenTooFast);
         self.has_unavailable |= matches!(why, Refused::Unavailable | Refused::Stopped);
         if why == Refused::Gone {
@@ -359,7 +348,8 @@ impl Pass {
         if !is_lasting && self.skipped.len() >= LISTED_MAX {
             return;
         }
-        let named = what.places.first().and_then(|place| site.with(|engine, _| Ok(path_of(&engine.store, place))).ok());
+        let named =
+            what.places.first().and_then(|place| site.with(|engine, _| Ok(path_of(&*engine.store, place))).ok());
         let path = named.unwrap_or_else(|| format!("<{}>", what.gfid));
         if is_lasting {
             tracing::info!(set = %site.set, "{path} is not moved: {why}");
@@ -384,7 +374,7 @@ fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candida
 }
 
 /// Stands for a name whose object is damaged.
-fn unreadable<S: BrickStore>(site: Site<'_, S>, place: Place) -> Candidate {
+fn unreadable(site: Site<'_>, place: Place) -> Candidate {
     let amount = Amount { files: 1, bytes: 0 };
     Candidate { gfid: place.parent(), kind: Kind::File, places: vec![place], amount, to: site.set }
 }

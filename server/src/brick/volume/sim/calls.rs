@@ -1,10 +1,10 @@
 //! A client's call at the node that it reaches.
 
 use super::cluster::Call;
-use crate::brick::effect::{Outcome, Step};
+use crate::brick::effect::Outcome;
 use crate::brick::set::Asker;
+use crate::brick::set::effects::Write;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::model::ModelStore;
 use crate::brick::volume::dispatch::Admission;
 use crate::brick::volume::elastic::locate::{self, Address};
 use crate::brick::volume::{Ask, Ran, Stop, Volume};
@@ -13,7 +13,7 @@ use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::fop::{CallHeader, Fop};
 
 /// Admission as the session has it, then the operation.
-pub async fn serve_client(volume: &Volume<ModelStore>, header: &CallHeader, call: Call) -> Ran {
+pub async fn serve_client(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     let (address, request) = (Address::of(call.client, header, &call.fop), call.request);
     match run(volume, header, call).await {
         Err(Stop::Errno(errno)) if locate::needs_explaining(volume, &FopReply::failed(request, errno)) => {
@@ -24,17 +24,16 @@ pub async fn serve_client(volume: &Volume<ModelStore>, header: &CallHeader, call
 }
 
 /// A synchronous write. The real one needs file descriptors; this one logs the same effect.
-fn write(volume: &Volume<ModelStore>, object: ObjectRef, offset: u64, data: &[u8]) -> Result<FopReply, Errno> {
+fn write(volume: &Volume, object: ObjectRef, offset: u64, data: &[u8]) -> Result<FopReply, Errno> {
     let mut state = volume.lock();
     let now = state.now();
     let engine = state.set(object.home)?;
-    let step = Step::Write { gfid: object.gfid.0, offset, length: data.len() as u32, append: false };
-    engine.log(None, now, vec![step], Outcome::default())?;
-    engine.store.write(&object.gfid, offset, data)?;
+    let write = Write { gfid: object.gfid, offset, data: &data.to_vec().into(), is_append: false };
+    engine.commit_write(None, now, write, Outcome::default())?;
     engine.store.flusher()().map(|()| FopReply::done(0))
 }
 
-fn read(volume: &Volume<ModelStore>, object: ObjectRef) -> Result<FopReply, Errno> {
+fn read(volume: &Volume, object: ObjectRef) -> Result<FopReply, Errno> {
     let mut state = volume.lock();
     let store = &mut state.set(object.home)?.store;
     let (size, reader) = (store.attr(&object.gfid)?.size, store.reader(&object.gfid)?);
@@ -47,7 +46,7 @@ fn read(volume: &Volume<ModelStore>, object: ObjectRef) -> Result<FopReply, Errn
     Ok(FopReply { result: Ok(Answer::Data(data.into())), ..FopReply::done(0) })
 }
 
-async fn run(volume: &Volume<ModelStore>, header: &CallHeader, call: Call) -> Ran {
+async fn run(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     volume.lock().clients.client(call.client).session = 1; // it has greeted
     match volume.admit(call.client, 1, header, &call.fop) {
         Admission::Run => {}

@@ -24,7 +24,7 @@ use std::task::{Context, Wake, Waker};
 
 /// A node's process, if it is up.
 pub struct Node {
-    pub volume: Option<Arc<Volume<ModelStore>>>,
+    pub volume: Option<Volume>,
     pub process: Arc<Process>,
     /// It has recovered and serves clients.
     pub is_serving: Arc<AtomicBool>,
@@ -50,7 +50,7 @@ struct Task {
 }
 
 /// The recovery scan, if power was lost.
-async fn scan(volume: &Volume<ModelStore>, lost_power: &AtomicBool) {
+async fn scan(volume: &Volume, lost_power: &AtomicBool) {
     if lost_power.load(Ordering::Relaxed) && volume.mend().await.is_done {
         lost_power.store(false, Ordering::Relaxed);
         volume.lock().open_sets().for_each(|engine| engine.in_doubt = false);
@@ -247,14 +247,14 @@ impl Cluster {
             } else if usize::from(set.id.0) >= known && self.node_of(set.id) == node {
                 let store = ModelStore::open(set.id, self.disks.clone(), self.nodes[node].process.clone(), true);
                 let position = Position { epoch: 1, seq: 1 };
-                state.put_brick(SetEngine::new(set.id, store, position).expect("a new brick has no records"));
+                state.put_brick(SetEngine::new(set.id, Box::new(store), position).expect("a new brick has no records"));
             }
         }
     }
 
     /// `None`: the process died on the way.
     #[allow(clippy::type_complexity)]
-    fn open(&mut self, node: usize) -> Option<(Arc<Volume<ModelStore>>, Vec<(SetId, Effect)>)> {
+    fn open(&mut self, node: usize) -> Option<(Volume, Vec<(SetId, Effect)>)> {
         let process = self.nodes[node].process.clone();
         let world = NodeWorld { node, process: process.clone(), shared: self.shared.clone() };
         let (mut last, mut results) = (Vec::new(), Vec::new());
@@ -280,7 +280,7 @@ impl Cluster {
             }
             is_whole.expect("the model reads its records");
             let position = Position { epoch: 1, seq };
-            let mut engine = SetEngine::new(set, store, position).expect("the model reads its records");
+            let mut engine = SetEngine::new(set, Box::new(store), position).expect("the model reads its records");
             if self.nodes[node].lost_power.load(Ordering::Relaxed) {
                 engine.note_lost_power();
             }

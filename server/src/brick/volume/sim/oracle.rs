@@ -230,7 +230,7 @@ fn check_damage(cluster: &Cluster, findings: &mut Findings) {
     for node in &cluster.nodes {
         let Some(volume) = &node.volume else { continue };
         for engine in volume.lock().open_sets() {
-            findings.extend(engine.store.damage.iter().map(|line| format!("damage on set {}: {line}", engine.id)));
+            findings.extend(engine.store.damage().iter().map(|line| format!("damage on set {}: {line}", engine.id)));
         }
     }
 }

@@ -49,7 +49,7 @@ fn lost_and_found(stage: &mut Stage) -> Result<ObjectRef, Errno> {
 
 fn damage(stage: &Stage) -> Vec<String> {
     let volume = stage.cluster.nodes[0].volume.as_ref().unwrap();
-    volume.lock().open_sets().flat_map(|engine| engine.store.damage.clone()).collect()
+    volume.lock().open_sets().flat_map(|engine| engine.store.damage().to_vec()).collect()
 }
 
 #[test] // N3; PROTOCOL 8, 19

@@ -197,7 +197,7 @@ fn an_open_file_without_a_name_outlives_a_restart_of_its_home() {
     volume.lock().clients.expect([client]);
     volume.tick();
     assert!(stage.cluster.disks.lock().fs(f.home).orphans.contains(&f.gfid));
-    volume.lock().clients.client(client).last_seen = Some(std::time::Instant::now());
+    volume.lock().clients.client(client).last_seen = Some(tokio::time::Instant::now());
     volume.lock().clients.announce(client, HashMap::from([(f.gfid, (f.home, 1))]));
     volume.lock().clients.end_grace();
     volume.tick();

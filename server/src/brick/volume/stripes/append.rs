@@ -50,7 +50,7 @@ impl Home {
     ) -> Result<u64, Errno> {
         let size_by = |piece: &Found| self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size);
         let size = parts.into_iter().map(size_by).fold(size_by(head), u64::max);
-        let age_s = self.volume.world.now().sec.abs_diff(head.attr.ctime.sec);
+        let age_s = self.volume.world().now().sec.abs_diff(head.attr.ctime.sec);
         if size < head.record.append_end && age_s < RETRY_WITHIN_S { Err(Errno::EHOSTDOWN) } else { Ok(size) }
     }
 

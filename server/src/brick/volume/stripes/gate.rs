@@ -7,7 +7,7 @@
 use super::{Home, append};
 use crate::brick::effect::Outcome as Kept;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::{Allocation, PosixStore};
+use crate::brick::store::files::Allocation;
 use crate::brick::stripe_record::marker_of;
 use crate::brick::volume::dispatch::Outcome;
 use crate::brick::volume::{Ask, Volume, done};
@@ -16,7 +16,6 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::stripes::{FILE_BYTES_MAX, Marker, Stripes, is_partial, piece_of};
 use std::future::Future;
-use std::sync::Arc;
 
 /// What becomes of a call that has been admitted.
 #[allow(clippy::large_enum_variant)] // made and taken apart once a call
@@ -27,17 +26,19 @@ pub enum Verdict {
     Taken(Outcome),
 }
 
-fn home_of(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> Option<Home> {
+fn home_of(volume: &Volume, fop: &Fop) -> Option<Home> {
     let file = fop.objects()[0].filter(|_| fop.goes_to_home())?;
-    Some(Home { volume: volume.clone(), stripes: volume.stripes?, file })
+    Some(Home { volume: volume.clone(), stripes: volume.stripes()?, file })
 }
 
 /// Whether a call has to be sent again later, because its file is being widened or truncated. This comes before the look
 /// at kept results: a truncation has its result as soon as its intent is stored.
-pub fn holds_back(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
+pub fn holds_back(volume: &Volume, fop: &Fop) -> bool {
     let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
         || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
-    let Some(home) = volume.stripes.filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else { return false };
+    let Some(home) = volume.stripes().filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else {
+        return false;
+    };
     let meta = home.with(|state| state.set(home.file.home)?.store.meta(&home.file.gfid));
     let is_resizing = meta.is_ok_and(|meta| meta.home == home.file.home && marker_of(meta.flags) == Marker::Resizing);
     if is_resizing {
@@ -47,20 +48,20 @@ pub fn holds_back(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
 }
 
 /// Takes over an append that ran before.
-pub fn repeat(volume: &Arc<Volume<PosixStore>>, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Outcome> {
+pub fn repeat(volume: &Volume, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Outcome> {
     let (Fop::Write { data, .. }, Some(range)) = (fop, append::kept(kept)) else { return None };
     let (home, data) = (home_of(volume, fop)?, data.clone());
     Some(start(volume, ask, async move { home.append_again(&ask, range, &data).await }))
 }
 
 /// Whether the file of a call is striped by now.
-pub fn is_striped(volume: &Arc<Volume<PosixStore>>, fop: &Fop) -> bool {
+pub fn is_striped(volume: &Volume, fop: &Fop) -> bool {
     home_of(volume, fop).and_then(|home| attr_of(volume, home.file)).is_some_and(|head| is_partial(&head))
 }
 
 /// Decides a call that has not run before.
-pub fn sort(volume: &Arc<Volume<PosixStore>>, ask: Ask, fop: &Fop) -> Verdict {
-    let Some(stripes) = volume.stripes else { return Verdict::Run(None) };
+pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
+    let Some(stripes) = volume.stripes() else { return Verdict::Run(None) };
     let refuse = |errno| Verdict::Taken(Outcome::Reply(FopReply::failed(ask.asker.request, errno)));
     if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
         return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM) };
@@ -81,7 +82,7 @@ fn is_for_parts(fop: &Fop) -> bool {
     }
 }
 
-fn attr_of(volume: &Volume<PosixStore>, file: ObjectRef) -> Option<Attr> {
+fn attr_of(volume: &Volume, file: ObjectRef) -> Option<Attr> {
     volume.lock().attr_at_home(file).ok().filter(|attr| attr.kind == Kind::File)
 }
 
@@ -145,10 +146,6 @@ fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Outcome, Errno> {
     Ok(start(&home.volume.clone(), ask, async move { home.widen().await.and(Err(Errno::EREMOTE)) }))
 }
 
-fn start(
-    volume: &Arc<Volume<PosixStore>>,
-    ask: Ask,
-    work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static,
-) -> Outcome {
+fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static) -> Outcome {
     volume.start(ask.asker.client, ask.asker.request, async move { Ok(work.await?) })
 }

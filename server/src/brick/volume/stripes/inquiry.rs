@@ -2,7 +2,7 @@
 //! asked on any node, and change nothing.
 
 use super::pieces::{self, Found};
-use crate::brick::store::posix::{PosixStore, handle_path};
+use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
 use crate::brick::volume::elastic::parts;
 use crate::brick::volume::names::Seen;
@@ -13,7 +13,6 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::{Location, Marker, Piece, PieceLocation, Stripes, is_partial, piece_of};
 use futures::future::try_join_all;
-use std::sync::Arc;
 
 /// Most faults that a check lists.
 const FAULTS_MAX: usize = 1000;
@@ -23,8 +22,8 @@ const RESIZE_WITHIN_S: u64 = 30;
 const AT_ONCE: usize = 32;
 
 /// One line for each fault in the striped files of a volume.
-pub async fn check(volume: &Arc<Volume<PosixStore>>) -> Vec<String> {
-    let Some(stripes) = volume.stripes else { return Vec::new() };
+pub async fn check(volume: &Volume) -> Vec<String> {
+    let Some(stripes) = volume.stripes() else { return Vec::new() };
     let sets: Vec<SetId> = volume.lock().map.sets_in_use().collect();
     let mut faults = Vec::new();
     for set in sets {
@@ -41,12 +40,7 @@ pub async fn check(volume: &Arc<Volume<PosixStore>>) -> Vec<String> {
     faults
 }
 
-async fn check_set(
-    volume: &Arc<Volume<PosixStore>>,
-    stripes: Stripes,
-    set: SetId,
-    faults: &mut Vec<String>,
-) -> Result<(), Errno> {
+async fn check_set(volume: &Volume, stripes: Stripes, set: SetId, faults: &mut Vec<String>) -> Result<(), Errno> {
     let mut cursor = Some(parts::FIRST_FILE);
     while let Some(from) = cursor.filter(|_| faults.len() <= FAULTS_MAX) {
         let files;
@@ -70,7 +64,7 @@ async fn check_set(
 }
 
 async fn check_file(
-    volume: &Arc<Volume<PosixStore>>,
+    volume: &Volume,
     stripes: Stripes,
     (gfid, home): (Gfid, SetId),
     path: &str,
@@ -79,7 +73,7 @@ async fn check_file(
     let Some(head) = pieces::find(volume, file).await? else { return Ok(Vec::new()) };
     if head.record.intent.is_some() {
         // It may not have its parts yet.
-        let is_stuck = volume.world.now().sec.abs_diff(head.attr.ctime.sec) > RESIZE_WITHIN_S;
+        let is_stuck = volume.world().now().sec.abs_diff(head.attr.ctime.sec) > RESIZE_WITHIN_S;
         let line =
             format!("{path}: it cannot be used until all its sets take changes again: see 'brickctl volume status'");
         return Ok(is_stuck.then_some(line).into_iter().collect());
@@ -99,11 +93,7 @@ async fn check_file(
     Ok(missing.into_iter().map(line).collect())
 }
 
-async fn check_part(
-    volume: &Arc<Volume<PosixStore>>,
-    stripes: Stripes,
-    part: ObjectRef,
-) -> Result<Option<String>, Errno> {
+async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Result<Option<String>, Errno> {
     if pieces::find(volume, stripes.file_of(part)).await?.is_some() {
         return Ok(None);
     }
@@ -116,7 +106,7 @@ async fn check_part(
 }
 
 /// Where the object at a path is stored. Symbolic links are not followed.
-pub async fn locate(volume: &Arc<Volume<PosixStore>>, names: &[Name]) -> Result<Location, Errno> {
+pub async fn locate(volume: &Volume, names: &[Name]) -> Result<Location, Errno> {
     let object = match names.split_last() {
         None => volume.find_dir(&[]).await?,
         Some((name, dirs)) => match volume.see(volume.find_dir(dirs).await?.gfid, name, false).await? {
@@ -142,7 +132,7 @@ pub async fn locate(volume: &Arc<Volume<PosixStore>>, names: &[Name]) -> Result<
         PieceLocation { piece, set: Some(set), bytes, files }
     };
     let mut all = vec![stored(0, object.home, attr.size, &on_brick)];
-    let stripes = volume.stripes.filter(|_| is_partial(&attr));
+    let stripes = volume.stripes().filter(|_| is_partial(&attr));
     if let Some(stripes) = stripes {
         for (piece, found) in stripes.parts().zip(pieces::find_parts(volume, stripes, object).await?) {
             all.push(match found.map(|found| found.attr) {

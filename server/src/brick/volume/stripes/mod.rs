@@ -19,7 +19,6 @@ pub mod reaper;
 mod resize;
 
 use super::{State, Volume};
-use crate::brick::store::posix::PosixStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -31,20 +30,20 @@ use tokio::sync::OwnedMutexGuard;
 /// A file of a striped volume, at its home.
 #[derive(Clone)]
 struct Home {
-    volume: Arc<Volume<PosixStore>>,
+    volume: Volume,
     stripes: Stripes,
     file: ObjectRef,
 }
 
 impl Home {
     /// Runs `work` under the volume's lock.
-    fn with<T>(&self, work: impl FnOnce(&mut State<PosixStore>) -> Result<T, Errno>) -> Result<T, Errno> {
+    fn with<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
         work(&mut self.volume.lock())
     }
 
     /// Waits until no other operation works on all pieces of the file.
     async fn turn(&self) -> OwnedMutexGuard<()> {
-        self.volume.stripe_turns.of(self.file.gfid).lock_owned().await
+        self.volume.shared.stripe_turns.of(self.file.gfid).lock_owned().await
     }
 }
 

@@ -5,7 +5,6 @@ use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::Asker;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::volume::elastic::locate;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
@@ -18,7 +17,6 @@ use brickfs_common::stripes::{Marker, Stripes, is_partial, piece_of};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -69,18 +67,14 @@ impl Found {
 }
 
 /// Asks the set that `piece` names. Only `Look` is answered with the piece.
-pub(super) async fn ask(
-    volume: &Arc<Volume<PosixStore>>,
-    piece: ObjectRef,
-    action: Action,
-) -> Result<Option<Found>, Errno> {
+pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Result<Option<Found>, Errno> {
     if volume.lock().map.is_retired(piece.home) {
         return Err(Errno::ESTALE);
     }
     let call = Call { gfid: piece.gfid, action };
     let reply = match volume.is_here(piece.home) {
         true => serve(volume, piece.home, call).await?,
-        false => volume.world.send(piece.home, PeerCall::Stripe(Box::new(call))).await?,
+        false => volume.world().send(piece.home, PeerCall::Stripe(Box::new(call))).await?,
     };
     match reply {
         PeerReply::Piece(found) => Ok(Some(*found)),
@@ -90,12 +84,12 @@ pub(super) async fn ask(
 }
 
 /// A piece, if it is on the set that `piece` names.
-pub(super) async fn look(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+pub(super) async fn look(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Errno> {
     ask(volume, piece, Action::Look).await.or_else(|error| if error == Errno::ESTALE { Ok(None) } else { Err(error) })
 }
 
 /// A piece, wherever it is. `None` only if every set that could have it has denied that.
-pub(super) async fn find(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+pub(super) async fn find(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Errno> {
     let found = look(volume, piece).await?;
     if found.is_some() || !volume.lock().map.has_moves() {
         return Ok(found);
@@ -106,7 +100,7 @@ pub(super) async fn find(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> 
 
 /// The parts of a file, in order.
 pub(super) async fn find_parts(
-    volume: &Arc<Volume<PosixStore>>,
+    volume: &Volume,
     stripes: Stripes,
     file: ObjectRef,
 ) -> Result<Vec<Option<Found>>, Errno> {
@@ -114,7 +108,7 @@ pub(super) async fn find_parts(
 }
 
 /// Answers a call to a set of this node, once all its replicas have what the answer stands on.
-pub async fn serve(volume: &Arc<Volume<PosixStore>>, set: SetId, call: Call) -> Result<PeerReply, Errno> {
+pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply, Errno> {
     let piece = ObjectRef { gfid: call.gfid, home: set };
     if let Action::Resize { number, share, .. } = call.action {
         while shorten(volume, piece, number, share) == Ok(true) {
@@ -133,17 +127,16 @@ pub async fn serve(volume: &Arc<Volume<PosixStore>>, set: SetId, call: Call) -> 
 
 /// Frees the end of a large part, as `truncation` does for plain files. False once the rest can be freed in one go. An
 /// error is left to `act`, which meets it too.
-fn shorten(volume: &Arc<Volume<PosixStore>>, part: ObjectRef, number: u64, share: Intent) -> Result<bool, Errno> {
+fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Result<bool, Errno> {
     let state = &mut *volume.lock();
     let found = read(state, part)?;
     let is_due = state.map.is_part(part.gfid) && found.record.number < number;
-    let store = &mut state.set(part.home)?.store;
-    let file = store.file(&part.gfid)?;
-    let Some(size) = store.truncation_step(&file, share.size)?.filter(|_| is_due) else { return Ok(false) };
+    let next = state.set(part.home)?.store.next_truncation(&part.gfid, share.size)?;
+    let Some(size) = next.filter(|_| is_due) else { return Ok(false) };
     truncate(volume, state, &found, Intent { size, ..share }).map(|()| true)
 }
 
-fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
+fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
     let state = &mut *volume.lock();
     if usize::from(piece.home.0) >= state.map.sets.len() || !state.is_here(piece.home) {
         return Err(Errno::EHOSTDOWN);
@@ -182,7 +175,7 @@ fn act(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef, action: &Action) -> R
     Ok(PeerReply::Done)
 }
 
-fn check(state: &mut State<PosixStore>, set: SetId, creates: bool) -> Result<(), Errno> {
+fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Errno> {
     let engine = state.set(set)?;
     match (&engine.replica, &engine.failed) {
         (None, Some(_)) => return Err(Errno::EROFS),
@@ -194,7 +187,7 @@ fn check(state: &mut State<PosixStore>, set: SetId, creates: bool) -> Result<(),
 }
 
 /// A piece that is homed on a set of this node. EHOSTDOWN while it is being handed over.
-pub(super) fn read(state: &mut State<PosixStore>, piece: ObjectRef) -> Result<Found, Errno> {
+pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Errno> {
     let engine = state.set(piece.home)?;
     if engine.transit.is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
         return Err(Errno::EHOSTDOWN);
@@ -213,17 +206,17 @@ pub(super) fn read(state: &mut State<PosixStore>, piece: ObjectRef) -> Result<Fo
 }
 
 /// Stores the record of a piece, for no client.
-pub(super) fn store(state: &mut State<PosixStore>, piece: ObjectRef, record: Record) -> Result<(), Errno> {
+pub(super) fn store(state: &mut State, piece: ObjectRef, record: Record) -> Result<(), Errno> {
     commit(state, piece.home, record.step(piece.gfid)?)
 }
 
-pub(super) fn commit(state: &mut State<PosixStore>, set: SetId, step: Step) -> Result<(), Errno> {
+pub(super) fn commit(state: &mut State, set: SetId, step: Step) -> Result<(), Errno> {
     let now = state.now();
     state.commit(set, None, now, vec![step], Outcome::default()).map(drop)
 }
 
 /// A part is an orphan that is its own set's from the start. Its room was checked before the intent was stored.
-fn create(state: &mut State<PosixStore>, part: ObjectRef, generation: u64) -> Result<Found, Errno> {
+fn create(state: &mut State, part: ObjectRef, generation: u64) -> Result<Found, Errno> {
     // A set that is being removed may have reported already that it is empty.
     if generation != state.map.layout.generation || state.map.is_leaving(part.home) {
         return Err(Errno::EHOSTDOWN);
@@ -235,8 +228,8 @@ fn create(state: &mut State<PosixStore>, part: ObjectRef, generation: u64) -> Re
 
 /// Gives a piece its size and modification time.
 pub(super) fn truncate(
-    volume: &Arc<Volume<PosixStore>>,
-    state: &mut State<PosixStore>,
+    volume: &Volume,
+    state: &mut State,
     found: &Found,
     Intent { size, mtime }: Intent,
 ) -> Result<(), Errno> {
@@ -252,8 +245,8 @@ pub(super) fn truncate(
 
 /// EHOSTDOWN until the log of a replicated set names the piece as one whose old data changes (`replica::overwrites`).
 fn check_overwrite(
-    volume: &Arc<Volume<PosixStore>>,
-    state: &mut State<PosixStore>,
+    volume: &Volume,
+    state: &mut State,
     piece: ObjectRef,
     (start, end): (u64, u64),
 ) -> Result<(), Errno> {
@@ -265,7 +258,7 @@ fn check_overwrite(
 }
 
 /// Makes one piece durable on all replicas of a set that is led here.
-pub(super) async fn sync(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> Result<(), Errno> {
+pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Errno> {
     let waiting = {
         let mut state = volume.lock();
         let engine = state.set(piece.home)?;
@@ -279,7 +272,7 @@ pub(super) async fn sync(volume: &Arc<Volume<PosixStore>>, piece: ObjectRef) -> 
         } else {
             let (syncer, me, (sender, waiting)) =
                 (engine.store.syncer(&[piece.gfid]), volume.clone(), oneshot::channel());
-            volume.world.run_blocking(Box::new(move || {
+            volume.world().run_blocking(Box::new(move || {
                 let synced = syncer();
                 if let (Err(error), Ok(engine)) = (synced, me.lock().set(piece.home)) {
                     engine.fail("a flush", error);

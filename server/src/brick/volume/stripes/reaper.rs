@@ -11,7 +11,6 @@
 use super::Home;
 use super::pieces::{self, Action};
 use crate::brick::store::BrickStore;
-use crate::brick::store::posix::PosixStore;
 use crate::brick::stripe_record::IS_STRIPED;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;
@@ -20,13 +19,12 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 /// Files that share their flushes.
 const BATCH_FILES: usize = 128;
 
 /// Whether an orphan that nobody has open has to stay: a part belongs to its file, and a striped file is the reaper's.
-pub(in crate::brick::volume) fn keeps<S: BrickStore>(state: &mut State<S>, orphan: ObjectRef) -> bool {
+pub(in crate::brick::volume) fn keeps(state: &mut State, orphan: ObjectRef) -> bool {
     if state.map.stripes.is_none() || state.map.is_part(orphan.gfid) {
         return state.map.stripes.is_some();
     }
@@ -43,8 +41,8 @@ pub(in crate::brick::volume) fn keeps<S: BrickStore>(state: &mut State<S>, orpha
 
 /// Frees what can be freed now on the sets that are led here, and restarts their interrupted truncations. It waits for
 /// disks and for other nodes.
-pub async fn run(volume: &Arc<Volume<PosixStore>>) {
-    let Some(stripes) = volume.stripes else { return };
+pub async fn run(volume: &Volume) {
+    let Some(stripes) = volume.stripes() else { return };
     let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
     for set in led {
         let resizing = volume.lock().set(set).map(|engine| engine.store.resizing()).unwrap_or_default();
@@ -62,7 +60,7 @@ pub async fn run(volume: &Arc<Volume<PosixStore>>) {
 
 /// A client with an open file writes to its parts without asking the home. So an intent that a restart has interrupted
 /// is completed as soon as somebody announces the file, and not only at the next call here.
-pub fn note_announced(state: &mut State<PosixStore>, open: &[(ObjectRef, u32)]) {
+pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
     if state.map.stripes.is_some() {
         for engine in state.bricks() {
             let set = engine.id;
@@ -74,7 +72,7 @@ pub fn note_announced(state: &mut State<PosixStore>, open: &[(ObjectRef, u32)]) 
 }
 
 /// The striped files of a set that have neither a name nor an opener.
-fn unused(state: &mut State<PosixStore>, set: SetId) -> Vec<Gfid> {
+fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
     let opens = state.clients.opens();
     let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.in_doubt) else {
         return Vec::new();
@@ -87,11 +85,11 @@ fn unused(state: &mut State<PosixStore>, set: SetId) -> Vec<Gfid> {
     files
 }
 
-async fn reap(volume: &Arc<Volume<PosixStore>>, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Errno> {
+async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Errno> {
     let life = volume.lock().set(set)?.life;
     let find = async |gfid: &Gfid| {
         let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
-        let turn = volume.stripe_turns.of(*gfid).try_lock_owned().ok()?;
+        let turn = volume.shared.stripe_turns.of(*gfid).try_lock_owned().ok()?;
         let parts = pieces::find_parts(volume, stripes, home.file).await.ok()?;
         Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect::<Vec<ObjectRef>>()))
     };
@@ -117,7 +115,7 @@ async fn reap(volume: &Arc<Volume<PosixStore>>, stripes: Stripes, set: SetId, ba
 }
 
 /// Returns the set's life.
-async fn flush(volume: &Volume<PosixStore>, set: SetId) -> Result<u64, Errno> {
+async fn flush(volume: &Volume, set: SetId) -> Result<u64, Errno> {
     match volume.peer(set, PeerCall::Barrier).await? {
         PeerReply::DoneIn { life } => Ok(life),
         _ => Err(Errno::EPROTO),

@@ -13,7 +13,6 @@ use super::Home;
 use super::append::closed;
 use super::pieces::{self, Action, Found};
 use crate::brick::effect::{Outcome, Step};
-use crate::brick::store::posix::PosixStore;
 use crate::brick::stripe_record::{Intent, Record};
 use crate::brick::volume::attrs::{check_owner, of};
 use crate::brick::volume::{Ask, State, done};
@@ -73,10 +72,11 @@ impl Home {
 
     /// Completes a stored intent beside the caller, unless somebody is at it.
     pub(super) fn complete_later(self) {
-        let Ok(turn) = self.volume.stripe_turns.of(self.file.gfid).try_lock_owned() else { return };
-        self.volume.world.clone().spawn(Box::pin(async move {
-            if let Err(error) = self.complete().await {
-                tracing::debug!(gfid = %self.file.gfid, "a striped file cannot be resized yet: {error}");
+        let Ok(turn) = self.volume.shared.stripe_turns.of(self.file.gfid).try_lock_owned() else { return };
+        let home = Home { volume: self.volume.for_background(), ..self };
+        self.volume.world().spawn(Box::pin(async move {
+            if let Err(error) = home.complete().await {
+                tracing::debug!(gfid = %home.file.gfid, "a striped file cannot be resized yet: {error}");
             }
             drop(turn);
         }));
@@ -117,7 +117,7 @@ impl Home {
 
     /// The head, if it still has intent `number` as its last one. EHOSTDOWN, which makes the client ask again, if it has
     /// not, or if an append has made a plain file too large to be striped.
-    fn resizable(&self, state: &mut State<PosixStore>, number: u64) -> Result<Found, Errno> {
+    fn resizable(&self, state: &mut State, number: u64) -> Result<Found, Errno> {
         let head = pieces::read(state, self.file)?;
         let is_same = head.record.number == number && head.record.intent.is_none();
         if is_same && head.attr.size <= self.stripes.block_bytes { Ok(head) } else { Err(Errno::EHOSTDOWN) }
@@ -126,7 +126,7 @@ impl Home {
     /// Applies what a `SetAttr` changes beside the size and the modification time. Repeating it does no harm.
     fn set_other_attributes(
         &self,
-        state: &mut State<PosixStore>,
+        state: &mut State,
         ask: &Ask,
         (before, now): (&Attr, Timestamp),
         set: SetAttr,
@@ -178,7 +178,7 @@ impl Home {
     }
 
     /// The head, unless another primary has changed its record in the meantime.
-    fn unchanged(&self, state: &mut State<PosixStore>, record: Record) -> Result<Found, Errno> {
+    fn unchanged(&self, state: &mut State, record: Record) -> Result<Found, Errno> {
         Some(pieces::read(state, self.file)?).filter(|head| head.record == record).ok_or(Errno::EHOSTDOWN)
     }
 }

@@ -1,7 +1,7 @@
 //! The steps of a handover on a POSIX brick. In each, the change of the home in the object's record comes last, so a
 //! step that a crash interrupts is applied again in full.
 
-use super::data::{read_extents, write_all};
+use super::data::read_extents;
 use super::object::{ObjectState, read_xattrs};
 use crate::brick::effect::{Place, Rest, Stamp};
 use crate::brick::handover::{HandoverStep, Image, Piece, PieceReader};
@@ -150,15 +150,6 @@ impl PosixStore {
         let ObjectState { record, perm, uid, gid, size, atime, mtime, target, mut xattrs, .. } = state;
         xattrs.retain(|(name, _)| !is_reserved(name));
         Ok(Image { record, perm, uid, gid, size, atime, mtime, target, xattrs })
-    }
-
-    pub(in crate::brick::store::posix) fn write_data(
-        &mut self,
-        gfid: &Gfid,
-        offset: u64,
-        data: &[u8],
-    ) -> Result<(), Errno> {
-        write_all(&*self.file(gfid)?, offset, data)
     }
 
     pub(in crate::brick::store::posix) fn piece_reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {

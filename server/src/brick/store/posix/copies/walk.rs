@@ -3,27 +3,18 @@
 
 use super::PosixStore;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::heal::Scan;
 use crate::brick::store::posix::{errno, open_dir};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_common::replicate::key::{Key, TO_END};
-use brickfs_common::replicate::space::FreeSpace;
 use rustix::fs::{AtFlags, Stat};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 /// Keys that a scan tells; with more all are in doubt.
 const SCANNED_MAX: usize = 1 << 20;
-
-/// What a scan by time has found.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Scan {
-    /// The keys.
-    pub keys: Vec<Key>,
-    /// There are more than can be told: only a full compare helps.
-    pub is_cut: bool,
-}
 
 pub(super) fn all_data(gfid: Gfid) -> Key {
     Key::Data { gfid, start: 0, end: TO_END }
@@ -151,10 +142,5 @@ impl PosixStore {
         ids.dedup();
         ids.into_iter().for_each(|tx| each(Key::Object { gfid: Gfid(tx.0) }));
         Ok(())
-    }
-
-    /// The space of this brick as a replica reports it.
-    pub fn free_space(&self, reserve_percent: u8) -> Result<FreeSpace, Errno> {
-        Ok(self.space()?.free(reserve_percent, true))
     }
 }

@@ -1,7 +1,6 @@
 //! The operator, Raft and the driver threads of a simulated volume. Commands are applied by the product's state machine,
 //! and each node hears of the resulting maps in order, whenever it is its turn.
 
-use crate::brick::store::model::ModelStore;
 use crate::brick::volume::Volume;
 use crate::brick::volume::elastic::worker::{Pace, Worked, Worker};
 use crate::brick::volume::elastic::{Site, steps};
@@ -187,7 +186,7 @@ impl Control {
     }
 }
 
-async fn run_once(volume: &Volume<ModelStore>, set: SetId, map: &VolumeMap, worker: &mut Option<Worker>) -> bool {
+async fn run_once(volume: &Volume, set: SetId, map: &VolumeMap, worker: &mut Option<Worker>) -> bool {
     let site = Site { volume, set };
     if !map.moves_files() {
         return steps::run(site, map).await.is_ok();

@@ -253,7 +253,7 @@ fn touches_of_a_directory_may_come_in_any_order() {
 #[test] // PROTOCOL 22
 fn space_is_what_everybody_may_use() {
     let brick = brick();
-    let (space, free) = (brick.store.space().unwrap(), brick.store.free_space(5).unwrap());
+    let (space, free) = (brick.store.space().unwrap(), brick.store.space().unwrap().free(5, true));
     assert_eq!((free.reserve_bytes, free.reserve_inodes), (space.total_bytes / 20, 64));
     assert!(free.bytes <= space.free_bytes && free.inodes > 0);
 }

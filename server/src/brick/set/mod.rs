@@ -2,6 +2,8 @@
 //! it and which of its own are not finished elsewhere. Decisions are made in `volume`; here they become
 //! effects: logged, then applied (R9; PROTOCOL 1).
 
+pub mod effects;
+
 use crate::brick::effect::{Claim, Commitment, Effect, Note, Outcome, Place, Stamp, Step};
 use crate::brick::held::Held;
 use crate::brick::meta::{Meta, Position};
@@ -84,11 +86,11 @@ pub enum Look {
 }
 
 /// The engine of one set.
-pub struct SetEngine<S> {
+pub struct SetEngine {
     /// The set.
     pub id: SetId,
     /// The brick.
-    pub store: S,
+    pub store: Box<dyn BrickStore>,
     /// What transactions hold here.
     pub held: Held,
     /// Transactions of this set that are being decided in this process.
@@ -137,9 +139,9 @@ pub struct SetEngine<S> {
     position: Position,
 }
 
-impl<S: BrickStore> SetEngine<S> {
+impl SetEngine {
     /// The engine of a set whose log ends at `position`, with what transactions left on the brick.
-    pub fn new(id: SetId, store: S, position: Position) -> Result<SetEngine<S>, Errno> {
+    pub fn new(id: SetId, store: Box<dyn BrickStore>, position: Position) -> Result<SetEngine, Errno> {
         let mut engine = SetEngine {
             id,
             store,
@@ -214,40 +216,6 @@ impl<S: BrickStore> SetEngine<S> {
         self.replica.as_ref().is_none_or(|replica| replica.leads)
     }
 
-    /// Logs an effect and applies it. An error of a step takes the result back: a retry runs as if new.
-    pub fn commit(
-        &mut self,
-        asker: Option<Asker>,
-        time: Timestamp,
-        steps: Vec<Step>,
-        outcome: Outcome,
-    ) -> Result<Effect, Errno> {
-        let effect = self.log(asker, time, steps, outcome)?;
-        let at = effect.stamp();
-        for step in &effect.steps {
-            let Err(error) = self.store.apply(step, &at) else { continue };
-            match step {
-                // What it counts has happened; the next change of the directory counts anew.
-                Step::TouchDir { .. } if self.replica.is_none() || !error.is_of_disk() => {
-                    tracing::warn!(set = %self.id, %error, "a step was skipped: {step}")
-                }
-                // Begun: only forward, which the next start does (`redo_last`).
-                Step::Move { gfid, to, .. } if self.store.bears(&Gfid(*gfid), &to.parent(), &to.name) == Ok(true) => {
-                    self.fail("finishing a rename", error);
-                    return Err(self.leave_half_done(error));
-                }
-                _ => {
-                    self.take_back(&effect, asker, step, error);
-                    let is_clean = step == &effect.steps[0] && !error.is_of_disk();
-                    return Err(if is_clean { error } else { self.leave_half_done(error) });
-                }
-            }
-        }
-        self.applied += 1;
-        self.replicate(&effect, None, None)?;
-        Ok(effect)
-    }
-
     /// An effect that was logged is applied: it goes to the other members. With the data of a write, and the file's
     /// mtime after it.
     pub fn replicate(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Errno> {
@@ -273,7 +241,7 @@ impl<S: BrickStore> SetEngine<S> {
         let mut effect = Effect { position, time, client, request, steps, outcome };
         self.transit.admit(self.id, &effect)?;
         if let Some(replica) = self.replica.as_ref().filter(|_| asker.is_some()) {
-            check_limits(&mut self.store, replica.member.limits_of_others(), &effect)?;
+            check_limits(&mut *self.store, replica.member.limits_of_others(), &effect)?;
             self.check_overwrites(&effect)?;
         }
         if let Some(replica) = &mut self.replica {
@@ -390,26 +358,6 @@ impl<S: BrickStore> SetEngine<S> {
     pub fn note_at(&mut self, time: Timestamp, position: Position, note: Note) -> Result<(), Errno> {
         let (steps, outcome) = (vec![Step::Note(note)], Outcome::default());
         self.store.append(&Effect { position, time, client: [0; 16], request: 0, steps, outcome })
-    }
-
-    fn take_back(&mut self, effect: &Effect, asker: Option<Asker>, failed: &Step, error: Errno) {
-        if let Step::Make { object, .. } = failed {
-            self.store.undo_make(&Gfid(object.gfid), object.kind);
-        }
-        // A rename changes the claims of its own set first: without them the name that it was to get leads nowhere (N2).
-        if matches!(failed, Step::Move { .. })
-            && let Some(Step::Finish { tx, items, .. }) = effect.steps.iter().take_while(|step| *step != failed).last()
-            && let Err(error) = self.store.apply(&Step::undo_claims(*tx, items.clone()), &effect.stamp())
-        {
-            tracing::error!(set = %self.id, %tx, "cannot restore the claims of a failed rename: {error}");
-        }
-        if let Some(Step::Commit { tx, .. }) = effect.steps.first()
-            && let Err(error) = self.store.apply(&Step::Forget { tx: *tx }, &effect.stamp())
-        {
-            tracing::error!(set = %self.id, %tx, "cannot roll back a failed commit: {error}");
-        }
-        tracing::warn!(set = %self.id, %error, position = ?effect.position, "effect rolled back at {failed}");
-        self.log_aborted(asker, effect.time);
     }
 
     /// A flush failed: what the kernel had not written may be gone, and no later flush brings it back. The

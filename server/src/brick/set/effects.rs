@@ -1,0 +1,191 @@
+//! Applies effects to a brick. The primary and the backups use the same function, `apply`. They differ in where an
+//! effect comes from and in what they do when the disk refuses it.
+//!
+//! ```text
+//! primary: commit, commit_write   order ─▶ log ─▶ apply ─▶ send to the backups     on failure: roll back
+//! backup:  receive                decode ─▶ log ─▶ apply ─▶ acknowledge            on failure: leave the set
+//! ```
+
+use super::{Asker, SetEngine};
+use crate::brick::effect::{Effect, Note, Outcome, Step};
+use crate::brick::replica::payload::{Payload, decode_payload};
+use crate::brick::store::files::ShortWrite;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::message::Ordered;
+use bytes::Bytes;
+
+/// Data for one range of a file.
+#[derive(Clone, Copy)]
+pub struct Write<'a> {
+    /// The file.
+    pub gfid: Gfid,
+    /// The first byte.
+    pub offset: u64,
+    /// The data.
+    pub data: &'a Bytes,
+    /// The client asked for an append, and `offset` is the file's size.
+    pub is_append: bool,
+}
+
+impl Write<'_> {
+    fn step(&self) -> Step {
+        Step::Write { gfid: self.gfid.0, offset: self.offset, length: self.data.len() as u32, append: self.is_append }
+    }
+}
+
+/// Where an effect was decided.
+#[derive(Clone, Copy)]
+enum Origin {
+    Here,
+    /// On another replica, where a write left the file with this modification time.
+    Primary(Option<Timestamp>),
+}
+
+/// The step at which an effect failed. The steps before it have been applied.
+struct Failure<'a> {
+    step: &'a Step,
+    error: Errno,
+    /// The bytes that a failed write has left.
+    written: usize,
+}
+
+impl SetEngine {
+    /// Applies the steps of a logged effect in order. `data` belongs to its write, if it has one.
+    fn apply<'a>(&mut self, effect: &'a Effect, data: &[u8], origin: Origin) -> Result<(), Failure<'a>> {
+        let at = effect.stamp();
+        for step in &effect.steps {
+            let failure = |error| Failure { step, error, written: 0 };
+            if let Step::Write { gfid, offset, length, .. } = *step {
+                let data = data.get(..length as usize).ok_or(failure(Errno::EPROTO))?;
+                let file = self.store.open_file(&Gfid(gfid)).map_err(failure)?;
+                file.write(offset, data).map_err(|ShortWrite { written, error }| Failure { step, error, written })?;
+                if let (Origin::Primary(Some(mtime)), Some(replica)) = (origin, &mut self.replica) {
+                    let latest = replica.written.mtime_after(Gfid(gfid), effect.position, mtime);
+                    file.set_mtime(latest).map_err(failure)?;
+                }
+            } else if let Err(error) = self.store.apply(step, &at) {
+                // The change that a touch counts has happened, and the directory's next change counts again.
+                let may_skip = matches!((step, origin), (Step::TouchDir { .. }, Origin::Here))
+                    && (self.replica.is_none() || !error.is_of_disk());
+                if !may_skip {
+                    return Err(failure(error));
+                }
+                tracing::warn!(set = %self.id, %error, "a step was skipped: {step}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs, applies and replicates an effect without data. If a step fails, the result is withdrawn, so that a retry
+    /// runs as a new request.
+    pub fn commit(
+        &mut self,
+        asker: Option<Asker>,
+        time: Timestamp,
+        steps: Vec<Step>,
+        outcome: Outcome,
+    ) -> Result<Effect, Errno> {
+        let effect = self.log(asker, time, steps, outcome)?;
+        let Err(Failure { step, error, .. }) = self.apply(&effect, &[], Origin::Here) else {
+            self.applied += 1;
+            self.replicate(&effect, None, None)?;
+            return Ok(effect);
+        };
+        if let Step::Move { gfid, to, .. } = step
+            && self.store.bears(&Gfid(*gfid), &to.parent(), &to.name) == Ok(true)
+        {
+            // The rename has begun and can only go forward, which the next start does (`redo_last`).
+            self.fail("finishing a rename", error);
+            return Err(self.leave_half_done(error));
+        }
+        self.take_back(&effect, asker, step, error);
+        let is_clean = step == &effect.steps[0] && !error.is_of_disk();
+        Err(if is_clean { error } else { self.leave_half_done(error) })
+    }
+
+    /// Logs, applies and replicates a write. It does not count in `applied`, which tracks unflushed names.
+    pub fn commit_write(
+        &mut self,
+        asker: Option<Asker>,
+        time: Timestamp,
+        write: Write<'_>,
+        outcome: Outcome,
+    ) -> Result<Effect, Errno> {
+        let file = self.store.open_file(&write.gfid)?;
+        let effect = self.log(asker, time, vec![write.step()], outcome)?;
+        if let Err(Failure { error, written, .. }) = self.apply(&effect, write.data, Origin::Here) {
+            // If the truncation fails too, part of the appended data stays, as on a local disk.
+            let is_undone = written == 0 || (write.is_append && file.truncate(write.offset).is_ok());
+            self.log_aborted(asker, time);
+            if self.replica.is_none() || (is_undone && !error.is_of_disk()) {
+                return Err(error);
+            }
+            // The disk is full, or has failed. If it is full, the backups get as much as this brick took.
+            let part = Write { data: &write.data.slice(..written), is_append: false, ..write };
+            let is_shared = !error.is_of_disk() && self.replicate_written(time, part).is_ok();
+            return Err(if is_shared { error } else { self.leave_half_done(error) });
+        }
+        if self.replica.is_some() {
+            self.has_written = true;
+            self.replicate(&effect, Some(file.mtime()?), Some(write.data))?;
+        }
+        Ok(effect)
+    }
+
+    /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
+    pub fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Errno> {
+        let mtime = self.store.open_file(&write.gfid)?.mtime()?;
+        let effect = self.log(None, time, vec![write.step()], Outcome::default())?;
+        self.applied += 1;
+        self.replicate(&effect, Some(mtime), Some(write.data))
+    }
+
+    /// Logs an effect of another replica and applies it. One that `is_dropped` is only logged, because a heal will bring
+    /// its result.
+    pub fn receive(&mut self, ordered: &Ordered, is_dropped: bool) -> Result<Effect, Errno> {
+        if self.failed.is_some() {
+            return Err(Errno::EROFS);
+        }
+        let (Payload { effect, mtime }, data) = decode_payload(&ordered.payload)?;
+        if effect.position != ordered.position {
+            return Err(Errno::EPROTO);
+        }
+        if is_dropped {
+            let mut record = effect.clone();
+            record.steps.insert(0, Step::Note(Note::Dropped));
+            self.store.append(&record)?;
+        } else {
+            self.store.append(&effect)?;
+        }
+        self.note_position(effect.position);
+        if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
+            self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
+            tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
+            return Err(error);
+        }
+        self.applied += 1;
+        Ok(effect)
+    }
+
+    fn take_back(&mut self, effect: &Effect, asker: Option<Asker>, failed: &Step, error: Errno) {
+        if let Step::Make { object, .. } = failed {
+            self.store.undo_make(&Gfid(object.gfid), object.kind);
+        }
+        // A rename changes the claims of its own set first: without them the name that it was to get leads nowhere (N2).
+        if matches!(failed, Step::Move { .. })
+            && let Some(Step::Finish { tx, items, .. }) = effect.steps.iter().take_while(|step| *step != failed).last()
+            && let Err(error) = self.store.apply(&Step::undo_claims(*tx, items.clone()), &effect.stamp())
+        {
+            tracing::error!(set = %self.id, %tx, "cannot restore the claims of a failed rename: {error}");
+        }
+        if let Some(Step::Commit { tx, .. }) = effect.steps.first()
+            && let Err(error) = self.store.apply(&Step::Forget { tx: *tx }, &effect.stamp())
+        {
+            tracing::error!(set = %self.id, %tx, "cannot roll back a failed commit: {error}");
+        }
+        tracing::warn!(set = %self.id, %error, position = ?effect.position, "effect rolled back at {failed}");
+        self.log_aborted(asker, effect.time);
+    }
+}

@@ -1,0 +1,127 @@
+//! The contents of files, as the volume reads and writes them: `FileStore` opens a file, and `DataFile` is the open file.
+
+use brickfs_common::attr::Timestamp;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::volume_spec::Atime;
+use bytes::Bytes;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// Work that makes something durable. It waits for the disk, so it runs outside all locks.
+pub type Flush = Box<dyn FnOnce() -> Result<(), Errno> + Send>;
+
+/// An open file. It stays usable after the volume's lock has been released, and after the file has been deleted.
+pub type OpenFile = Arc<dyn DataFile>;
+
+/// A write that the disk did not take in full.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ShortWrite {
+    /// The bytes that were written before the error.
+    pub written: usize,
+    /// The error.
+    pub error: Errno,
+}
+
+/// What fallocate(2) is asked to do with a range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Allocation {
+    /// To reserve it.
+    Reserve {
+        /// FALLOC_FL_KEEP_SIZE: the file does not grow.
+        keeps_size: bool,
+    },
+    /// To make it a hole.
+    Punch,
+    /// To make it zeros that are reserved.
+    Zero {
+        /// FALLOC_FL_KEEP_SIZE: the file does not grow.
+        keeps_size: bool,
+    },
+}
+
+impl Allocation {
+    /// Reads a mode of fallocate(2); EOPNOTSUPP for what moves bytes and for what nobody knows.
+    pub fn of(mode: i32) -> Result<Allocation, Errno> {
+        match mode {
+            0 => Ok(Allocation::Reserve { keeps_size: false }),
+            libc::FALLOC_FL_KEEP_SIZE => Ok(Allocation::Reserve { keeps_size: true }),
+            _ if mode == libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE => Ok(Allocation::Punch),
+            libc::FALLOC_FL_ZERO_RANGE => Ok(Allocation::Zero { keeps_size: false }),
+            _ if mode == libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE => {
+                Ok(Allocation::Zero { keeps_size: true })
+            }
+            _ => Err(Errno::EOPNOTSUPP),
+        }
+    }
+
+    /// Whether room is needed for it.
+    pub fn takes_space(self) -> bool {
+        self != Allocation::Punch
+    }
+}
+
+/// The operations on an open file.
+pub trait DataFile: Send + Sync {
+    /// The size in bytes.
+    fn size(&self) -> Result<u64, Errno>;
+    /// Whether a range lies within a file without holes, so that writing it needs no space.
+    fn has_blocks(&self, offset: u64, length: u64) -> Result<bool, Errno>;
+    /// The modification time.
+    fn mtime(&self) -> Result<Timestamp, Errno>;
+    /// Sets the modification time.
+    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno>;
+    /// Updates the access time after a read, if `policy` asks for that. `ctime` is the one in the file's metadata.
+    fn note_read(&self, policy: Atime, ctime: Timestamp);
+    /// Reads without waiting for the disk. `None` if the data is not in memory.
+    fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno>;
+    /// Reads `size` bytes, or fewer at the end of the file. May wait for the disk.
+    fn read(&self, offset: u64, size: usize) -> Result<Bytes, Errno>;
+    /// Writes the data of a logged `Step::Write`, and sets the modification time to the present.
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite>;
+    /// Removes what a failed append has left beyond `size`.
+    fn truncate(&self, size: u64) -> Result<(), Errno>;
+    /// Starts writing dirty data to the disk, without waiting for it to arrive.
+    fn start_writeback(&self);
+    /// fsync(2), or fdatasync(2). Waits for the disk.
+    fn sync(&self, data_only: bool) -> Result<(), Errno>;
+}
+
+/// The part of a store that holds file data, link targets and extended attributes.
+pub trait FileStore {
+    /// Opens a regular file for reading and writing. Reads do not change its access time.
+    fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno>;
+    /// Opens the object, or whatever else has to be synced to make it durable.
+    fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno>;
+    /// A read-only descriptor for a client on this host, whose kernel keeps the access time as `policy` says. `None` if
+    /// the store cannot offer that.
+    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno>;
+
+    /// lseek(2) with `SEEK_SET`, `SEEK_DATA` or `SEEK_HOLE`.
+    fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno>;
+    /// Copies up to `length` bytes between two positions in files, and returns how many it copied.
+    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno>;
+    /// How many bytes from `offset` on one effect may allocate or punch without delaying other requests.
+    fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno>;
+    /// The next size on the way to truncating a large file to `target`. `None` if one step suffices.
+    fn next_truncation(&mut self, gfid: &Gfid, target: u64) -> Result<Option<u64>, Errno>;
+
+    /// Whether an fsync of one file also makes all earlier namespace changes on its file system durable.
+    fn fsync_commits_all_names(&self) -> bool;
+    /// Work that makes objects durable as they are now, with their names and the effect log.
+    fn syncer(&mut self, objects: &[Gfid]) -> Flush;
+
+    /// The target of a symbolic link.
+    fn read_link(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno>;
+    /// The value of an extended attribute.
+    fn xattr(&mut self, gfid: &Gfid, name: &[u8]) -> Result<Vec<u8>, Errno>;
+    /// The names of an object's extended attributes, each followed by a NUL. BrickFS's own are left out.
+    fn xattr_names(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno>;
+
+    /// Remembers a striped file if it is being widened or truncated.
+    fn note_if_resizing(&mut self, gfid: Gfid);
+    /// The remembered files that are still being widened or truncated.
+    fn resizing(&mut self) -> Vec<Gfid>;
+    /// The striped files that have lost their last name.
+    fn striped_orphans(&mut self) -> Vec<Gfid>;
+}

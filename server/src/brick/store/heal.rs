@@ -1,0 +1,86 @@
+//! What replicas need from their stores to compare and heal each other, key by key (PROTOCOL 17).
+
+use super::files::OpenFile;
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::heal::portion::{Digests, Inside};
+use brickfs_common::heal::read_check::FileSeen;
+use brickfs_common::heal::verdict::KeyState;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::key::Key;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// A directory that a store has opened for its `Scanner`. A store that needs no descriptors passes `None`.
+pub type OpenDir = Option<Arc<OwnedFd>>;
+
+/// The result of a scan for recent changes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Scan {
+    /// The keys that changed.
+    pub keys: Vec<Key>,
+    /// There were too many, so only a full comparison helps.
+    pub is_cut: bool,
+}
+
+/// The part of a store that exports and imports the state of keys. The encoding of that state is the store's own.
+pub trait HealStore {
+    /// The state of a key. Of data it reads at most `max_bytes`, and returns the key of the range that it covered.
+    fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
+    /// Makes a key equal to the state that another replica has read. Idempotent.
+    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno>;
+    /// Removes names before others are put in their place. The objects stay.
+    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
+    /// Whether a state says that the object does not exist.
+    fn says_gone(&self, content: &[u8]) -> bool;
+    /// Whether a state is that of a non-empty file of which this store has no data.
+    fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool;
+    /// The keys of everything that changed at `time` or later.
+    fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno>;
+
+    /// A digest of a key's state, equal on equal replicas. An error means that the state is damaged.
+    fn digest(&mut self, key: &Key) -> Result<u128, Errno>;
+    /// A key's state, for reports.
+    fn describe(&mut self, key: &Key) -> KeyState;
+    /// The attributes that a read of a file depends on, and the open file. `None` if there is no such file.
+    fn inspect_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno>;
+    /// The digest and the kind of an object, and its directory if it is one.
+    fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir);
+    /// Opens an object for `Scanner::keys` if it is a directory.
+    fn dir_to_list(&mut self, gfid: &Gfid) -> Result<OpenDir, Errno>;
+    /// A reader of this brick that works without the volume's lock.
+    fn scanner(&self) -> Result<Box<dyn Scanner>, Errno>;
+
+    /// The size of a file, or 0 if there is none.
+    fn size_of(&self, gfid: &Gfid) -> u64;
+    /// The path of a name from the volume's root.
+    fn path_in_volume(&mut self, parent: &Gfid, name: &[u8]) -> String;
+    /// The path of a directory from the volume's root, if it has one.
+    fn path_of_dir(&mut self, gfid: &Gfid) -> Option<String>;
+}
+
+/// Reads a brick while it is being changed. Whatever changes meanwhile is compared again in the order of effects.
+pub trait Scanner: Send {
+    /// Up to `max` object IDs from `from` on in ascending order, and the next one.
+    fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno>;
+    /// The keys of an object: itself, and its entries or its data.
+    fn keys(&self, gfid: &Gfid, dir: &OpenDir) -> Result<Vec<Key>, Errno>;
+    /// Reads an object's metadata into the cache, so that the store does not wait for it under the lock.
+    fn warm(&self, gfid: &Gfid);
+    /// The digest of a small file's data.
+    fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno>;
+    /// The digests of a file's non-zero pieces, starting at piece `from`.
+    fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno>;
+    /// Up to `max` of the wanted names and claims in a directory, and how many there are.
+    fn names(
+        &self,
+        gfid: &Gfid,
+        dir: &OpenDir,
+        max: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(BTreeSet<Vec<u8>>, u64), Errno>;
+    /// One path for each of these files that has a name.
+    fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno>;
+}

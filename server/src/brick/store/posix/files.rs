@@ -1,0 +1,195 @@
+//! File data on a POSIX brick: an open file is a descriptor.
+
+use super::{PosixStore, errno, ranges};
+use crate::brick::store::BrickStore as _;
+use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, ShortWrite};
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::volume_spec::Atime;
+use brickfs_host::page_cache;
+use bytes::Bytes;
+use rustix::buffer::spare_capacity;
+use rustix::fs::SeekFrom;
+use std::os::fd::OwnedFd;
+
+impl DataFile for OwnedFd {
+    fn size(&self) -> Result<u64, Errno> {
+        Ok(rustix::fs::fstat(self).map_err(errno)?.st_size as u64)
+    }
+
+    fn has_blocks(&self, offset: u64, length: u64) -> Result<bool, Errno> {
+        let stat = rustix::fs::fstat(self).map_err(errno)?;
+        let size = stat.st_size as u64;
+        Ok(offset.saturating_add(length) <= size && stat.st_blocks as u64 * 512 >= size)
+    }
+
+    fn mtime(&self) -> Result<Timestamp, Errno> {
+        let stat = rustix::fs::fstat(self).map_err(errno)?;
+        Ok(Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 })
+    }
+
+    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {
+        let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
+        let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
+        let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
+        rustix::fs::futimens(self, &times).map_err(errno)
+    }
+
+    fn note_read(&self, policy: Atime, ctime: Timestamp) {
+        // The local ctime does not count, because setting the access time changes it.
+        const DAY_S: i64 = 24 * 3600;
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
+        let is_due = match policy {
+            Atime::Noatime => false,
+            Atime::Strict => true,
+            Atime::Relatime => rustix::fs::fstat(self).is_ok_and(|stat| {
+                let atime = (stat.st_atime, stat.st_atime_nsec);
+                let changed = (ctime.sec, u64::from(ctime.nsec)).max((stat.st_mtime, stat.st_mtime_nsec));
+                atime <= changed || stat.st_atime + DAY_S < now.tv_sec
+            }),
+        };
+        if is_due {
+            let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
+            // A read is good also where its time cannot be kept: a full or read-only disk.
+            rustix::fs::futimens(self, &rustix::fs::Timestamps { last_access: now, last_modification: omit }).ok();
+        }
+    }
+
+    fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
+        let mut data = Vec::with_capacity(size);
+        match page_cache::read(self, &mut data, offset) {
+            Ok(n) => {
+                let is_all = n >= size || offset + n as u64 >= rustix::fs::fstat(self).map_err(errno)?.st_size as u64;
+                // The allocator may have given more room than was asked for.
+                data.truncate(size);
+                Ok(is_all.then(|| Bytes::from(data)))
+            }
+            Err(rustix::io::Errno::AGAIN) => Ok(None),
+            // Without RWF_NOWAIT, only tmpfs is known to answer from memory.
+            Err(rustix::io::Errno::OPNOTSUPP) => match rustix::fs::fstatfs(self).map_err(errno)?.f_type {
+                libc::TMPFS_MAGIC => self.read(offset, size).map(Some),
+                _ => Ok(None),
+            },
+            // A disk that has failed says so again to who may wait for it.
+            Err(rustix::io::Errno::IO) => Ok(None),
+            Err(error) => Err(errno(error)),
+        }
+    }
+
+    fn read(&self, offset: u64, size: usize) -> Result<Bytes, Errno> {
+        let mut data = Vec::with_capacity(size);
+        while data.len() < size {
+            let at = offset + data.len() as u64;
+            match rustix::io::pread(self, spare_capacity(&mut data), at) {
+                Ok(0) => break,
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(errno(error)),
+            }
+        }
+        data.truncate(size);
+        Ok(Bytes::from(data))
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite> {
+        let mut written = 0;
+        while written < data.len() {
+            match rustix::io::pwrite(self, &data[written..], offset + written as u64) {
+                Ok(0) => return Err(ShortWrite { written, error: Errno::EIO }),
+                Ok(n) => written += n,
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(ShortWrite { written, error: errno(error) }),
+            }
+        }
+        Ok(())
+    }
+
+    fn truncate(&self, size: u64) -> Result<(), Errno> {
+        rustix::fs::ftruncate(self, size).map_err(errno)
+    }
+
+    fn start_writeback(&self) {
+        page_cache::start_writeback(self);
+    }
+
+    fn sync(&self, data_only: bool) -> Result<(), Errno> {
+        if data_only { rustix::fs::fdatasync(self) } else { rustix::fs::fsync(self) }.map_err(errno)
+    }
+}
+
+impl FileStore for PosixStore {
+    fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
+        Ok(self.file(gfid)?)
+    }
+
+    fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
+        Ok(match self.meta(gfid)?.kind {
+            Kind::Directory => self.dir(gfid)?,
+            Kind::File => self.file(gfid)?,
+            // It consists of its name, so the file system's journal is flushed.
+            _ => self.root_fd(),
+        })
+    }
+
+    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno> {
+        PosixStore::file_to_read(self, gfid, policy)
+    }
+
+    fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno> {
+        let to = match whence {
+            libc::SEEK_DATA => SeekFrom::Data(offset),
+            libc::SEEK_HOLE => SeekFrom::Hole(offset),
+            libc::SEEK_SET => SeekFrom::Start(offset),
+            _ => return Err(Errno::EINVAL),
+        };
+        let file = self.file(gfid)?;
+        self.seek(&file, to)
+    }
+
+    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
+        let (from, to) = (self.file(source.0)?, self.file(target.0)?);
+        ranges::copy_range((&from, source.1), (&to, target.1), length)
+    }
+
+    fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
+        let file = self.file(gfid)?;
+        self.allocation_piece(&file, allocation, offset)
+    }
+
+    fn next_truncation(&mut self, gfid: &Gfid, target: u64) -> Result<Option<u64>, Errno> {
+        let file = self.file(gfid)?;
+        self.truncation_step(&file, target)
+    }
+
+    fn fsync_commits_all_names(&self) -> bool {
+        PosixStore::fsync_commits_all_names(self)
+    }
+
+    fn syncer(&mut self, objects: &[Gfid]) -> Flush {
+        PosixStore::syncer(self, objects)
+    }
+
+    fn read_link(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
+        PosixStore::read_link(self, gfid)
+    }
+
+    fn xattr(&mut self, gfid: &Gfid, name: &[u8]) -> Result<Vec<u8>, Errno> {
+        PosixStore::xattr(self, gfid, name)
+    }
+
+    fn xattr_names(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
+        PosixStore::xattr_names(self, gfid)
+    }
+
+    fn note_if_resizing(&mut self, gfid: Gfid) {
+        PosixStore::note_if_resizing(self, gfid)
+    }
+
+    fn resizing(&mut self) -> Vec<Gfid> {
+        PosixStore::resizing(self)
+    }
+
+    fn striped_orphans(&mut self) -> Vec<Gfid> {
+        PosixStore::striped_orphans(self)
+    }
+}

@@ -1,0 +1,115 @@
+//! The heal interface of a POSIX brick. `copies` does the work.
+
+use super::PosixStore;
+use super::copies::look::Looker;
+use crate::brick::store::BrickStore as _;
+use crate::brick::store::files::OpenFile;
+use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::heal::portion::{Digests, Inside};
+use brickfs_common::heal::read_check::FileSeen;
+use brickfs_common::heal::verdict::KeyState;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::key::Key;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsFd as _;
+
+impl HealStore for PosixStore {
+    fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
+        PosixStore::read_key(self, key, max_bytes)
+    }
+
+    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
+        PosixStore::take_over(self, key, content)
+    }
+
+    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
+        PosixStore::take_out(self, keys)
+    }
+
+    fn says_gone(&self, content: &[u8]) -> bool {
+        PosixStore::is_gone(content)
+    }
+
+    fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
+        PosixStore::lacks_data(self, gfid, content)
+    }
+
+    fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno> {
+        PosixStore::scan_changed_since(self, time)
+    }
+
+    fn digest(&mut self, key: &Key) -> Result<u128, Errno> {
+        PosixStore::digest(self, key)
+    }
+
+    fn describe(&mut self, key: &Key) -> KeyState {
+        PosixStore::describe(self, key)
+    }
+
+    fn inspect_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno> {
+        Ok(self.see_file(gfid)?.map(|(seen, file)| (seen, file as OpenFile)))
+    }
+
+    fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir) {
+        PosixStore::outline(self, gfid)
+    }
+
+    fn dir_to_list(&mut self, gfid: &Gfid) -> Result<OpenDir, Errno> {
+        PosixStore::dir_to_list(self, gfid)
+    }
+
+    fn scanner(&self) -> Result<Box<dyn Scanner>, Errno> {
+        Ok(Box::new(self.looker()?))
+    }
+
+    fn size_of(&self, gfid: &Gfid) -> u64 {
+        PosixStore::size_of(self, gfid)
+    }
+
+    fn path_in_volume(&mut self, parent: &Gfid, name: &[u8]) -> String {
+        PosixStore::path_in_volume(self, parent, name)
+    }
+
+    fn path_of_dir(&mut self, gfid: &Gfid) -> Option<String> {
+        PosixStore::path_of_dir(self, gfid)
+    }
+}
+
+impl Scanner for Looker {
+    fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
+        Looker::ids(self, from, max)
+    }
+
+    fn keys(&self, gfid: &Gfid, dir: &OpenDir) -> Result<Vec<Key>, Errno> {
+        Looker::keys(self, gfid, dir.as_deref())
+    }
+
+    fn warm(&self, gfid: &Gfid) {
+        Looker::warm(self, gfid)
+    }
+
+    fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno> {
+        Looker::data_of(self, gfid)
+    }
+
+    fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno> {
+        Looker::pieces(self, gfid, from)
+    }
+
+    fn names(
+        &self,
+        gfid: &Gfid,
+        dir: &OpenDir,
+        max: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(BTreeSet<Vec<u8>>, u64), Errno> {
+        Looker::names(self, gfid, dir.as_ref().map(|dir| dir.as_fd()), max, wanted)
+    }
+
+    fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno> {
+        Looker::paths(self, gfids)
+    }
+}

@@ -1,0 +1,96 @@
+//! The work that a volume needs apart from requests: periodic steps, map updates and the shutdown. The host calls these
+//! on timers and the simulator on its own schedule, as they do `Volume::pass_barriers`, `Volume::settle_unfinished`,
+//! `stripes::reaper::run` and `elastic::driver::tick`.
+
+use super::{Slot, State, Volume};
+use crate::brick::format::note_layout;
+use crate::brick::slots::tell_map;
+use crate::brick::world::Ways;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::ids::NodeId;
+use tokio::time::Instant;
+
+/// Ends expired client leases, deletes orphans and starts a recovery scan that is due. Call it every second.
+pub fn tick_clients(volume: &Volume) {
+    volume.tick();
+    let mut state = volume.lock();
+    forget_ended(&mut state);
+    let is_due = state.mend_at.take_if(|at| *at <= Instant::now()).is_some();
+    drop(state);
+    if is_due {
+        volume.mend_beside();
+    }
+}
+
+/// Renews the replicas' leases, resends what was not acknowledged and watches the disks. Call it every 100 ms.
+pub fn tick_replicas(volume: &Volume) {
+    volume.close_wiped();
+    volume.tick_members();
+    volume.watch_disks();
+}
+
+/// Starts a flush of every brick that has changed. Call it every few seconds.
+pub fn flush(volume: &Volume) {
+    volume.flush_members();
+    volume.flush_unreplicated();
+}
+
+/// Opens the bricks that the map has added, and with `retries` also those that failed to open. Asks the manager to
+/// continue without the rest. Call it every second; it waits for disks.
+pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) {
+    if volume.open_missing(node, ways, retries) {
+        tell_map(volume);
+    }
+    volume.give_up_missing(node, ways);
+}
+
+/// Takes over the map of the cluster state with the Raft index `applied`. It waits for disks.
+pub fn update_map(volume: &Volume, node: NodeId, applied: u64, map: VolumeMap) {
+    // This comes first because it is slow: between the next steps, a brick could be opened by the previous map.
+    volume.note_map(&map);
+    volume.close_former(&map, node);
+    volume.note_resets(&map);
+    if map.elastic.is_some() {
+        note_layouts(volume, &map);
+    }
+    volume.on_map(applied, map);
+}
+
+/// Closes the bricks. All sessions fail from now on.
+pub fn stop(volume: &Volume) {
+    let mut state = volume.lock();
+    state.is_stopped = true;
+    state.clients.by_id.clear();
+    state.locks.clear();
+    for engine in state.bricks().filter(|engine| engine.failed.is_none()) {
+        engine.store.note_clean();
+    }
+    for slot in &mut state.sets {
+        *slot = Slot::Failed("the volume is stopped".into());
+    }
+}
+
+/// Marks the open bricks before they act on a map. May wait for their disks.
+fn note_layouts(volume: &Volume, map: &VolumeMap) {
+    let paths: Vec<_> = volume.lock().bricks().map(|engine| engine.store.path().to_owned()).collect();
+    for path in paths {
+        if let Err(error) = note_layout(&path, map) {
+            tracing::warn!(brick = %path.display(), "cannot note the layout, so an outdated backup would go unnoticed: {error:#}");
+        }
+    }
+}
+
+/// Clients that are gone are no more waited for after a restart.
+fn forget_ended(state: &mut State) {
+    for id in state.clients.ended.clone() {
+        for engine in state.bricks() {
+            if let Err(error) = engine.store.forget_client(&id) {
+                tracing::warn!(client = %id, set = %engine.id, "cannot remove the client's record: {error}");
+            }
+        }
+        // After its record: were it the other way round, a restart in between would believe its greeting.
+        state.locks.end_client(id);
+    }
+    state.clients.ended.clear();
+    state.look_at_grace();
+}

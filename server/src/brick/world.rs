@@ -1,0 +1,105 @@
+//! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
+
+use crate::brick::open::now;
+use crate::brick::replica::{MemberMessage, SetAsk};
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::command::ResizeAction;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{NodeId, SetId, VolumeId};
+use futures::executor::block_on;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Asks a set of a volume on another node.
+pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Errno>> + Send + Sync>;
+/// Sends a message to a member of a set on another node. It may be lost.
+pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
+/// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
+pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
+/// Proposes a step of a layout change or a run, and waits for the outcome. True if it was applied.
+pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> bool + Send + Sync>;
+
+/// The ways from the bricks of this node to others.
+#[derive(Clone)]
+pub struct Ways {
+    /// To sets.
+    pub ask: AskNode,
+    /// To members of the same set.
+    pub tell: TellMember,
+    /// To the manager.
+    pub manager: AskManager,
+    /// To the manager, for layout changes and runs.
+    pub resize: AskResize,
+    /// Where this node notes what it knows of its bricks (`notes`).
+    pub notes: PathBuf,
+}
+
+/// The clock and the randomness of this node, and the nodes of the volume's other sets.
+pub struct ThisNode {
+    volume: VolumeId,
+    /// The node of who leads each set.
+    nodes: Mutex<Vec<Option<NodeId>>>,
+    ask: AskNode,
+}
+
+/// The node of the primary of each set.
+fn nodes_of(map: &VolumeMap) -> Vec<Option<NodeId>> {
+    map.sets.iter().map(|set| set.member(set.primary).map(|member| member.node)).collect()
+}
+
+impl ThisNode {
+    /// The world of a volume with this map.
+    pub fn new(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
+        Arc::new(ThisNode { volume: map.id, nodes: Mutex::new(nodes_of(map)), ask: ways.ask.clone() })
+    }
+
+    fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
+        // A plain table: nothing can leave it half changed.
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl World for ThisNode {
+    fn now(&self) -> Timestamp {
+        now()
+    }
+
+    fn random_id(&self) -> [u8; 16] {
+        rand::random()
+    }
+
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+        let node = self.nodes().get(usize::from(to.0)).copied().flatten();
+        match node {
+            Some(node) => (self.ask)(node, self.volume, to, call),
+            None => Box::pin(std::future::ready(Err(Errno::EIO))),
+        }
+    }
+
+    fn follow(&self, map: &VolumeMap) {
+        *self.nodes() = nodes_of(map);
+    }
+
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(work)),
+            Err(_) => drop(std::thread::spawn(work)),
+        }
+    }
+
+    fn run_apart(&self, name: &str, task: BoxFuture<()>) {
+        if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(move || block_on(task)) {
+            tracing::error!("cannot start the thread {name}: {error}");
+        }
+    }
+
+    fn spawn(&self, task: BoxFuture<()>) {
+        // The thread of leases and barriers has no runtime of its own.
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn(task)),
+            Err(_) => drop(std::thread::spawn(move || block_on(task))),
+        }
+    }
+}
