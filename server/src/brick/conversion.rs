@@ -28,6 +28,7 @@ use crate::brick::replica::past;
 use crate::brick::replica::torn::Torn;
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::volume::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};

@@ -20,6 +20,7 @@ use crate::brick::replica::torn::Torn;
 use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
+use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::volume::replay::{first_seq, make_whole, untold};

@@ -2,16 +2,18 @@
 
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
+use super::copies::handover;
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
 use super::{
-    PosixStore, ReadError, claim_path, dir_handle_path, errno, handle_path, open_dir, proc_path, read_meta, records,
-    xattr_at,
+    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
+    redo, xattr_at,
 };
 use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::replica::overwrites::Overwriting;
+use crate::brick::store::files::FileStore as _;
 use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -101,11 +103,15 @@ impl BrickStore for PosixStore {
     }
 
     fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
-        self.apply_with_ballast(step, at)
+        match self.apply_step(step, at) {
+            // Steps are idempotent.
+            Err(Errno::ENOSPC) if self.ballast.makes_room_for(step) => self.apply_step(step, at),
+            applied => applied,
+        }
     }
 
     fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {
-        self.redo_effect(effect)
+        redo::redo_effect(self, effect)
     }
 
     fn undo_make(&mut self, gfid: &Gfid, kind: Kind) {
@@ -179,24 +185,15 @@ impl BrickStore for PosixStore {
         let meta = self.meta(gfid)?;
         let stat = self.stat_raw(gfid, &meta)?;
         let change = if meta.kind == Kind::Directory { self.changes.of(gfid) } else { 0 };
-        Ok(compute_attr(&meta, &stat, self.names_of(gfid, &stat), change))
+        Ok(compute_attr(&meta, &stat, names_of(self, gfid, &stat), change))
     }
 
     fn claim(&self, parent: &Gfid, name: &[u8]) -> Result<Option<Claim>, Errno> {
-        let text = match rustix::fs::readlinkat(&self.claims, claim_path(parent, name), Vec::new()) {
-            Ok(text) => text.into_bytes(),
-            Err(rustix::io::Errno::NOENT) => return Ok(None),
-            Err(error) => return Err(errno(error)),
-        };
-        records::read_claim(&text).map(Some).ok_or(Errno::EIO)
+        self.claims.get(parent, name)
     }
 
     fn has_claims(&self, dir: &Gfid) -> Result<bool, Errno> {
-        match rustix::fs::statat(&self.claims, dir.hex(), AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(_) => Ok(true),
-            Err(rustix::io::Errno::NOENT) => Ok(false),
-            Err(error) => Err(errno(error)),
-        }
+        self.claims.has_any(dir)
     }
 
     fn has_dir(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
@@ -219,7 +216,7 @@ impl BrickStore for PosixStore {
     fn link_count(&mut self, gfid: &Gfid) -> Result<u32, Errno> {
         let meta = self.meta(gfid)?;
         let stat = self.stat_raw(gfid, &meta)?;
-        Ok(self.names_of(gfid, &stat))
+        Ok(names_of(self, gfid, &stat))
     }
 
     fn default_acl(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
@@ -250,27 +247,29 @@ impl BrickStore for PosixStore {
     }
 
     fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
-        self.read_image(gfid)
+        handover::read_image(self, gfid)
     }
 
     fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
-        self.piece_reader(gfid)
+        handover::piece_reader(self, gfid)
     }
 
     fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        match open_dir(self.claims.as_fd(), dir.hex().as_bytes()) {
-            Ok(claims) => self.own_names(claims.as_fd()),
-            Err(Errno::ENOENT) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        self.claims.names(dir)
     }
 
     fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {
-        self.read_pending_parts()
+        let mut damage = Vec::new();
+        let records = self.tx_records.pending_parts(&mut damage);
+        damage.into_iter().for_each(|line| self.report_damage(line));
+        records
     }
 
     fn commits(&mut self) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
-        self.read_commits()
+        let mut damage = Vec::new();
+        let records = self.tx_records.commits(&mut damage);
+        damage.into_iter().for_each(|line| self.report_damage(line));
+        records
     }
 
     fn handles(&self, first: u8) -> Result<Vec<(Gfid, bool)>, Errno> {
@@ -280,8 +279,8 @@ impl BrickStore for PosixStore {
             Err(error) => return Err(error),
         };
         let mut found = Vec::new();
-        for second in self.own_names(bucket.as_fd())? {
-            let names = self.own_names(open_dir(bucket.as_fd(), &second)?.as_fd())?;
+        for second in own_names(bucket.as_fd())? {
+            let names = own_names(open_dir(bucket.as_fd(), &second)?.as_fd())?;
             found.extend(names.iter().filter_map(|name| {
                 let name = std::str::from_utf8(name).ok()?;
                 let (hex, is_dir) = name.strip_suffix(".d").map_or((name, false), |hex| (hex, true));
@@ -292,8 +291,7 @@ impl BrickStore for PosixStore {
     }
 
     fn claim_parents(&self) -> Result<Vec<Gfid>, Errno> {
-        let names = self.own_names(self.claims.as_fd())?;
-        Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
+        self.claims.parents()
     }
 
     fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
@@ -314,7 +312,7 @@ impl BrickStore for PosixStore {
     }
 
     fn orphans(&self) -> Result<Vec<Gfid>, Errno> {
-        let names = self.own_names(self.orphans.as_fd())?;
+        let names = own_names(self.orphans.as_fd())?;
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
@@ -370,10 +368,8 @@ impl BrickStore for PosixStore {
     }
 }
 
-impl PosixStore {
-    /// Links of a file that are names: neither its handle nor what is parked.
-    fn names_of(&self, gfid: &Gfid, stat: &Stat) -> u32 {
-        let ours = 1 + self.parked_links.get(gfid).copied().unwrap_or(0);
-        (stat.st_nlink as u32).saturating_sub(ours)
-    }
+/// Links of a file that are names: neither its handle nor what is parked.
+fn names_of(store: &PosixStore, gfid: &Gfid, stat: &Stat) -> u32 {
+    let ours = 1 + store.parked_links.get(gfid).copied().unwrap_or(0);
+    (stat.st_nlink as u32).saturating_sub(ours)
 }

@@ -3,12 +3,14 @@
 //! change of the visible name; what precedes it can be repeated, the object's record with the effect's
 //! position comes after it.
 
+use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::freeing::unlink_last;
 use super::records::dir_handle_text;
 use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
 use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, META_XATTR, Meta};
+use crate::brick::store::files::FileStore as _;
 use crate::brick::store::{BrickStore as _, TouchedAt};
 use crate::brick::stripe_record::{IS_STRIPED, flags_after};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -43,7 +45,7 @@ impl PosixStore {
         match step {
             Step::Make { place, object } => self.make(place, object, at),
             Step::Copy { place, copy } => {
-                self.keeping_mtimes(&[place.parent()], |store| store.make_copy(place, copy, at))
+                handover::keeping_mtimes(self, &[place.parent()], |store| store.make_copy(place, copy, at))
             }
             Step::Link { gfid, place } => self.link(Gfid(*gfid), place, at),
             Step::Unlink { gfid, place, rest } => self.unlink(Gfid(*gfid), place, *rest, at),
@@ -53,7 +55,7 @@ impl PosixStore {
             Step::Follow { gfid, to, position } => {
                 let from = self.dir_place(&Gfid(*gfid))?.map(|(parent, _)| parent);
                 let parents: Vec<Gfid> = from.into_iter().chain([to.parent()]).collect();
-                self.keeping_mtimes(&parents, |store| store.follow(Gfid(*gfid), to, *position))
+                handover::keeping_mtimes(self, &parents, |store| store.follow(Gfid(*gfid), to, *position))
             }
             Step::Inherit { copy } => self.inherit(copy),
             Step::TouchDir { gfid, subdirs } => self.touch_dir(Gfid(*gfid), at, *subdirs),
@@ -62,7 +64,7 @@ impl PosixStore {
             Step::Write { .. } => Ok(()), // its data come with the call
             Step::Fallocate { gfid, mode, offset, length } => {
                 let file = self.file(&Gfid(*gfid))?;
-                self.allocate(&file, *mode, *offset, *length)
+                self.allocator.allocate(&file, *mode, *offset, *length)
             }
             Step::DropClaim { .. } | Step::Prepare { .. } | Step::Finish { .. } => self.apply_transaction(step, at),
             Step::Release { .. } | Step::Commit { .. } | Step::Flushed { .. } | Step::Forget { .. } => {
@@ -71,7 +73,7 @@ impl PosixStore {
             Step::DeleteOrphan { gfid } => self.delete_orphan(&Gfid(*gfid)),
             Step::TouchFrom { gfid, set, touch, subdirs } => self.take_touch(&Gfid(*gfid), *set, *touch, *subdirs),
             Step::Note(_) => Ok(()),
-            Step::Handover(step) => self.apply_handover(step, at),
+            Step::Handover(step) => handover::apply_handover(self, step, at),
         }
     }
 
@@ -272,21 +274,7 @@ impl PosixStore {
     /// Writes a directory's handle, replacing an older one at once.
     pub(super) fn put_dir_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
         self.make_bucket(gfid)?;
-        self.put_symlink(self.handles.as_fd(), dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
-    }
-
-    pub(super) fn put_symlink(&self, dir: BorrowedFd<'_>, path: &[u8], text: &[u8]) -> Result<(), Errno> {
-        match rustix::fs::symlinkat(text, dir, path) {
-            Err(Sys::EXIST) => {
-                if rustix::fs::readlinkat(dir, path, Vec::new()).is_ok_and(|old| old.as_bytes() == text) {
-                    return Ok(());
-                }
-                unless(rustix::fs::unlinkat(&self.tmp, "link", AtFlags::empty()), Sys::NOENT)?;
-                rustix::fs::symlinkat(text, &self.tmp, "link").map_err(errno)?;
-                rustix::fs::renameat(&self.tmp, "link", dir, path).map_err(errno)
-            }
-            other => other.map_err(errno),
-        }
+        put_symlink(&self.tmp, self.handles.as_fd(), dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
     }
 
     fn link(&mut self, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {
@@ -330,7 +318,7 @@ impl PosixStore {
     }
 
     pub(super) fn remove_dir(&mut self, gfid: Gfid) -> Result<(), Errno> {
-        self.clear_claims(&gfid)?;
+        self.claims.clear(&gfid)?;
         let Some((parent, name)) = self.dir_place(&gfid)? else { return self.forget_dir(&gfid) };
         let parent_dir = match self.physical_dir(&parent) {
             Ok(dir) => dir,
@@ -519,6 +507,21 @@ impl PosixStore {
         })?;
         self.note_if_resizing(gfid);
         Ok(())
+    }
+}
+
+/// Creates or replaces a symlink atomically, by way of `tmp`.
+pub(super) fn put_symlink(tmp: &OwnedFd, dir: BorrowedFd<'_>, path: &[u8], text: &[u8]) -> Result<(), Errno> {
+    match rustix::fs::symlinkat(text, dir, path) {
+        Err(Sys::EXIST) => {
+            if rustix::fs::readlinkat(dir, path, Vec::new()).is_ok_and(|old| old.as_bytes() == text) {
+                return Ok(());
+            }
+            unless(rustix::fs::unlinkat(tmp, "link", AtFlags::empty()), Sys::NOENT)?;
+            rustix::fs::symlinkat(text, tmp, "link").map_err(errno)?;
+            rustix::fs::renameat(tmp, "link", dir, path).map_err(errno)
+        }
+        other => other.map_err(errno),
     }
 }
 

@@ -3,8 +3,8 @@
 //! The `reserve` only stops BrickFS's own writes. Starting a brick, and removing a file that may still be open, need a few
 //! blocks, so without the ballast nobody could make room through a mount.
 
-use super::{PosixStore, errno};
-use crate::brick::effect::{Stamp, Step};
+use super::errno;
+use crate::brick::effect::Step;
 use brickfs_common::errno::Errno;
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 use std::os::fd::OwnedFd;
@@ -38,6 +38,11 @@ impl Ballast {
         rustix::fs::openat(&self.dot_dir, c"ballast", flags, Mode::RUSR | Mode::WUSR)
     }
 
+    /// Releases the ballast if a full disk has refused the metadata of a step. Returns whether to apply the step again.
+    pub(super) fn makes_room_for(&mut self, step: &Step) -> bool {
+        !matches!(step, Step::Fallocate { .. }) && self.release()
+    }
+
     /// Gives the space to the file system if that is full. Returns whether any was freed.
     fn release(&mut self) -> bool {
         if self.available_bytes().is_none_or(|bytes| bytes >= BALLAST_BYTES) {
@@ -52,7 +57,8 @@ impl Ballast {
         rustix::fs::ftruncate(&file, 0).and_then(|()| rustix::fs::fsync(&file)).is_ok()
     }
 
-    fn refill(&mut self) {
+    /// Allocates a ballast that was released, once the disk has room again.
+    pub(super) fn refill(&mut self) {
         if !self.is_due || self.available_bytes().is_none_or(|bytes| bytes < REFILL_ABOVE_BYTES) {
             return;
         }
@@ -61,22 +67,5 @@ impl Ballast {
         if let Err(error) = self.file(OFlags::CREATE).and_then(allocate).map_err(errno) {
             tracing::debug!("the brick runs without a ballast file: {error}");
         }
-    }
-}
-
-impl PosixStore {
-    /// Applies a step. If a full disk refuses its metadata, releases the ballast and applies it again: steps are idempotent.
-    pub(super) fn apply_with_ballast(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
-        match self.apply_step(step, at) {
-            Err(Errno::ENOSPC) if !matches!(step, Step::Fallocate { .. }) && self.ballast.release() => {
-                self.apply_step(step, at)
-            }
-            applied => applied,
-        }
-    }
-
-    /// Allocates a ballast that was released, once the disk has room again.
-    pub fn refill_ballast(&mut self) {
-        self.ballast.refill();
     }
 }

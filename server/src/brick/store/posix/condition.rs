@@ -1,12 +1,14 @@
-//! The condition of a POSIX brick. `mounted` and `wiped` do the work.
+//! The condition of a POSIX brick. `mount_record` and `wiped` do the work.
 
-use super::PosixStore;
+use super::{PosixStore, apply, own_names, redo, wiped};
 use crate::brick::effect::Effect;
 use crate::brick::meta::Position;
 use crate::brick::store::condition::BrickCondition;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
 use brickfs_common::replicate::space::FsLimits;
+use rustix::fs::AtFlags;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
 impl BrickCondition for PosixStore {
@@ -23,66 +25,67 @@ impl BrickCondition for PosixStore {
     }
 
     fn refill_ballast(&mut self) {
-        PosixStore::refill_ballast(self)
+        self.ballast.refill();
     }
 
     fn lost_power(&self) -> bool {
-        PosixStore::lost_power(self)
+        self.mount.lost_power()
     }
 
     fn outlived(&mut self, effect: &Effect) -> bool {
-        PosixStore::outlived(self, effect)
+        redo::outlived(self, effect)
     }
 
     fn note_loss(&self, flushed: Position) {
-        PosixStore::note_loss(self, flushed)
+        self.mount.note_loss(flushed)
     }
 
     fn loss(&self) -> Result<u64, Errno> {
-        PosixStore::loss(self)
+        self.mount.loss()
     }
 
     fn note_mended(&mut self) {
-        PosixStore::note_mended(self)
+        self.mount.note_mended()
     }
 
     fn is_unseen(&self) -> bool {
-        PosixStore::is_unseen(self)
+        self.mount.is_unseen()
     }
 
     fn note_unseen(&mut self, is_unseen: bool) {
-        PosixStore::note_unseen(self, is_unseen)
+        self.mount.note_unseen(is_unseen)
     }
 
     fn note_clean(&mut self) {
-        PosixStore::note_clean(self)
+        self.mount.note_clean()
     }
 
     fn is_wiped(&self) -> bool {
-        PosixStore::is_wiped(self)
+        wiped::is_wiped(self)
     }
 
     fn was_emptied(&mut self) -> bool {
-        PosixStore::was_emptied(self)
+        wiped::was_emptied(self)
     }
 
     fn has_shown_names(&self) -> Result<bool, Errno> {
-        PosixStore::has_shown_names(self)
+        wiped::has_shown_names(self)
     }
 
     fn has_nameless_file(&self) -> Result<bool, Errno> {
-        PosixStore::has_nameless_file(self)
+        wiped::has_nameless_file(self)
     }
 
     fn note_client(&self, id: &ClientId) -> Result<(), Errno> {
-        PosixStore::note_client(self, id)
+        apply::unless(rustix::fs::symlinkat(b"1".as_slice(), &self.clients, id.hex()), rustix::io::Errno::EXIST)
     }
 
     fn forget_client(&self, id: &ClientId) -> Result<(), Errno> {
-        PosixStore::forget_client(self, id)
+        apply::unless(rustix::fs::unlinkat(&self.clients, id.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)
     }
 
     fn noted_clients(&self) -> Result<Vec<ClientId>, Errno> {
-        PosixStore::noted_clients(self)
+        let names = own_names(self.clients.as_fd())?;
+        Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 }

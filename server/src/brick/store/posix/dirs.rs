@@ -2,7 +2,7 @@
 
 use super::apply::unless;
 use super::records::{dir_handle_text, read_dir_handle};
-use super::{PosixStore, dir_handle_path, errno, open_dir};
+use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::brick::effect::Place;
 use crate::brick::meta::{META_XATTR, Meta};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
@@ -109,8 +109,7 @@ impl PosixStore {
     /// A crash may have come between the move of a directory and that of its handle: who is at the place that a handle in
     /// `tmp` names gets its handle by being looked at.
     pub(super) fn heal_moved(&mut self) -> Result<(), Errno> {
-        for next in self.own_names(self.tmp.as_fd())?.into_iter().filter(|name| name.ends_with(NEXT_HANDLE.as_bytes()))
-        {
+        for next in own_names(self.tmp.as_fd())?.into_iter().filter(|name| name.ends_with(NEXT_HANDLE.as_bytes())) {
             let text = rustix::fs::readlinkat(&self.tmp, next, Vec::new()).ok();
             let place = text.and_then(|text| read_dir_handle(text.as_bytes()));
             let Some((parent, Ok(name))) = place.map(|(parent, name)| (parent, Name::new(name))) else { continue };
@@ -123,7 +122,7 @@ impl PosixStore {
 
     /// A crash may have kept a copy's way into the limbo from its handle.
     pub(super) fn heal_limbo(&mut self) -> Result<(), Errno> {
-        for name in self.own_names(self.limbo.as_fd())? {
+        for name in own_names(self.limbo.as_fd())? {
             let gfid: Option<Gfid> = std::str::from_utf8(&name).ok().and_then(|name| name.parse().ok());
             let Some(gfid) = gfid else { continue };
             if self.dir_place(&gfid)? != Some((limbo_gfid(), name.clone())) {
@@ -148,7 +147,7 @@ mod tests {
     use super::*;
     use crate::brick::effect::{CopyOf, Stamp, Step};
     use crate::brick::format::DOT_DIR;
-    use crate::brick::store::posix::mounted::tests::{open, scratch};
+    use crate::brick::store::posix::mount_record::tests::{open, scratch};
     use brickfs_common::ids::SetId;
 
     fn copy(gfid: Gfid, place: Place) -> Step {

@@ -1,8 +1,9 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
-use super::{PosixStore, errno, ranges};
+use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, ShortWrite};
+use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -10,7 +11,7 @@ use brickfs_common::volume_spec::Atime;
 use brickfs_host::page_cache;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
-use rustix::fs::SeekFrom;
+use rustix::fs::{OFlags, SeekFrom};
 use std::os::fd::OwnedFd;
 
 impl DataFile for OwnedFd {
@@ -132,7 +133,12 @@ impl FileStore for PosixStore {
     }
 
     fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno> {
-        PosixStore::file_to_read(self, gfid, policy)
+        let noatime = match policy {
+            Atime::Noatime => OFlags::NOATIME,
+            Atime::Relatime if self.keeps_relatime => OFlags::empty(),
+            Atime::Relatime | Atime::Strict => return Ok(None),
+        };
+        self.open_object(gfid, OFlags::RDONLY | noatime).map(Some)
     }
 
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno> {
@@ -143,7 +149,7 @@ impl FileStore for PosixStore {
             _ => return Err(Errno::EINVAL),
         };
         let file = self.file(gfid)?;
-        self.seek(&file, to)
+        self.disk.seek(&file, to)
     }
 
     fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
@@ -153,43 +159,69 @@ impl FileStore for PosixStore {
 
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
         let file = self.file(gfid)?;
-        self.allocation_piece(&file, allocation, offset)
+        self.allocator.allocation_piece(&file, allocation, offset)
     }
 
     fn next_truncation(&mut self, gfid: &Gfid, target: u64) -> Result<Option<u64>, Errno> {
         let file = self.file(gfid)?;
-        self.truncation_step(&file, target)
+        self.disk.truncation_step(&file, target)
     }
 
     fn fsync_commits_all_names(&self) -> bool {
-        PosixStore::fsync_commits_all_names(self)
+        self.syncing.fsync_commits_all_names()
     }
 
     fn syncer(&mut self, objects: &[Gfid]) -> Flush {
-        PosixStore::syncer(self, objects)
+        syncing::syncer(self, objects)
     }
 
     fn read_link(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
-        PosixStore::read_link(self, gfid)
+        let meta = self.meta(gfid)?;
+        if meta.kind != Kind::Symlink {
+            return Err(Errno::EINVAL);
+        }
+        let target = match rustix::fs::readlinkat(&self.handles, handle_path(gfid), Vec::new()) {
+            Err(rustix::io::Errno::NOENT) => rustix::fs::readlinkat(&self.orphans, gfid.hex(), Vec::new()),
+            other => other,
+        };
+        Ok(target.map_err(errno)?.into_bytes())
     }
 
     fn xattr(&mut self, gfid: &Gfid, name: &[u8]) -> Result<Vec<u8>, Errno> {
-        PosixStore::xattr(self, gfid, name)
+        let path = self.object_path(gfid)?;
+        let mut value = vec![0u8; XATTR_VALUE_MAX];
+        let n = rustix::fs::lgetxattr(path, name, &mut value[..]).map_err(errno)?;
+        value.truncate(n);
+        Ok(value)
     }
 
     fn xattr_names(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
-        PosixStore::xattr_names(self, gfid)
+        let path = self.object_path(gfid)?;
+        let mut names = vec![0u8; XATTR_VALUE_MAX];
+        let n = rustix::fs::llistxattr(path, &mut names[..]).map_err(errno)?;
+        let shown = names[..n]
+            .split_inclusive(|b| *b == 0)
+            .filter(|name| !name.starts_with(brickfs_common::name::RESERVED_XATTR_PREFIX))
+            .flatten()
+            .copied()
+            .collect();
+        Ok(shown)
     }
 
     fn note_if_resizing(&mut self, gfid: Gfid) {
-        PosixStore::note_if_resizing(self, gfid)
+        match self.meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0 && meta.home == self.set) {
+            true => self.resizing.insert(gfid),
+            false => self.resizing.remove(&gfid),
+        };
     }
 
     fn resizing(&mut self) -> Vec<Gfid> {
-        PosixStore::resizing(self)
+        std::mem::take(&mut self.resizing).into_iter().for_each(|gfid| self.note_if_resizing(gfid));
+        self.resizing.iter().copied().collect()
     }
 
     fn striped_orphans(&mut self) -> Vec<Gfid> {
-        PosixStore::striped_orphans(self)
+        self.striped_orphans.retain(|gfid| self.orphaned.contains(gfid));
+        self.striped_orphans.iter().copied().collect()
     }
 }

@@ -1,8 +1,8 @@
 //! The heal interface of a POSIX brick. `copies` does the work.
 
 use super::PosixStore;
-use super::copies::look::Looker;
-use crate::brick::store::BrickStore as _;
+use super::copies::look::{self, Looker};
+use super::copies::{self, digest, walk};
 use crate::brick::store::files::OpenFile;
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -18,63 +18,63 @@ use std::os::fd::AsFd as _;
 
 impl HealStore for PosixStore {
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
-        PosixStore::read_key(self, key, max_bytes)
+        copies::read_key(self, key, max_bytes)
     }
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
-        PosixStore::take_over(self, key, content)
+        copies::take_over(self, key, content)
     }
 
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
-        PosixStore::take_out(self, keys)
+        copies::take_out(self, keys)
     }
 
     fn says_gone(&self, content: &[u8]) -> bool {
-        PosixStore::is_gone(content)
+        copies::is_gone(content)
     }
 
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
-        PosixStore::lacks_data(self, gfid, content)
+        copies::lacks_data(self, gfid, content)
     }
 
     fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno> {
-        PosixStore::scan_changed_since(self, time)
+        walk::scan_changed_since(self, time)
     }
 
     fn digest(&mut self, key: &Key) -> Result<u128, Errno> {
-        PosixStore::digest(self, key)
+        digest::digest(self, key)
     }
 
     fn describe(&mut self, key: &Key) -> KeyState {
-        PosixStore::describe(self, key)
+        digest::describe(self, key)
     }
 
     fn inspect_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno> {
-        Ok(self.see_file(gfid)?.map(|(seen, file)| (seen, file as OpenFile)))
+        Ok(digest::see_file(self, gfid)?.map(|(seen, file)| (seen, file as OpenFile)))
     }
 
     fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir) {
-        PosixStore::outline(self, gfid)
+        look::outline(self, gfid)
     }
 
     fn dir_to_list(&mut self, gfid: &Gfid) -> Result<OpenDir, Errno> {
-        PosixStore::dir_to_list(self, gfid)
+        look::dir_to_list(self, gfid)
     }
 
     fn scanner(&self) -> Result<Box<dyn Scanner>, Errno> {
-        Ok(Box::new(self.looker()?))
+        Ok(Box::new(look::looker(self)?))
     }
 
     fn size_of(&self, gfid: &Gfid) -> u64 {
-        PosixStore::size_of(self, gfid)
+        look::size_of(self, gfid)
     }
 
     fn path_in_volume(&mut self, parent: &Gfid, name: &[u8]) -> String {
-        PosixStore::path_in_volume(self, parent, name)
+        look::path_in_volume(self, parent, name)
     }
 
     fn path_of_dir(&mut self, gfid: &Gfid) -> Option<String> {
-        PosixStore::path_of_dir(self, gfid)
+        look::path_of_dir(self, gfid)
     }
 }
 

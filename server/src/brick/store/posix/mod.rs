@@ -4,7 +4,7 @@
 //!   a directory's is a symlink `handles/aa/bb/<gfid>.d` with the text `<parent gfid>/<name>`;
 //! - `claims/<parent gfid>/<name>` is a symlink with the text `<gfid>@<home set>`;
 //! - `orphans/<gfid>` is the last link of a file that only open handles keep;
-//! - `pending/<tx>-<part>` and `commits/<tx>` are transaction records, see `records` and `record_files`;
+//! - `pending/<tx>-<part>` and `commits/<tx>` are transaction records, see `records` and `tx_records`;
 //! - `parked/<tx>-<index>` is what a transaction took away and may have to give back;
 //! - `clients/<client id>` is a symlink for each client that may have something open;
 //! - `limbo/<gfid>` is the copy of a directory whose physical name another one needed;
@@ -12,9 +12,10 @@
 //! - `ballast` holds space back for a full disk;
 //! - `mounted` says under which mount the brick is used.
 //!
-//! This file opens the brick, `answers` says what is on it; `dirs` finds directories by their gfids, `objects` opens and
-//! reads other objects, `ranges` allocates and copies in them; `apply` changes objects and names, `moves` moves them, `transactions` changes what lies
-//! between sets; `redo` finishes what a crash cut; `wiped` notices a hand that has emptied it.
+//! `PosixStore` holds the open directories and the caches. Its methods find objects (`dirs`, `objects`) and apply steps
+//! to them (`apply`, `moves`, `transactions`). Separate types own the other state: `Claims`, `TxRecords`, `MountRecord`,
+//! `Ballast`, `Allocator` and `Syncing`. Crash recovery (`redo`), repair (`copies`) and the detection of a wiped brick
+//! (`wiped`) are functions over the store. `answers`, `files`, `healing` and `condition` implement the store traits.
 
 mod answers;
 mod apply;
@@ -22,6 +23,7 @@ mod attributes;
 pub mod bad_copy;
 mod ballast;
 mod changes;
+mod claims;
 mod condition;
 pub mod copies;
 mod descriptors;
@@ -31,17 +33,17 @@ mod freeing;
 mod fs_limits;
 mod healing;
 mod mount_identity;
-mod mounted;
+mod mount_record;
 mod moves;
 mod objects;
 mod ranges;
-mod record_files;
 mod records;
 mod redo;
 mod seen;
 mod syncing;
 mod times;
 mod transactions;
+mod tx_records;
 mod wiped;
 mod xattr_at;
 
@@ -51,13 +53,15 @@ use crate::brick::format::{DOT_DIR, has_compact_meta};
 use crate::brick::log::EffectLog;
 use crate::brick::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::replicate::space::FsLimits;
 use brickfs_host::open_files;
 use changes::Changes;
+use claims::Claims;
 use descriptors::{Budget, DescriptorCache};
 use lru::LruCache;
-use ranges::Disk;
+use mount_record::MountRecord;
+use ranges::{Allocator, Disk};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags};
 use seen::Seen;
 use std::collections::{HashMap, HashSet};
@@ -67,6 +71,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
+use tx_records::TxRecords;
 
 /// What the caches of all bricks share.
 static DESCRIPTORS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(open_files::for_caches()));
@@ -99,15 +104,11 @@ pub struct PosixStore {
     ballast: ballast::Ballast,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
-    /// See `mounted`.
-    lost_power: bool,
-    /// See `mounted`.
-    is_unseen: bool,
+    mount: MountRecord,
     /// Reading a file sets its access time as with the mount option `relatime`.
     keeps_relatime: bool,
     disk: Disk,
-    /// It has refused a way of fallocate(2), which was written out.
-    writes_out: bool,
+    allocator: Allocator,
     /// What was found damaged, newest last.
     pub damage: Vec<String>,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
@@ -117,11 +118,10 @@ pub struct PosixStore {
     syncing: syncing::Syncing,
     handles: OwnedFd,
     orphans: OwnedFd,
-    claims: OwnedFd,
+    claims: Claims,
     limbo: OwnedFd,
-    tmp: OwnedFd,
-    pending: OwnedFd,
-    commits: OwnedFd,
+    tmp: Arc<OwnedFd>,
+    tx_records: TxRecords,
     parked: OwnedFd,
     clients: OwnedFd,
     /// How many links of a file are parked: they are not names.
@@ -158,14 +158,6 @@ fn dir_handle_path(gfid: &Gfid) -> String {
     format!("{}.d", handle_path(gfid))
 }
 
-/// Relative path of a claim below `claims`.
-fn claim_path(parent: &Gfid, name: &[u8]) -> Vec<u8> {
-    let mut path = parent.hex().into_bytes();
-    path.push(b'/');
-    path.extend_from_slice(name);
-    path
-}
-
 /// A path through /proc that names an entry of an open directory, for calls without an `at` form.
 fn proc_path(dir: BorrowedFd<'_>, name: &[u8]) -> Vec<u8> {
     let mut path = format!("/proc/self/fd/{}/", dir.as_raw_fd()).into_bytes();
@@ -189,7 +181,7 @@ impl PosixStore {
     /// Opens the brick's directories around an open log.
     pub fn open(path: &Path, set: SetId, log: EffectLog) -> Result<PosixStore, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let root = rustix::fs::open(path, flags, Mode::empty()).map_err(errno)?;
+        let root = Arc::new(rustix::fs::open(path, flags, Mode::empty()).map_err(errno)?);
         let dot = open_dir(root.as_fd(), DOT_DIR.as_bytes())?;
         let ballast = ballast::Ballast::open(&dot)?;
         let mut missing = Vec::new();
@@ -204,6 +196,7 @@ impl PosixStore {
         let device = rustix::fs::fstat(&root).map_err(errno)?.st_dev;
         let flags = rustix::fs::fstatvfs(&root).map_err(errno)?.f_flag;
         let unwanted = StatVfsMountFlags::NOATIME | StatVfsMountFlags::RDONLY;
+        let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
         let mut store = PosixStore {
             set,
             path: path.to_owned(),
@@ -212,26 +205,25 @@ impl PosixStore {
             ballast,
             has_compact_meta: has_compact_meta(path),
             log,
-            lost_power: false,
-            is_unseen: mounted::is_unseen(path),
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
-            disk: Disk::of(&root)?,
+            disk,
             syncing: syncing::Syncing::of(&root, device)?,
-            writes_out: false,
+            allocator: Allocator::new(disk),
             damage: Vec::new(),
             is_redoing: false,
-            pending: sub("pending")?,
-            commits: sub("commits")?,
+            tx_records: TxRecords::new(root.clone(), sub("pending")?, sub("commits")?, tmp.clone()),
             parked: sub("parked")?,
             clients: sub("clients")?,
             parked_links: HashMap::new(),
             parked_dirs: HashSet::new(),
             handles: sub("handles")?,
             orphans: sub("orphans")?,
-            claims: sub("claims")?,
+            claims: Claims::new(sub("claims")?, tmp.clone()),
             limbo: sub("limbo")?,
-            tmp: sub("tmp")?,
-            root: Arc::new(root),
+            tmp,
+            // After all else that can fail to open: it records that the brick is in use.
+            mount: MountRecord::open(path, root.clone())?,
+            root,
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
             metas: LruCache::sparse(META_CACHE),
@@ -245,10 +237,9 @@ impl PosixStore {
             bucket: (rand::random(), 0),
             empty_at: Default::default(),
         };
-        store.lost_power = store.look_at_mount()?;
         for name in missing {
             // Looked through, everything gets its handle and its claim again.
-            store.lost_power = true;
+            store.mount.assume_power_loss();
             store.report_damage(format!("{DOT_DIR}/{name} was missing and has been re-created"));
         }
         store.count_parked_links()?;
@@ -291,7 +282,7 @@ impl PosixStore {
 
     /// What a process that died was making.
     fn clear_tmp(&self) -> Result<(), Errno> {
-        for name in self.own_names(self.tmp.as_fd())? {
+        for name in own_names(self.tmp.as_fd())? {
             match rustix::fs::unlinkat(&self.tmp, &name[..], AtFlags::REMOVEDIR) {
                 Err(rustix::io::Errno::NOTDIR) => {
                     rustix::fs::unlinkat(&self.tmp, &name[..], AtFlags::empty()).map_err(errno)?;
@@ -305,22 +296,6 @@ impl PosixStore {
             }
         }
         Ok(())
-    }
-
-    /// Remembers that a client may have something open here, for whoever serves this brick next.
-    pub fn note_client(&self, id: &ClientId) -> Result<(), Errno> {
-        apply::unless(rustix::fs::symlinkat(b"1".as_slice(), &self.clients, id.hex()), rustix::io::Errno::EXIST)
-    }
-
-    /// The client's lease has ended.
-    pub fn forget_client(&self, id: &ClientId) -> Result<(), Errno> {
-        apply::unless(rustix::fs::unlinkat(&self.clients, id.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)
-    }
-
-    /// Clients that earlier processes have served and not seen end.
-    pub fn noted_clients(&self) -> Result<Vec<ClientId>, Errno> {
-        let names = self.own_names(self.clients.as_fd())?;
-        Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
     /// Up to `most` names in a directory of the volume, which is opened with further `flags`.
@@ -345,11 +320,11 @@ impl PosixStore {
         let is_root = *gfid == Gfid::ROOT;
         Ok(Some(Box::new(move || read_names(dir.as_fd(), OFlags::empty(), is_root, usize::MAX))))
     }
+}
 
-    /// The names in one of our own directories.
-    fn own_names(&self, dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
-        read_names(dir, OFlags::empty(), false, usize::MAX)
-    }
+/// The names in one of the directories below `.brickfs`.
+fn own_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
+    read_names(dir, OFlags::empty(), false, usize::MAX)
 }
 
 /// Up to `most` names in a directory. In the brick's root, `.brickfs` is left out.

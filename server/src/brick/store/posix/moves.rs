@@ -1,6 +1,7 @@
 //! Names that move: renames and exchanges on one brick, copies of directories that follow their homes, and
 //! what becomes of a copy that lies where something else has to be (PROTOCOL 26).
 
+use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::{PosixStore, errno};
 use crate::brick::effect::{Place, Rest, Stamp};
@@ -41,7 +42,7 @@ impl PosixStore {
         let dir = self.dir(parent)?;
         self.seen.clear();
         // Programs do not see the copy in this directory, so its departure is no change for them.
-        self.keeping_mtimes(&[*parent], |store| {
+        handover::keeping_mtimes(self, &[*parent], |store| {
             rustix::fs::renameat(&*dir, physical, &store.limbo, name.as_str()).map_err(errno)
         })?;
         self.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
@@ -86,7 +87,7 @@ impl PosixStore {
         if let Some((old, rest)) = replaced {
             let old = Gfid(old);
             if is_dir {
-                self.clear_claims(&old)?;
+                self.claims.clear(&old)?;
                 self.forget_dir(&old)?;
             } else {
                 self.settle_rest(&old, rest, at)?;

@@ -1,7 +1,7 @@
 //! Ranges of a brick's files: fallocate(2), written out where the file system refuses it, and copies. Both come to the
 //! same end when they are begun again after they were cut.
 
-use super::{PosixStore, errno};
+use super::errno;
 use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;
 use rustix::fs::{FallocateFlags, SeekFrom};
@@ -63,25 +63,8 @@ impl Disk {
             _ => Ok(found.unwrap_or(size)),
         }
     }
-}
 
-impl PosixStore {
-    /// Looks for data or a hole, see `Disk::seek`.
-    pub fn seek(&self, file: &OwnedFd, to: SeekFrom) -> Result<u64, Errno> {
-        self.disk.seek(file, to)
-    }
-
-    /// How many bytes from `offset` on one effect may allocate or punch, so that nobody waits for long.
-    pub fn allocation_piece(&self, file: &OwnedFd, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
-        match allocation {
-            _ if self.writes_out => Ok(WRITTEN_PIECE_BYTES),
-            Allocation::Punch => self.punch_piece(file, offset),
-            _ if self.disk != Disk::Other => Ok(EXTENTS_PIECE_BYTES),
-            _ => Ok(WRITTEN_PIECE_BYTES),
-        }
-    }
-
-    fn punch_piece(&self, file: &OwnedFd, offset: u64) -> Result<u64, Errno> {
+    fn punch_piece(self, file: &OwnedFd, offset: u64) -> Result<u64, Errno> {
         if !has_many_blocks(file)? {
             return Ok(u64::MAX);
         }
@@ -93,7 +76,7 @@ impl PosixStore {
 
     /// The next size on the way to truncating a file to `target`, chosen so that the step frees one piece of data.
     /// `None` if the file can be truncated at once.
-    pub fn truncation_step(&self, file: &OwnedFd, target: u64) -> Result<Option<u64>, Errno> {
+    pub fn truncation_step(self, file: &OwnedFd, target: u64) -> Result<Option<u64>, Errno> {
         let size = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
         if size.saturating_sub(target) <= FREED_PIECE_BYTES || !has_many_blocks(file)? {
             return Ok(None);
@@ -110,10 +93,33 @@ impl PosixStore {
         Ok(Some(low * FREED_PIECE_BYTES).filter(|step| *step > target))
     }
 
-    fn next_data(&self, file: &OwnedFd, offset: u64) -> Result<Option<u64>, Errno> {
+    fn next_data(self, file: &OwnedFd, offset: u64) -> Result<Option<u64>, Errno> {
         match self.seek(file, SeekFrom::Data(offset)) {
             Err(Errno::ENXIO) => Ok(None),
             found => found.map(Some),
+        }
+    }
+}
+
+/// Performs fallocate(2) on one brick, and remembers whether its file system needs the emulation.
+pub(super) struct Allocator {
+    disk: Disk,
+    /// The file system has refused a mode of fallocate(2), which was emulated by writing.
+    writes_out: bool,
+}
+
+impl Allocator {
+    pub fn new(disk: Disk) -> Allocator {
+        Allocator { disk, writes_out: false }
+    }
+
+    /// How many bytes from `offset` on one effect may allocate or punch, so that nobody waits for long.
+    pub fn allocation_piece(&self, file: &OwnedFd, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
+        match allocation {
+            _ if self.writes_out => Ok(WRITTEN_PIECE_BYTES),
+            Allocation::Punch => self.disk.punch_piece(file, offset),
+            _ if self.disk != Disk::Other => Ok(EXTENTS_PIECE_BYTES),
+            _ => Ok(WRITTEN_PIECE_BYTES),
         }
     }
 

@@ -17,182 +17,180 @@ use rustix::fd::AsFd;
 /// The smallest page size.
 const PAGE_BYTES: u64 = 4096;
 
-impl PosixStore {
-    pub(super) fn redo_effect(&mut self, effect: &Effect) -> Result<bool, Errno> {
-        // What looks damaged on the way is what was cut: it is whole then, or lost with the effect.
-        self.is_redoing = true;
-        let redone = self.redo_steps(effect);
-        self.is_redoing = false;
-        redone
-    }
+pub(super) fn redo_effect(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
+    // What looks damaged on the way is what was cut: it is whole then, or lost with the effect.
+    store.is_redoing = true;
+    let redone = redo_steps(store, effect);
+    store.is_redoing = false;
+    redone
+}
 
-    fn redo_steps(&mut self, effect: &Effect) -> Result<bool, Errno> {
-        let at = effect.stamp();
-        for place in effect.steps.iter().flat_map(new_places) {
-            // A directory that got there gets the handle that it may not have got.
-            self.entry(&place.parent(), &place.name)?;
-        }
-        let is_cut = match effect.steps.iter().find_map(Step::changed_object) {
-            Some(gfid) => self.is_before(&gfid, &at)?,
-            // A file that is made on another set than its name's has the record of its transaction before it.
-            None => match &effect.steps[..] {
-                [Step::Commit { .. }, Step::Make { object, .. }, ..] => !self.is_made(&Gfid(object.gfid), &at)?,
-                _ => false,
-            },
-        };
-        if self.is_past(effect)? {
-            return Ok(false);
-        }
-        let mut stands = true;
-        for step in &effect.steps {
-            match step {
-                Step::Write { .. } => stands &= self.redo_write(step, &at)?,
-                // Later writes may have reached the disk before their records: whoever has no answer asks again.
-                Step::Fallocate { .. } if is_cut && self.lost_power => stands = false,
-                Step::Make { place, object } if !self.is_made(&Gfid(object.gfid), &at)? => {
-                    stands &= self.has_dir(&place.parent())?;
-                    if stands {
-                        self.apply_step(step, &at)?;
-                    }
-                }
-                Step::Copy { place, .. } if self.has_dir(&place.parent())? => self.apply_step(step, &at)?,
-                // Counted anew: what the effect knew of the number may be older or newer than the brick.
-                Step::TouchDir { gfid, subdirs: Some(_) } if self.has_dir(&Gfid(*gfid))? => {
-                    let subdirs = Some(self.count_subdirs(&Gfid(*gfid))?);
-                    self.apply_step(&Step::TouchDir { gfid: *gfid, subdirs }, &at)?;
-                }
-                Step::TouchDir { gfid, .. } if self.is_before(&Gfid(*gfid), &at)? => self.apply_step(step, &at)?,
-                Step::Make { .. } | Step::TouchDir { .. } | Step::Inherit { .. } => {}
-                Step::Finish { parts: 0, .. } if is_cut => self.apply_step(step, &at)?,
-                Step::Prepare { .. } | Step::Finish { .. } | Step::Release { .. } => {}
-                Step::Flushed { .. } | Step::Forget { .. } | Step::Note(_) => {}
-                Step::DeleteOrphan { .. } | Step::TouchFrom { .. } => self.apply_step(step, &at)?,
-                Step::Copy { .. } | Step::DropClaim { .. } | Step::Follow { .. } => {} // done when needed next
-                // A copy: its home has removed the directory, whatever became of the rest.
-                Step::RemoveDir { gfid } if self.is_empty_copy(&Gfid(*gfid))? => self.apply_step(step, &at)?,
-                Step::RemoveDir { gfid } if !is_cut && !self.has_dir(&Gfid(*gfid))? => self.forget_dir(&Gfid(*gfid))?,
-                Step::Handover(handover) if !handover.is_redone() => stands = false,
-                // After a loss of power the log may be older than the brick. The transaction's records say what is left.
-                Step::Handover(_) if !self.lost_power => self.apply_step(step, &at)?,
-                _ if is_cut => self.apply_step(step, &at)?,
-                _ => {}
-            }
-        }
-        Ok(stands)
+fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
+    let at = effect.stamp();
+    for place in effect.steps.iter().flat_map(new_places) {
+        // A directory that got there gets the handle that it may not have got.
+        store.entry(&place.parent(), &place.name)?;
     }
-
-    /// Whether the effect made something that is not here although its directory has been changed since: a
-    /// power loss has kept what removed it, and not the log of that. Where it is the directory's time that was
-    /// set to come, nothing is lost: nobody was answered before all of the effect was done, and who asks again
-    /// has it done.
-    fn is_past(&mut self, effect: &Effect) -> Result<bool, Errno> {
-        for step in &effect.steps {
-            let Step::Make { place, object } = step else { continue };
-            if self.is_made(&Gfid(object.gfid), &effect.stamp())? {
-                continue;
-            }
-            match self.dir(&place.parent()) {
-                Ok(dir) if modified(&*dir)? > effect.time => return Ok(true),
-                Ok(_) | Err(Errno::ENOENT) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(false)
+    let is_cut = match effect.steps.iter().find_map(Step::changed_object) {
+        Some(gfid) => is_before(store, &gfid, &at)?,
+        // A file that is made on another set than its name's has the record of its transaction before it.
+        None => match &effect.steps[..] {
+            [Step::Commit { .. }, Step::Make { object, .. }, ..] => !is_made(store, &Gfid(object.gfid), &at)?,
+            _ => false,
+        },
+    };
+    if is_past(store, effect)? {
+        return Ok(false);
     }
-
-    /// Whether the object is here and has not seen this effect nor a later one.
-    fn is_before(&mut self, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
-        match self.meta(gfid) {
-            Ok(meta) => Ok(meta.position < at.position),
-            Err(Errno::ESTALE) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Subdirectories that are homed on this set.
-    fn count_subdirs(&mut self, gfid: &Gfid) -> Result<u32, Errno> {
-        let mut count = 0;
-        for name in self.names(gfid)? {
-            let set = self.set;
-            let is_native_dir = |meta: Meta| meta.kind == Kind::Directory && meta.home == set;
-            count += u32::from(self.entry(gfid, &name)?.is_some_and(is_native_dir));
-        }
-        Ok(count)
-    }
-
-    fn is_empty_copy(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
-        if !self.has_dir(gfid)? || self.meta(gfid)?.home == self.set {
-            return Ok(false);
-        }
-        for name in self.names(gfid)? {
-            let set = self.set;
-            let is_copy = |meta: Meta| meta.kind == Kind::Directory && meta.home != set;
-            if !self.entry(gfid, &name)?.is_none_or(is_copy) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Whether a make got as far as its name, or something was done to the object since.
-    fn is_made(&mut self, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
-        match self.meta(gfid) {
-            Ok(meta) if meta.position > at.position || meta.kind == Kind::Directory => Ok(true),
-            Ok(_) => Ok(self.link_count(gfid)? > 0),
-            Err(Errno::ESTALE) => Ok(false),
-            // The record is written before the name: without one there is no name either.
-            Err(Errno::EIO) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Whether a loss of power has left what an effect did to the end of a file, or to attributes. What is torn of an append
-    /// stays: to cut it off could take what somebody has flushed since.
-    pub fn outlived(&mut self, effect: &Effect) -> bool {
-        self.is_redoing = true;
-        // What cannot be looked at counts as lost: who asks again hears why.
-        let is_here = effect.steps.iter().all(|step| self.is_left(step, &effect.stamp()).unwrap_or(false));
-        self.is_redoing = false;
-        is_here
-    }
-
-    fn is_left(&mut self, step: &Step, at: &Stamp) -> Result<bool, Errno> {
+    let mut stands = true;
+    for step in &effect.steps {
         match step {
-            Step::Write { gfid, offset, length, append: true } => {
-                let file = self.file(&Gfid(*gfid))?;
-                let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
-                Ok(size >= offset + u64::from(*length))
+            Step::Write { .. } => stands &= redo_write(store, step, &at)?,
+            // Later writes may have reached the disk before their records: whoever has no answer asks again.
+            Step::Fallocate { .. } if is_cut && store.mount.lost_power() => stands = false,
+            Step::Make { place, object } if !is_made(store, &Gfid(object.gfid), &at)? => {
+                stands &= store.has_dir(&place.parent())?;
+                if stands {
+                    store.apply_step(step, &at)?;
+                }
             }
-            Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!self.is_before(&Gfid(*gfid), at)?),
-            _ => Ok(true),
+            Step::Copy { place, .. } if store.has_dir(&place.parent())? => store.apply_step(step, &at)?,
+            // Counted anew: what the effect knew of the number may be older or newer than the brick.
+            Step::TouchDir { gfid, subdirs: Some(_) } if store.has_dir(&Gfid(*gfid))? => {
+                let subdirs = Some(count_subdirs(store, &Gfid(*gfid))?);
+                store.apply_step(&Step::TouchDir { gfid: *gfid, subdirs }, &at)?;
+            }
+            Step::TouchDir { gfid, .. } if is_before(store, &Gfid(*gfid), &at)? => store.apply_step(step, &at)?,
+            Step::Make { .. } | Step::TouchDir { .. } | Step::Inherit { .. } => {}
+            Step::Finish { parts: 0, .. } if is_cut => store.apply_step(step, &at)?,
+            Step::Prepare { .. } | Step::Finish { .. } | Step::Release { .. } => {}
+            Step::Flushed { .. } | Step::Forget { .. } | Step::Note(_) => {}
+            Step::DeleteOrphan { .. } | Step::TouchFrom { .. } => store.apply_step(step, &at)?,
+            Step::Copy { .. } | Step::DropClaim { .. } | Step::Follow { .. } => {} // done when needed next
+            // A copy: its home has removed the directory, whatever became of the rest.
+            Step::RemoveDir { gfid } if is_empty_copy(store, &Gfid(*gfid))? => store.apply_step(step, &at)?,
+            Step::RemoveDir { gfid } if !is_cut && !store.has_dir(&Gfid(*gfid))? => store.forget_dir(&Gfid(*gfid))?,
+            Step::Handover(handover) if !handover.is_redone() => stands = false,
+            // After a loss of power the log may be older than the brick. The transaction's records say what is left.
+            Step::Handover(_) if !store.mount.lost_power() => store.apply_step(step, &at)?,
+            _ if is_cut => store.apply_step(step, &at)?,
+            _ => {}
         }
     }
+    Ok(stands)
+}
 
-    /// The data of a write are with the client, which sends them again; a copy that got to its end has marked its
-    /// target. A part of an append that reached the file is taken back, so that it is not doubled.
-    fn redo_write(&mut self, step: &Step, at: &Stamp) -> Result<bool, Errno> {
-        let Step::Write { gfid, offset, length, append } = step else { return Ok(false) };
-        if !append {
-            return Ok(self.meta(&Gfid(*gfid)).is_ok_and(|meta| meta.position >= at.position));
+/// Whether the effect made something that is not here although its directory has been changed since: a
+/// power loss has kept what removed it, and not the log of that. Where it is the directory's time that was
+/// set to come, nothing is lost: nobody was answered before all of the effect was done, and who asks again
+/// has it done.
+fn is_past(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
+    for step in &effect.steps {
+        let Step::Make { place, object } = step else { continue };
+        if is_made(store, &Gfid(object.gfid), &effect.stamp())? {
+            continue;
         }
-        if !self.is_before(&Gfid(*gfid), at)? {
-            return Ok(true);
+        match store.dir(&place.parent()) {
+            Ok(dir) if modified(&*dir)? > effect.time => return Ok(true),
+            Ok(_) | Err(Errno::ENOENT) => {}
+            Err(error) => return Err(error),
         }
-        let file = self.file(&Gfid(*gfid))?;
-        let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
-        let end = offset + u64::from(*length);
-        if size > end && !self.lost_power {
-            // A backup has applied a later write beyond the append first, so the size proves nothing.
-            return has_tail(&*file, *offset, end);
-        }
-        if size >= end {
-            return Ok(true);
-        }
-        if size > *offset {
-            rustix::fs::ftruncate(&*file, *offset).map_err(errno)?;
-        }
-        Ok(false)
     }
+    Ok(false)
+}
+
+/// Whether the object is here and has not seen this effect nor a later one.
+fn is_before(store: &mut PosixStore, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
+    match store.meta(gfid) {
+        Ok(meta) => Ok(meta.position < at.position),
+        Err(Errno::ESTALE) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Subdirectories that are homed on this set.
+fn count_subdirs(store: &mut PosixStore, gfid: &Gfid) -> Result<u32, Errno> {
+    let mut count = 0;
+    for name in store.names(gfid)? {
+        let set = store.set;
+        let is_native_dir = |meta: Meta| meta.kind == Kind::Directory && meta.home == set;
+        count += u32::from(store.entry(gfid, &name)?.is_some_and(is_native_dir));
+    }
+    Ok(count)
+}
+
+fn is_empty_copy(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
+    if !store.has_dir(gfid)? || store.meta(gfid)?.home == store.set {
+        return Ok(false);
+    }
+    for name in store.names(gfid)? {
+        let set = store.set;
+        let is_copy = |meta: Meta| meta.kind == Kind::Directory && meta.home != set;
+        if !store.entry(gfid, &name)?.is_none_or(is_copy) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether a make got as far as its name, or something was done to the object since.
+fn is_made(store: &mut PosixStore, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
+    match store.meta(gfid) {
+        Ok(meta) if meta.position > at.position || meta.kind == Kind::Directory => Ok(true),
+        Ok(_) => Ok(store.link_count(gfid)? > 0),
+        Err(Errno::ESTALE) => Ok(false),
+        // The record is written before the name: without one there is no name either.
+        Err(Errno::EIO) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a loss of power has left what an effect did to the end of a file, or to attributes. What is torn of an append
+/// stays: to cut it off could take what somebody has flushed since.
+pub fn outlived(store: &mut PosixStore, effect: &Effect) -> bool {
+    store.is_redoing = true;
+    // What cannot be looked at counts as lost: who asks again hears why.
+    let is_here = effect.steps.iter().all(|step| is_left(store, step, &effect.stamp()).unwrap_or(false));
+    store.is_redoing = false;
+    is_here
+}
+
+fn is_left(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, Errno> {
+    match step {
+        Step::Write { gfid, offset, length, append: true } => {
+            let file = store.file(&Gfid(*gfid))?;
+            let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
+            Ok(size >= offset + u64::from(*length))
+        }
+        Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!is_before(store, &Gfid(*gfid), at)?),
+        _ => Ok(true),
+    }
+}
+
+/// The data of a write are with the client, which sends them again; a copy that got to its end has marked its
+/// target. A part of an append that reached the file is taken back, so that it is not doubled.
+fn redo_write(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, Errno> {
+    let Step::Write { gfid, offset, length, append } = step else { return Ok(false) };
+    if !append {
+        return Ok(store.meta(&Gfid(*gfid)).is_ok_and(|meta| meta.position >= at.position));
+    }
+    if !is_before(store, &Gfid(*gfid), at)? {
+        return Ok(true);
+    }
+    let file = store.file(&Gfid(*gfid))?;
+    let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
+    let end = offset + u64::from(*length);
+    if size > end && !store.mount.lost_power() {
+        // A backup has applied a later write beyond the append first, so the size proves nothing.
+        return has_tail(&*file, *offset, end);
+    }
+    if size >= end {
+        return Ok(true);
+    }
+    if size > *offset {
+        rustix::fs::ftruncate(&*file, *offset).map_err(errno)?;
+    }
+    Ok(false)
 }
 
 /// Whether the last page of a range holds any data. An interrupted write ends at a page boundary. A complete write that ends

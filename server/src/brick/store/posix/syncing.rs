@@ -34,6 +34,12 @@ impl Syncing {
         };
         Ok(Syncing { keeps_order, root: Arc::new(open_dir(root.as_fd(), b".")?) })
     }
+
+    /// Whether an fsync of one file also makes all earlier changes of names on this file system durable. That holds
+    /// with a journal, but not on btrfs, whose log tree takes the one file alone.
+    pub fn fsync_commits_all_names(&self) -> bool {
+        self.keeps_order
+    }
 }
 
 /// Whether the ext4 on a device has one, as sysfs says.
@@ -54,32 +60,24 @@ fn sync(objects: &[Arc<OwnedFd>], log: &File) -> rustix::io::Result<()> {
     rustix::fs::fsync(log)
 }
 
-impl PosixStore {
-    /// Whether an fsync of one file also makes all earlier changes of names on this file system durable. That holds
-    /// with a journal, but not on btrfs, whose log tree takes the one file alone.
-    pub fn fsync_commits_all_names(&self) -> bool {
-        self.syncing.keeps_order
-    }
+/// Work that puts objects on the disk as they are now, with their names and the log; may sleep.
+pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
+    let (opened, root) = (open_to_sync(store, objects), store.syncing.root.clone());
+    Box::new(move || match opened {
+        Some((objects, log)) => sync(&objects, &log).map_err(errno),
+        None => rustix::fs::syncfs(&*root).map_err(errno),
+    })
+}
 
-    /// Work that puts objects on the disk as they are now, with their names and the log; may sleep.
-    pub fn syncer(&mut self, objects: &[Gfid]) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
-        let (opened, root) = (self.open_to_sync(objects), self.syncing.root.clone());
-        Box::new(move || match opened {
-            Some((objects, log)) => sync(&objects, &log).map_err(errno),
-            None => rustix::fs::syncfs(&*root).map_err(errno),
-        })
+/// The objects and the log. `None`: that will not do, or one of them cannot be opened.
+fn open_to_sync(store: &mut PosixStore, objects: &[Gfid]) -> Option<(Vec<Arc<OwnedFd>>, File)> {
+    if objects.len() > OBJECTS_MAX || !store.syncing.keeps_order {
+        return None;
     }
-
-    /// The objects and the log. `None`: that will not do, or one of them cannot be opened.
-    fn open_to_sync(&mut self, objects: &[Gfid]) -> Option<(Vec<Arc<OwnedFd>>, File)> {
-        if objects.len() > OBJECTS_MAX || !self.syncing.keeps_order {
-            return None;
-        }
-        let open = |gfid| match self.meta(gfid).ok()?.kind {
-            Kind::File => self.file(gfid).ok(),
-            Kind::Directory => self.dir(gfid).ok(),
-            Kind::Symlink | Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice => None,
-        };
-        Some((objects.iter().map(open).collect::<Option<_>>()?, self.log.file().ok()?))
-    }
+    let open = |gfid| match store.meta(gfid).ok()?.kind {
+        Kind::File => store.file(gfid).ok(),
+        Kind::Directory => store.dir(gfid).ok(),
+        Kind::Symlink | Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice => None,
+    };
+    Some((objects.iter().map(open).collect::<Option<_>>()?, store.log.file().ok()?))
 }

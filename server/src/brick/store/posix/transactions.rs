@@ -1,17 +1,16 @@
-//! What lies between sets: claims, what transactions hold and park, commits that others have not finished
-//! (PROTOCOL 5, 6, 8).
+//! Applies the steps of transactions between sets (PROTOCOL 5, 6, 8). Names and directories that a transaction removes are
+//! parked until it can no longer be undone. `tx_records` stores the transaction records, and `claims` the claims.
 
 use super::apply::unless;
+use super::copies::handover;
 use super::dirs::limbo_gfid;
-use super::record_files::read_record;
-use super::records::{claim_text, commit_text, pending_text, read_commit, read_pending};
-use super::{DOT_DIR, PosixStore, claim_path, errno, open_dir};
-use crate::brick::effect::{Claim, Commitment, Item, Old, Place, Rest, Stamp, Step};
-use crate::brick::store::{BrickStore as _, PendingPart};
+use super::{PosixStore, errno, own_names};
+use crate::brick::effect::{Item, Old, Place, Rest, Stamp, Step};
+use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
-use rustix::fs::{AtFlags, Mode};
+use rustix::fs::AtFlags;
 use rustix::io::Errno as Sys;
 use std::os::fd::AsFd as _;
 
@@ -28,29 +27,19 @@ impl Finishing<'_> {
     }
 }
 
-/// Behind the name of the first part of a transaction that is done here.
-pub(super) const FINISHED: &str = "-finished";
-/// Behind the name of a commit that is on the disks of all.
-pub(super) const FLUSHED: &str = "-flushed";
-
 fn parked_name(tx: &TxId, index: usize) -> String {
     format!("{}-{index}", tx.hex())
-}
-
-pub(super) fn pending_name(tx: &TxId, part: u16) -> String {
-    format!("{}-{part}", tx.hex())
 }
 
 impl PosixStore {
     pub(super) fn apply_transaction(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
         match step {
             Step::DropClaim { place, gfid } => match self.claim(&place.parent(), &place.name)? {
-                Some(claim) if claim.gfid == *gfid => self.drop_claim(place),
+                Some(claim) if claim.gfid == *gfid => self.claims.remove(place),
                 _ => Ok(()),
             },
             Step::Prepare { tx, part, coordinator, items } => {
-                let name = pending_name(tx, *part);
-                self.put_record(self.pending.as_fd(), &name, &pending_text(*coordinator, items, at.position))
+                self.tx_records.prepare(tx, *part, *coordinator, items, at.position)
             }
             Step::Finish { tx, is_committed, items, rests, parts, is_parked } => {
                 let how = Finishing { tx, is_parked: *is_parked, at };
@@ -58,49 +47,24 @@ impl PosixStore {
                     if *is_committed {
                         // The coordinator has set the directories' times, and a program may have changed them since.
                         let (parents, rest) = (self.changed_parents(item)?, rests.get(index).copied().flatten());
-                        self.keeping_mtimes(&parents, |store| store.finish_item(&how, index, item, rest))?;
+                        handover::keeping_mtimes(self, &parents, |store| store.finish_item(&how, index, item, rest))?;
                     } else {
                         self.undo_item(&how, index, item)?;
                     }
                 }
-                if *is_parked { self.mark_finished(tx) } else { self.drop_pending(tx, *parts) }
+                if *is_parked { self.tx_records.mark_finished(tx) } else { self.tx_records.drop_pending(tx, *parts) }
             }
             Step::Release { tx, parts, parked } => {
                 for (index, gfid, rest) in parked {
                     self.release_parked(tx, usize::from(*index), Gfid(*gfid), *rest, at)?;
                 }
-                self.drop_pending(tx, *parts)
+                self.tx_records.drop_pending(tx, *parts)
             }
-            Step::Commit { tx, commitment } => {
-                self.put_record(self.commits.as_fd(), &tx.hex(), &commit_text(commitment))
-            }
-            Step::Flushed { tx } => {
-                let flushed = format!("{}{FLUSHED}", tx.hex());
-                unless(rustix::fs::renameat(&self.commits, tx.hex(), &self.commits, flushed), Sys::NOENT)
-            }
-            Step::Forget { tx } => {
-                unless(rustix::fs::unlinkat(&self.commits, tx.hex(), AtFlags::empty()), Sys::NOENT)?;
-                let flushed = format!("{}{FLUSHED}", tx.hex());
-                unless(rustix::fs::unlinkat(&self.commits, flushed, AtFlags::empty()), Sys::NOENT)
-            }
+            Step::Commit { tx, commitment } => self.tx_records.commit(tx, commitment),
+            Step::Flushed { tx } => self.tx_records.mark_flushed(tx),
+            Step::Forget { tx } => self.tx_records.forget(tx),
             _ => Err(Errno::EIO),
         }
-    }
-
-    /// Everything of the transaction is done here, and others may use its names: after a restart it must not
-    /// be done again over what they did.
-    fn mark_finished(&self, tx: &TxId) -> Result<(), Errno> {
-        let finished = format!("{}{FINISHED}", pending_name(tx, 0));
-        unless(rustix::fs::renameat(&self.pending, pending_name(tx, 0), &self.pending, finished), Sys::NOENT)
-    }
-
-    fn drop_pending(&mut self, tx: &TxId, parts: u16) -> Result<(), Errno> {
-        // From the last to the first, which carries the mark of all.
-        for part in (0..parts).rev() {
-            unless(rustix::fs::unlinkat(&self.pending, pending_name(tx, part), AtFlags::empty()), Sys::NOENT)?;
-        }
-        let finished = format!("{}{FINISHED}", pending_name(tx, 0));
-        unless(rustix::fs::unlinkat(&self.pending, finished, AtFlags::empty()), Sys::NOENT)
     }
 
     /// The directories whose physical entries `finish_item` changes.
@@ -124,8 +88,8 @@ impl PosixStore {
                     Old::Native(gfid, _) => self.take_name(how, index, Gfid(*gfid), place, rest)?,
                 }
                 match new {
-                    Some(claim) => self.put_claim(place, claim),
-                    None => self.drop_claim(place),
+                    Some(claim) => self.claims.put(place, claim),
+                    None => self.claims.remove(place),
                 }
             }
             Item::Drop { place, gfid } => self.take_name(how, index, Gfid(*gfid), place, rest),
@@ -184,9 +148,9 @@ impl PosixStore {
                     Old::Absent | Old::Claim(_) => {}
                 }
                 match (old, new) {
-                    (Old::Claim(claim), _) => self.put_claim(place, claim),
+                    (Old::Claim(claim), _) => self.claims.put(place, claim),
                     (_, Some(claim)) if self.claim(&place.parent(), &place.name)? == Some(*claim) => {
-                        self.drop_claim(place)
+                        self.claims.remove(place)
                     }
                     _ => Ok(()),
                 }
@@ -250,7 +214,7 @@ impl PosixStore {
         let Some(rest) = rest else {
             unless(rustix::fs::unlinkat(&self.parked, name, AtFlags::REMOVEDIR), Sys::NOENT)?;
             self.parked_dirs.remove(&gfid);
-            self.clear_claims(&gfid)?;
+            self.claims.clear(&gfid)?;
             return self.forget_dir(&gfid);
         };
         match rustix::fs::unlinkat(&self.parked, name, AtFlags::empty()) {
@@ -263,7 +227,7 @@ impl PosixStore {
 
     /// What an earlier process has parked.
     pub(super) fn count_parked_links(&mut self) -> Result<(), Errno> {
-        for name in self.own_names(self.parked.as_fd())? {
+        for name in own_names(self.parked.as_fd())? {
             let path = super::proc_path(self.parked.as_fd(), &name);
             let meta = match self.read_meta_at(&path) {
                 Ok(meta) => meta,
@@ -281,80 +245,4 @@ impl PosixStore {
         }
         Ok(())
     }
-
-    pub(super) fn put_claim(&mut self, place: &Place, claim: &Claim) -> Result<(), Errno> {
-        let dir = place.parent().hex();
-        unless(rustix::fs::mkdirat(&self.claims, dir.as_str(), Mode::from_raw_mode(0o700)), Sys::EXIST)?;
-        self.put_symlink(self.claims.as_fd(), &claim_path(&place.parent(), &place.name), &claim_text(claim))
-    }
-
-    pub(super) fn drop_claim(&mut self, place: &Place) -> Result<(), Errno> {
-        let path = claim_path(&place.parent(), &place.name);
-        match rustix::fs::unlinkat(&self.claims, path, AtFlags::empty()) {
-            Ok(()) | Err(Sys::NOENT) => Ok(()),
-            Err(error) => Err(errno(error)),
-        }
-    }
-
-    /// Removes what claims are left for names of a directory that is going away.
-    pub(super) fn clear_claims(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        let name = gfid.hex();
-        match rustix::fs::unlinkat(&self.claims, name.as_str(), AtFlags::REMOVEDIR) {
-            Ok(()) | Err(Sys::NOENT) => return Ok(()),
-            Err(Sys::NOTEMPTY | Sys::EXIST) => {}
-            Err(error) => return Err(errno(error)),
-        }
-        let dir = open_dir(self.claims.as_fd(), name.as_bytes())?;
-        for claim in self.own_names(dir.as_fd())? {
-            unless(rustix::fs::unlinkat(&dir, &claim[..], AtFlags::empty()), Sys::NOENT)?;
-        }
-        unless(rustix::fs::unlinkat(&self.claims, name.as_str(), AtFlags::REMOVEDIR), Sys::NOENT)
-    }
-
-    /// Reads all records of one directory. A damaged entry is reported and skipped.
-    fn read_links<T>(
-        &mut self,
-        (dir, what): (&str, &str),
-        read: impl Fn(&[u8], &[u8]) -> Option<T>,
-    ) -> Result<Vec<T>, Errno> {
-        let dir = open_dir(self.root.as_fd(), format!("{DOT_DIR}/{dir}").as_bytes())?;
-        let mut records = Vec::new();
-        for name in self.own_names(dir.as_fd())? {
-            let record = match read_record(dir.as_fd(), &name) {
-                Ok(text) => text.and_then(|text| read(&name, &text)),
-                Err(Errno::EINVAL) => None,
-                Err(error) => return Err(error),
-            };
-            match record {
-                Some(record) => records.push(record),
-                None => self.report_damage(format!("{what} {} is damaged", name.escape_ascii())),
-            }
-        }
-        Ok(records)
-    }
-
-    pub(super) fn read_pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {
-        let read = |name: &[u8], text: &[u8]| {
-            let (stem, is_finished) = without_suffix(name, FINISHED);
-            let (tx, part) = std::str::from_utf8(stem).ok()?.split_once('-')?;
-            let (coordinator, items, since) = read_pending(text)?;
-            let (tx, part) = (tx.parse().ok()?, part.parse().ok()?);
-            Some(PendingPart { tx, part, coordinator, items, is_finished, since })
-        };
-        let mut parts = self.read_links(("pending", "pending"), read)?;
-        parts.sort_by_key(|part| (part.since, part.tx, part.part));
-        Ok(parts)
-    }
-
-    pub(super) fn read_commits(&mut self) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
-        let read = |name: &[u8], text: &[u8]| {
-            let (stem, is_flushed) = without_suffix(name, FLUSHED);
-            Some((std::str::from_utf8(stem).ok()?.parse().ok()?, read_commit(text)?, is_flushed))
-        };
-        self.read_links(("commits", "commit"), read)
-    }
-}
-
-fn without_suffix<'a>(name: &'a [u8], suffix: &str) -> (&'a [u8], bool) {
-    name.strip_suffix(suffix.as_bytes()).map_or((name, false), |stem| (stem, true))
 }

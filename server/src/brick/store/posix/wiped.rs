@@ -14,47 +14,44 @@ use std::os::fd::AsFd as _;
 /// below names with a dot.
 const LOOKED_AT_MAX: usize = 64;
 
-impl PosixStore {
-    /// Whether the brick's own directories were removed while it is open. Asks no disk.
-    pub fn is_wiped(&self) -> bool {
-        [&self.tmp, &self.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
-    }
+/// Whether the brick's own directories were removed while it is open. Asks no disk.
+pub fn is_wiped(store: &PosixStore) -> bool {
+    [&*store.tmp, &store.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
+}
 
-    /// Whether it was emptied a moment ago, at the price of one fstat(2) where it was not. An effect sets the mtime of the root
-    /// directory itself; who leaves that to the kernel, which makes it the ctime, is a hand.
-    pub fn was_emptied(&mut self) -> bool {
-        let Ok(root) = rustix::fs::fstat(&*self.root) else { return false };
-        let ctime = (root.st_ctime, root.st_ctime_nsec);
-        if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == self.empty_at || self.has_shown_names() != Ok(false)
-        {
-            return false;
+/// Whether it was emptied a moment ago, at the price of one fstat(2) where it was not. An effect sets the mtime of the root
+/// directory itself; who leaves that to the kernel, which makes it the ctime, is a hand.
+pub fn was_emptied(store: &mut PosixStore) -> bool {
+    let Ok(root) = rustix::fs::fstat(&*store.root) else { return false };
+    let ctime = (root.st_ctime, root.st_ctime_nsec);
+    if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == store.empty_at || has_shown_names(store) != Ok(false) {
+        return false;
+    }
+    store.empty_at = ctime;
+    has_nameless_file(store) == Ok(true)
+}
+
+/// Whether its root has a name that does not begin with a dot.
+pub fn has_shown_names(store: &PosixStore) -> Result<bool, Errno> {
+    for entry in Dir::new(open_dir(store.root.as_fd(), b".")?).map_err(errno)? {
+        if !entry.map_err(errno)?.file_name().to_bytes().starts_with(b".") {
+            return Ok(true);
         }
-        self.empty_at = ctime;
-        self.has_nameless_file() == Ok(true)
     }
+    Ok(false)
+}
 
-    /// Whether its root has a name that does not begin with a dot.
-    pub fn has_shown_names(&self) -> Result<bool, Errno> {
-        for entry in Dir::new(open_dir(self.root.as_fd(), b".")?).map_err(errno)? {
-            if !entry.map_err(errno)?.file_name().to_bytes().starts_with(b".") {
+/// Whether there is a file that only its handle keeps; of many files, one of a sample. May list all handles.
+pub fn has_nameless_file(store: &PosixStore) -> Result<bool, Errno> {
+    for first in 0..=u8::MAX {
+        let mut files = store.handles(first)?;
+        files.retain(|(_, is_dir)| !is_dir);
+        for (gfid, _) in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
+            let stat = rustix::fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
+            if stat.map_err(errno)?.st_nlink == 1 {
                 return Ok(true);
             }
         }
-        Ok(false)
     }
-
-    /// Whether there is a file that only its handle keeps; of many files, one of a sample. May list all handles.
-    pub fn has_nameless_file(&self) -> Result<bool, Errno> {
-        for first in 0..=u8::MAX {
-            let mut files = self.handles(first)?;
-            files.retain(|(_, is_dir)| !is_dir);
-            for (gfid, _) in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
-                let stat = rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
-                if stat.map_err(errno)?.st_nlink == 1 {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
-    }
+    Ok(false)
 }

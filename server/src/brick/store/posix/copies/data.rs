@@ -1,6 +1,6 @@
 //! Data of files, piece by piece. Holes travel as holes: what lies between the extents of a piece is made one.
 
-use super::{KEPT_CAPABILITY, PosixStore};
+use super::{KEPT_CAPABILITY, PosixStore, object};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::errno;
@@ -159,78 +159,76 @@ pub(super) fn write_all(file: &OwnedFd, mut offset: u64, mut bytes: &[u8]) -> Re
     Ok(())
 }
 
-impl PosixStore {
-    /// The data from `start` on, at most so many bytes, and where they end: with the range if the file ends before.
-    pub(super) fn read_data(
-        &mut self,
-        gfid: &Gfid,
-        (start, end): (u64, u64),
-        max_bytes: usize,
-    ) -> Result<(u64, Option<DataState>), Errno> {
-        if start >= end || max_bytes == 0 {
-            return Err(Errno::EPROTO);
-        }
-        match self.record_here(gfid)? {
-            Some((meta, _)) if meta.kind == Kind::File => {}
-            _ => return Ok((end, None)),
-        }
-        let file = self.file(gfid)?;
-        let stat = rustix::fs::fstat(&*file).map_err(errno)?;
-        let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
-        let limit = end.min(stat.st_size as u64);
-        let (at, extents) = read_extents(self.disk, &file, (start, limit), max_bytes)?;
-        Ok((if at >= limit { end } else { at }, Some(DataState { mtime, extents })))
+/// The data from `start` on, at most so many bytes, and where they end: with the range if the file ends before.
+pub(super) fn read_data(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    (start, end): (u64, u64),
+    max_bytes: usize,
+) -> Result<(u64, Option<DataState>), Errno> {
+    if start >= end || max_bytes == 0 {
+        return Err(Errno::EPROTO);
     }
+    match object::record_here(store, gfid)? {
+        Some((meta, _)) if meta.kind == Kind::File => {}
+        _ => return Ok((end, None)),
+    }
+    let file = store.file(gfid)?;
+    let stat = rustix::fs::fstat(&*file).map_err(errno)?;
+    let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
+    let limit = end.min(stat.st_size as u64);
+    let (at, extents) = read_extents(store.disk, &file, (start, limit), max_bytes)?;
+    Ok((if at >= limit { end } else { at }, Some(DataState { mtime, extents })))
+}
 
-    pub(super) fn take_data(
-        &mut self,
-        gfid: &Gfid,
-        (start, end): (u64, u64),
-        state: Option<&DataState>,
-    ) -> Result<(), Errno> {
-        let Some(state) = state else { return Ok(()) }; // its object says the same
-        let mut at = start;
-        for extent in &state.extents {
-            match extent.end() {
-                Some(behind) if extent.offset >= at && behind <= end => at = behind,
-                _ => return Err(Errno::EPROTO),
-            }
+pub(super) fn take_data(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    (start, end): (u64, u64),
+    state: Option<&DataState>,
+) -> Result<(), Errno> {
+    let Some(state) = state else { return Ok(()) }; // its object says the same
+    let mut at = start;
+    for extent in &state.extents {
+        match extent.end() {
+            Some(behind) if extent.offset >= at && behind <= end => at = behind,
+            _ => return Err(Errno::EPROTO),
         }
-        match self.record_here(gfid)? {
-            Some((meta, _)) if meta.kind == Kind::File => {}
-            _ => {
-                self.report_damage(format!("file {gfid} has data on the primary but is missing here"));
-                return Err(Errno::EIO);
-            }
-        }
-        let file = self.file(gfid)?;
-        let capability = keep_capability(&file)?;
-        let mut at = start;
-        for extent in &state.extents {
-            self.punch(&file, at, extent.offset)?;
-            write_all(&file, extent.offset, &extent.bytes)?;
-            at = extent.offset + extent.bytes.len() as u64;
-        }
-        self.punch(&file, at, end)?;
-        if let Some(capability) = capability {
-            rustix::fs::fsetxattr(&*file, CAPABILITY, &capability, XattrFlags::empty()).map_err(errno)?;
-            unless(rustix::fs::fremovexattr(&*file, KEPT_CAPABILITY), Sys::NODATA)?;
-        }
-        let mtime = Timespec { tv_sec: state.mtime.sec, tv_nsec: state.mtime.nsec as _ };
-        let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
-        rustix::fs::futimens(&*file, &times).map_err(errno)
     }
+    match object::record_here(store, gfid)? {
+        Some((meta, _)) if meta.kind == Kind::File => {}
+        _ => {
+            store.report_damage(format!("file {gfid} has data on the primary but is missing here"));
+            return Err(Errno::EIO);
+        }
+    }
+    let file = store.file(gfid)?;
+    let capability = keep_capability(&file)?;
+    let mut at = start;
+    for extent in &state.extents {
+        punch(store, &file, at, extent.offset)?;
+        write_all(&file, extent.offset, &extent.bytes)?;
+        at = extent.offset + extent.bytes.len() as u64;
+    }
+    punch(store, &file, at, end)?;
+    if let Some(capability) = capability {
+        rustix::fs::fsetxattr(&*file, CAPABILITY, &capability, XattrFlags::empty()).map_err(errno)?;
+        unless(rustix::fs::fremovexattr(&*file, KEPT_CAPABILITY), Sys::NODATA)?;
+    }
+    let mtime = Timespec { tv_sec: state.mtime.sec, tv_nsec: state.mtime.nsec as _ };
+    let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
+    rustix::fs::futimens(&*file, &times).map_err(errno)
+}
 
-    /// Makes what there is of a range a hole.
-    fn punch(&mut self, file: &OwnedFd, start: u64, end: u64) -> Result<(), Errno> {
-        let end = end.min(rustix::fs::fstat(file).map_err(errno)?.st_size as u64);
-        if start >= end {
-            return Ok(());
-        }
-        let from = next(self.disk, file, SeekFrom::Data(start), end)?;
-        if from == end {
-            return Ok(());
-        }
-        self.allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, from, end - from)
+/// Makes what there is of a range a hole.
+fn punch(store: &mut PosixStore, file: &OwnedFd, start: u64, end: u64) -> Result<(), Errno> {
+    let end = end.min(rustix::fs::fstat(file).map_err(errno)?.st_size as u64);
+    if start >= end {
+        return Ok(());
     }
+    let from = next(store.disk, file, SeekFrom::Data(start), end)?;
+    if from == end {
+        return Ok(());
+    }
+    store.allocator.allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, from, end - from)
 }

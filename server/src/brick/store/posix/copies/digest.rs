@@ -2,15 +2,14 @@
 //! all members is left out: the times that each one's kernel keeps, and where copies of directories lie.
 
 use super::data::{Extent, read_extents};
-use super::entry::EntryState;
-use super::object::ObjectState;
-use super::tx::TxState;
-use super::{Content, PIECE_MAX_BYTES, PosixStore};
+use super::entry::{self, EntryState};
+use super::object::{self, ObjectState};
+use super::{Content, PIECE_MAX_BYTES, PosixStore, place};
 use crate::brick::format::DOT_DIR;
 use crate::brick::meta::Meta;
-use crate::brick::store::posix::errno;
-use crate::brick::store::posix::handle_path;
 use crate::brick::store::posix::ranges::Disk;
+use crate::brick::store::posix::tx_records::TxState;
+use crate::brick::store::posix::{errno, handle_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::read_check::FileSeen;
@@ -34,106 +33,104 @@ struct Alike {
     is_apart: bool,
 }
 
-impl PosixStore {
-    /// A digest of what is here of a key, equal on members that are equal. Of data the zeros do not count, whether they are
-    /// written or a hole. 128 bits, since a user can build collisions of 64 (PROTOCOL 39). An error: nothing can be said,
-    /// for it is damaged.
-    pub fn digest(&mut self, key: &Key) -> Result<u128, Errno> {
-        self.quietly(|store| match key {
-            Key::Data { gfid, start, end } => store.digest_data(gfid, (*start, *end)),
-            Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => {
-                let Alike { content, is_apart } = store.read_alike(key)?;
-                let mut bytes = content.encode()?.to_vec();
-                bytes.push(u8::from(is_apart));
-                Ok(xxh3_128(&bytes))
-            }
-        })
-    }
-
-    /// The same in words.
-    pub fn describe(&mut self, key: &Key) -> KeyState {
-        let described = self.quietly(|store| match key {
-            Key::Data { gfid, start, end } => {
-                let digest = store.digest_data(gfid, (*start, *end))?;
-                Ok(vec![(what_of(key), format!("{digest:032x}"))])
-            }
-            Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => Ok(describe_alike(&store.read_alike(key)?)),
-        });
-        match described {
-            Ok(aspects) => KeyState { aspects, is_damaged: false },
-            Err(error) => KeyState { aspects: vec![(what_of(key), describe_error(key, error))], is_damaged: true },
+/// A digest of what is here of a key, equal on members that are equal. Of data the zeros do not count, whether they are
+/// written or a hole. 128 bits, since a user can build collisions of 64 (PROTOCOL 39). An error: nothing can be said,
+/// for it is damaged.
+pub fn digest(store: &mut PosixStore, key: &Key) -> Result<u128, Errno> {
+    quietly(store, |store| match key {
+        Key::Data { gfid, start, end } => digest_data(store, gfid, (*start, *end)),
+        Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => {
+            let Alike { content, is_apart } = read_alike(store, key)?;
+            let mut bytes = content.encode()?.to_vec();
+            bytes.push(u8::from(is_apart));
+            Ok(xxh3_128(&bytes))
         }
-    }
+    })
+}
 
-    /// What a read of a file depends on beside its data, which are not looked at, and the file; `None`: there is none. An
-    /// error of the disk (`Errno::is_of_disk`): what is here is damaged, or all of the brick is gone.
-    pub fn see_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, Arc<OwnedFd>)>, Errno> {
-        self.quietly(|store| {
-            let Some((meta, _)) = store.record_here(gfid)?.filter(|(meta, _)| meta.kind == Kind::File) else {
-                let is_wiped = matches!(store.path.join(DOT_DIR).join("format").try_exists(), Ok(false));
-                return if is_wiped { Err(Errno::EIO) } else { Ok(None) };
+/// The same in words.
+pub fn describe(store: &mut PosixStore, key: &Key) -> KeyState {
+    let described = quietly(store, |store| match key {
+        Key::Data { gfid, start, end } => {
+            let digest = digest_data(store, gfid, (*start, *end))?;
+            Ok(vec![(what_of(key), format!("{digest:032x}"))])
+        }
+        Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => Ok(describe_alike(&read_alike(store, key)?)),
+    });
+    match described {
+        Ok(aspects) => KeyState { aspects, is_damaged: false },
+        Err(error) => KeyState { aspects: vec![(what_of(key), describe_error(key, error))], is_damaged: true },
+    }
+}
+
+/// What a read of a file depends on beside its data, which are not looked at, and the file; `None`: there is none. An
+/// error of the disk (`Errno::is_of_disk`): what is here is damaged, or all of the brick is gone.
+pub fn see_file(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<(FileSeen, Arc<OwnedFd>)>, Errno> {
+    quietly(store, |store| {
+        let Some((meta, _)) = object::record_here(store, gfid)?.filter(|(meta, _)| meta.kind == Kind::File) else {
+            let is_wiped = matches!(store.path.join(DOT_DIR).join("format").try_exists(), Ok(false));
+            return if is_wiped { Err(Errno::EIO) } else { Ok(None) };
+        };
+        let file = store.file(gfid)?;
+        let stat = rustix::fs::fstat(&*file).map_err(errno)?;
+        let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
+        Ok(Some((FileSeen { effect: meta.position, size: stat.st_size as u64, mtime, data: 0 }, file)))
+    })
+}
+
+/// What is found damaged here is an answer, not news for `volume status`.
+fn quietly<R>(store: &mut PosixStore, look: impl FnOnce(&mut PosixStore) -> R) -> R {
+    let before = std::mem::replace(&mut store.is_redoing, true);
+    let found = look(store);
+    store.is_redoing = before;
+    found
+}
+
+fn read_alike(store: &mut PosixStore, key: &Key) -> Result<Alike, Errno> {
+    let (content, is_apart) = match key {
+        Key::Entry { parent, name } => {
+            let mut entry = entry::read_entry(store, parent, name)?;
+            if entry.is_copy {
+                (entry.object, entry.is_copy) = (None, false);
+            }
+            let is_apart = match entry.object {
+                None | Some((_, Kind::Directory)) => false,
+                Some((gfid, _)) => !is_served_by(store, &Gfid(gfid), parent, name)?,
             };
-            let file = store.file(gfid)?;
-            let stat = rustix::fs::fstat(&*file).map_err(errno)?;
-            let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
-            Ok(Some((FileSeen { effect: meta.position, size: stat.st_size as u64, mtime, data: 0 }, file)))
-        })
-    }
-
-    /// What is found damaged here is an answer, not news for `volume status`.
-    fn quietly<R>(&mut self, look: impl FnOnce(&mut Self) -> R) -> R {
-        let before = std::mem::replace(&mut self.is_redoing, true);
-        let found = look(self);
-        self.is_redoing = before;
-        found
-    }
-
-    fn read_alike(&mut self, key: &Key) -> Result<Alike, Errno> {
-        let (content, is_apart) = match key {
-            Key::Entry { parent, name } => {
-                let mut entry = self.read_entry(parent, name)?;
-                if entry.is_copy {
-                    (entry.object, entry.is_copy) = (None, false);
-                }
-                let is_apart = match entry.object {
-                    None | Some((_, Kind::Directory)) => false,
-                    Some((gfid, _)) => !self.is_served_by(&Gfid(gfid), parent, name)?,
-                };
-                (Content::Entry(entry), is_apart)
-            }
-            Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => {
-                let mut content = self.read_object_content(gfid)?;
-                if let Some(object) = &mut content.object {
-                    (object.atime, object.mtime) = Default::default();
-                    let meta = Meta::decode(&object.record).map_err(|_| Errno::EIO)?;
-                    if meta.kind == Kind::Directory && meta.home != self.set {
-                        object.place = None;
-                    }
-                }
-                (Content::Object(Box::new(content)), false)
-            }
-        };
-        Ok(Alike { content, is_apart })
-    }
-
-    /// Whether a name is a link of the file that its gfid leads to: what a hand has put there may have the same record.
-    fn is_served_by(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<bool, Errno> {
-        let Some(dir) = self.any_dir(parent)? else { return Ok(true) };
-        let (kept, handle) = match self.file_is_orphan(gfid)? {
-            Some(true) => (&self.orphans, gfid.hex()),
-            Some(false) => (&self.handles, handle_path(gfid)),
-            None => return Ok(false),
-        };
-        let handle = rustix::fs::statat(kept, handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
-        let named = rustix::fs::statat(&*dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
-        Ok(handle.st_ino == named.st_ino)
-    }
-
-    fn digest_data(&mut self, gfid: &Gfid, range: (u64, u64)) -> Result<u128, Errno> {
-        match self.record_here(gfid)? {
-            Some((meta, _)) if meta.kind == Kind::File => digest_range(self.disk, &*self.file(gfid)?, range),
-            _ => Ok(Blocks::new().end()),
+            (Content::Entry(entry), is_apart)
         }
+        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => {
+            let mut content = object::read_object_content(store, gfid)?;
+            if let Some(object) = &mut content.object {
+                (object.atime, object.mtime) = Default::default();
+                let meta = Meta::decode(&object.record).map_err(|_| Errno::EIO)?;
+                if meta.kind == Kind::Directory && meta.home != store.set {
+                    object.place = None;
+                }
+            }
+            (Content::Object(Box::new(content)), false)
+        }
+    };
+    Ok(Alike { content, is_apart })
+}
+
+/// Whether a name is a link of the file that its gfid leads to: what a hand has put there may have the same record.
+fn is_served_by(store: &mut PosixStore, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<bool, Errno> {
+    let Some(dir) = place::any_dir(store, parent)? else { return Ok(true) };
+    let (kept, handle) = match object::file_is_orphan(store, gfid)? {
+        Some(true) => (&store.orphans, gfid.hex()),
+        Some(false) => (&store.handles, handle_path(gfid)),
+        None => return Ok(false),
+    };
+    let handle = rustix::fs::statat(kept, handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    let named = rustix::fs::statat(&*dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    Ok(handle.st_ino == named.st_ino)
+}
+
+fn digest_data(store: &mut PosixStore, gfid: &Gfid, range: (u64, u64)) -> Result<u128, Errno> {
+    match object::record_here(store, gfid)? {
+        Some((meta, _)) if meta.kind == Kind::File => digest_range(store.disk, &*store.file(gfid)?, range),
+        _ => Ok(Blocks::new().end()),
     }
 }
 

@@ -2,7 +2,7 @@
 //! step that a crash interrupts is applied again in full.
 
 use super::data::read_extents;
-use super::object::{ObjectState, read_xattrs};
+use super::object::{self, ObjectState, read_xattrs};
 use crate::brick::effect::{Place, Rest, Stamp};
 use crate::brick::handover::{HandoverStep, Image, Piece, PieceReader};
 use crate::brick::meta::{META_XATTR, Meta, Position};
@@ -19,147 +19,151 @@ use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno as Sys;
 use std::os::fd::AsFd as _;
 
-impl PosixStore {
-    pub(in crate::brick::store::posix) fn apply_handover(
-        &mut self,
-        step: &HandoverStep,
-        at: &Stamp,
-    ) -> Result<(), Errno> {
-        match step {
-            HandoverStep::Stage { gfid, kind, from, target } => self.stage_file(*gfid, (*kind, *from), target, at),
-            HandoverStep::Settle { gfid, image } => self.settle(gfid, image, at),
-            HandoverStep::Arrive { gfid, places } => self.arrive(gfid, places, at),
-            HandoverStep::Depart { gfid, places } => self.depart(gfid, places, at),
-            // The position is the old home's, and means nothing to the new one.
-            HandoverStep::Redirect { gfid, home } if self.has_dir(gfid)? => self.rewrite_meta(gfid, |meta| {
-                (meta.home, meta.position, meta.spread) = (*home, Position::default(), Vec::new());
-            }),
-            HandoverStep::Restore { gfid, mtime, subdirs } if self.has_dir(gfid)? => {
-                self.changes.count(gfid);
-                subdirs.map_or(Ok(()), |subdirs| self.rewrite_meta(gfid, |meta| meta.subdirs = subdirs))?;
-                mtime.map_or(Ok(()), |mtime| self.set_dir_mtime(gfid, mtime))
-            }
-            HandoverStep::Redirect { .. } | HandoverStep::Restore { .. } => Ok(()),
+pub(in crate::brick::store::posix) fn apply_handover(
+    store: &mut PosixStore,
+    step: &HandoverStep,
+    at: &Stamp,
+) -> Result<(), Errno> {
+    match step {
+        HandoverStep::Stage { gfid, kind, from, target } => stage_file(store, *gfid, (*kind, *from), target, at),
+        HandoverStep::Settle { gfid, image } => settle(store, gfid, image, at),
+        HandoverStep::Arrive { gfid, places } => arrive(store, gfid, places, at),
+        HandoverStep::Depart { gfid, places } => depart(store, gfid, places, at),
+        // The position is the old home's, and means nothing to the new one.
+        HandoverStep::Redirect { gfid, home } if store.has_dir(gfid)? => store.rewrite_meta(gfid, |meta| {
+            (meta.home, meta.position, meta.spread) = (*home, Position::default(), Vec::new());
+        }),
+        HandoverStep::Restore { gfid, mtime, subdirs } if store.has_dir(gfid)? => {
+            store.changes.count(gfid);
+            subdirs.map_or(Ok(()), |subdirs| store.rewrite_meta(gfid, |meta| meta.subdirs = subdirs))?;
+            mtime.map_or(Ok(()), |mtime| set_dir_mtime(store, gfid, mtime))
+        }
+        HandoverStep::Redirect { .. } | HandoverStep::Restore { .. } => Ok(()),
+    }
+}
+
+fn set_dir_mtime(store: &mut PosixStore, gfid: &Gfid, mtime: Timestamp) -> Result<(), Errno> {
+    let last_modification = Timespec { tv_sec: mtime.sec, tv_nsec: mtime.nsec.into() };
+    let times = Timestamps { last_access: UTIME_OMIT, last_modification };
+    rustix::fs::futimens(&*store.dir(gfid)?, &times).map_err(errno)
+}
+
+/// Runs a change of physical entries that is no change of the directories for programs, such as the making of a copy.
+pub(in crate::brick::store::posix) fn keeping_mtimes(
+    store: &mut PosixStore,
+    dirs: &[Gfid],
+    change: impl FnOnce(&mut PosixStore) -> Result<(), Errno>,
+) -> Result<(), Errno> {
+    let mtime = |dir: &Gfid| Some((*dir, store.attr(dir).ok()?.mtime));
+    let before: Vec<(Gfid, Timestamp)> = dirs.iter().filter_map(mtime).collect();
+    change(store)?;
+    before.iter().try_for_each(|(dir, mtime)| set_dir_mtime(store, dir, *mtime))
+}
+
+/// The file is made in `tmp`, which a start empties, so that no orphan is ever without its record.
+fn stage_file(
+    store: &mut PosixStore,
+    gfid: Gfid,
+    (kind, home): (Kind, SetId),
+    target: &[u8],
+    at: &Stamp,
+) -> Result<(), Errno> {
+    let name = gfid.hex();
+    unless(rustix::fs::unlinkat(&store.tmp, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
+    if kind == Kind::Symlink {
+        rustix::fs::symlinkat(target, &store.tmp, name.as_str()).map_err(errno)?;
+    } else {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        rustix::fs::openat(&store.tmp, name.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
+    }
+    let (btime, ctime, position, spread) = (at.time, at.time, at.position, Vec::new());
+    let meta = Meta { gfid, kind, flags: 0, project: 0, btime, ctime, position, home, rdev: 0, subdirs: 0, spread };
+    let path = proc_path(store.tmp.as_fd(), name.as_bytes());
+    rustix::fs::lsetxattr(path, META_XATTR, &store.stored_meta(&meta), XattrFlags::empty()).map_err(errno)?;
+    // A crash in the middle of an earlier departure or heal can leave a handle without a name.
+    unless(rustix::fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
+    store.files.pop(&gfid);
+    store.orphaned.insert(gfid);
+    rustix::fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno)?;
+    store.metas.put(gfid, meta);
+    Ok(())
+}
+
+fn settle(store: &mut PosixStore, gfid: &Gfid, image: &Image, at: &Stamp) -> Result<(), Errno> {
+    let (own, reached) = object::record_here(store, gfid)?.ok_or(Errno::ESTALE)?;
+    let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EPROTO)?;
+    if (meta.gfid, meta.kind) != (own.gfid, own.kind) {
+        return Err(Errno::EPROTO);
+    }
+    // The position of a directory's copy is its home's.
+    let position = if own.kind == Kind::Directory { own.position } else { at.position };
+    (meta.home, meta.subdirs, meta.position) = (own.home, own.subdirs, position);
+    meta.set_spread(store.set, 0);
+    let reserved = read_xattrs(&reached.path)?.into_iter().filter(|(name, _)| is_reserved(name));
+    let Image { perm, uid, gid, size, atime, mtime, .. } = *image;
+    let xattrs = image.xattrs.iter().cloned().chain(reserved).collect();
+    let (record, target, parked) = Default::default();
+    let state = ObjectState {
+        record,
+        perm,
+        uid,
+        gid,
+        size,
+        atime,
+        mtime,
+        target,
+        xattrs,
+        is_orphan: false,
+        place: None,
+        parked,
+    };
+    object::settle_attributes(store, &meta, &state)
+}
+
+fn arrive(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    let meta = match store.meta(gfid) {
+        Ok(meta) if meta.home != store.set => meta,
+        // It has arrived, and may have been renamed or removed since.
+        Ok(_) | Err(Errno::ESTALE) => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    if meta.kind != Kind::Directory && !places.is_empty() {
+        let handle = handle_path(gfid);
+        store.make_bucket(gfid)?;
+        unless(rustix::fs::renameat(&store.orphans, gfid.hex(), &store.handles, handle.as_str()), Sys::NOENT)?;
+        store.orphaned.remove(gfid);
+        places.iter().try_for_each(|place| store.link_handle(&handle, place, *gfid))?;
+    }
+    let home = store.set;
+    store.rewrite_meta(gfid, |meta| (meta.home, meta.position) = (home, at.position))
+}
+
+fn depart(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    for place in places {
+        if store.bears(gfid, &place.parent(), &place.name)? {
+            let parent = store.dir(&place.parent())?;
+            store.seen.clear();
+            unless(rustix::fs::unlinkat(&*parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
         }
     }
+    store.settle_rest(gfid, Rest::Gone, at)?;
+    store.delete_orphan(gfid)
+}
 
-    fn set_dir_mtime(&mut self, gfid: &Gfid, mtime: Timestamp) -> Result<(), Errno> {
-        let last_modification = Timespec { tv_sec: mtime.sec, tv_nsec: mtime.nsec.into() };
-        let times = Timestamps { last_access: UTIME_OMIT, last_modification };
-        rustix::fs::futimens(&*self.dir(gfid)?, &times).map_err(errno)
-    }
+pub(in crate::brick::store::posix) fn read_image(store: &mut PosixStore, gfid: &Gfid) -> Result<Image, Errno> {
+    let state = object::read_object(store, gfid)?.ok_or(Errno::ESTALE)?;
+    let ObjectState { record, perm, uid, gid, size, atime, mtime, target, mut xattrs, .. } = state;
+    xattrs.retain(|(name, _)| !is_reserved(name));
+    Ok(Image { record, perm, uid, gid, size, atime, mtime, target, xattrs })
+}
 
-    /// Runs a change of physical entries that is no change of the directories for programs, such as the making of a copy.
-    pub(in crate::brick::store::posix) fn keeping_mtimes(
-        &mut self,
-        dirs: &[Gfid],
-        change: impl FnOnce(&mut PosixStore) -> Result<(), Errno>,
-    ) -> Result<(), Errno> {
-        let mtime = |dir: &Gfid| Some((*dir, self.attr(dir).ok()?.mtime));
-        let before: Vec<(Gfid, Timestamp)> = dirs.iter().filter_map(mtime).collect();
-        change(self)?;
-        before.iter().try_for_each(|(dir, mtime)| self.set_dir_mtime(dir, *mtime))
-    }
-
-    /// The file is made in `tmp`, which a start empties, so that no orphan is ever without its record.
-    fn stage_file(&mut self, gfid: Gfid, (kind, home): (Kind, SetId), target: &[u8], at: &Stamp) -> Result<(), Errno> {
-        let name = gfid.hex();
-        unless(rustix::fs::unlinkat(&self.tmp, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
-        if kind == Kind::Symlink {
-            rustix::fs::symlinkat(target, &self.tmp, name.as_str()).map_err(errno)?;
-        } else {
-            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            rustix::fs::openat(&self.tmp, name.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
-        }
-        let (btime, ctime, position, spread) = (at.time, at.time, at.position, Vec::new());
-        let meta = Meta { gfid, kind, flags: 0, project: 0, btime, ctime, position, home, rdev: 0, subdirs: 0, spread };
-        let path = proc_path(self.tmp.as_fd(), name.as_bytes());
-        rustix::fs::lsetxattr(path, META_XATTR, &self.stored_meta(&meta), XattrFlags::empty()).map_err(errno)?;
-        // A crash in the middle of an earlier departure or heal can leave a handle without a name.
-        unless(rustix::fs::unlinkat(&self.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
-        self.files.pop(&gfid);
-        self.orphaned.insert(gfid);
-        rustix::fs::renameat(&self.tmp, name.as_str(), &self.orphans, name.as_str()).map_err(errno)?;
-        self.metas.put(gfid, meta);
-        Ok(())
-    }
-
-    fn settle(&mut self, gfid: &Gfid, image: &Image, at: &Stamp) -> Result<(), Errno> {
-        let (own, reached) = self.record_here(gfid)?.ok_or(Errno::ESTALE)?;
-        let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EPROTO)?;
-        if (meta.gfid, meta.kind) != (own.gfid, own.kind) {
-            return Err(Errno::EPROTO);
-        }
-        // The position of a directory's copy is its home's.
-        let position = if own.kind == Kind::Directory { own.position } else { at.position };
-        (meta.home, meta.subdirs, meta.position) = (own.home, own.subdirs, position);
-        meta.set_spread(self.set, 0);
-        let reserved = read_xattrs(&reached.path)?.into_iter().filter(|(name, _)| is_reserved(name));
-        let Image { perm, uid, gid, size, atime, mtime, .. } = *image;
-        let xattrs = image.xattrs.iter().cloned().chain(reserved).collect();
-        let (record, target, parked) = Default::default();
-        let state = ObjectState {
-            record,
-            perm,
-            uid,
-            gid,
-            size,
-            atime,
-            mtime,
-            target,
-            xattrs,
-            is_orphan: false,
-            place: None,
-            parked,
-        };
-        self.settle_attributes(&meta, &state)
-    }
-
-    fn arrive(&mut self, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
-        let meta = match self.meta(gfid) {
-            Ok(meta) if meta.home != self.set => meta,
-            // It has arrived, and may have been renamed or removed since.
-            Ok(_) | Err(Errno::ESTALE) => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        if meta.kind != Kind::Directory && !places.is_empty() {
-            let handle = handle_path(gfid);
-            self.make_bucket(gfid)?;
-            unless(rustix::fs::renameat(&self.orphans, gfid.hex(), &self.handles, handle.as_str()), Sys::NOENT)?;
-            self.orphaned.remove(gfid);
-            places.iter().try_for_each(|place| self.link_handle(&handle, place, *gfid))?;
-        }
-        let home = self.set;
-        self.rewrite_meta(gfid, |meta| (meta.home, meta.position) = (home, at.position))
-    }
-
-    fn depart(&mut self, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
-        for place in places {
-            if self.bears(gfid, &place.parent(), &place.name)? {
-                let parent = self.dir(&place.parent())?;
-                self.seen.clear();
-                unless(rustix::fs::unlinkat(&*parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
-            }
-        }
-        self.settle_rest(gfid, Rest::Gone, at)?;
-        self.delete_orphan(gfid)
-    }
-
-    pub(in crate::brick::store::posix) fn read_image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
-        let state = self.read_object(gfid)?.ok_or(Errno::ESTALE)?;
-        let ObjectState { record, perm, uid, gid, size, atime, mtime, target, mut xattrs, .. } = state;
-        xattrs.retain(|(name, _)| !is_reserved(name));
-        Ok(Image { record, perm, uid, gid, size, atime, mtime, target, xattrs })
-    }
-
-    pub(in crate::brick::store::posix) fn piece_reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
-        let (file, disk) = (self.file(gfid)?, self.disk);
-        Ok(Box::new(move |start, end| {
-            let (end, extents) = read_extents(disk, &file, (start, end), PIECE_BYTES)?;
-            let extents = extents.into_iter().map(|extent| (extent.offset, extent.bytes.into())).collect();
-            Ok(Piece { start, end, extents })
-        }))
-    }
+pub(in crate::brick::store::posix) fn piece_reader(store: &mut PosixStore, gfid: &Gfid) -> Result<PieceReader, Errno> {
+    let (file, disk) = (store.file(gfid)?, store.disk);
+    Ok(Box::new(move |start, end| {
+        let (end, extents) = read_extents(disk, &file, (start, end), PIECE_BYTES)?;
+        let extents = extents.into_iter().map(|extent| (extent.offset, extent.bytes.into())).collect();
+        Ok(Piece { start, end, extents })
+    }))
 }
 
 /// Whether an extended attribute stays on its brick. The stripe record moves with its file.

@@ -1,9 +1,9 @@
 //! A brick told portion by portion, for a compare (`common::heal::portion`). Names of objects, and the data of files, are read
 //! past the store and its lock: what changes meanwhile is looked at again, in the order of effects.
 
-use super::PosixStore;
-use super::digest::{digest_of_nothing, digest_range};
+use super::digest::{self, digest_of_nothing, digest_range};
 use super::walk::{all_data, each_name, id_of};
+use super::{PosixStore, object, place};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::dirs::limbo_gfid;
 use crate::brick::store::posix::ranges::Disk;
@@ -36,57 +36,57 @@ pub struct Looker {
     disk: Disk,
 }
 
-impl PosixStore {
-    /// What reads this brick beside the store.
-    pub fn looker(&self) -> Result<Looker, Errno> {
-        let dup = |fd: &OwnedFd| fd.try_clone().map_err(Errno::from);
-        Ok(Looker {
-            root: self.root.clone(),
-            handles: dup(&self.handles)?,
-            orphans: dup(&self.orphans)?,
-            claims: dup(&self.claims)?,
-            pending: dup(&self.pending)?,
-            commits: dup(&self.commits)?,
-            disk: self.disk,
-        })
-    }
+/// What reads this brick beside the store.
+pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
+    let dup = |fd: &OwnedFd| fd.try_clone().map_err(Errno::from);
+    let [pending, commits] = store.tx_records.dirs();
+    Ok(Looker {
+        root: store.root.clone(),
+        handles: dup(&store.handles)?,
+        orphans: dup(&store.orphans)?,
+        claims: dup(store.claims.dir())?,
+        pending: dup(pending)?,
+        commits: dup(commits)?,
+        disk: store.disk,
+    })
+}
 
-    /// Digest of an object, what it is, and its directory.
-    #[allow(clippy::type_complexity)] // three parts of one answer, taken apart at once
-    pub fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, Option<Arc<OwnedFd>>) {
-        let digest = self.digest(&brickfs_common::replicate::key::Key::Object { gfid: *gfid });
-        let kind = self.record_here(gfid).ok().flatten().map(|(meta, _)| meta.kind);
-        let dir = if matches!(kind, Some(Kind::Directory) | None) { self.any_dir(gfid).ok().flatten() } else { None };
-        // What is damaged is equal to nothing.
-        (digest.unwrap_or_else(|_| rand::random()), kind, dir)
-    }
+/// Digest of an object, what it is, and its directory.
+#[allow(clippy::type_complexity)] // three parts of one answer, taken apart at once
+pub fn outline(store: &mut PosixStore, gfid: &Gfid) -> (u128, Option<Kind>, Option<Arc<OwnedFd>>) {
+    let digest = digest::digest(store, &brickfs_common::replicate::key::Key::Object { gfid: *gfid });
+    let kind = object::record_here(store, gfid).ok().flatten().map(|(meta, _)| meta.kind);
+    let dir =
+        if matches!(kind, Some(Kind::Directory) | None) { place::any_dir(store, gfid).ok().flatten() } else { None };
+    // What is damaged is equal to nothing.
+    (digest.unwrap_or_else(|_| rand::random()), kind, dir)
+}
 
-    /// Where a name is, seen from the root of the volume.
-    pub fn path_in_volume(&mut self, parent: &Gfid, name: &[u8]) -> String {
-        let shown = self.shown_path(parent, name);
-        let path = shown.strip_prefix(&self.path.display().to_string()).map(str::to_owned);
-        path.unwrap_or(shown)
-    }
+/// Where a name is, seen from the root of the volume.
+pub fn path_in_volume(store: &mut PosixStore, parent: &Gfid, name: &[u8]) -> String {
+    let shown = store.shown_path(parent, name);
+    let path = shown.strip_prefix(&store.path.display().to_string()).map(str::to_owned);
+    path.unwrap_or(shown)
+}
 
-    /// The same of a directory; `None` for the root of what is none, or lies in the limbo.
-    pub fn path_of_dir(&mut self, gfid: &Gfid) -> Option<String> {
-        if *gfid == Gfid::ROOT {
-            return Some("/".to_owned());
-        }
-        let (parent, name) = self.dir_place(gfid).ok()??;
-        (parent != limbo_gfid()).then(|| self.path_in_volume(&parent, &name))
+/// The same of a directory; `None` for the root of what is none, or lies in the limbo.
+pub fn path_of_dir(store: &mut PosixStore, gfid: &Gfid) -> Option<String> {
+    if *gfid == Gfid::ROOT {
+        return Some("/".to_owned());
     }
+    let (parent, name) = store.dir_place(gfid).ok()??;
+    (parent != limbo_gfid()).then(|| path_in_volume(store, &parent, &name))
+}
 
-    /// Where the names of a directory are, if this is one.
-    pub fn dir_to_list(&mut self, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
-        self.any_dir(gfid)
-    }
+/// Where the names of a directory are, if this is one.
+pub fn dir_to_list(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
+    place::any_dir(store, gfid)
+}
 
-    /// The size of a file; 0 of what is none.
-    pub fn size_of(&self, gfid: &Gfid) -> u64 {
-        let stat = rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
-        stat.map_or(0, |stat| stat.st_size as u64)
-    }
+/// The size of a file; 0 of what is none.
+pub fn size_of(store: &PosixStore, gfid: &Gfid) -> u64 {
+    let stat = rustix::fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
+    stat.map_or(0, |stat| stat.st_size as u64)
 }
 
 impl Looker {

@@ -4,7 +4,7 @@
 //!   objects (made without a name; gone: what is in them comes out) ─▶ names out ─▶ names in ─▶ data
 //! ```
 //!
-//! - `object`: an object without its data and entries; `tx`: what is kept of a transaction;
+//! - `object`: an object without its data and entries;
 //! - `entry`: what is at a place: an object's name, the copy of a directory, a claim;
 //! - `place`: directories that move, by way of the limbo: from there a start finds them whatever a crash has cut;
 //! - `data`: bytes of a file; what is a hole stays one;
@@ -21,13 +21,12 @@
 
 mod aside;
 mod data;
-mod digest;
+pub(super) mod digest;
 mod entry;
-mod handover;
+pub(super) mod handover;
 pub mod look;
 mod object;
 mod place;
-mod tx;
 pub mod walk;
 
 #[cfg(test)]
@@ -81,52 +80,54 @@ fn check_place(parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
     if *parent == Gfid::ROOT && name.is_reserved_in_root() { Err(Errno::EPERM) } else { Ok(()) }
 }
 
-impl PosixStore {
-    /// What is here of a key. Of data a piece of at most `max_bytes` from the start of the range, and the key of that
-    /// piece: up to the end of the range where the file ends before it.
-    pub fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
-        let content = match key {
-            Key::Entry { parent, name } => Content::Entry(self.read_entry(parent, name)?),
-            Key::Object { gfid } | Key::Touch { gfid } => Content::Object(Box::new(self.read_object_content(gfid)?)),
-            Key::Data { gfid, start, end } => {
-                let (end, state) = self.read_data(gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
-                return Ok((Key::Data { gfid: *gfid, start: *start, end }, Content::Data(state).encode()?));
-            }
-        };
-        Ok((key.clone(), content.encode()?))
-    }
+/// What is here of a key. Of data a piece of at most `max_bytes` from the start of the range, and the key of that
+/// piece: up to the end of the range where the file ends before it.
+pub fn read_key(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
+    let content = match key {
+        Key::Entry { parent, name } => Content::Entry(entry::read_entry(store, parent, name)?),
+        Key::Object { gfid } | Key::Touch { gfid } => {
+            Content::Object(Box::new(object::read_object_content(store, gfid)?))
+        }
+        Key::Data { gfid, start, end } => {
+            let (end, state) = data::read_data(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
+            return Ok((Key::Data { gfid: *gfid, start: *start, end }, Content::Data(state).encode()?));
+        }
+    };
+    Ok((key.clone(), content.encode()?))
+}
 
-    /// Whether a content says that there is no such object.
-    pub fn is_gone(content: &[u8]) -> bool {
-        matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
-    }
+/// Whether a content says that there is no such object.
+pub fn is_gone(content: &[u8]) -> bool {
+    matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
+}
 
-    /// Whether a content is that of a file with a size, of which not one byte is here.
-    pub fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
-        let Ok(Content::Object(content)) = Content::decode(content) else { return false };
-        content.object.is_some_and(|object| object.size > 0)
-            && !matches!(self.read_data(gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
-    }
+/// Whether a content is that of a file with a size, of which not one byte is here.
+pub fn lacks_data(store: &mut PosixStore, gfid: &Gfid, content: &[u8]) -> bool {
+    let Ok(Content::Object(content)) = Content::decode(content) else { return false };
+    content.object.is_some_and(|object| object.size > 0)
+        && !matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
+}
 
-    /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.
-    pub fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
-        match (key, Content::decode(content)?) {
-            (Key::Entry { parent, name }, Content::Entry(state)) => self.take_entry(parent, name, &state),
-            (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => self.take_object(gfid, &content),
-            (Key::Data { gfid, start, end }, Content::Data(state)) => {
-                self.take_data(gfid, (*start, *end), state.as_ref())
-            }
-            _ => Err(Errno::EPROTO),
+/// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.
+pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<(), Errno> {
+    match (key, Content::decode(content)?) {
+        (Key::Entry { parent, name }, Content::Entry(state)) => entry::take_entry(store, parent, name, &state),
+        (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => {
+            object::take_object(store, gfid, &content)
+        }
+        (Key::Data { gfid, start, end }, Content::Data(state)) => {
+            data::take_data(store, gfid, (*start, *end), state.as_ref())
+        }
+        _ => Err(Errno::EPROTO),
+    }
+}
+
+/// Takes names out of the way before others are put in: files stay by their handles, directories in the limbo.
+pub fn take_out(store: &mut PosixStore, keys: &[Key]) -> Result<(), Errno> {
+    for key in keys {
+        if let Key::Entry { parent, name } = key {
+            entry::take_entry(store, parent, name, &EntryState::default())?;
         }
     }
-
-    /// Takes names out of the way before others are put in: files stay by their handles, directories in the limbo.
-    pub fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
-        for key in keys {
-            if let Key::Entry { parent, name } = key {
-                self.take_entry(parent, name, &EntryState::default())?;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -1,12 +1,12 @@
 //! An object without its data and its entries. What is made here has no name yet: a file has its handle, a directory lies in the limbo or at its place.
 
-use super::tx::TxState;
-use super::{GONE_XATTR, KEPT_CAPABILITY, PosixStore};
+use super::{GONE_XATTR, KEPT_CAPABILITY, PosixStore, aside, place};
 use crate::brick::effect::Place;
 use crate::brick::meta::{META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;
+use crate::brick::store::posix::tx_records::TxState;
 use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -103,228 +103,226 @@ pub fn read_xattrs(path: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
     Ok(found)
 }
 
-impl PosixStore {
-    /// Where a file or symbolic link is kept: true in `orphans`.
-    pub(super) fn file_is_orphan(&self, gfid: &Gfid) -> Result<Option<bool>, Errno> {
-        for (dir, name, is_orphan) in [(&self.handles, handle_path(gfid), false), (&self.orphans, gfid.hex(), true)] {
-            match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(_) => return Ok(Some(is_orphan)),
-                Err(Sys::NOENT) => {}
-                Err(error) => return Err(errno(error)),
-            }
-        }
-        Ok(None)
-    }
-
-    /// A path to an object, parked ones too; `None` if it is not here.
-    pub(super) fn reach(&mut self, gfid: &Gfid) -> Result<Option<Reached>, Errno> {
-        let path = match self.file_is_orphan(gfid)? {
-            Some(true) => proc_path(self.orphans.as_fd(), gfid.hex().as_bytes()),
-            Some(false) => proc_path(self.handles.as_fd(), handle_path(gfid).as_bytes()),
-            None => {
-                let Some(dir) = self.any_dir(gfid)? else { return Ok(None) };
-                return Ok(Some(Reached { path: proc_path(dir.as_fd(), b"."), _dir: Some(dir) }));
-            }
-        };
-        Ok(Some(Reached { path, _dir: None }))
-    }
-
-    /// The record of what is here, read anew. What a crash has left without one is nothing.
-    pub(super) fn record_here(&mut self, gfid: &Gfid) -> Result<Option<(Meta, Reached)>, Errno> {
-        let Some(at) = self.reach(gfid)? else { return Ok(None) };
-        match self.read_meta_at(&at.path) {
-            Ok(Some(meta)) if meta.gfid == *gfid => Ok(Some((meta, at))),
-            Ok(Some(meta)) => {
-                self.report_damage(format!("the handle of object {gfid} leads to {}", meta.gfid));
-                Err(Errno::EIO)
-            }
-            Ok(None) => Ok(None),
-            Err(ReadError::Errno(error)) => Err(error),
-            Err(ReadError::Damaged(_)) if self.drop_unfinished_file(gfid)? => Ok(None),
-            Err(ReadError::Damaged(problem)) => {
-                self.report_damage(format!("object {gfid}: {problem}"));
-                Err(Errno::EIO)
-            }
+/// Where a file or symbolic link is kept: true in `orphans`.
+pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<bool>, Errno> {
+    for (dir, name, is_orphan) in [(&store.handles, handle_path(gfid), false), (&store.orphans, gfid.hex(), true)] {
+        match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(_) => return Ok(Some(is_orphan)),
+            Err(Sys::NOENT) => {}
+            Err(error) => return Err(errno(error)),
         }
     }
+    Ok(None)
+}
 
-    pub(super) fn read_object_content(&mut self, gfid: &Gfid) -> Result<ObjectContent, Errno> {
-        let object = self.read_object(gfid)?;
-        let tx = if object.is_none() { self.read_tx(gfid)? } else { None };
-        // Claims of names in a directory need no copy of it: they stay where it goes.
-        let has_claims = object.is_none() && tx.is_none() && self.has_claims(gfid)?;
-        let tx = tx.or_else(|| has_claims.then(TxState::default));
-        Ok(ObjectContent { object, tx })
+/// A path to an object, parked ones too; `None` if it is not here.
+pub(super) fn reach(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Reached>, Errno> {
+    let path = match file_is_orphan(store, gfid)? {
+        Some(true) => proc_path(store.orphans.as_fd(), gfid.hex().as_bytes()),
+        Some(false) => proc_path(store.handles.as_fd(), handle_path(gfid).as_bytes()),
+        None => {
+            let Some(dir) = place::any_dir(store, gfid)? else { return Ok(None) };
+            return Ok(Some(Reached { path: proc_path(dir.as_fd(), b"."), _dir: Some(dir) }));
+        }
+    };
+    Ok(Some(Reached { path, _dir: None }))
+}
+
+/// The record of what is here, read anew. What a crash has left without one is nothing.
+pub(super) fn record_here(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<(Meta, Reached)>, Errno> {
+    let Some(at) = reach(store, gfid)? else { return Ok(None) };
+    match store.read_meta_at(&at.path) {
+        Ok(Some(meta)) if meta.gfid == *gfid => Ok(Some((meta, at))),
+        Ok(Some(meta)) => {
+            store.report_damage(format!("the handle of object {gfid} leads to {}", meta.gfid));
+            Err(Errno::EIO)
+        }
+        Ok(None) => Ok(None),
+        Err(ReadError::Errno(error)) => Err(error),
+        Err(ReadError::Damaged(_)) if store.drop_unfinished_file(gfid)? => Ok(None),
+        Err(ReadError::Damaged(problem)) => {
+            store.report_damage(format!("object {gfid}: {problem}"));
+            Err(Errno::EIO)
+        }
     }
+}
 
-    pub(super) fn read_object(&mut self, gfid: &Gfid) -> Result<Option<ObjectState>, Errno> {
-        let Some((meta, at)) = self.record_here(gfid)? else { return Ok(None) };
-        let stat = lstat(&at.path)?;
-        let target = match meta.kind {
-            Kind::Symlink => rustix::fs::readlinkat(CWD, &at.path[..], Vec::new()).map_err(errno)?.into_bytes(),
-            _ => Vec::new(),
-        };
-        let is_dir = meta.kind == Kind::Directory;
-        Ok(Some(ObjectState {
-            record: meta.encode(),
-            perm: stat.st_mode & 0o7777,
-            uid: stat.st_uid,
-            gid: stat.st_gid,
-            size: if meta.kind == Kind::File { stat.st_size as u64 } else { 0 },
-            atime: Timestamp { sec: stat.st_atime, nsec: stat.st_atime_nsec as u32 },
-            mtime: Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 },
-            target,
-            xattrs: read_xattrs(&at.path)?.into_iter().collect(),
-            is_orphan: !is_dir && self.file_is_orphan(gfid)? == Some(true),
-            place: if is_dir { self.place_of_dir(gfid)? } else { None },
-            parked: self.parked_names_of(gfid)?,
-        }))
+pub(super) fn read_object_content(store: &mut PosixStore, gfid: &Gfid) -> Result<ObjectContent, Errno> {
+    let object = read_object(store, gfid)?;
+    let tx = if object.is_none() { store.tx_records.read_tx(gfid)? } else { None };
+    // Claims of names in a directory need no copy of it: they stay where it goes.
+    let has_claims = object.is_none() && tx.is_none() && store.has_claims(gfid)?;
+    let tx = tx.or_else(|| has_claims.then(TxState::default));
+    Ok(ObjectContent { object, tx })
+}
+
+pub(super) fn read_object(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<ObjectState>, Errno> {
+    let Some((meta, at)) = record_here(store, gfid)? else { return Ok(None) };
+    let stat = lstat(&at.path)?;
+    let target = match meta.kind {
+        Kind::Symlink => rustix::fs::readlinkat(CWD, &at.path[..], Vec::new()).map_err(errno)?.into_bytes(),
+        _ => Vec::new(),
+    };
+    let is_dir = meta.kind == Kind::Directory;
+    Ok(Some(ObjectState {
+        record: meta.encode(),
+        perm: stat.st_mode & 0o7777,
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+        size: if meta.kind == Kind::File { stat.st_size as u64 } else { 0 },
+        atime: Timestamp { sec: stat.st_atime, nsec: stat.st_atime_nsec as u32 },
+        mtime: Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 },
+        target,
+        xattrs: read_xattrs(&at.path)?.into_iter().collect(),
+        is_orphan: !is_dir && file_is_orphan(store, gfid)? == Some(true),
+        place: if is_dir { place::place_of_dir(store, gfid)? } else { None },
+        parked: place::parked_names_of(store, gfid)?,
+    }))
+}
+
+pub(super) fn take_object(store: &mut PosixStore, gfid: &Gfid, content: &ObjectContent) -> Result<(), Errno> {
+    match &content.object {
+        Some(state) => put_object(store, gfid, state)?,
+        None => drop_object(store, gfid, content.tx.is_some())?,
     }
+    store.tx_records.take_tx(gfid, content.tx.as_ref().unwrap_or(&TxState::default()))
+}
 
-    pub(super) fn take_object(&mut self, gfid: &Gfid, content: &ObjectContent) -> Result<(), Errno> {
-        match &content.object {
-            Some(state) => self.put_object(gfid, state)?,
-            None => self.drop_object(gfid, content.tx.is_some())?,
-        }
-        self.take_tx(gfid, content.tx.as_ref().unwrap_or(&TxState::default()))
+fn put_object(store: &mut PosixStore, gfid: &Gfid, state: &ObjectState) -> Result<(), Errno> {
+    let meta = Meta::decode(&state.record).map_err(|_| Errno::EPROTO)?;
+    for name in &state.parked {
+        Name::new(name.clone())?;
     }
-
-    fn put_object(&mut self, gfid: &Gfid, state: &ObjectState) -> Result<(), Errno> {
-        let meta = Meta::decode(&state.record).map_err(|_| Errno::EPROTO)?;
-        for name in &state.parked {
-            Name::new(name.clone())?;
-        }
-        if meta.gfid != *gfid || (meta.kind == Kind::Directory && (state.parked.len() > 1 || state.is_orphan)) {
-            return Err(Errno::EPROTO);
-        }
-        if meta.kind != Kind::Directory {
-            self.put_damaged_aside(gfid)?;
-        }
-        let here = self.record_here(gfid)?.map(|(meta, _)| meta.kind);
-        if let Some(kind) = here.filter(|kind| *kind != meta.kind) {
-            self.report_damage(format!("object {gfid} is a {kind:?} here and a {:?} on the primary", meta.kind));
-            return Err(Errno::EIO);
-        }
-        match meta.kind {
-            Kind::Directory => self.put_dir(&meta, state)?,
-            _ => self.put_file(&meta, state, here.is_some())?,
-        }
-        self.settle_attributes(&meta, state)
+    if meta.gfid != *gfid || (meta.kind == Kind::Directory && (state.parked.len() > 1 || state.is_orphan)) {
+        return Err(Errno::EPROTO);
     }
-
-    /// A file is made as its handle and gets its record, as one that a client makes.
-    fn put_file(&mut self, meta: &Meta, state: &ObjectState, is_here: bool) -> Result<(), Errno> {
-        let (gfid, path) = (&meta.gfid, handle_path(&meta.gfid));
-        self.make_bucket(gfid)?;
-        if !is_here {
-            self.files.pop(gfid);
-            if meta.kind == Kind::Symlink {
-                rustix::fs::symlinkat(&state.target[..], &self.handles, path.as_str()).map_err(errno)?;
-            } else {
-                let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                rustix::fs::openat(&self.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
-            }
-            self.write_record(&proc_path(self.handles.as_fd(), path.as_bytes()), meta)?;
-        }
-        match (self.file_is_orphan(gfid)?, state.is_orphan) {
-            (Some(false), true) => {
-                self.orphaned.insert(*gfid);
-                rustix::fs::renameat(&self.handles, path.as_str(), &self.orphans, gfid.hex()).map_err(errno)?;
-            }
-            (Some(true), false) => {
-                rustix::fs::renameat(&self.orphans, gfid.hex(), &self.handles, path.as_str()).map_err(errno)?;
-                self.orphaned.remove(gfid);
-            }
-            _ => {}
-        }
-        self.settle_parked_links(gfid, &state.parked)
+    if meta.kind != Kind::Directory {
+        aside::put_damaged_aside(store, gfid)?;
     }
-
-    fn write_record(&mut self, path: &[u8], meta: &Meta) -> Result<(), Errno> {
-        rustix::fs::lsetxattr(path, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)
+    let here = record_here(store, gfid)?.map(|(meta, _)| meta.kind);
+    if let Some(kind) = here.filter(|kind| *kind != meta.kind) {
+        store.report_damage(format!("object {gfid} is a {kind:?} here and a {:?} on the primary", meta.kind));
+        return Err(Errno::EIO);
     }
-
-    /// The links of a file below `parked`: exactly these.
-    fn settle_parked_links(&mut self, gfid: &Gfid, wanted: &[Vec<u8>]) -> Result<(), Errno> {
-        let here = self.parked_names_of(gfid)?;
-        for name in wanted.iter().filter(|name| !here.contains(name)) {
-            let (dir, source) = match self.file_is_orphan(gfid)? {
-                Some(true) => (&self.orphans, gfid.hex()),
-                _ => (&self.handles, handle_path(gfid)),
-            };
-            rustix::fs::linkat(dir, source, &self.parked, &name[..], AtFlags::empty()).map_err(errno)?;
-        }
-        for name in here.iter().filter(|name| !wanted.contains(name)) {
-            unless(rustix::fs::unlinkat(&self.parked, &name[..], AtFlags::empty()), Sys::NOENT)?;
-        }
-        match wanted.len() {
-            0 => self.parked_links.remove(gfid),
-            count => self.parked_links.insert(*gfid, count as u32),
-        };
-        Ok(())
+    match meta.kind {
+        Kind::Directory => place::put_dir(store, &meta, state)?,
+        _ => put_file(store, &meta, state, here.is_some())?,
     }
+    settle_attributes(store, &meta, state)
+}
 
-    /// Owner and size first: a change of them drops capabilities, that of the owner setuid too. An access ACL and the permissions of the group are
-    /// one thing to the kernel, so the permissions come behind it. Times last.
-    pub(super) fn settle_attributes(&mut self, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
-        let gfid = &meta.gfid;
-        let at = self.reach(gfid)?.ok_or(Errno::EIO)?;
-        let path = &at.path[..];
-        let before = lstat(path)?;
-        if (before.st_uid, before.st_gid) != (state.uid, state.gid) {
-            let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));
-            rustix::fs::chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
-        }
-        if meta.kind == Kind::File && before.st_size as u64 != state.size {
-            rustix::fs::ftruncate(&*self.file(gfid)?, state.size).map_err(errno)?;
-        }
-        unless(rustix::fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
-        let here = read_xattrs(path)?;
-        let wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-        for name in here.keys().filter(|name| !wanted.contains_key(&name[..])) {
-            unless(rustix::fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
-        }
-        for (name, value) in
-            wanted.iter().filter(|(name, value)| !is_ours(name) && here.get(**name).map(Vec::as_slice) != Some(**value))
-        {
-            rustix::fs::lsetxattr(path, *name, value, XattrFlags::empty()).map_err(errno)?;
-        }
-        if meta.kind != Kind::Symlink && lstat(path)?.st_mode & 0o7777 != state.perm {
-            rustix::fs::chmodat(CWD, path, Mode::from_raw_mode(state.perm), AtFlags::empty()).map_err(errno)?;
-        }
-        if self.read_meta_at(path).ok().flatten().as_ref() != Some(meta) {
-            self.write_record(path, meta)?;
-        }
-        let times = Timestamps { last_access: timespec(state.atime), last_modification: timespec(state.mtime) };
-        rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
-        if self.parked_dirs.contains(gfid) {
-            self.metas.pop(gfid);
+/// A file is made as its handle and gets its record, as one that a client makes.
+fn put_file(store: &mut PosixStore, meta: &Meta, state: &ObjectState, is_here: bool) -> Result<(), Errno> {
+    let (gfid, path) = (&meta.gfid, handle_path(&meta.gfid));
+    store.make_bucket(gfid)?;
+    if !is_here {
+        store.files.pop(gfid);
+        if meta.kind == Kind::Symlink {
+            rustix::fs::symlinkat(&state.target[..], &store.handles, path.as_str()).map_err(errno)?;
         } else {
-            self.metas.put(*gfid, meta.clone());
+            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            rustix::fs::openat(&store.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
         }
-        self.changes.count(gfid);
-        Ok(())
+        write_record(store, &proc_path(store.handles.as_fd(), path.as_bytes()), meta)?;
     }
+    match (file_is_orphan(store, gfid)?, state.is_orphan) {
+        (Some(false), true) => {
+            store.orphaned.insert(*gfid);
+            rustix::fs::renameat(&store.handles, path.as_str(), &store.orphans, gfid.hex()).map_err(errno)?;
+        }
+        (Some(true), false) => {
+            rustix::fs::renameat(&store.orphans, gfid.hex(), &store.handles, path.as_str()).map_err(errno)?;
+            store.orphaned.remove(gfid);
+        }
+        _ => {}
+    }
+    settle_parked_links(store, gfid, &state.parked)
+}
 
-    /// The object is gone where its state counts. Names that a file still has here are taken out next.
-    fn drop_object(&mut self, gfid: &Gfid, keeps_claims: bool) -> Result<(), Errno> {
-        if *gfid == Gfid::ROOT {
-            return Err(Errno::EPROTO);
-        }
-        let Some(is_orphan) = self.file_is_orphan(gfid)? else { return self.drop_dir(gfid, keeps_claims) };
-        self.settle_parked_links(gfid, &[])?;
-        let (path, name) = match is_orphan {
-            true => (proc_path(self.orphans.as_fd(), gfid.hex().as_bytes()), gfid.hex()),
-            false => (proc_path(self.handles.as_fd(), handle_path(gfid).as_bytes()), handle_path(gfid)),
+fn write_record(store: &mut PosixStore, path: &[u8], meta: &Meta) -> Result<(), Errno> {
+    rustix::fs::lsetxattr(path, META_XATTR, &store.stored_meta(meta), XattrFlags::empty()).map_err(errno)
+}
+
+/// The links of a file below `parked`: exactly these.
+fn settle_parked_links(store: &mut PosixStore, gfid: &Gfid, wanted: &[Vec<u8>]) -> Result<(), Errno> {
+    let here = place::parked_names_of(store, gfid)?;
+    for name in wanted.iter().filter(|name| !here.contains(name)) {
+        let (dir, source) = match file_is_orphan(store, gfid)? {
+            Some(true) => (&store.orphans, gfid.hex()),
+            _ => (&store.handles, handle_path(gfid)),
         };
-        if lstat(&path)?.st_nlink > 1 {
-            rustix::fs::lsetxattr(&path[..], GONE_XATTR, b"1", XattrFlags::empty()).map_err(errno)?;
-        }
-        self.files.pop(gfid);
-        self.metas.pop(gfid);
-        let dir = if is_orphan { &self.orphans } else { &self.handles };
-        unless(unlink_last(dir, &name), Sys::NOENT)?;
-        self.orphaned.remove(gfid);
-        Ok(())
+        rustix::fs::linkat(dir, source, &store.parked, &name[..], AtFlags::empty()).map_err(errno)?;
     }
+    for name in here.iter().filter(|name| !wanted.contains(name)) {
+        unless(rustix::fs::unlinkat(&store.parked, &name[..], AtFlags::empty()), Sys::NOENT)?;
+    }
+    match wanted.len() {
+        0 => store.parked_links.remove(gfid),
+        count => store.parked_links.insert(*gfid, count as u32),
+    };
+    Ok(())
+}
+
+/// Owner and size first: a change of them drops capabilities, that of the owner setuid too. An access ACL and the permissions of the group are
+/// one thing to the kernel, so the permissions come behind it. Times last.
+pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
+    let gfid = &meta.gfid;
+    let at = reach(store, gfid)?.ok_or(Errno::EIO)?;
+    let path = &at.path[..];
+    let before = lstat(path)?;
+    if (before.st_uid, before.st_gid) != (state.uid, state.gid) {
+        let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));
+        rustix::fs::chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    }
+    if meta.kind == Kind::File && before.st_size as u64 != state.size {
+        rustix::fs::ftruncate(&*store.file(gfid)?, state.size).map_err(errno)?;
+    }
+    unless(rustix::fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
+    let here = read_xattrs(path)?;
+    let wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+    for name in here.keys().filter(|name| !wanted.contains_key(&name[..])) {
+        unless(rustix::fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
+    }
+    for (name, value) in
+        wanted.iter().filter(|(name, value)| !is_ours(name) && here.get(**name).map(Vec::as_slice) != Some(**value))
+    {
+        rustix::fs::lsetxattr(path, *name, value, XattrFlags::empty()).map_err(errno)?;
+    }
+    if meta.kind != Kind::Symlink && lstat(path)?.st_mode & 0o7777 != state.perm {
+        rustix::fs::chmodat(CWD, path, Mode::from_raw_mode(state.perm), AtFlags::empty()).map_err(errno)?;
+    }
+    if store.read_meta_at(path).ok().flatten().as_ref() != Some(meta) {
+        write_record(store, path, meta)?;
+    }
+    let times = Timestamps { last_access: timespec(state.atime), last_modification: timespec(state.mtime) };
+    rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    if store.parked_dirs.contains(gfid) {
+        store.metas.pop(gfid);
+    } else {
+        store.metas.put(*gfid, meta.clone());
+    }
+    store.changes.count(gfid);
+    Ok(())
+}
+
+/// The object is gone where its state counts. Names that a file still has here are taken out next.
+fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Result<(), Errno> {
+    if *gfid == Gfid::ROOT {
+        return Err(Errno::EPROTO);
+    }
+    let Some(is_orphan) = file_is_orphan(store, gfid)? else { return place::drop_dir(store, gfid, keeps_claims) };
+    settle_parked_links(store, gfid, &[])?;
+    let (path, name) = match is_orphan {
+        true => (proc_path(store.orphans.as_fd(), gfid.hex().as_bytes()), gfid.hex()),
+        false => (proc_path(store.handles.as_fd(), handle_path(gfid).as_bytes()), handle_path(gfid)),
+    };
+    if lstat(&path)?.st_nlink > 1 {
+        rustix::fs::lsetxattr(&path[..], GONE_XATTR, b"1", XattrFlags::empty()).map_err(errno)?;
+    }
+    store.files.pop(gfid);
+    store.metas.pop(gfid);
+    let dir = if is_orphan { &store.orphans } else { &store.handles };
+    unless(unlink_last(dir, &name), Sys::NOENT)?;
+    store.orphaned.remove(gfid);
+    Ok(())
 }

@@ -2,14 +2,14 @@
 //! a directory's handle says where it goes before it goes there: a start finds what still lies in the limbo
 //! (`heal_limbo`).
 
-use super::object::ObjectState;
-use super::{GONE_XATTR, PosixStore, check_place};
+use super::object::{self, ObjectState};
+use super::{GONE_XATTR, PosixStore, aside, check_place};
 use crate::brick::effect::Place;
 use crate::brick::meta::{META_XATTR, Meta, Position};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::dirs::limbo_gfid;
-use crate::brick::store::posix::{ReadError, errno, handle_path, open_dir, proc_path};
+use crate::brick::store::posix::{ReadError, errno, handle_path, open_dir, own_names, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -18,240 +18,238 @@ use rustix::io::Errno as Sys;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-impl PosixStore {
-    /// A directory of this brick, a parked one too; `None` if it is not here.
-    pub(super) fn any_dir(&mut self, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
-        if let Some(name) = self.parked_name_of_dir(gfid)? {
-            return open_dir(self.parked.as_fd(), &name).map(|dir| Some(Arc::new(dir)));
-        }
-        match self.dir(gfid) {
-            Ok(dir) => Ok(Some(dir)),
-            Err(Errno::ENOENT) => Ok(None),
-            Err(error) => Err(error),
-        }
+/// A directory of this brick, a parked one too; `None` if it is not here.
+pub(super) fn any_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
+    if let Some(name) = parked_name_of_dir(store, gfid)? {
+        return open_dir(store.parked.as_fd(), &name).map(|dir| Some(Arc::new(dir)));
     }
-
-    fn parked_name_of_dir(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
-        if !self.parked_dirs.contains(gfid) {
-            return Ok(None);
-        }
-        Ok(self.parked_names_of(gfid)?.into_iter().next())
+    match store.dir(gfid) {
+        Ok(dir) => Ok(Some(dir)),
+        Err(Errno::ENOENT) => Ok(None),
+        Err(error) => Err(error),
     }
+}
 
-    /// The names of an object below `parked`, in order.
-    pub(super) fn parked_names_of(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        if !self.parked_dirs.contains(gfid) && !self.parked_links.contains_key(gfid) {
-            return Ok(Vec::new());
-        }
-        let mut names = Vec::new();
-        for name in self.own_names(self.parked.as_fd())? {
-            match self.read_meta_at(&proc_path(self.parked.as_fd(), &name)) {
-                Ok(Some(meta)) if meta.gfid == *gfid => names.push(name),
-                Ok(_) | Err(ReadError::Damaged(_)) => {}
-                Err(ReadError::Errno(error)) => return Err(error),
-            }
-        }
-        names.sort_unstable();
-        Ok(names)
+fn parked_name_of_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
+    if !store.parked_dirs.contains(gfid) {
+        return Ok(None);
     }
+    Ok(parked_names_of(store, gfid)?.into_iter().next())
+}
 
-    /// Where a directory lies, if not in the limbo.
-    pub(super) fn place_of_dir(&self, gfid: &Gfid) -> Result<Option<Place>, Errno> {
-        let place = self.dir_place(gfid)?.filter(|(parent, _)| *parent != limbo_gfid());
-        Ok(place.map(|(parent, name)| Place { parent: parent.0, name }))
+/// The names of an object below `parked`, in order.
+pub(super) fn parked_names_of(store: &mut PosixStore, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+    if !store.parked_dirs.contains(gfid) && !store.parked_links.contains_key(gfid) {
+        return Ok(Vec::new());
     }
-
-    /// Changes entries of a directory whose times are those of its object.
-    pub(super) fn keeping_times<R>(
-        &mut self,
-        dir: &OwnedFd,
-        change: impl FnOnce(&mut Self) -> Result<R, Errno>,
-    ) -> Result<R, Errno> {
-        let stat = rustix::fs::fstat(dir).map_err(errno)?;
-        let result = change(self);
-        let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec as _ };
-        let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
-        rustix::fs::futimens(dir, &times).map_err(errno)?;
-        result
-    }
-
-    /// The directory is here, and where it is to be unless something is in the way.
-    pub(super) fn put_dir(&mut self, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
-        let gfid = &meta.gfid;
-        if *gfid == Gfid::ROOT {
-            return Ok(());
-        }
-        if let Some(place) = &state.place {
-            check_place(&place.parent(), &place.name)?;
-        }
-        if self.any_dir(gfid)?.is_none() {
-            self.make_dir_in_limbo(meta)?;
-        }
-        let parked = self.parked_name_of_dir(gfid)?;
-        match (state.parked.first(), &parked) {
-            (Some(wanted), Some(here)) if wanted == here => {}
-            (Some(wanted), _) => {
-                self.unpark_dir(gfid)?;
-                self.park_healed_dir(gfid, wanted)?;
-            }
-            (None, Some(_)) => self.unpark_dir(gfid)?,
-            (None, None) => {}
-        }
-        match &state.place {
-            // The handle of what is parked says where it is given back.
-            Some(place) if !state.parked.is_empty() => self.put_dir_handle(gfid, &place.parent(), &place.name),
-            place if state.parked.is_empty() => self.settle_place(meta, place.as_ref()),
-            _ => Ok(()),
-        }
-    }
-
-    /// In `tmp`, which a start empties, until it is whole.
-    fn make_dir_in_limbo(&mut self, meta: &Meta) -> Result<(), Errno> {
-        let name = meta.gfid.hex();
-        unless(rustix::fs::mkdirat(&self.tmp, name.as_str(), Mode::RWXU), Sys::EXIST)?;
-        let fd = open_dir(self.tmp.as_fd(), name.as_bytes())?;
-        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
-        self.put_dir_handle(&meta.gfid, &limbo_gfid(), name.as_bytes())?;
-        rustix::fs::renameat(&self.tmp, name.as_str(), &self.limbo, name.as_str()).map_err(errno)?;
-        self.dirs.put(meta.gfid, Arc::new(fd));
-        Ok(())
-    }
-
-    /// The parent of a directory may come later than the directory: its own key makes it whole.
-    fn ensure_parent(&mut self, gfid: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
-        if let Some(dir) = self.any_dir(gfid)? {
-            return Ok(dir);
-        }
-        let time = Timestamp::default();
-        let meta = Meta {
-            gfid: *gfid,
-            kind: Kind::Directory,
-            flags: 0,
-            project: 0,
-            btime: time,
-            ctime: time,
-            position: Position::default(),
-            rdev: 0,
-            home: self.set,
-            subdirs: 0,
-            spread: Vec::new(),
-        };
-        self.make_dir_in_limbo(&meta)?;
-        self.any_dir(gfid)?.ok_or(Errno::EIO)
-    }
-
-    fn unpark_dir(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        let Some(name) = self.parked_name_of_dir(gfid)? else { return Ok(()) };
-        self.seen.clear();
-        rustix::fs::renameat(&self.parked, &name[..], &self.limbo, gfid.hex()).map_err(errno)?;
-        self.put_dir_handle(gfid, &limbo_gfid(), gfid.hex().as_bytes())?;
-        self.parked_dirs.remove(gfid);
-        Ok(())
-    }
-
-    /// What is parked is empty: what is in it here comes out.
-    fn park_healed_dir(&mut self, gfid: &Gfid, name: &[u8]) -> Result<(), Errno> {
-        self.empty_out(gfid)?;
-        self.dir_to_limbo(gfid)?;
-        rustix::fs::renameat(&self.limbo, gfid.hex(), &self.parked, name).map_err(errno)?;
-        self.dirs.pop(gfid);
-        self.metas.pop(gfid);
-        self.parked_dirs.insert(*gfid);
-        Ok(())
-    }
-
-    /// A directory that is healed lies in its place or in the limbo: left in an old one, it could lie above what it is to be
-    /// below. The copy of another set's directory follows its home without a name's key (PROTOCOL 26).
-    fn settle_place(&mut self, meta: &Meta, wanted: Option<&Place>) -> Result<(), Errno> {
-        let here = self.place_of_dir(&meta.gfid)?;
-        if here.as_ref() == wanted {
-            return Ok(());
-        }
-        self.dir_to_limbo(&meta.gfid)?;
-        let Some(place) = wanted else { return Ok(()) };
-        self.ensure_parent(&place.parent())?;
-        // What is in the way has a key of its own, which puts both right.
-        self.put_dir_at(&meta.gfid, place).map(drop)
-    }
-
-    /// Moves a directory from the limbo to its place; false if something is in the way.
-    pub(super) fn put_dir_at(&mut self, gfid: &Gfid, place: &Place) -> Result<bool, Errno> {
-        let parent = self.any_dir(&place.parent())?.ok_or(Errno::EIO)?;
-        self.put_dir_handle(gfid, &place.parent(), &place.name)?;
-        self.seen.clear();
-        let name = gfid.hex();
-        let moved = self.keeping_times(&parent, |store| {
-            let new = RenameFlags::NOREPLACE;
-            Ok(rustix::fs::renameat_with(&store.limbo, name.as_str(), &*parent, &place.name[..], new))
-        })?;
-        if moved.is_ok() {
-            return Ok(true);
-        }
-        self.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())?;
-        match moved {
-            Err(Sys::EXIST | Sys::NOTEMPTY | Sys::INVAL) => Ok(false),
-            other => other.map(|()| true).map_err(errno),
-        }
-    }
-
-    /// A directory leaves its place, if it has one.
-    pub(super) fn dir_to_limbo(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        let Some(place) = self.place_of_dir(gfid)? else { return Ok(()) };
-        let parent = self.any_dir(&place.parent())?.ok_or(Errno::EIO)?;
-        self.keeping_times(&parent, |store| store.move_out(gfid, parent.as_fd(), &place.name))
-    }
-
-    fn move_out(&mut self, gfid: &Gfid, parent: BorrowedFd<'_>, physical: &[u8]) -> Result<(), Errno> {
-        let name = gfid.hex();
-        self.seen.clear();
-        rustix::fs::renameat(parent, physical, &self.limbo, name.as_str()).map_err(errno)?;
-        self.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
-    }
-
-    /// Takes out whatever has a physical name. The file of a name that a damage has taken the handle from gets it back,
-    /// so that nothing is deleted here that no key says is gone.
-    pub(super) fn take_out_physical(&mut self, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
-        let path = proc_path(dir, name);
-        let meta = match self.read_meta_at(&path) {
-            Ok(Some(meta)) => meta,
-            Ok(None) => return Ok(()),
+    let mut names = Vec::new();
+    for name in own_names(store.parked.as_fd())? {
+        match store.read_meta_at(&proc_path(store.parked.as_fd(), &name)) {
+            Ok(Some(meta)) if meta.gfid == *gfid => names.push(name),
+            Ok(_) | Err(ReadError::Damaged(_)) => {}
             Err(ReadError::Errno(error)) => return Err(error),
-            Err(ReadError::Damaged(problem)) => return self.put_aside(dir, name, &problem),
-        };
-        if meta.kind == Kind::Directory {
-            return self.move_out(&meta.gfid, dir, name);
         }
-        let mut no_bytes: [u8; 0] = [];
-        if self.file_is_orphan(&meta.gfid)?.is_none()
-            && rustix::fs::lgetxattr(&path[..], GONE_XATTR, &mut no_bytes[..]).is_err()
-        {
-            self.make_bucket(&meta.gfid)?;
-            rustix::fs::linkat(dir, name, &self.handles, handle_path(&meta.gfid), AtFlags::empty()).map_err(errno)?;
-        }
-        self.seen.clear();
-        unless(rustix::fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
     }
+    names.sort_unstable();
+    Ok(names)
+}
 
-    /// Everything that is in a directory which has no entry where its state counts.
-    fn empty_out(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        let Some(dir) = self.any_dir(gfid)? else { return Ok(()) };
-        for name in self.own_names(dir.as_fd())? {
-            self.take_out_physical(dir.as_fd(), &name)?;
-        }
-        Ok(())
-    }
+/// Where a directory lies, if not in the limbo.
+pub(super) fn place_of_dir(store: &PosixStore, gfid: &Gfid) -> Result<Option<Place>, Errno> {
+    let place = store.dir_place(gfid)?.filter(|(parent, _)| *parent != limbo_gfid());
+    Ok(place.map(|(parent, name)| Place { parent: parent.0, name }))
+}
 
-    /// The directory is gone where its state counts, with the claims of names in it or without them.
-    pub(super) fn drop_dir(&mut self, gfid: &Gfid, keeps_claims: bool) -> Result<(), Errno> {
-        if !keeps_claims {
-            self.clear_claims(gfid)?;
-        }
-        if self.any_dir(gfid)?.is_some() {
-            self.empty_out(gfid)?;
-            self.unpark_dir(gfid)?;
-            self.dir_to_limbo(gfid)?;
-            unless(rustix::fs::unlinkat(&self.limbo, gfid.hex(), AtFlags::REMOVEDIR), Sys::NOENT)?;
-        }
-        self.forget_dir(gfid)
+/// Changes entries of a directory whose times are those of its object.
+pub(super) fn keeping_times<R>(
+    store: &mut PosixStore,
+    dir: &OwnedFd,
+    change: impl FnOnce(&mut PosixStore) -> Result<R, Errno>,
+) -> Result<R, Errno> {
+    let stat = rustix::fs::fstat(dir).map_err(errno)?;
+    let result = change(store);
+    let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec as _ };
+    let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
+    rustix::fs::futimens(dir, &times).map_err(errno)?;
+    result
+}
+
+/// The directory is here, and where it is to be unless something is in the way.
+pub(super) fn put_dir(store: &mut PosixStore, meta: &Meta, state: &ObjectState) -> Result<(), Errno> {
+    let gfid = &meta.gfid;
+    if *gfid == Gfid::ROOT {
+        return Ok(());
     }
+    if let Some(place) = &state.place {
+        check_place(&place.parent(), &place.name)?;
+    }
+    if any_dir(store, gfid)?.is_none() {
+        make_dir_in_limbo(store, meta)?;
+    }
+    let parked = parked_name_of_dir(store, gfid)?;
+    match (state.parked.first(), &parked) {
+        (Some(wanted), Some(here)) if wanted == here => {}
+        (Some(wanted), _) => {
+            unpark_dir(store, gfid)?;
+            park_healed_dir(store, gfid, wanted)?;
+        }
+        (None, Some(_)) => unpark_dir(store, gfid)?,
+        (None, None) => {}
+    }
+    match &state.place {
+        // The handle of what is parked says where it is given back.
+        Some(place) if !state.parked.is_empty() => store.put_dir_handle(gfid, &place.parent(), &place.name),
+        place if state.parked.is_empty() => settle_place(store, meta, place.as_ref()),
+        _ => Ok(()),
+    }
+}
+
+/// In `tmp`, which a start empties, until it is whole.
+fn make_dir_in_limbo(store: &mut PosixStore, meta: &Meta) -> Result<(), Errno> {
+    let name = meta.gfid.hex();
+    unless(rustix::fs::mkdirat(&store.tmp, name.as_str(), Mode::RWXU), Sys::EXIST)?;
+    let fd = open_dir(store.tmp.as_fd(), name.as_bytes())?;
+    rustix::fs::fsetxattr(&fd, META_XATTR, &store.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
+    store.put_dir_handle(&meta.gfid, &limbo_gfid(), name.as_bytes())?;
+    rustix::fs::renameat(&store.tmp, name.as_str(), &store.limbo, name.as_str()).map_err(errno)?;
+    store.dirs.put(meta.gfid, Arc::new(fd));
+    Ok(())
+}
+
+/// The parent of a directory may come later than the directory: its own key makes it whole.
+fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
+    if let Some(dir) = any_dir(store, gfid)? {
+        return Ok(dir);
+    }
+    let time = Timestamp::default();
+    let meta = Meta {
+        gfid: *gfid,
+        kind: Kind::Directory,
+        flags: 0,
+        project: 0,
+        btime: time,
+        ctime: time,
+        position: Position::default(),
+        rdev: 0,
+        home: store.set,
+        subdirs: 0,
+        spread: Vec::new(),
+    };
+    make_dir_in_limbo(store, &meta)?;
+    any_dir(store, gfid)?.ok_or(Errno::EIO)
+}
+
+fn unpark_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
+    let Some(name) = parked_name_of_dir(store, gfid)? else { return Ok(()) };
+    store.seen.clear();
+    rustix::fs::renameat(&store.parked, &name[..], &store.limbo, gfid.hex()).map_err(errno)?;
+    store.put_dir_handle(gfid, &limbo_gfid(), gfid.hex().as_bytes())?;
+    store.parked_dirs.remove(gfid);
+    Ok(())
+}
+
+/// What is parked is empty: what is in it here comes out.
+fn park_healed_dir(store: &mut PosixStore, gfid: &Gfid, name: &[u8]) -> Result<(), Errno> {
+    empty_out(store, gfid)?;
+    dir_to_limbo(store, gfid)?;
+    rustix::fs::renameat(&store.limbo, gfid.hex(), &store.parked, name).map_err(errno)?;
+    store.dirs.pop(gfid);
+    store.metas.pop(gfid);
+    store.parked_dirs.insert(*gfid);
+    Ok(())
+}
+
+/// A directory that is healed lies in its place or in the limbo: left in an old one, it could lie above what it is to be
+/// below. The copy of another set's directory follows its home without a name's key (PROTOCOL 26).
+fn settle_place(store: &mut PosixStore, meta: &Meta, wanted: Option<&Place>) -> Result<(), Errno> {
+    let here = place_of_dir(store, &meta.gfid)?;
+    if here.as_ref() == wanted {
+        return Ok(());
+    }
+    dir_to_limbo(store, &meta.gfid)?;
+    let Some(place) = wanted else { return Ok(()) };
+    ensure_parent(store, &place.parent())?;
+    // What is in the way has a key of its own, which puts both right.
+    put_dir_at(store, &meta.gfid, place).map(drop)
+}
+
+/// Moves a directory from the limbo to its place; false if something is in the way.
+pub(super) fn put_dir_at(store: &mut PosixStore, gfid: &Gfid, place: &Place) -> Result<bool, Errno> {
+    let parent = any_dir(store, &place.parent())?.ok_or(Errno::EIO)?;
+    store.put_dir_handle(gfid, &place.parent(), &place.name)?;
+    store.seen.clear();
+    let name = gfid.hex();
+    let moved = keeping_times(store, &parent, |store| {
+        let new = RenameFlags::NOREPLACE;
+        Ok(rustix::fs::renameat_with(&store.limbo, name.as_str(), &*parent, &place.name[..], new))
+    })?;
+    if moved.is_ok() {
+        return Ok(true);
+    }
+    store.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())?;
+    match moved {
+        Err(Sys::EXIST | Sys::NOTEMPTY | Sys::INVAL) => Ok(false),
+        other => other.map(|()| true).map_err(errno),
+    }
+}
+
+/// A directory leaves its place, if it has one.
+pub(super) fn dir_to_limbo(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
+    let Some(place) = place_of_dir(store, gfid)? else { return Ok(()) };
+    let parent = any_dir(store, &place.parent())?.ok_or(Errno::EIO)?;
+    keeping_times(store, &parent, |store| move_out(store, gfid, parent.as_fd(), &place.name))
+}
+
+fn move_out(store: &mut PosixStore, gfid: &Gfid, parent: BorrowedFd<'_>, physical: &[u8]) -> Result<(), Errno> {
+    let name = gfid.hex();
+    store.seen.clear();
+    rustix::fs::renameat(parent, physical, &store.limbo, name.as_str()).map_err(errno)?;
+    store.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
+}
+
+/// Takes out whatever has a physical name. The file of a name that a damage has taken the handle from gets it back,
+/// so that nothing is deleted here that no key says is gone.
+pub(super) fn take_out_physical(store: &mut PosixStore, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
+    let path = proc_path(dir, name);
+    let meta = match store.read_meta_at(&path) {
+        Ok(Some(meta)) => meta,
+        Ok(None) => return Ok(()),
+        Err(ReadError::Errno(error)) => return Err(error),
+        Err(ReadError::Damaged(problem)) => return aside::put_aside(store, dir, name, &problem),
+    };
+    if meta.kind == Kind::Directory {
+        return move_out(store, &meta.gfid, dir, name);
+    }
+    let mut no_bytes: [u8; 0] = [];
+    if object::file_is_orphan(store, &meta.gfid)?.is_none()
+        && rustix::fs::lgetxattr(&path[..], GONE_XATTR, &mut no_bytes[..]).is_err()
+    {
+        store.make_bucket(&meta.gfid)?;
+        rustix::fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid), AtFlags::empty()).map_err(errno)?;
+    }
+    store.seen.clear();
+    unless(rustix::fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
+}
+
+/// Everything that is in a directory which has no entry where its state counts.
+fn empty_out(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
+    let Some(dir) = any_dir(store, gfid)? else { return Ok(()) };
+    for name in own_names(dir.as_fd())? {
+        take_out_physical(store, dir.as_fd(), &name)?;
+    }
+    Ok(())
+}
+
+/// The directory is gone where its state counts, with the claims of names in it or without them.
+pub(super) fn drop_dir(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Result<(), Errno> {
+    if !keeps_claims {
+        store.claims.clear(gfid)?;
+    }
+    if any_dir(store, gfid)?.is_some() {
+        empty_out(store, gfid)?;
+        unpark_dir(store, gfid)?;
+        dir_to_limbo(store, gfid)?;
+        unless(rustix::fs::unlinkat(&store.limbo, gfid.hex(), AtFlags::REMOVEDIR), Sys::NOENT)?;
+    }
+    store.forget_dir(gfid)
 }

@@ -1,7 +1,7 @@
 //! The keys of a brick that may have changed since a time, after a loss of power (PROTOCOL 19); its space, for the set's
 //! decision on ENOSPC (PROTOCOL 22). Handles lead to all objects, as they do when a brick is looked through (`volume::mend`).
 
-use super::PosixStore;
+use super::{PosixStore, look, object, place};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::heal::Scan;
 use crate::brick::store::posix::{errno, open_dir};
@@ -45,102 +45,100 @@ fn lstat(dir: &OwnedFd, name: &[u8]) -> Result<Stat, Errno> {
     rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)
 }
 
-impl PosixStore {
-    /// Every key that is here, none twice.
-    #[cfg(test)]
-    pub fn list_keys(&mut self, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        let (looker, mut next) = (self.looker()?, Some(Gfid([0; 16])));
-        while let Some(from) = next {
-            let (gfids, after) = looker.ids(&from, 3)?;
-            for gfid in gfids {
-                looker.keys(&gfid, self.any_dir(&gfid)?.as_deref())?.into_iter().for_each(&mut *each);
-            }
-            next = after;
+/// Every key that is here, none twice.
+#[cfg(test)]
+pub fn list_keys(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    let (looker, mut next) = (look::looker(store)?, Some(Gfid([0; 16])));
+    while let Some(from) = next {
+        let (gfids, after) = looker.ids(&from, 3)?;
+        for gfid in gfids {
+            looker.keys(&gfid, place::any_dir(store, &gfid)?.as_deref())?.into_iter().for_each(&mut *each);
         }
-        Ok(())
+        next = after;
     }
+    Ok(())
+}
 
-    /// The keys of what has a ctime of `time` or later: of files the object and all data, of directories the object and
-    /// all entries. What was lost with its name is in the log, here or with another member.
-    pub fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno> {
-        let mut scan = Scan::default();
-        self.walk(time, &mut |key| match scan.keys.len() < SCANNED_MAX {
-            true => scan.keys.push(key),
-            false => scan.is_cut = true,
-        })?;
-        Ok(scan)
-    }
+/// The keys of what has a ctime of `time` or later: of files the object and all data, of directories the object and
+/// all entries. What was lost with its name is in the log, here or with another member.
+pub fn scan_changed_since(store: &mut PosixStore, time: Timestamp) -> Result<Scan, Errno> {
+    let mut scan = Scan::default();
+    walk(store, time, &mut |key| match scan.keys.len() < SCANNED_MAX {
+        true => scan.keys.push(key),
+        false => scan.is_cut = true,
+    })?;
+    Ok(scan)
+}
 
-    fn walk(&mut self, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        self.walk_dir(Gfid::ROOT, since, each)?;
-        for first in 0..=u8::MAX {
-            for (gfid, is_dir) in self.handles(first)? {
-                match is_dir {
-                    true => self.walk_dir(gfid, since, each)?,
-                    false => self.walk_file(gfid, since, each)?,
-                }
+fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    walk_dir(store, Gfid::ROOT, since, each)?;
+    for first in 0..=u8::MAX {
+        for (gfid, is_dir) in store.handles(first)? {
+            match is_dir {
+                true => walk_dir(store, gfid, since, each)?,
+                false => walk_file(store, gfid, since, each)?,
             }
         }
-        for gfid in self.orphans()? {
-            self.walk_file(gfid, since, each)?;
-        }
-        self.walk_claims(since, each)?;
-        self.walk_transactions(since, each)
     }
+    for gfid in store.orphans()? {
+        walk_file(store, gfid, since, each)?;
+    }
+    walk_claims(store, since, each)?;
+    walk_transactions(store, since, each)
+}
 
-    fn walk_file(&mut self, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        match self.reach(&gfid)? {
-            Some(at) if is_since(&lstat(&self.root, &at.path)?, since) => {}
-            _ => return Ok(()),
+fn walk_file(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    match object::reach(store, &gfid)? {
+        Some(at) if is_since(&lstat(&store.root, &at.path)?, since) => {}
+        _ => return Ok(()),
+    }
+    each(Key::Object { gfid });
+    each(all_data(gfid));
+    Ok(())
+}
+
+fn walk_dir(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    let Some(dir) = place::any_dir(store, &gfid)? else {
+        each(Key::Object { gfid }); // a handle that leads nowhere
+        return Ok(());
+    };
+    if !is_since(&rustix::fs::fstat(&*dir).map_err(errno)?, since) {
+        return Ok(());
+    }
+    each(Key::Object { gfid });
+    each_name(dir.as_fd(), &mut |name| {
+        if gfid != Gfid::ROOT || name != RESERVED_ROOT_NAME {
+            each(Key::Entry { parent: gfid, name: name.to_vec() });
         }
-        each(Key::Object { gfid });
-        each(all_data(gfid));
         Ok(())
-    }
+    })
+}
 
-    fn walk_dir(&mut self, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        let Some(dir) = self.any_dir(&gfid)? else {
-            each(Key::Object { gfid }); // a handle that leads nowhere
-            return Ok(());
-        };
-        if !is_since(&rustix::fs::fstat(&*dir).map_err(errno)?, since) {
-            return Ok(());
-        }
-        each(Key::Object { gfid });
+fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    for parent in store.claim_parents()? {
+        let dir = open_dir(store.claims.dir().as_fd(), parent.hex().as_bytes())?;
         each_name(dir.as_fd(), &mut |name| {
-            if gfid != Gfid::ROOT || name != RESERVED_ROOT_NAME {
-                each(Key::Entry { parent: gfid, name: name.to_vec() });
+            if lstat(&dir, name).is_ok_and(|stat| is_since(&stat, since)) {
+                each(Key::Entry { parent, name: name.to_vec() });
             }
             Ok(())
-        })
+        })?;
     }
+    Ok(())
+}
 
-    fn walk_claims(&mut self, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        for parent in self.claim_parents()? {
-            let dir = open_dir(self.claims.as_fd(), parent.hex().as_bytes())?;
-            each_name(dir.as_fd(), &mut |name| {
-                if lstat(&dir, name).is_ok_and(|stat| is_since(&stat, since)) {
-                    each(Key::Entry { parent, name: name.to_vec() });
-                }
-                Ok(())
-            })?;
-        }
-        Ok(())
+fn walk_transactions(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+    let mut ids: Vec<TxId> = Vec::new();
+    for dir in store.tx_records.dirs() {
+        each_name(dir.as_fd(), &mut |name| {
+            if lstat(dir, name).is_ok_and(|stat| is_since(&stat, since)) {
+                ids.extend(id_of(name).map(|id| TxId(id.0)));
+            }
+            Ok(())
+        })?;
     }
-
-    fn walk_transactions(&mut self, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-        let mut ids: Vec<TxId> = Vec::new();
-        for dir in [&self.pending, &self.commits] {
-            each_name(dir.as_fd(), &mut |name| {
-                if lstat(dir, name).is_ok_and(|stat| is_since(&stat, since)) {
-                    ids.extend(id_of(name).map(|id| TxId(id.0)));
-                }
-                Ok(())
-            })?;
-        }
-        ids.sort_unstable();
-        ids.dedup();
-        ids.into_iter().for_each(|tx| each(Key::Object { gfid: Gfid(tx.0) }));
-        Ok(())
-    }
+    ids.sort_unstable();
+    ids.dedup();
+    ids.into_iter().for_each(|tx| each(Key::Object { gfid: Gfid(tx.0) }));
+    Ok(())
 }

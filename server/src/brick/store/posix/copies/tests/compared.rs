@@ -5,6 +5,9 @@ use super::brick::Brick;
 use super::history::History;
 use super::units::{D, F, brick, entry, file, object};
 use super::{all_keys, run};
+use crate::brick::store::heal::HealStore as _;
+use crate::brick::store::posix::copies::digest;
+use crate::brick::store::posix::copies::look;
 use crate::brick::volume::sim::rng::Rng;
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::portion::Inside;
@@ -34,7 +37,7 @@ fn portions_have_every_object_once_and_in_order() {
         Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => *gfid,
     };
     let expected: BTreeSet<Gfid> = all_keys(&mut brick).iter().map(of).collect();
-    let looker = brick.store.looker().unwrap();
+    let looker = look::looker(&brick.store).unwrap();
     for max in [1, 3, 1000] {
         let (mut told, mut from) = (Vec::new(), Some(Gfid([0; 16])));
         while let Some(at) = from {
@@ -52,7 +55,7 @@ fn portions_have_every_object_once_and_in_order() {
 #[test] // PROTOCOL 39
 fn data_are_told_whole_or_in_pieces_that_are_not_zeros() {
     let mut brick = brick();
-    let looker = brick.store.looker().unwrap();
+    let looker = look::looker(&brick.store).unwrap();
     let data = |start, end| Key::Data { gfid: F, start, end };
     file(&mut brick).write_all_at(b"some", 10).unwrap();
     let whole = brick.store.digest(&data(0, TO_END)).unwrap();
@@ -98,9 +101,9 @@ fn what_a_hand_has_done_is_told_and_is_no_damage_of_the_brick() {
 fn of_a_file_is_told_what_a_read_depends_on() {
     let mut brick = brick();
     file(&mut brick).write_all_at(b"some", 0).unwrap();
-    let seen = brick.store.see_file(&F).unwrap().unwrap().0;
+    let seen = digest::see_file(&mut brick.store, &F).unwrap().unwrap().0;
     assert_eq!((seen.size, seen.effect.seq), (4, 1));
-    let has = |brick: &mut Brick, gfid| brick.store.see_file(&gfid).map(|found| found.is_some());
+    let has = |brick: &mut Brick, gfid| digest::see_file(&mut brick.store, &gfid).map(|found| found.is_some());
     assert_eq!((has(&mut brick, D), has(&mut brick, Gfid([9; 16]))), (Ok(false), Ok(false)));
     let path = brick.path.join("d/f");
     rustix::fs::lremovexattr(&path, "trusted.brickfs.meta").unwrap();

@@ -12,9 +12,11 @@ mod units;
 
 use super::super::PosixStore;
 use super::Content;
+use super::walk;
 use crate::brick::effect::Effect;
 use crate::brick::meta::Position;
 use crate::brick::replica::keys::keys_of;
+use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::copies::PIECE_MAX_BYTES;
 use crate::brick::volume::sim::rng::Rng;
 use brick::Brick;
@@ -37,7 +39,7 @@ fn read(store: &mut PosixStore, key: &Key) -> Content {
 
 fn all_keys(brick: &mut Brick) -> BTreeSet<Key> {
     let mut keys = BTreeSet::new();
-    brick.store.list_keys(&mut |key| assert!(keys.insert(key.clone()), "{key:?} is told twice")).unwrap();
+    walk::list_keys(&mut brick.store, &mut |key| assert!(keys.insert(key.clone()), "{key:?} is told twice")).unwrap();
     keys
 }
 

@@ -3,13 +3,17 @@
 use super::super::data::{DataState, Extent};
 use super::super::entry::EntryState;
 use super::super::object::{ObjectContent, ObjectState};
-use super::super::tx::TxState;
 use super::super::{Content, PIECE_MAX_BYTES};
 use super::brick::Brick;
 use super::read;
 use crate::brick::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Stamp, Step};
 use crate::brick::meta::Position;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::condition::BrickCondition as _;
+use crate::brick::store::files::FileStore as _;
+use crate::brick::store::heal::HealStore as _;
+use crate::brick::store::posix::copies::walk;
+use crate::brick::store::posix::tx_records::TxState;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -226,7 +230,7 @@ fn a_scan_finds_what_changed_since_a_time() {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec;
     assert_eq!(scan(&mut brick, now + 1000), []);
     let mut listed = Vec::new();
-    brick.store.list_keys(&mut |key| listed.push(key)).unwrap();
+    walk::list_keys(&mut brick.store, &mut |key| listed.push(key)).unwrap();
     listed.sort_unstable();
     assert_eq!(listed, all);
 }

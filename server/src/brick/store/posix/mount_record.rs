@@ -1,23 +1,25 @@
-//! Whether a brick's file system has stayed mounted since the brick was last used. Where it was not, and
-//! `brickd` did not end in order, power may have been lost, and more than the last effect may be missing.
-//! `.brickfs/mounted` tells: the boot and the mount that the brick is used under, or that it was closed in
-//! order. The death of `brickd` alone changes neither.
+//! Detects that a brick may have lost power, and records what still has to be done about it.
 //!
-//! A member of a replica set that lost power is made equal to the others, and then has lost nothing more than they have. If
-//! that is all of them, the names of its set and those of others may differ: `.brickfs/unseen` tells who leads the set that
-//! it is still to be looked through (`volume::mend`), whatever happens to this process until then.
+//! `.brickfs/mounted` holds the boot ID and the mount under which the brick is in use, or says that it was closed cleanly.
+//! A crash of `brickd` changes neither. If they differ at the next start, power may have been lost, and more than the last
+//! effect may be missing.
 //!
-//! Clients are told which loss the brick's state comes from: an extended attribute of its root directory says it, so that
-//! who is made equal to another member takes that over with the directory (see `docs/internals/replication.md`).
+//! A replica that lost power is repaired from the others. If all replicas lost power, the set's names may disagree with
+//! those of other sets. `.brickfs/unseen` then records that the primary still has to run a recovery scan.
+//!
+//! An extended attribute of the root directory identifies the last power loss, which is reported to clients. A replica that
+//! is repaired copies it with the directory (see `docs/internals/replication.md`).
 
 use super::mount_identity::mount_identity;
-use super::{DOT_DIR, PosixStore, errno};
+use super::{DOT_DIR, errno};
 use crate::brick::meta::Position;
 use brickfs_common::errno::Errno;
 use rustix::fd::AsFd;
 use rustix::fs::XattrFlags;
 use std::io::{self, ErrorKind, Write as _};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 const CLEAN: &str = "clean\n";
@@ -40,19 +42,36 @@ fn unseen_file(brick: &Path) -> PathBuf {
     brick.join(DOT_DIR).join("unseen")
 }
 
-pub(super) fn is_unseen(brick: &Path) -> bool {
-    unseen_file(brick).exists()
-}
-
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(path)?;
     (&file).write_all(text.as_bytes())?;
     file.sync_all()
 }
 
-impl PosixStore {
+/// The power loss state of one brick.
+pub(super) struct MountRecord {
+    path: PathBuf,
+    root: Arc<OwnedFd>,
+    lost_power: bool,
+    is_unseen: bool,
+}
+
+impl MountRecord {
+    /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
+    pub fn open(path: &Path, root: Arc<OwnedFd>) -> Result<MountRecord, Errno> {
+        let mut record =
+            MountRecord { path: path.to_owned(), root, lost_power: false, is_unseen: unseen_file(path).exists() };
+        record.lost_power = record.look_at_mount()?;
+        Ok(record)
+    }
+
+    /// Makes the brick recover as it would after a power loss.
+    pub fn assume_power_loss(&mut self) {
+        self.lost_power = true;
+    }
+
     /// Whether power may have been lost since the brick was last used; if not, notes that it is used now.
-    pub(super) fn look_at_mount(&self) -> Result<bool, Errno> {
+    fn look_at_mount(&self) -> Result<bool, Errno> {
         let io_errno = |error: io::Error| error.raw_os_error().map_or(Errno::EIO, Errno);
         let now = this_mount(&*self.root).map_err(io_errno)?;
         match std::fs::read_to_string(file(&self.path)) {
@@ -139,6 +158,8 @@ pub(super) mod tests {
     use super::*;
     use crate::brick::log::EffectLog;
     use crate::brick::store::BrickStore as _;
+    use crate::brick::store::condition::BrickCondition as _;
+    use crate::brick::store::posix::PosixStore;
     use brickfs_common::ids::{Gfid, SetId};
 
     /// A new brick for one test.
