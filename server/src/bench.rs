@@ -1,7 +1,7 @@
 //! A volume's bricks without a wire, for benchmarks: what an operation costs on the brick.
 
 use crate::brick::host::{Host, SessionHandle};
-use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::pipeline::Outcome;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};
 use anyhow::Context as _;
@@ -113,7 +113,7 @@ impl Bricks {
         self.runtime.block_on(async {
             let reply = match host.call(session, &header, fop) {
                 Outcome::Reply(reply) => reply,
-                Outcome::Later(work) => work(),
+                Outcome::Later(work) => work().await,
                 Outcome::Waiting(reply) => reply.await,
                 Outcome::SessionOver => FopReply::failed(request, Errno::EIO),
             };

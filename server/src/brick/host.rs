@@ -12,17 +12,16 @@ use crate::brick::status::{BrickStatus, brick_status};
 use crate::brick::visitors::OPENS_MAX;
 use crate::brick::volume::clients::CLIENT_LEASE;
 use crate::brick::volume::compare::{Answer, Question};
-use crate::brick::volume::dispatch::Outcome;
-use crate::brick::volume::elastic::locate::Address;
 use crate::brick::volume::elastic::{driver, holders};
 use crate::brick::volume::handshake::{self, Accepted};
+use crate::brick::volume::pipeline::{self, Outcome, Request, Stop, admission};
 use crate::brick::volume::stripes;
 use crate::brick::volume::upkeep;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume};
 use crate::brick::world::{ThisNode, Ways};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, FopReply, Hello, ObjectRef, VolumeNews, Welcome};
+use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
@@ -128,10 +127,8 @@ impl SessionHandle {
         if matches!(fop, Fop::Renew) {
             self.volume.lock().clients.note_renewal(self.client, self.session, header);
         }
-        let address = Address::of(self.client, header, &fop);
         let measurement = self.activity.begin(self.client, header, &fop);
-        let outcome =
-            self.volume_for(&fop).call(self.client, self.session, header, fop).with_new_homes(&self.volume, address);
+        let outcome = pipeline::call(Request::new(self.volume_for(&fop), self.client, self.session, header, fop));
         let Some(measurement) = measurement else { return outcome };
         outcome.map(move |reply| {
             measurement.end(&reply);
@@ -139,11 +136,8 @@ impl SessionHandle {
         })
     }
 
-    fn refuse(&self, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
-        let address = Address::of(self.client, header, &fop);
-        self.volume_for(&fop)
-            .refuse(self.client, self.session, header, fop, refusal)
-            .with_new_homes(&self.volume, address)
+    fn refuse(&self, header: &CallHeader, fop: Fop, refusal: Stop) -> Outcome {
+        pipeline::refuse(Request::new(self.volume_for(&fop), self.client, self.session, header, fop), refusal)
     }
 
     /// What has changed since the greeting, and then each time that something has.
@@ -398,7 +392,7 @@ impl Host {
 
     /// Whether a call names an epoch of its set that this node has not heard of.
     pub fn is_unheard_of(&self, session: &SessionHandle, set: u32, epoch: u64) -> bool {
-        u16::try_from(set).is_ok_and(|set| session.volume.is_unheard_of(SetId(set), epoch))
+        u16::try_from(set).is_ok_and(|set| admission::is_unheard_of(&session.volume, SetId(set), epoch))
     }
 
     /// Where a new name goes of a client that cannot know its set: the header is set to it if it is on this node, else it
@@ -470,7 +464,7 @@ impl Host {
     }
 
     /// Answers one call of a session that is refused, unless it ran before.
-    pub fn refuse(&self, session: &SessionHandle, header: &CallHeader, fop: Fop, refusal: FopReply) -> Outcome {
+    pub fn refuse(&self, session: &SessionHandle, header: &CallHeader, fop: Fop, refusal: Stop) -> Outcome {
         session.refuse(header, fop, refusal)
     }
 
@@ -484,11 +478,10 @@ impl Host {
     /// concerns is on this node it is judged before the next call of the session is looked at.
     pub fn call_judged(&self, session: &SessionHandle, header: &CallHeader, fop: Fop) -> Judged {
         let (session, header) = (session.clone(), header.clone());
-        let request = header.request;
         let mut run: BoxFuture<Outcome> = Box::pin(async move {
             match session.volume_for(&fop).judge(header.uid, &fop).await {
                 Ok(()) => session.call(&header, fop),
-                Err(errno) => session.refuse(&header, fop, FopReply::failed(request, errno)),
+                Err(errno) => session.refuse(&header, fop, errno.into()),
             }
         });
         match run.as_mut().poll(&mut Context::from_waker(Waker::noop())) {

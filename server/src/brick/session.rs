@@ -7,7 +7,8 @@ use crate::brick::host::{Changes, Host, Judged, SessionHandle};
 use crate::brick::memory::{Shared, Taken};
 use crate::brick::visitors::{self, Visitor, Visitors};
 use crate::brick::volume::BoxFuture;
-use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::Stop;
+use crate::brick::volume::pipeline::Outcome;
 use crate::security::accept::Remote;
 use crate::security::audit::{Audit, Entry};
 use crate::security::grants::Grants;
@@ -441,10 +442,10 @@ fn run_call(
         if admitted.is_ok() && fop.opens() && !host.has_room_to_open(session) {
             admitted = Err(Errno::ENFILE);
         }
-        let mut refusal = admitted.err().map(|errno| FopReply::failed(request, errno));
+        let mut refusal = admitted.err().map(Stop::from);
         if refusal.is_none() && access.is_enciphered() {
             let set = host.place(session, &mut header, &fop);
-            refusal = set.map(|set| FopReply { go_to: Some(set), ..FopReply::failed(request, Errno::EIO) });
+            refusal = set.map(Stop::Redirect);
         }
         if let Some(refusal) = refusal {
             // It is a sign of life all the same.
@@ -476,7 +477,7 @@ fn answer(outcome: Outcome, replies: &Replies, room: Room) -> Ran {
         Outcome::Later(work) => {
             let replies = replies.clone();
             Ran::Work(Box::new(move || {
-                let message = Ok(replies.to_wire(work()));
+                let message = Ok(replies.to_wire(futures::executor::block_on(work())));
                 // Fails only when the client is gone.
                 futures::executor::block_on(replies.put(message, room)).ok();
             }))

@@ -109,7 +109,7 @@ impl State {
     }
 
     fn perform_on_effects(&mut self, set: SetId, action: Action) -> Result<(), Errno> {
-        let percent = self.reserve_percent;
+        let percent = self.options.reserve_percent;
         let Some(engine) = self.replicated(set) else { return Ok(()) };
         match action {
             Action::Apply { ref effect, is_dropped: false, .. } if !engine.may_write_over(&effect.keys) => {
@@ -276,7 +276,7 @@ impl State {
                     // What it was healed of is still to be flushed.
                     engine.applied += 1;
                     if leads {
-                        self.look_soon(Instant::now());
+                        self.scans.schedule_soon(Instant::now());
                     }
                 }
                 let Some(engine) = self.replicated(set) else { return Ok(()) };

@@ -11,7 +11,6 @@ use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
-use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
 use bytes::Bytes;
 
@@ -91,16 +90,6 @@ fn inherited_part(attr: &Attr) -> (u32, u32, u32) {
 }
 
 impl State {
-    /// An object's attributes at its home: ESTALE if it is another set's by now.
-    pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Errno> {
-        let attr = self.set(object.home)?.store.attr(&object.gfid)?;
-        let is_copy = match object.gfid {
-            Gfid::ROOT => self.map.has_moves() && object.home != self.map.root_home,
-            _ => attr.kind == Kind::Directory && attr.home != object.home,
-        };
-        if is_copy { Err(Errno::ESTALE) } else { Ok(attr) }
-    }
-
     /// Changes attributes of an object that is `before` now.
     pub(super) fn set_attr(&mut self, asker: Asker, before: &Attr, set: SetAttr) -> Result<FopReply, Errno> {
         let object = ObjectRef { gfid: before.gfid, home: before.home };

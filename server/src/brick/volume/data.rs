@@ -1,38 +1,22 @@
 //! The data of files: open, read, write, flush.
 
 use super::attrs::of;
-use super::{Ask, State, Volume, done};
+use super::pipeline::Progress;
+use super::{Ask, State, done};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::files::{DataFile, OpenFile};
+use crate::brick::store::files::DataFile;
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::ids::SetId;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// Least size of a file that a write may reach: what ext4 with 4 KiB blocks takes.
 pub(super) const FILE_SIZE_MAX: u64 = brickfs_common::stripes::FILE_BYTES_MAX;
-
-/// What a call is answered with: at once, or by work that may sleep and runs elsewhere.
-#[allow(clippy::large_enum_variant)] // made and taken apart once a call: a box would cost more
-pub enum Reply {
-    /// The reply.
-    Now(FopReply),
-    /// Computes the reply; may sleep on the disk.
-    Later(Box<dyn FnOnce() -> FopReply + Send>),
-}
-
-impl Reply {
-    /// From a result that is there.
-    pub fn of(request: u64, result: Result<FopReply, Errno>) -> Reply {
-        Reply::Now(result.unwrap_or_else(|errno| FopReply::failed(request, errno)))
-    }
-}
 
 impl State {
     pub(super) fn open_file(
@@ -79,7 +63,7 @@ impl State {
     /// Whether all of a file may be the answer to its open.
     fn may_send_whole(&self, ask: &Ask, attr: &Attr) -> bool {
         // Else each read is to be compared, or to be counted.
-        let is_plain = self.read_check == ReadCheck::Off && self.atime != Atime::Strict;
+        let is_plain = self.options.read_check == ReadCheck::Off && self.options.atime != Atime::Strict;
         // The reply waits for the set that was asked, and for no other one (R5, R10).
         is_plain && attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size)
     }
@@ -99,7 +83,7 @@ impl State {
     /// The file for a client on this machine to read from, where its reads leave the access time that the volume's
     /// option asks for.
     fn descriptor(&mut self, object: ObjectRef) -> Option<Descriptor> {
-        let policy = self.atime;
+        let policy = self.options.atime;
         // Of several members, only who holds the lease may answer (R5).
         let engine = self.set(object.home).ok().filter(|engine| engine.replica.is_none())?;
         let file = engine.store.file_to_read(&object.gfid, policy).ok()??;
@@ -126,17 +110,17 @@ impl State {
         object: ObjectRef,
         (offset, size): (u64, u32),
         wants_descriptor: bool,
-    ) -> Reply {
+    ) -> Progress {
         let opened = self.set(object.home).and_then(|engine| {
             let ctime = engine.store.meta(&object.gfid)?.ctime;
             Ok((engine.store.open_file(&object.gfid)?, ctime))
         });
         let (file, ctime) = match opened {
             Ok(opened) => opened,
-            Err(error) => return Reply::Now(FopReply::failed(request, error)),
+            Err(error) => return Err(error).into(),
         };
         let descriptor = if wants_descriptor { self.descriptor(object) } else { None };
-        let (atime, size) = (self.atime, size as usize);
+        let (atime, size) = (self.options.atime, size as usize);
         let read = move |file: &dyn DataFile, data| {
             match &descriptor {
                 Some(passed) => read_through(passed, offset),
@@ -145,12 +129,12 @@ impl State {
             FopReply { result: Ok(Answer::Data(data)), descriptor, ..done(request) }
         };
         match file.read_cached(offset, size) {
-            Ok(Some(data)) => Reply::Now(read(&*file, data)),
-            Ok(None) => Reply::Later(Box::new(move || match file.read(offset, size) {
-                Ok(data) => read(&*file, data),
-                Err(error) => FopReply::failed(request, error),
+            Ok(Some(data)) => Ok(read(&*file, data)).into(),
+            Ok(None) => Progress::Later(Box::new(move || {
+                let reply = file.read(offset, size).map(|data| read(&*file, data));
+                Box::pin(async { Ok(reply?) })
             })),
-            Err(error) => Reply::Now(FopReply::failed(request, error)),
+            Err(error) => Err(error).into(),
         }
     }
 
@@ -226,131 +210,6 @@ impl State {
             self.commit(object.home, None, time, steps, Outcome::default())?;
         }
         Ok(())
-    }
-}
-
-type Flusher = Box<dyn FnOnce() -> Result<(), Errno> + Send>;
-
-/// What a flush of one object takes.
-struct FlushPlan {
-    own: OpenFile,
-    is_directory: bool,
-    /// File systems with effects that no barrier has passed, and that the object's fsync would not cover.
-    others: Vec<DeviceFlush>,
-}
-
-/// The flush of one file system.
-struct DeviceFlush {
-    device: u64,
-    /// Its sets with the counts of effects that the flush will have covered.
-    covered: Vec<(SetId, u64)>,
-    flush: Flusher,
-}
-
-impl Volume {
-    /// Flushes an object, and the file systems of other bricks on which its names depend (PROTOCOL 35).
-    pub(super) fn fsync(&self, request: u64, object: ObjectRef, data_only: bool) -> Reply {
-        let plan = match self.lock().plan_flush(object) {
-            Ok(plan) => plan,
-            Err(error) => return Reply::Now(FopReply::failed(request, error)),
-        };
-        let me = self.clone();
-        Reply::Later(Box::new(move || match me.flush(plan, object, data_only) {
-            Ok(()) => done(request),
-            Err(error) => FopReply::failed(request, error),
-        }))
-    }
-
-    fn flush(&self, plan: FlushPlan, object: ObjectRef, data_only: bool) -> Result<(), Errno> {
-        for other in plan.others {
-            let flushed = (other.flush)();
-            let mut state = self.lock();
-            for (set, applied) in other.covered {
-                let engine = state.set(set)?;
-                match flushed {
-                    Ok(()) => engine.flushed = engine.flushed.max(applied),
-                    Err(error) => engine.fail("a flush of the brick's file system", error),
-                }
-            }
-            flushed?;
-        }
-        plan.own.sync(data_only).inspect_err(|error| {
-            if let Ok(engine) = self.lock().set(object.home) {
-                engine.fail("a flush", *error);
-            }
-        })?;
-        futures::executor::block_on(self.flush_elsewhere(object.home, plan.is_directory))
-    }
-
-    /// A write that is answered when it is on the disk.
-    pub(super) fn write_through(
-        &self,
-        asker: Asker,
-        object: ObjectRef,
-        offset: u64,
-        data: &Bytes,
-        flags: WriteFlags,
-    ) -> Reply {
-        let (reply, plan) = {
-            let mut state = self.lock();
-            let written = state.write(asker, object, offset, data, flags);
-            match written.and_then(|reply| Ok((reply, state.plan_flush(object)?))) {
-                Ok(done) => done,
-                Err(error) => return Reply::Now(FopReply::failed(asker.request, error)),
-            }
-        };
-        let me = self.clone();
-        Reply::Later(Box::new(move || match me.flush(plan, object, true) {
-            Ok(()) => reply,
-            Err(error) => FopReply::failed(reply.request, error),
-        }))
-    }
-
-    /// The same of one that ran before: whoever ran it may not have come to flushing it.
-    pub(super) fn write_through_again(&self, request: u64, object: ObjectRef, outcome: Outcome) -> Reply {
-        let plan = {
-            let mut state = self.lock();
-            match state.plan_flush(object) {
-                Ok(plan) => Some(plan),
-                // The file has moved, which flushed it. A redirect would run the write a second time.
-                Err(Errno::ESTALE) if state.map.has_moves() => None,
-                Err(error) => return Reply::Now(FopReply::failed(request, error)),
-            }
-        };
-        let me = self.clone();
-        Reply::Later(Box::new(move || match plan.map_or(Ok(()), |plan| me.flush(plan, object, true)) {
-            Ok(()) => futures::executor::block_on(me.reply_again(request, &outcome)),
-            Err(error) => FopReply::failed(request, error),
-        }))
-    }
-}
-
-impl State {
-    fn plan_flush(&mut self, object: ObjectRef) -> Result<FlushPlan, Errno> {
-        let engine = self.set(object.home)?;
-        if engine.failed.is_some() {
-            return Err(Errno::EIO);
-        }
-        let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
-        let kind = engine.store.meta(&object.gfid)?.kind;
-        let own = engine.store.open_for_fsync(&object.gfid)?;
-        let mut others: Vec<DeviceFlush> = Vec::new();
-        for engine in self.open_sets().filter(|engine| engine.applied != engine.flushed) {
-            // A name above the file may be among what its disk has lost.
-            if engine.failed.is_some() {
-                return Err(Errno::EIO);
-            }
-            let (device, covered) = (engine.store.device(), (engine.id, engine.applied));
-            match others.iter_mut().find(|other| other.device == device) {
-                Some(other) => other.covered.push(covered),
-                None if device == own_device && (commits_all || engine.id == object.home) => {}
-                None => {
-                    let flush = engine.store.flusher();
-                    others.push(DeviceFlush { device, covered: vec![covered], flush });
-                }
-            }
-        }
-        Ok(FlushPlan { own, is_directory: kind == Kind::Directory, others })
     }
 }
 

@@ -77,7 +77,7 @@ impl Volume {
         if state.disk_watch.watched_at.is_some_and(|at| at.elapsed() < WATCH_EVERY) {
             return;
         }
-        let (mut watch, reserve_percent) = (std::mem::take(&mut state.disk_watch), state.reserve_percent);
+        let (mut watch, reserve_percent) = (std::mem::take(&mut state.disk_watch), state.options.reserve_percent);
         watch.watched_at = Some(Instant::now());
         state.bricks().for_each(|engine| watch.watch(engine, reserve_percent));
         state.disk_watch = watch;
@@ -90,7 +90,7 @@ impl State {
         if !matches!(message, Message::ToMember(_, ToMember::Begin) | Message::ToPrimary(_, ToPrimary::Report(_))) {
             return;
         }
-        let reserve_percent = self.reserve_percent;
+        let reserve_percent = self.options.reserve_percent;
         if let Some(engine) = self.replicated(set)
             && let (Some(replica), Ok(space)) = (&engine.replica, engine.store.space())
         {
@@ -101,7 +101,7 @@ impl State {
     /// The space of the sets that this node leads, without the reserve. Each set counts with its fullest replica, and each
     /// file system once (PROTOCOL 40).
     pub(super) fn stat_fs(&mut self, request: u64) -> Result<FopReply, Errno> {
-        let (mut sets, reserve_percent) = (Vec::new(), self.reserve_percent);
+        let (mut sets, reserve_percent) = (Vec::new(), self.options.reserve_percent);
         for engine in self.open_sets() {
             let mut disks = vec![(None, report_of(engine, &engine.store.space()?, reserve_percent))];
             if let Some(member) = engine.replica.as_ref().map(|replica| &replica.member) {

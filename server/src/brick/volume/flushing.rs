@@ -1,6 +1,7 @@
 //! What members of replica sets put on their disks, with nothing locked meanwhile: all of a brick for a barrier or for another set
 //! (a flush), one object for its fsync (a sync; PROTOCOL 19, 35).
 
+use super::pipeline::{Ran, Retry};
 use super::{State, Volume};
 use crate::brick::effect::Note;
 use crate::brick::replica::flushes::Begun;
@@ -158,7 +159,7 @@ impl Volume {
 
     /// A reply that goes when everything before it is on the disks, as `flush_sets` has asked for, and what the object needs
     /// of sets that other nodes lead.
-    pub(super) async fn flushed(&self, own: SetId, flushing: Vec<FlushOfSet>, reply: FopReply) -> FopReply {
+    pub(super) async fn flushed(&self, own: SetId, flushing: Vec<FlushOfSet>, reply: FopReply) -> Ran {
         let is_directory = is_of_directory(&reply);
         let here = async {
             let mut is_flushed = true;
@@ -175,16 +176,13 @@ impl Volume {
             is_flushed
         };
         let (is_flushed, elsewhere) = futures::join!(here, self.flush_elsewhere(own, is_directory));
-        if let Err(error) = elsewhere {
-            return FopReply::failed(reply.request, error);
-        }
+        elsewhere?;
         // A disk that failed a flush is asked no more: who leads next flushes what it has (R8).
-        let fault = match self.lock().replicated(own) {
-            Some(engine) if engine.failed.is_some() => engine.disk_failed("a flush", Errno::EIO),
-            Some(_) if is_flushed => return reply,
-            Some(_) | None => Errno::EHOSTDOWN,
-        };
-        FopReply::failed(reply.request, fault)
+        match self.lock().replicated(own) {
+            Some(engine) if engine.failed.is_some() => Err(engine.disk_failed("a flush", Errno::EIO).into()),
+            Some(_) if is_flushed => Ok(reply),
+            Some(_) | None => Err(Retry::Unconfirmed.into()),
+        }
     }
 
     /// What the fsync of an object of a replicated set waits for: its sync, and a flush of the other sets that this node leads and

@@ -46,7 +46,7 @@ impl Volume {
             let fresh = self.send_touches(object.home, &effect).await;
             return Ok(self.reply_names(&ask, Some(object), new_parent, None, &fresh).await);
         }
-        Err(Errno::EHOSTDOWN.into())
+        Err(crate::brick::volume::Retry::Unavailable.into())
     }
 
     /// Holds the new name, which must not exist.

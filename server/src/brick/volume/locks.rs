@@ -1,7 +1,7 @@
 //! Locks between clients, as operations: who asks must have the file open, and what a client holds ends with its lease.
 
-use super::dispatch::Outcome;
 use super::lock_table::{Asked, LockOwner, Wanted};
+use super::pipeline::Outcome;
 use super::{Ask, State, Volume, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};

@@ -90,13 +90,13 @@ impl Volume {
             if let Seen::Found(found) = self.see(order.parent.gfid, order.name, true).await? {
                 return self.make_existing(order.ask, order.parent, &found, order.making).await;
             }
-            let Some(home) = home else { return Err(super::Stop::GoTo(owner)) };
+            let Some(home) = home else { return Err(super::Stop::Redirect(owner)) };
             self.check_asked(order.ask, home)?;
             if let Some(reply) = overflow::make(self, order, (owner, home), attempt).await? {
                 return Ok(reply);
             }
         }
-        Err(Errno::EHOSTDOWN.into())
+        Err(crate::brick::volume::Retry::Unavailable.into())
     }
 
     /// O_CREAT of a name that exists. The caller's kernel takes the file for new and has checked no permission: so it is

@@ -6,31 +6,25 @@
 //! begins to lead ─▶ what the brick says of transactions is read ─▶ calls are taken ─▶ transactions are settled
 //! ```
 
-use super::clients::epoch_of;
 use super::list::Wanted;
 use super::listing::Snapshots;
 use super::replay::untold;
 use super::sync::expect_unflushed;
-use super::turns::Called;
-use super::{BoxFuture, Slot, State, Volume};
+use super::{Slot, State, Volume};
 use crate::brick::effect::Step;
 use crate::brick::format::DOT_DIR;
 use crate::brick::held::Held;
 use crate::brick::replica::older::OlderCopy;
-use crate::brick::replica::{Replica, past};
-use crate::brick::set::{Asker, SetEngine};
+use crate::brick::replica::past;
 use crate::brick::slots::TO_OPEN;
 use crate::brick::store::BrickStore;
-use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::{Action, Message};
 use brickfs_common::replicate::rollback::Rollback;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Volume {
@@ -86,6 +80,11 @@ impl Volume {
 }
 
 impl Volume {
+    /// The disk of a member could not be read; what is to be answered.
+    pub(super) fn read_failed(&self, set: SetId, error: Errno) -> Errno {
+        self.lock().replicated(set).map_or(error, |engine| engine.disk_failed("a read", error))
+    }
+
     /// A message of another member.
     pub fn on_member_message(&self, set: SetId, from: BrickId, to: BrickId, message: Message) {
         let mut state = self.lock();
@@ -286,7 +285,7 @@ impl Volume {
         expect_unflushed(&mut state.sets);
         // Else when all members are equal.
         if is_unseen && !is_in_doubt {
-            state.look_soon(Instant::now());
+            state.scans.schedule_soon(Instant::now());
         }
         state.snapshots = Snapshots::new();
         if let Some(replica) = state.replica(set) {
@@ -300,38 +299,6 @@ impl Volume {
         let last = untold(&records).map(|effect| (set, effect.clone())).collect();
         let me = self.clone();
         state.world.spawn(Box::pin(async move { me.recover(last).await }));
-    }
-
-    /// A reply of a replicated set, once it may go: also where the effect is another set's, the home of what was renamed.
-    pub(super) fn gate(&self, called: &Called, reply: FopReply) -> Result<FopReply, BoxFuture<FopReply>> {
-        if self.is_without_lease {
-            return Ok(reply);
-        }
-        let (set, mut state) = (SetId(called.header.set), self.lock());
-        // The volume's option refuses changes before a disk sees them.
-        let is_by_option = state.read_only && reply.result == Err(Errno::EROFS);
-        let Some(engine) = state.replicated(set) else { return Ok(reply) };
-        let reply = match reply.result {
-            Err(_) if is_by_option => reply,
-            Err(error) if reply.go_to.is_none() => FopReply { result: Err(engine.judge_error(error)), ..reply },
-            _ => FopReply { loss: engine.told_loss(), ..reply },
-        };
-        if matches!(called.fop, Fop::Release { .. }) {
-            // It tells nothing, and has no result: were its reply dropped, it would be counted twice.
-            self.drive(&mut state, set);
-            return Ok(reply);
-        }
-        let changed = state.clients.set_of_result(called.client, called.header.request).filter(|other| *other != set);
-        let mut waiting = Vec::new();
-        for set in [Some(set), changed].into_iter().flatten() {
-            let replica = state.replica(set);
-            waiting.extend(replica.and_then(|replica| replica.settle()));
-            self.drive(&mut state, set);
-        }
-        match waiting.is_empty() {
-            true => Ok(reply),
-            false => Err(Box::pin(let_go(waiting, reply))),
-        }
     }
 }
 
@@ -352,53 +319,4 @@ impl State {
     }
 }
 
-/// A reply, when it may go; else what makes the client ask again.
-async fn let_go(waiting: Vec<oneshot::Receiver<bool>>, reply: FopReply) -> FopReply {
-    for waiting in waiting {
-        if !waiting.await.unwrap_or(false) {
-            return FopReply::failed(reply.request, Errno::EHOSTDOWN);
-        }
-    }
-    reply
-}
-
-impl State {
-    /// An operation that waited while another member led may have been asked again there, and have run: it does not run a
-    /// second time (R6). Who asks again gets that result.
-    pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Errno> {
-        let Some(asker) = asker.filter(|_| self.is_replicated(set)) else { return Ok(()) };
-        let epoch = self.set(set)?.next_stamp(Timestamp::default()).position.epoch;
-        // Or the client has seen its result, which was dropped then.
-        let is_over = self.clients.has_seen(&asker.client, asker.request);
-        match is_over || self.clients.ran_before(set, asker.client, asker.request, epoch) {
-            true => Err(Errno::EHOSTDOWN),
-            false => Ok(()),
-        }
-    }
-
-    /// Whether a set is led here that was not by the epochs that a client knows.
-    pub fn has_begun_to_lead_since(&mut self, epochs: &[u64]) -> bool {
-        self.bricks().any(|engine| {
-            let known = epoch_of(epochs, engine.id);
-            engine.replica.as_ref().is_some_and(|replica| replica.is_primary() && replica.since_epoch > known)
-        })
-    }
-
-    /// Whether a set has several members.
-    pub(super) fn is_replicated(&self, set: SetId) -> bool {
-        self.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() > 1)
-    }
-
-    /// A set of several members of which one is here, whether it leads or not.
-    pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine> {
-        match self.sets.get_mut(usize::from(set.0)) {
-            Some(Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
-            _ => None,
-        }
-    }
-
-    /// The member of such a set that is here.
-    pub(super) fn replica(&mut self, set: SetId) -> Option<&mut Replica> {
-        self.replicated(set)?.replica.as_deref_mut()
-    }
-}
+impl State {}

@@ -21,8 +21,6 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// What was mended may let other things be seen; this many times is looked.
 const PASSES_MAX: usize = 6;
@@ -30,12 +28,6 @@ const PASSES_MAX: usize = 6;
 const LEFT_MAX: usize = 4_096;
 /// A place that is nowhere: of a file without a name.
 const NOWHERE: Place = Place { parent: [0; 16], name: Vec::new() };
-
-/// Bricks are looked through once more of which not all could be seen: a set of another node was away, or a transaction
-/// held something, which is over after a few barriers. Names wait for it.
-const LOOK_AGAIN_FIRST: Duration = Duration::from_secs(2);
-/// Each pause is twice the last one, up to this.
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(60);
 
 /// What looking through has come to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -487,21 +479,6 @@ impl Volume {
             }
         }
         Ok(mended)
-    }
-}
-
-impl State {
-    /// A set is led here that is to be looked through: with the others that are led soon.
-    pub fn look_soon(&mut self, now: Instant) {
-        self.mend_pause = Duration::ZERO;
-        let at = now + LOOK_AGAIN_FIRST;
-        self.mend_at = Some(self.mend_at.map_or(at, |other| other.min(at)));
-    }
-
-    /// The bricks are to be looked through once more after a while.
-    pub fn look_again(&mut self, now: Instant) {
-        self.mend_pause = (self.mend_pause * 2).clamp(LOOK_AGAIN_FIRST, LOOK_AGAIN_MAX);
-        self.mend_at = Some(now + self.mend_pause);
     }
 }
 

@@ -276,7 +276,7 @@ impl Volume {
         let state = self.lock();
         match state.is_here(set) && (ask.set == set || !state.is_replicated(set)) {
             true => Ok(()),
-            false => Err(Stop::GoTo(set)),
+            false => Err(Stop::Redirect(set)),
         }
     }
 

@@ -113,7 +113,7 @@ impl State {
             false => self.copy_logged(ask, target, source, length as u32)?,
         };
         let ctime = self.set(source.object.home)?.store.meta(&source.object.gfid)?.ctime;
-        from.note_read(self.atime, ctime);
+        from.note_read(self.options.atime, ctime);
         self.copied(ask, target, count)
     }
 

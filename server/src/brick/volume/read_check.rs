@@ -16,13 +16,13 @@
 //! A call that waits keeps nobody else: what is not in memory is read past the volume's lock. A member that does not answer is
 //! asked again until it is removed. Reads alone are compared, not what `stat` says, and no names.
 
-use super::turns::{Called, reply_of};
+use super::pipeline::{self, Ran, Request, from_reply, to_reply};
 use super::{State, Volume};
 use crate::brick::replica::compare::Compared;
 use crate::brick::replica::differing::Looking;
 use crate::brick::store::files::OpenFile;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, PIECE_BYTES};
+use brickfs_common::fop::{Answer, Fop, ObjectRef, PIECE_BYTES};
 use brickfs_common::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::compare::Mending;
@@ -171,16 +171,16 @@ fn seek_plainly(size: u64, offset: u64, whence: i32) -> Result<Answer, Errno> {
 
 impl State {
     /// What has to be compared before a call is decided.
-    pub(super) fn to_compare(&self, called: &Called) -> Option<Part> {
-        if self.read_check == ReadCheck::Off || called.is_compared {
+    pub(super) fn to_compare(&self, request: &Request) -> Option<Part> {
+        if self.options.read_check == ReadCheck::Off || request.is_compared {
             return None;
         }
-        if self.clients.set_of_result(called.client, called.header.request).is_some() {
+        if self.clients.set_of_result(request.client, request.header.request).is_some() {
             // It has run, and is answered from its result.
             return None;
         }
-        let is_full = self.read_check == ReadCheck::Full;
-        let (part, is_due) = match &called.fop {
+        let is_full = self.options.read_check == ReadCheck::Full;
+        let (part, is_due) = match &request.fop {
             Fop::Open { object, truncate: false, .. } => (Part::of(object, 0, 0), false),
             Fop::Read { object, offset, size, .. } => (Part::of(object, *offset, *size), is_full),
             Fop::Seek { object, .. } => (Part::of(object, 0, 0), is_full),
@@ -229,40 +229,37 @@ impl State {
     }
 }
 
-impl Volume {
-    /// Answers a call once what it reads is the same on all members, or known to be right here.
-    pub(super) async fn call_compared(self, called: Called, part: Part) -> FopReply {
-        let (request, set) = (called.header.request, called.set());
-        let found = match self.compare_part(set, part).await {
-            Ok(found) => found,
-            Err(errno) => return FopReply::failed(request, errno),
-        };
-        let seeks = match &called.fop {
-            Fop::Seek { offset, whence, .. } if *whence != libc::SEEK_SET => Some((*offset, *whence)),
-            _ => None,
-        };
-        let called = Called { is_compared: true, ..called };
-        let mut reply = reply_of(&self, request, self.call_in_turn(called)).await;
-        if let Some((file, data)) = found.file {
-            reply.result = match (reply.result, seeks) {
-                // Not what is here now, which a hand may have changed since.
-                (Ok(Answer::Data(_)), _) => Ok(Answer::Data(data)),
-                (Ok(Answer::Offset(_)) | Err(Errno::ENXIO), Some((offset, whence))) => {
-                    seek_plainly(file.size, offset, whence)
-                }
-                (other, _) => other,
-            };
-        }
-        if found.known_in.is_some() && reply.result.is_ok() {
-            let mut state = self.lock();
-            let replica = state.replica(set);
-            if replica.map(|replica| replica.member.map().epoch) == found.known_in {
-                state.clients.note_compared(part.gfid);
+/// Answers a call once what it reads is the same on all members, or known to be right here.
+pub(super) async fn run_compared(request: Request, part: Part) -> Ran {
+    let (volume, set) = (request.volume.clone(), request.set());
+    let found = volume.compare_part(set, part).await?;
+    let seeks = match &request.fop {
+        Fop::Seek { offset, whence, .. } if *whence != libc::SEEK_SET => Some((*offset, *whence)),
+        _ => None,
+    };
+    let request = Request { is_compared: true, ..request };
+    let mut reply = to_reply(request.number(), pipeline::finish(&volume, pipeline::run(&request)).await);
+    if let Some((file, data)) = found.file {
+        reply.result = match (reply.result, seeks) {
+            // Not what is here now, which a hand may have changed since.
+            (Ok(Answer::Data(_)), _) => Ok(Answer::Data(data)),
+            (Ok(Answer::Offset(_)) | Err(Errno::ENXIO), Some((offset, whence))) => {
+                seek_plainly(file.size, offset, whence)
             }
-        }
-        reply
+            (other, _) => other,
+        };
     }
+    if found.known_in.is_some() && reply.result.is_ok() {
+        let mut state = volume.lock();
+        let replica = state.replica(set);
+        if replica.map(|replica| replica.member.map().epoch) == found.known_in {
+            state.clients.note_compared(part.gfid);
+        }
+    }
+    from_reply(reply)
+}
 
+impl Volume {
     /// Compares a part of a file until it may be read here.
     async fn compare_part(&self, set: SetId, part: Part) -> Result<Found, Errno> {
         let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);

@@ -32,7 +32,7 @@ impl Volume {
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
             return Ok(FopReply { attr, ..reply });
         }
-        Err(Errno::EHOSTDOWN.into())
+        Err(crate::brick::volume::Retry::Unavailable.into())
     }
 
     /// `None`: the file lost the name to somebody else meanwhile.
@@ -96,7 +96,7 @@ impl Volume {
             let reply = self.reply_names(&ask, None, parent, None, &fresh).await;
             return Ok(FopReply { attr: last, ..reply });
         }
-        Err(Errno::EHOSTDOWN.into())
+        Err(crate::brick::volume::Retry::Unavailable.into())
     }
 
     /// Holds the name and closes the directory everywhere.

@@ -107,7 +107,7 @@ impl Volume {
                 return Ok(done);
             }
         }
-        Err(Errno::EHOSTDOWN.into())
+        Err(crate::brick::volume::Retry::Unavailable.into())
     }
 
     async fn side<'a>(&self, parent: ObjectRef, name: &'a Name) -> Result<Side<'a>, Errno> {

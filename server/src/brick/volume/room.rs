@@ -63,7 +63,7 @@ impl State {
 
     /// Refuses a change that would leave less than the reserve on any replica.
     pub(super) fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
-        let (reserve_percent, growth) = (self.reserve_percent, Growth { bytes: bytes.max(1), inodes: 1 });
+        let (reserve_percent, growth) = (self.options.reserve_percent, Growth { bytes: bytes.max(1), inodes: 1 });
         let others_have_room = self.set(set)?.replica.as_ref().map(|replica| replica.member.others_have_room(growth));
         let figures = self.figures(set)?;
         if others_have_room == Some(false) || !figures.takes(bytes, reserve_percent, others_have_room.is_some()) {

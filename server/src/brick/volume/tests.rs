@@ -1,7 +1,6 @@
 //! A volume with one set, of two copies or of one, of which the first is here, and nobody around it.
 
-use super::dispatch::Outcome;
-use super::turns::Called;
+use super::pipeline::{self, Outcome, Request, Stop, hold_until_replicated};
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
 use crate::brick::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
@@ -87,18 +86,18 @@ fn no_disk_is_checked_for_a_refusal_that_is_none_of_its_own() {
     volume.lock().clients.client(CLIENT).session = 1;
     let root = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
     let fop = Fop::Unlink { parent: root, name: Name::new(b"file".to_vec()).unwrap() };
-    let called = Called::new(CLIENT, 1, &CallHeader { request: 1, ..Default::default() }, fop);
-    let refusal = FopReply::failed(1, Errno::EROFS);
+    let request = Request::new(volume.clone(), CLIENT, 1, &CallHeader { request: 1, ..Default::default() }, fop);
+    let refusal = Stop::Failed(Errno::EROFS);
     // By the volume's option.
-    drop(volume.gate(&called, refusal.clone()));
+    drop(hold_until_replicated(&request, Err(refusal)));
     assert!(!was_disk_checked(&volume));
     // By the client's right.
-    volume.lock().read_only = false;
-    let refused = volume.refuse(CLIENT, 1, &called.header, called.fop.clone(), refusal.clone());
+    volume.lock().options.is_read_only = false;
+    let refused = pipeline::refuse(request.clone(), refusal);
     assert!(matches!(refused, Outcome::Reply(reply) if reply.result == Err(Errno::EROFS)));
     assert!(!was_disk_checked(&volume));
     // Nobody else can have said it.
-    drop(volume.gate(&called, refusal));
+    drop(hold_until_replicated(&request, Err(refusal)));
     assert!(was_disk_checked(&volume));
 }
 
@@ -136,7 +135,9 @@ fn a_brick_that_is_about_to_be_opened_after_a_restore_is_not_given_up() {
 fn ask(volume: &Volume, request: u64, fop: Fop) -> FopReply {
     volume.lock().clients.client(CLIENT).session = 1;
     let header = CallHeader { request, lowest_unanswered: request, generation: 1, epoch: 1, ..Default::default() };
-    let Outcome::Reply(reply) = volume.call(CLIENT, 1, &header, fop) else { panic!("request {request} waits") };
+    let Outcome::Reply(reply) = pipeline::call(Request::new(volume.clone(), CLIENT, 1, &header, fop)) else {
+        panic!("request {request} waits")
+    };
     assert!(reply.result.is_ok(), "request {request}: {:?}", reply.result);
     reply
 }

@@ -70,7 +70,7 @@ impl Volume {
                 engine.store.note_unseen(true);
             }
         }
-        state.look_soon(Instant::now());
+        state.scans.schedule_soon(Instant::now());
     }
 
     /// Looks through the bricks on a thread of its own, if power may have been lost.
@@ -90,8 +90,8 @@ impl Volume {
         if concerned.is_empty() {
             return;
         }
-        if std::mem::replace(&mut state.is_mending, true) {
-            return state.look_soon(Instant::now());
+        if std::mem::replace(&mut state.scans.is_running, true) {
+            return state.scans.schedule_soon(Instant::now());
         }
         drop(state);
         self.world().run_apart("brick-mend", Box::pin(self.clone().look_at(concerned)));
@@ -110,10 +110,10 @@ impl Volume {
         }
         let Mended { total, is_done } = self.mend().await;
         let mut state = self.lock();
-        state.is_mending = false;
+        state.scans.is_running = false;
         if !is_done {
             tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
-            return state.look_again(Instant::now());
+            return state.scans.schedule_again(Instant::now());
         }
         tracing::info!(mended = total, "the recovery scan has finished");
         let context = state.peer_context();
@@ -129,7 +129,7 @@ impl Volume {
             engine.in_doubt = false;
         }
         if !is_noted {
-            state.look_again(Instant::now());
+            state.scans.schedule_again(Instant::now());
         }
     }
 }

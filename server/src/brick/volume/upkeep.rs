@@ -15,7 +15,7 @@ pub fn tick_clients(volume: &Volume) {
     volume.tick();
     let mut state = volume.lock();
     forget_ended(&mut state);
-    let is_due = state.mend_at.take_if(|at| *at <= Instant::now()).is_some();
+    let is_due = state.scans.take_due(Instant::now());
     drop(state);
     if is_due {
         volume.mend_beside();

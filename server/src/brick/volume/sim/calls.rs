@@ -5,8 +5,9 @@ use crate::brick::effect::Outcome;
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
 use crate::brick::store::BrickStore as _;
-use crate::brick::volume::dispatch::Admission;
 use crate::brick::volume::elastic::locate::{self, Address};
+use crate::brick::volume::pipeline::admission::{Standing, check_session};
+use crate::brick::volume::pipeline::{Request, run_names};
 use crate::brick::volume::{Ask, Ran, Stop, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
@@ -16,7 +17,7 @@ use brickfs_common::fop::{CallHeader, Fop};
 pub async fn serve_client(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     let (address, request) = (Address::of(call.client, header, &call.fop), call.request);
     match run(volume, header, call).await {
-        Err(Stop::Errno(errno)) if locate::needs_explaining(volume, &FopReply::failed(request, errno)) => {
+        Err(Stop::Failed(errno)) if locate::needs_explaining(volume, &FopReply::failed(request, errno)) => {
             Ok(locate::explain(volume, address, FopReply::failed(request, errno)).await)
         }
         ran => ran,
@@ -48,11 +49,13 @@ fn read(volume: &Volume, object: ObjectRef) -> Result<FopReply, Errno> {
 
 async fn run(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     volume.lock().clients.client(call.client).session = 1; // it has greeted
-    match volume.admit(call.client, 1, header, &call.fop) {
-        Admission::Run => {}
-        Admission::Failed(errno) => return Err(errno.into()),
-        Admission::Again(outcome) => return volume.answer_again(&call.fop, header.request, &outcome).await,
-        Admission::SessionOver | Admission::Join(_) => return Err(Errno::EIO.into()),
+    let request = Request::new(volume.clone(), call.client, 1, header, call.fop.clone());
+    let standing = check_session(&mut volume.lock(), &request);
+    match standing {
+        Standing::New => {}
+        Standing::Refused(stop) => return Err(stop),
+        Standing::Repeated(result) => return volume.answer_again(&call.fop, header.request, &result).await,
+        Standing::SessionOver | Standing::Running(_) => return Err(Errno::EIO.into()),
     }
     let asker = Asker { client: call.client, request: call.request };
     let ask = Ask { asker, set: call.set, uid: 0, gid: 0 };
@@ -62,6 +65,6 @@ async fn run(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
         }
         Fop::Write { object, offset, data, .. } => Ok(write(volume, object, offset, &data)?),
         Fop::Read { object, .. } => Ok(read(volume, object)?),
-        fop => volume.run_names(ask, fop).await,
+        fop => run_names(volume, ask, fop).await,
     }
 }

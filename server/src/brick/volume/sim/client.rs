@@ -128,12 +128,13 @@ impl Client {
         let result = match back {
             Back::Lost => return None,
             Back::Ran(_) if loses_reply => return None,
-            Back::Ran(Err(Stop::GoTo(set))) => {
+            Back::Ran(Err(Stop::Redirect(set))) => {
                 assert!(waiting.tries < 1000, "sent around for ever: {:?}", waiting.call);
                 waiting.call.set = set;
                 return None;
             }
-            Back::Ran(Err(Stop::Errno(errno))) => Err(errno),
+            Back::Ran(Err(Stop::Failed(errno))) => Err(errno),
+            Back::Ran(Err(Stop::Retry(_))) => Err(Errno::EHOSTDOWN),
             Back::Ran(Ok(reply)) => match reply.result {
                 Err(errno) => Err(errno),
                 Ok(_) => Ok(reply),

@@ -41,8 +41,9 @@ pub fn ask_as(cluster: &mut Cluster, mut call: Call) -> Result<FopReply, Errno> 
         let back = cluster.take_backs().into_iter().find(|(other, _)| *other == id);
         match back.map(|(_, back)| back) {
             Some(Back::Ran(Ok(reply))) => return reply.result.clone().map(|_| reply),
-            Some(Back::Ran(Err(Stop::GoTo(set)))) => call.set = set,
-            Some(Back::Ran(Err(Stop::Errno(errno)))) => return Err(errno),
+            Some(Back::Ran(Err(Stop::Redirect(set)))) => call.set = set,
+            Some(Back::Ran(Err(Stop::Failed(errno)))) => return Err(errno),
+            Some(Back::Ran(Err(Stop::Retry(_)))) => return Err(Errno::EHOSTDOWN),
             Some(Back::Lost) => return Err(Errno::ENXIO),
             None => return Err(Errno::ETIMEDOUT),
         }

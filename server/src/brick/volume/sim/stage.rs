@@ -75,8 +75,9 @@ impl Stage {
                 goes_on = true;
                 match back {
                     Back::Lost => {}
-                    Back::Ran(Err(Stop::GoTo(set))) => op.call.set = set,
-                    Back::Ran(Err(Stop::Errno(errno))) => op.result = Some(Err(errno)),
+                    Back::Ran(Err(Stop::Redirect(set))) => op.call.set = set,
+                    Back::Ran(Err(Stop::Failed(errno))) => op.result = Some(Err(errno)),
+                    Back::Ran(Err(Stop::Retry(_))) => op.result = Some(Err(Errno::EHOSTDOWN)),
                     Back::Ran(Ok(reply)) => op.result = Some(reply.result.clone().map(|_| reply)),
                 }
             }

@@ -9,7 +9,8 @@ use crate::brick::effect::Outcome as Kept;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::Allocation;
 use crate::brick::stripe_record::marker_of;
-use crate::brick::volume::dispatch::Outcome;
+use crate::brick::volume::State;
+use crate::brick::volume::pipeline::{Outcome, Progress, running};
 use crate::brick::volume::{Ask, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
@@ -23,7 +24,7 @@ pub enum Verdict {
     /// It runs as usual. With attributes, its reply carries them, which tells the client that the file is striped.
     Run(Option<Attr>),
     /// It has been answered, or will be.
-    Taken(Outcome),
+    Taken(Progress),
 }
 
 fn home_of(volume: &Volume, fop: &Fop) -> Option<Home> {
@@ -33,13 +34,13 @@ fn home_of(volume: &Volume, fop: &Fop) -> Option<Home> {
 
 /// Whether a call has to be sent again later, because its file is being widened or truncated. This comes before the look
 /// at kept results: a truncation has its result as soon as its intent is stored.
-pub fn holds_back(volume: &Volume, fop: &Fop) -> bool {
+pub fn holds_back(volume: &Volume, state: &mut State, fop: &Fop) -> bool {
     let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
         || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
     let Some(home) = volume.stripes().filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else {
         return false;
     };
-    let meta = home.with(|state| state.set(home.file.home)?.store.meta(&home.file.gfid));
+    let meta = state.set(home.file.home).and_then(|engine| engine.store.meta(&home.file.gfid));
     let is_resizing = meta.is_ok_and(|meta| meta.home == home.file.home && marker_of(meta.flags) == Marker::Resizing);
     if is_resizing {
         home.complete_later();
@@ -48,7 +49,7 @@ pub fn holds_back(volume: &Volume, fop: &Fop) -> bool {
 }
 
 /// Takes over an append that ran before.
-pub fn repeat(volume: &Volume, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Outcome> {
+pub fn repeat(volume: &Volume, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Progress> {
     let (Fop::Write { data, .. }, Some(range)) = (fop, append::kept(kept)) else { return None };
     let (home, data) = (home_of(volume, fop)?, data.clone());
     Some(start(volume, ask, async move { home.append_again(&ask, range, &data).await }))
@@ -62,7 +63,7 @@ pub fn is_striped(volume: &Volume, fop: &Fop) -> bool {
 /// Decides a call that has not run before.
 pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
     let Some(stripes) = volume.stripes() else { return Verdict::Run(None) };
-    let refuse = |errno| Verdict::Taken(Outcome::Reply(FopReply::failed(ask.asker.request, errno)));
+    let refuse = |errno: Errno| Verdict::Taken(Outcome::Reply(Err(errno.into())));
     if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
         return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM) };
     }
@@ -106,7 +107,7 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
             if flags.kill_priv {
                 home.with(|state| state.kill_priv(home.file, ask.asker))?;
             }
-            Outcome::Reply(FopReply { result: Ok(Answer::Written { count: 0, offset }), ..done(ask.asker.request) })
+            Outcome::Reply(Ok(FopReply { result: Ok(Answer::Written { count: 0, offset }), ..done(ask.asker.request) }))
         }
         Fop::Write { ref data, offset, flags, .. } if !flags.append && is_beyond(offset, data.len() as u64) => {
             send_to_parts(home, ask, offset.saturating_add(data.len() as u64))?
@@ -141,11 +142,11 @@ fn check_size(size: u64) -> Result<(), Errno> {
 }
 
 /// Answers EREMOTE once the file is striped: the client has to split the call.
-fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Outcome, Errno> {
+fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Progress, Errno> {
     check_size(end)?;
     Ok(start(&home.volume.clone(), ask, async move { home.widen().await.and(Err(Errno::EREMOTE)) }))
 }
 
-fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static) -> Outcome {
-    volume.start(ask.asker.client, ask.asker.request, async move { Ok(work.await?) })
+fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static) -> Progress {
+    running::start(volume, ask.asker, async move { Ok(work.await?) })
 }

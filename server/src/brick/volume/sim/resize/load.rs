@@ -195,8 +195,9 @@ impl Load {
         let reply = match back {
             Back::Lost => return,
             Back::Ran(Ok(reply)) => reply,
-            Back::Ran(Err(Stop::Errno(errno))) => FopReply::failed(0, errno),
-            Back::Ran(Err(Stop::GoTo(set))) => FopReply { go_to: Some(set), ..FopReply::done(0) },
+            Back::Ran(Err(Stop::Failed(errno))) => FopReply::failed(0, errno),
+            Back::Ran(Err(Stop::Retry(_))) => FopReply::failed(0, Errno::EHOSTDOWN),
+            Back::Ran(Err(Stop::Redirect(set))) => FopReply { go_to: Some(set), ..FopReply::done(0) },
         };
         if let Some(set) = reply.go_to {
             for (object, home) in call.fop.objects_mut().into_iter().zip(reply.homes) {

@@ -1,0 +1,246 @@
+//! The path of a client's request through a volume. `call` is the entry, and each stage is one function below.
+//!
+//! ```text
+//! admit      May this replica decide now? Is the session valid? Has the request run before?      one lock section
+//! route      Which code serves it: a stored result, a running duplicate, stripes, or `operations`?
+//! execute    The operation decides, logs and applies its effect, and sends it to the backups.
+//! replicate  The result waits until the in-sync replicas have everything that it depends on.
+//! reply      A typed `Stop` becomes what the protocol has for it.
+//! ```
+//!
+//! A request that cannot be admitted yet is parked, and starts again at `admit`. Parked requests keep their order,
+//! because one that overtook an earlier request of its client could undo a later change.
+
+pub mod admission;
+mod operations;
+mod outcome;
+mod request;
+pub mod running;
+
+use crate::brick::volume::Volume;
+use crate::brick::volume::elastic::locate::{self, Address};
+use crate::brick::volume::fsync;
+use crate::brick::volume::read_check;
+use crate::brick::volume::stripes::gate::{self, Verdict};
+use admission::{Admission, Parked, Queue, Standing};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Fop, FopReply};
+use brickfs_common::ids::SetId;
+#[cfg(test)]
+pub use operations::run_names;
+pub use outcome::{Outcome, Progress, Ran, Retry, Stop, from_reply, to_reply};
+pub use request::{Ask, Request};
+use tokio::sync::oneshot;
+
+/// Runs a request as far as it can go without waiting.
+pub fn call(request: Request) -> Outcome {
+    reply(&request, run(&request))
+}
+
+/// Answers a request that the client may not make. If it ran before the client lost that right, it gets its stored
+/// result, because the refusal may be caused by its own effect.
+pub fn refuse(request: Request, refusal: Stop) -> Outcome {
+    let standing = admission::check_session(&mut request.volume.lock(), &request);
+    let progress = match standing {
+        // This refusal depends on no set and no disk.
+        Standing::New | Standing::Refused(_) if refusal == Stop::Failed(Errno::EROFS) => Outcome::Reply(Err(refusal)),
+        // The refusal may depend on changes that the backups do not have yet.
+        Standing::New | Standing::Refused(_) => hold_until_replicated(&request, Err(refusal)),
+        Standing::Repeated(result) => operations::repeat(&request, request.fop.clone(), result),
+        standing @ (Standing::Running(_) | Standing::SessionOver) => route(&request, request.fop.clone(), standing),
+    };
+    reply(&request, with_loss(&request, progress))
+}
+
+/// All stages except `reply`.
+pub fn run(request: &Request) -> Progress {
+    attempt(request, None).unwrap_or_else(|parked| Outcome::Waiting(Box::pin(resume(request.clone(), parked))))
+}
+
+/// One pass through the stages. `woken` is the queue in which the request has waited.
+fn attempt(request: &Request, woken: Option<Queue>) -> Result<Progress, Parked> {
+    let progress = match admission::admit(request, woken) {
+        Admission::Unreplicated(standing) => {
+            return Ok(with_loss(request, route(request, request.fop.clone(), standing)));
+        }
+        Admission::Replicated(standing) => {
+            let (fop, flushes) = without_flush(request.fop.clone());
+            replicate(request, flushes, route(request, fop, standing))
+        }
+        Admission::CompareFirst(part) => Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part))),
+        Admission::Refused(stop) => Outcome::Reply(Err(stop)),
+        Admission::Parked(parked) => return Err(parked),
+    };
+    // If the operation needs a key that is being healed, it waits here instead of going back to the client.
+    let must_retry = matches!(progress, Outcome::Reply(Err(Stop::Retry(_))));
+    let is_concerned = must_retry || woken == Some(Queue::Keys);
+    is_concerned.then(|| admission::park_if_blocked(request, must_retry)).flatten().map_or(Ok(progress), Err)
+}
+
+/// Attempts a parked request each time it is woken.
+async fn resume(request: Request, mut parked: Parked) -> Ran {
+    loop {
+        let turn = parked.waiting.await.map_err(|_| Retry::NotPrimary)?;
+        let attempted = attempt(&request, Some(parked.queue));
+        if parked.queue == Queue::Set && !matches!(attempted, Err(Parked { queue: Queue::Set, .. })) {
+            admission::wake_next(&request);
+        }
+        drop(turn);
+        match attempted {
+            Ok(progress) => return finish(&request.volume, progress).await,
+            Err(again) => parked = again,
+        }
+    }
+}
+
+/// Hands an admitted request to the code that serves it.
+fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
+    let (volume, ask) = (&request.volume, request.ask());
+    match standing {
+        Standing::New => match gate::sort(volume, ask, &fop) {
+            Verdict::Run(None) => operations::execute(volume, ask, fop),
+            Verdict::Run(attr) => {
+                operations::execute(volume, ask, fop).map(move |ran| ran.map(|reply| FopReply { attr, ..reply }))
+            }
+            Verdict::Taken(progress) => progress,
+        },
+        Standing::Repeated(result) => gate::repeat(volume, ask, &fop, &result).unwrap_or_else(|| match fop {
+            Fop::Write { object, flags, .. } if flags.sync => {
+                fsync::write_through_again(volume, ask.asker.request, object, result)
+            }
+            fop => operations::repeat(request, fop, result),
+        }),
+        Standing::Running(result) => {
+            Outcome::Waiting(Box::pin(async { result.await.unwrap_or(Err(Errno::EIO.into())) }))
+        }
+        Standing::Refused(stop) => Outcome::Reply(Err(stop)),
+        Standing::SessionOver => Outcome::SessionOver,
+    }
+}
+
+/// On a replicated set, all replicas flush together in `replicate`. Returns the rest of the operation, and whether it
+/// asks for a flush.
+fn without_flush(mut fop: Fop) -> (Fop, bool) {
+    match &mut fop {
+        Fop::Write { flags, .. } => {
+            let flushes = std::mem::take(&mut flags.sync);
+            (fop, flushes)
+        }
+        // This checks that the object exists.
+        Fop::Fsync { object, .. } => (Fop::GetAttr { object: *object }, true),
+        _ => (fop, false),
+    }
+}
+
+/// Lets a result wait for the backups, and with `flushes` for their disks.
+fn replicate(request: &Request, flushes: bool, progress: Progress) -> Progress {
+    match progress {
+        // Nothing was decided. The answer goes at once, so that the client's next request cannot overtake this one.
+        Outcome::Reply(Err(Stop::Retry(_))) | Outcome::SessionOver => progress,
+        Outcome::Reply(ran) if !flushes => hold_until_replicated(request, ran),
+        _ => Outcome::Waiting(Box::pin(replicate_later(request.clone(), flushes, progress))),
+    }
+}
+
+async fn replicate_later(request: Request, flushes: bool, progress: Progress) -> Ran {
+    let (volume, set, reads_disk) = (&request.volume, request.set(), matches!(progress, Outcome::Later(_)));
+    let ran = match finish(volume, progress).await {
+        Err(Stop::Failed(error)) if reads_disk => Err(volume.read_failed(set, error).into()),
+        ran => ran,
+    };
+    // The flush follows the effect on the wire, so both take one round trip together.
+    let flushing = match (&request.fop, &ran) {
+        (Fop::Fsync { object, .. } | Fop::Write { object, .. }, Ok(reply)) if flushes && reply.result.is_ok() => {
+            volume.flush_sets(set, object.gfid, reply)
+        }
+        _ => Vec::new(),
+    };
+    let reply = finish(volume, hold_until_replicated(&request, ran)).await?;
+    if flushes && reply.result.is_ok() { volume.flushed(set, flushing, reply).await } else { Ok(reply) }
+}
+
+/// Holds a result until everything that it may have seen is on all in-sync replicas (R1, R10). That includes the set
+/// that has the request's effect, which after a rename can be another one.
+pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
+    let (volume, set) = (&request.volume, request.set());
+    let mut state = volume.lock();
+    let is_read_only = state.options.is_read_only;
+    let Some(engine) = state.replicated(set).filter(|_| !volume.is_without_lease) else { return Outcome::Reply(ran) };
+    let ran = match ran {
+        // The volume's option refuses changes before a disk sees them.
+        Err(Stop::Failed(Errno::EROFS)) if is_read_only => ran,
+        Err(Stop::Failed(error)) => Err(engine.judge_error(error).into()),
+        Err(Stop::Retry(_) | Stop::Redirect(_)) => ran,
+        Ok(reply) => from_reply(match reply.result {
+            Err(error) => FopReply { result: Err(engine.judge_error(error)), ..reply },
+            Ok(_) => FopReply { loss: engine.told_loss(), ..reply },
+        }),
+    };
+    if matches!(request.fop, Fop::Release { .. }) {
+        // It has no stored result, so a retry would count it twice. Its reply reveals nothing.
+        volume.drive(&mut state, set);
+        return Outcome::Reply(ran);
+    }
+    let changed = state.clients.set_of_result(request.client, request.number()).filter(|other| *other != set);
+    let mut confirmations: Vec<oneshot::Receiver<bool>> = Vec::new();
+    for set in [Some(set), changed].into_iter().flatten() {
+        confirmations.extend(state.replica(set).and_then(|replica| replica.settle()));
+        volume.drive(&mut state, set);
+    }
+    if confirmations.is_empty() {
+        return Outcome::Reply(ran);
+    }
+    Outcome::Waiting(Box::pin(async move {
+        for confirmation in confirmations {
+            if !confirmation.await.unwrap_or(false) {
+                return Err(Retry::Unconfirmed.into());
+            }
+        }
+        ran
+    }))
+}
+
+/// Stamps a reply with the last power loss of its set, see `SetEngine::told_loss`.
+fn with_loss(request: &Request, progress: Progress) -> Progress {
+    match loss_of(&request.volume, request.set()) {
+        0 => progress,
+        loss => progress.map(move |ran| ran.map(|reply| FopReply { loss, ..reply })),
+    }
+}
+
+fn loss_of(volume: &Volume, set: SetId) -> u64 {
+    let replicated = volume.has_replicas().then(|| Some(volume.lock().replicated(set)?.told_loss())).flatten();
+    replicated.or(volume.shared.losses.get(usize::from(set.0)).copied()).unwrap_or(0)
+}
+
+/// Encodes the result for the client. If an object is missing because it has moved, the reply says where it is now.
+fn reply(request: &Request, progress: Progress) -> Outcome {
+    let number = request.number();
+    let outcome = progress.map(move |ran| to_reply(number, ran));
+    let reply = match outcome {
+        Outcome::Reply(reply) if locate::needs_explaining(&request.volume, &reply) => Box::pin(async { reply }),
+        Outcome::Waiting(reply) => reply,
+        outcome => return outcome,
+    };
+    let (volume, address) =
+        (request.volume.for_background(), Address::of(request.client, &request.header, &request.fop));
+    Outcome::Waiting(Box::pin(async move {
+        match reply.await {
+            reply if locate::needs_explaining(&volume, &reply) => {
+                Box::pin(locate::explain(&volume, address, reply)).await
+            }
+            reply => reply,
+        }
+    }))
+}
+
+/// Waits for the result of a request that is under way.
+pub async fn finish(volume: &Volume, progress: Progress) -> Ran {
+    match progress {
+        Outcome::Reply(ran) => ran,
+        Outcome::Waiting(ran) => ran.await,
+        Outcome::Later(work) => volume.blocking(work).await.ok_or(Errno::EIO)?.await,
+        // The client hears of that when it sends the request again.
+        Outcome::SessionOver => Err(Retry::Unavailable.into()),
+    }
+}

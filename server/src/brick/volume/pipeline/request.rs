@@ -1,0 +1,59 @@
+//! The context of one request, which every stage of the pipeline gets.
+
+use crate::brick::set::Asker;
+use crate::brick::volume::Volume;
+use brickfs_common::fop::{CallHeader, Fop};
+use brickfs_common::ids::{ClientId, SetId};
+
+/// A client's request.
+#[derive(Clone)]
+pub struct Request {
+    /// The handle with which it runs, which says whether it may read without a lease.
+    pub volume: Volume,
+    /// The client.
+    pub client: ClientId,
+    /// The session in which it arrived.
+    pub session: u64,
+    /// Its header.
+    pub header: CallHeader,
+    /// The operation.
+    pub fop: Fop,
+    /// The data that it reads has been compared with the other replicas (`read_check`).
+    pub is_compared: bool,
+}
+
+/// The part of a request that operations need.
+#[derive(Clone, Copy)]
+pub struct Ask {
+    /// The client and its request number.
+    pub asker: Asker,
+    /// The set that the client addressed.
+    pub set: SetId,
+    /// The user.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+}
+
+impl Request {
+    /// A request as it has arrived.
+    pub fn new(volume: Volume, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Request {
+        Request { volume, client, session, header: header.clone(), fop, is_compared: false }
+    }
+
+    /// The client's number for it.
+    pub fn number(&self) -> u64 {
+        self.header.request
+    }
+
+    /// The set that the client addressed.
+    pub fn set(&self) -> SetId {
+        SetId(self.header.set)
+    }
+
+    /// See `Ask`.
+    pub fn ask(&self) -> Ask {
+        let asker = Asker { client: self.client, request: self.number() };
+        Ask { asker, set: self.set(), uid: self.header.uid, gid: self.header.gid }
+    }
+}

@@ -1,0 +1,287 @@
+//! What a volume's lock guards: the map, the sets that have a brick here, and the state of each subsystem. The methods give
+//! access to a set only while this node may decide for it.
+
+use super::clients::Clients;
+use super::clients::epoch_of;
+use super::elastic::overflow::Overflow;
+use super::listing::Snapshots;
+use super::lock_table::LockTable;
+use super::options::Options;
+use super::pipeline::running::RunningRequests;
+use super::room::Room;
+use super::scan_schedule::ScanSchedule;
+use super::streams::Writeback;
+use super::{World, disks, periodic_flush, sync};
+use crate::brick::effect::{Effect, Outcome, Step};
+use crate::brick::replica::Replica;
+use crate::brick::set::{Asker, SetEngine};
+use crate::brick::slots::TO_OPEN;
+use crate::brick::store::BrickStore;
+use brickfs_common::attr::Kind;
+use brickfs_common::attr::{Attr, Timestamp};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+use std::sync::Arc;
+
+/// A set of the volume as this node has it.
+pub enum Slot {
+    /// Its brick is open.
+    Open(Box<SetEngine>),
+    /// Its brick is on this node and is not served.
+    Failed(String),
+    /// Its brick is on another node.
+    Elsewhere,
+}
+
+/// What the volume's lock guards.
+pub struct State {
+    /// The map in force.
+    pub map: Arc<VolumeMap>,
+    /// How many commands have made the state that it is of.
+    pub applied: u64,
+    /// The sets, by number.
+    pub sets: Vec<Slot>,
+    /// The clients.
+    pub clients: Clients,
+    /// Their locks.
+    pub locks: LockTable,
+    /// It is served no more: its sessions fail.
+    pub is_stopped: bool,
+    /// When the next recovery scan starts.
+    pub scans: ScanSchedule,
+    pub(super) world: Arc<dyn World>,
+    /// Copied from the handle that holds the lock.
+    pub(super) is_without_lease: bool,
+    /// Operations that wait for other sets, with who asked again meanwhile.
+    pub(super) running: RunningRequests,
+    pub(super) devices: Arc<[Option<u64>]>,
+    /// Orphans that a process or a grace time has left are deleted, as far as nobody has them open.
+    pub(super) are_orphans_swept: bool,
+    pub(super) last_time: Timestamp,
+    pub(super) snapshots: Snapshots,
+    pub(super) periodic_flushes: periodic_flush::PeriodicFlushes,
+    pub(super) room: Room,
+    pub(super) disk_watch: disks::DiskWatch,
+    pub(super) overflow: Overflow,
+    pub(super) writeback: Writeback,
+    pub(super) options: Options,
+}
+
+impl State {
+    /// The state of a volume whose bricks have just been opened.
+    pub fn new(map: VolumeMap, mut sets: Vec<Slot>, world: Arc<dyn World>) -> State {
+        let device = |slot: &Slot| match slot {
+            // Who leads a set of several members may change: no two sets end together.
+            Slot::Open(set) if set.replica.is_none() => Some(set.store.device()),
+            Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => None,
+        };
+        let devices = sets.iter().map(device).collect();
+        sync::expect_unflushed(&mut sets);
+        let mut state = State {
+            options: Options::of(&map),
+            map: Arc::new(map),
+            applied: 0,
+            sets,
+            clients: Clients::new(),
+            locks: LockTable::default(),
+            is_stopped: false,
+            scans: ScanSchedule::default(),
+            world,
+            is_without_lease: false,
+            running: RunningRequests::default(),
+            devices,
+            are_orphans_swept: false,
+            last_time: Timestamp::default(),
+            snapshots: Snapshots::new(),
+            periodic_flushes: Default::default(),
+            room: Room::default(),
+            disk_watch: disks::DiskWatch::default(),
+            overflow: Overflow::default(),
+            writeback: Writeback::default(),
+        };
+        state.show_map();
+        state.hold_again();
+        state
+    }
+
+    /// Takes over a changed map: options may have changed.
+    pub fn update_map(&mut self, map: VolumeMap) {
+        while self.sets.len() < map.sets.len() {
+            self.sets.push(Slot::Elsewhere);
+        }
+        self.map = Arc::new(map);
+        self.read_options();
+    }
+
+    /// Serves the brick of a set that was opened after the volume.
+    pub fn put_brick(&mut self, engine: SetEngine) {
+        let (at, mut devices) = (usize::from(engine.id.0), self.devices.to_vec());
+        devices.resize(self.sets.len(), None);
+        devices[at] = engine.replica.is_none().then(|| engine.store.device());
+        self.devices = devices.into();
+        self.sets[at] = Slot::Open(Box::new(engine));
+        self.show_map();
+    }
+
+    /// Once the volume has been resized, the sets judge calls by its map.
+    fn show_map(&mut self) {
+        let map = self.map.elastic.is_some().then(|| self.map.clone());
+        self.bricks().for_each(|engine| engine.transit.map.clone_from(&map));
+    }
+
+    fn read_options(&mut self) {
+        self.show_map();
+        let before = std::mem::replace(&mut self.options, Options::of(&self.map));
+        if before.read_check != self.options.read_check {
+            self.clients.forget_compared();
+            let replicas = self.bricks().filter_map(|engine| engine.replica.as_mut());
+            replicas.for_each(|replica| replica.compares.differing.forget());
+        }
+    }
+
+    /// Whether a set is asked on this node: its brick is here, and leads it.
+    pub fn is_here(&self, set: SetId) -> bool {
+        match self.sets.get(usize::from(set.0)) {
+            Some(Slot::Open(engine)) => {
+                engine.replica.as_ref().is_none_or(|replica| replica.is_primary()) || self.is_without_lease
+            }
+            Some(Slot::Failed(_)) => self.map.sets.get(usize::from(set.0)).is_none_or(|set| set.members.len() == 1),
+            Some(Slot::Elsewhere) => false,
+            None => true,
+        }
+    }
+
+    /// A set of this node: EIO if its brick is not served here, and is the only one.
+    pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine, Errno> {
+        // Whatever is going to be done with it finds room in its log.
+        self.make_log_room(set);
+        let has_others = !self.is_stopped && self.is_replicated(set);
+        match self.sets.get_mut(usize::from(set.0)) {
+            Some(Slot::Open(engine)) if engine.leads() || self.is_without_lease => Ok(engine),
+            // Another member leads it, or this one not yet.
+            Some(Slot::Open(_)) => Err(Errno::EHOSTDOWN),
+            // It will be opened, or another member will lead.
+            Some(Slot::Failed(_) | Slot::Elsewhere) if has_others => Err(Errno::EHOSTDOWN),
+            Some(Slot::Failed(why)) if why == TO_OPEN => Err(Errno::EHOSTDOWN),
+            // It was removed while the operation ran.
+            Some(Slot::Elsewhere) if self.map.elastic.is_some() => Err(Errno::EHOSTDOWN),
+            Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO),
+            None => Err(Errno::ESTALE),
+        }
+    }
+
+    /// The sets that are decided about here.
+    pub fn open_sets(&mut self) -> impl Iterator<Item = &mut SetEngine> {
+        let is_without_lease = self.is_without_lease;
+        self.bricks().filter(move |engine| engine.leads() || is_without_lease)
+    }
+
+    /// The sets of which a brick is open here.
+    pub fn bricks(&mut self) -> impl Iterator<Item = &mut SetEngine> {
+        self.sets.iter_mut().filter_map(|slot| match slot {
+            Slot::Open(engine) => Some(&mut **engine),
+            Slot::Failed(_) | Slot::Elsewhere => None,
+        })
+    }
+
+    /// The numbers of all sets of the volume that have not been removed.
+    pub fn set_ids(&self) -> impl Iterator<Item = SetId> + use<> {
+        let map = self.map.clone();
+        (0..map.sets.len() as u16).map(SetId).filter(move |set| !map.is_retired(*set))
+    }
+
+    /// The time of a decision: the clock, never before an earlier decision's.
+    pub fn now(&mut self) -> Timestamp {
+        self.last_time = self.last_time.max(self.world.now());
+        self.last_time
+    }
+
+    pub fn dentry_set(&self, parent: &Gfid, name: &brickfs_common::name::Name) -> SetId {
+        self.map.layout.dentry_set(parent, name)
+    }
+
+    /// Commits an effect on a set and keeps its result for retries.
+    pub fn commit(
+        &mut self,
+        set: SetId,
+        asker: Option<Asker>,
+        time: Timestamp,
+        steps: Vec<Step>,
+        outcome: Outcome,
+    ) -> Result<Effect, Errno> {
+        self.check_reign(set, asker)?;
+        let effect = self.set(set)?.commit(asker, time, steps, outcome)?;
+        self.clients.remember(set, &effect);
+        Ok(effect)
+    }
+
+    /// Turns the log of a set that is full; the results that clients may still ask for go with it.
+    pub fn make_log_room(&mut self, set: SetId) {
+        let Some(Slot::Open(engine)) = self.sets.get_mut(usize::from(set.0)) else { return };
+        if !engine.store.log_is_full() {
+            return;
+        }
+        let mut kept = engine.kept_records();
+        kept.extend(self.clients.kept_results(set));
+        if let Err(error) = engine.store.turn_log(&kept) {
+            tracing::error!(%set, "cannot rotate the effect log: {error}");
+        }
+        if engine.replica.is_some()
+            && let Some(flush) = engine.store.log_head_flusher()
+        {
+            self.world.run_blocking(flush);
+        }
+        self.log_untold(set);
+    }
+
+    /// An operation that waited while another member led may have been asked again there, and have run: it does not run a
+    /// second time (R6). Who asks again gets that result.
+    pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Errno> {
+        let Some(asker) = asker.filter(|_| self.is_replicated(set)) else { return Ok(()) };
+        let epoch = self.set(set)?.next_stamp(Timestamp::default()).position.epoch;
+        // Or the client has seen its result, which was dropped then.
+        let is_over = self.clients.has_seen(&asker.client, asker.request);
+        match is_over || self.clients.ran_before(set, asker.client, asker.request, epoch) {
+            true => Err(Errno::EHOSTDOWN),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a set is led here that was not by the epochs that a client knows.
+    pub fn has_begun_to_lead_since(&mut self, epochs: &[u64]) -> bool {
+        self.bricks().any(|engine| {
+            let known = epoch_of(epochs, engine.id);
+            engine.replica.as_ref().is_some_and(|replica| replica.is_primary() && replica.since_epoch > known)
+        })
+    }
+
+    /// Whether a set has several members.
+    pub(super) fn is_replicated(&self, set: SetId) -> bool {
+        self.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() > 1)
+    }
+
+    /// A set of several members of which one is here, whether it leads or not.
+    pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine> {
+        match self.sets.get_mut(usize::from(set.0)) {
+            Some(Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
+            _ => None,
+        }
+    }
+
+    /// The member of such a set that is here.
+    pub(super) fn replica(&mut self, set: SetId) -> Option<&mut Replica> {
+        self.replicated(set)?.replica.as_deref_mut()
+    }
+
+    /// An object's attributes at its home: ESTALE if it is another set's by now.
+    pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Errno> {
+        let attr = self.set(object.home)?.store.attr(&object.gfid)?;
+        let is_copy = match object.gfid {
+            Gfid::ROOT => self.map.has_moves() && object.home != self.map.root_home,
+            _ => attr.kind == Kind::Directory && attr.home != object.home,
+        };
+        if is_copy { Err(Errno::ESTALE) } else { Ok(attr) }
+    }
+}

@@ -1,0 +1,38 @@
+//! What a volume needs from its surroundings. `brick::world` implements it for `brickd`, and the simulator for itself.
+
+use super::{PeerCall, PeerReply};
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::SetId;
+use std::future::Future;
+use std::pin::Pin;
+
+/// A future that another set's answer or a background task is.
+pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// What a volume takes from around it: clock, randomness, other nodes, background work.
+pub trait World: Send + Sync + 'static {
+    /// The clock.
+    fn now(&self) -> Timestamp;
+    /// 128 random bits.
+    fn random_id(&self) -> [u8; 16];
+    /// Asks a set of another node.
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>>;
+    /// Runs a task beside the caller.
+    fn spawn(&self, task: BoxFuture<()>);
+    /// Runs what sleeps on a disk beside the caller.
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        self.spawn(Box::pin(async move { work() }));
+    }
+    /// Runs a long task that may wait for disks, on a thread of its own.
+    fn run_apart(&self, _name: &str, task: BoxFuture<()>) {
+        self.spawn(task);
+    }
+    /// What an answer of a set without other members waits for: nothing, but where a simulation plays their acknowledgement.
+    fn acknowledgement(&self) -> Option<BoxFuture<()>> {
+        None
+    }
+    /// Sets are asked where this map says from now on.
+    fn follow(&self, _map: &VolumeMap) {}
+}
