@@ -6,7 +6,7 @@ use crate::brick::format::{BrickIdentity, parse_identity};
 use crate::brick::log::{HEADER_BYTES, parse_records};
 use crate::brick::meta::{Meta, Position};
 use crate::brick::replica::payload::{decode_message, decode_payload, encode_message, without_data};
-use crate::brick::volume::compare::{Answer, Question};
+use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::backup::{Backup, with_checksum, write_backup};
 use crate::manager::{BrickOrder, decode_raft_message, raft_messages};

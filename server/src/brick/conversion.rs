@@ -30,7 +30,8 @@ use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
-use crate::brick::volume::replay::{make_whole, untold};
+use crate::brick::volume::recovery::pending_scan;
+use crate::brick::volume::recovery::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -225,6 +226,6 @@ pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: 
     let lost_power = store.lost_power() || reading.lost_at.is_some() || Torn::open(&dot_dir)?.is_torn();
     let engine =
         SetEngine::new(set.id, Box::new(store), Position::default()).map_err(|error| cannot_open(path, error))?;
-    ensure!(!lost_power && !engine.is_unseen(), "it has not recovered from a power loss");
+    ensure!(!lost_power && !pending_scan::is_unseen(&engine), "it has not recovered from a power loss");
     Ok(())
 }

@@ -10,11 +10,19 @@ use crate::brick::open::open_volume;
 use crate::brick::replica::MemberMessage;
 use crate::brick::status::{BrickStatus, brick_status};
 use crate::brick::visitors::OPENS_MAX;
-use crate::brick::volume::clients::CLIENT_LEASE;
-use crate::brick::volume::compare::{Answer, Question};
-use crate::brick::volume::elastic::{driver, holders};
-use crate::brick::volume::handshake::{self, Accepted};
+use crate::brick::volume::namespace::lookup;
+use crate::brick::volume::namespace::permissions;
 use crate::brick::volume::pipeline::{self, Outcome, Request, Stop, admission};
+use crate::brick::volume::rebalance::{driver, holders};
+use crate::brick::volume::recovery::pending_scan;
+use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::replication;
+use crate::brick::volume::replication::compare;
+use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::brick::volume::replication::leaseless_reads;
+use crate::brick::volume::sessions::clients::CLIENT_LEASE;
+use crate::brick::volume::sessions::handshake;
+use crate::brick::volume::sessions::handshake::Accepted;
 use crate::brick::volume::stripes;
 use crate::brick::volume::upkeep;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Slot, Volume};
@@ -119,7 +127,7 @@ impl SessionHandle {
 
     /// The handle with which an operation runs.
     fn volume_for(&self, fop: &Fop) -> Volume {
-        let needs_no_lease = self.takes_stand_in && self.volume.stands_in() && fop.only_reads();
+        let needs_no_lease = self.takes_stand_in && leaseless_reads::stands_in(&self.volume) && fop.only_reads();
         if needs_no_lease { self.volume.without_lease() } else { self.volume.clone() }
     }
 
@@ -191,11 +199,11 @@ impl Host {
         let this = Arc::downgrade(&host);
         let tick = move |volume: &Volume| this.upgrade().iter().for_each(|host| host.tick(volume));
         // Apart: a barrier waits for disks and other nodes, and a lease must end in time.
-        let pass = |volume: &Volume| block_on(volume.pass_barriers());
+        let pass = |volume: &Volume| block_on(transactions::pass_barriers(volume));
         start_ticking("brick-tick", &host, (ticks, TICK), tick);
         start_ticking("brick-barrier", &host, (barrier_ticks, TICK), pass);
         start_ticking("brick-reap", &host, (reap_ticks, TICK), |volume| block_on(stripes::reaper::run(volume)));
-        let settle = |volume: &Volume| block_on(volume.settle_unfinished());
+        let settle = |volume: &Volume| block_on(transactions::settle_unfinished(volume));
         start_ticking("brick-settle", &host, (settle_ticks, TICK), settle);
         let this = Arc::downgrade(&host);
         let members = move |volume: &Volume| {
@@ -242,7 +250,7 @@ impl Host {
     }
 
     fn look_at_stand_in(&self, volume: &Volume) {
-        if volume.look_at_stand_in(self.is_voter_lost.load(Ordering::Relaxed)) {
+        if leaseless_reads::look_at_stand_in(volume, self.is_voter_lost.load(Ordering::Relaxed)) {
             let id = volume.lock().map.id;
             lock(&self.volumes).get(&id).into_iter().for_each(Served::note_change);
         }
@@ -262,7 +270,7 @@ impl Host {
 
     /// Whether a volume is read here without a lease.
     pub fn stands_in(&self, id: VolumeId) -> bool {
-        lock(&self.volumes).get(&id).is_some_and(|served| served.volume.stands_in())
+        lock(&self.volumes).get(&id).is_some_and(|served| leaseless_reads::stands_in(&served.volume))
     }
 
     /// Answers a set of another node. May sleep on the disk.
@@ -279,14 +287,14 @@ impl Host {
     /// Answers what `volume heal` asks of a brick of this node. May take seconds.
     pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
         let volume = lock(&self.volumes).get(&id).map(|served| served.volume.clone());
-        volume.ok_or(Errno::EHOSTDOWN)?.answer_heal(set, brick, question)
+        compare::answer_heal(&volume.ok_or(Errno::EHOSTDOWN)?, set, brick, question)
     }
 
     /// Takes a message for a member on this node.
     pub fn on_member_message(&self, message: MemberMessage) {
         let volume = lock(&self.volumes).get(&message.volume).map(|served| served.volume.clone());
         if let Some(volume) = volume {
-            volume.on_member_message(message.set, message.from, message.to, message.message);
+            replication::driver::on_member_message(&volume, message.set, message.from, message.to, message.message);
         }
     }
 
@@ -295,7 +303,7 @@ impl Host {
         let (id, activity) = (map.id, Activity::new(&map));
         let world = ThisNode::new(&map, &self.ways);
         let volume = open_volume(applied, map, self.node, &self.ways, world);
-        volume.mend_beside();
+        pending_scan::mend_beside(&volume);
         lock(&self.activities).insert(id, activity.clone());
         lock(&self.volumes).insert(id, Served { volume, applied, changes: watch::Sender::default(), activity });
         self.volume_status(id)
@@ -371,14 +379,14 @@ impl Host {
     /// The directory of a path, `/a/b`, in the volume that a greeting names.
     pub async fn find_dir(&self, hello: &Hello, path: &str) -> Result<ObjectRef, String> {
         let volume = self.find_volume(hello)?.volume;
-        if volume.stands_in() {
+        if leaseless_reads::stands_in(&volume) {
             // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
             return Err(format!("the directory {path} cannot be mounted while the only voter is unreachable"));
         }
         let parts = path.split('/').filter(|part| !part.is_empty());
         let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
         let found = match names {
-            Ok(names) => volume.find_dir(&names).await,
+            Ok(names) => lookup::find_dir(&volume, &names).await,
             Err(error) => Err(error),
         };
         found.map_err(|error| format!("the directory {path} of the volume, which is this client's root: {error}"))
@@ -399,7 +407,7 @@ impl Host {
     /// is answered.
     pub fn place(&self, session: &SessionHandle, header: &mut CallHeader, fop: &Fop) -> Option<SetId> {
         let (parent, name) = fop.made_name()?;
-        session.volume.place(header, parent, name)
+        lookup::place(&session.volume, header, parent, name)
     }
 
     /// Greets a client: its sessions of lower numbers are refused from then on, what it says it has
@@ -418,7 +426,7 @@ impl Host {
             lease_ms: CLIENT_LEASE.as_millis() as u32,
             locks_lost,
             node: self.node,
-            news: VolumeNews { arrivals, ..self.news_of(&map, session.volume.stands_in())? },
+            news: VolumeNews { arrivals, ..self.news_of(&map, leaseless_reads::stands_in(&session.volume))? },
             identity_path: String::new(),
             root: None,
         };
@@ -430,7 +438,7 @@ impl Host {
         let mut state = session.volume.lock();
         let (map, arrivals) = (state.map.clone(), holders::arrivals_for(&mut state, session.client));
         drop(state);
-        Ok(VolumeNews { arrivals, ..self.news_of(&map, session.volume.stands_in())? })
+        Ok(VolumeNews { arrivals, ..self.news_of(&map, leaseless_reads::stands_in(&session.volume))? })
     }
 
     fn news_of(&self, map: &VolumeMap, stands_in: bool) -> Result<VolumeNews, String> {
@@ -479,7 +487,7 @@ impl Host {
     pub fn call_judged(&self, session: &SessionHandle, header: &CallHeader, fop: Fop) -> Judged {
         let (session, header) = (session.clone(), header.clone());
         let mut run: BoxFuture<Outcome> = Box::pin(async move {
-            match session.volume_for(&fop).judge(header.uid, &fop).await {
+            match permissions::judge(&session.volume_for(&fop), header.uid, &fop).await {
                 Ok(()) => session.call(&header, fop),
                 Err(errno) => session.refuse(&header, fop, errno.into()),
             }

@@ -3,7 +3,8 @@
 
 use crate::brick::host::Host;
 use crate::brick::volume::Volume;
-use crate::brick::volume::elastic::inquiry::{self, Answered};
+use crate::brick::volume::rebalance::inquiry;
+use crate::brick::volume::rebalance::inquiry::Answered;
 use crate::brick::volume::stripes;
 use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
 use brickfs_common::errno::Errno;

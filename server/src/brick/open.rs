@@ -23,7 +23,12 @@ use crate::brick::store::BrickStore;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
-use crate::brick::volume::replay::{first_seq, make_whole, untold};
+use crate::brick::volume::namespace::inheritance;
+use crate::brick::volume::recovery::pending_scan;
+use crate::brick::volume::recovery::replay;
+use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
+use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::sessions::locks;
 use crate::brick::volume::{Slot, Volume, World};
 use crate::brick::world::Ways;
 use anyhow::{Context as _, bail};
@@ -109,11 +114,11 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, worl
         for (set, effect) in &results {
             state.clients.remember(*set, effect);
             if let Ok(engine) = state.set(*set) {
-                engine.note_untold_of(effect);
+                inheritance::note_untold_of(engine, effect);
             }
         }
         for (set, positions) in lost {
-            if let Err(error) = state.log_void(set, &positions) {
+            if let Err(error) = replay::log_void(&mut state, set, &positions) {
                 tracing::error!(%set, "cannot void log records after a power loss, so a restart may treat lost writes as done: {error}");
             }
         }
@@ -125,9 +130,9 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, worl
             }
         }
         state.clients.expect(noted);
-        state.look_at_grace();
+        locks::look_at_grace(&mut state);
     }
-    block_on(volume.recover(last));
+    block_on(transactions::recover(&volume, last));
     volume
 }
 
@@ -257,7 +262,7 @@ fn open_member(
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
-    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !engine.is_unseen();
+    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !pending_scan::is_unseen(&engine);
     if is_whole && has_no_name && engine.store.has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }

@@ -2,6 +2,7 @@
 
 use crate::brick::store::BrickStore as _;
 use crate::brick::volume::Slot;
+use crate::brick::volume::recovery::pending_scan;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use serde::{Deserialize, Serialize};
@@ -75,7 +76,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot, reserve_perc
         is_full: space.is_full(reserve_percent, replica.is_some()),
         reserve_bytes: space.free(reserve_percent, replica.is_some()).reserve_bytes,
         damage: store.as_ref().map(|store| store.damage().to_vec()).unwrap_or_default(),
-        is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || engine.is_to_be_looked_through()),
+        is_mending: matches!(slot, Slot::Open(engine) if engine.store.lost_power() || pending_scan::is_to_be_looked_through(engine)),
         heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),
         error: store.err().or(failed),
     })

@@ -3,7 +3,7 @@
 
 use crate::brick::host::Host;
 use crate::brick::status::BrickStatus;
-use crate::brick::volume::compare::{Answer, Question};
+use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;
 use crate::manager::raft::Published;

@@ -2,8 +2,8 @@
 //! each lease at least every 5 s. If one node hears a mount much later than a primary's node last did, the mount is alive and
 //! its path to the primary is broken. This needs no help from the mount.
 
-use crate::brick::volume::clients::CLIENT_LEASE;
-use crate::brick::volume::contacts::{Contact, Contacts};
+use crate::brick::volume::sessions::clients::CLIENT_LEASE;
+use crate::brick::volume::sessions::contacts::{Contact, Contacts};
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::bricks::Bricks;

@@ -2,7 +2,7 @@
 
 use crate::brick::activity::Activity;
 use crate::brick::status::BrickStatus;
-use crate::brick::volume::compare::{Answer, MemberHealth, Question};
+use crate::brick::volume::replication::compare::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::node::now_ms;

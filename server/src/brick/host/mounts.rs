@@ -6,7 +6,7 @@
 
 use super::{Host, SessionHandle, lock};
 use crate::brick::activity::{Activity, Source};
-use crate::brick::volume::clients::CLIENT_LEASE;
+use crate::brick::volume::sessions::clients::CLIENT_LEASE;
 use anyhow::{Context as _, bail};
 use brickfs_common::fop::Hello;
 use brickfs_common::ids::{ClientId, VolumeId};

@@ -134,6 +134,20 @@ impl SetEngine {
         Ok(effect)
     }
 
+    /// Deletes an object without a name.
+    pub fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Errno> {
+        if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {
+            return Ok(());
+        }
+        if self.replica.is_none() {
+            return self.store.delete_orphan(gfid);
+        }
+        if !self.store.is_orphan(gfid) {
+            return Ok(());
+        }
+        self.commit(None, now, vec![Step::DeleteOrphan { gfid: gfid.0 }], Outcome::default()).map(drop)
+    }
+
     /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
     pub fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Errno> {
         let mtime = self.store.open_file(&write.gfid)?.mtime()?;

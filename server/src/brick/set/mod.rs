@@ -13,7 +13,7 @@ use crate::brick::replica::keys::keys_of;
 use crate::brick::replica::overwrites::{Overwriting, overwritten};
 use crate::brick::store::BrickStore;
 use crate::brick::transit::Transit;
-use crate::brick::volume::outbox::{Doubt, Undecided};
+use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
 use crate::brick::volume::restore_transit;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;

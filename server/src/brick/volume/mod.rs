@@ -1,82 +1,42 @@
-//! One volume on this node: the sets whose bricks are here, its clients, and the operations.
+//! One volume on this node: the sets that have a brick here, the clients, and the operations.
 //!
-//! An operation is decided under the volume's lock on the set that it concerns, becomes one effect there,
-//! and never waits for another set while the lock is held. What concerns several sets is a transaction of
-//! messages between them (`peer`, `transaction`). Sets of one node answer each other at once, so that an
-//! operation is one uninterrupted call there; with a set elsewhere the same code waits for its answer.
+//! An operation is decided under the volume's lock and becomes one effect on one set. It never waits for another set
+//! while it holds the lock. Sets ask each other through `peer`: a local set answers within the call, and a remote one
+//! answers the same code later.
 //!
-//! Where things are: `names` (find, lookup), `make`, `remove` (unlink, rmdir), `link`, `rename`, `attrs`,
-//! `data`, `ranges`, `listing`: the operations; `clients`: who asks; `recover`: the start and the barriers; `compare`,
-//! `read_check`: members compared; `stand_in`: reads without a lease.
+//! `Volume` is only a handle, and `State` only gives access to the sets. Start reading at `pipeline`, which takes a
+//! request to the functions in `namespace`, `data`, `sessions` and `stripes`. `upkeep` starts the background work in
+//! `replication` and `recovery`, and `rebalance` moves objects between sets.
 
-mod acl_rights;
-mod actions;
-mod attrs;
-mod changers;
-pub mod clients;
-pub mod compare;
-pub mod contacts;
-mod data;
-mod directories;
-mod disks;
-pub mod elastic;
-mod flushing;
-mod fsync;
-pub mod handshake;
-mod heirs;
-mod link;
-mod list;
-mod listing;
-mod lock_grace;
-mod lock_table;
-mod locks;
-mod make;
-pub mod members;
-pub mod mend;
-mod names;
-mod nobody;
+pub mod data;
+pub mod namespace;
 mod options;
-pub mod outbox;
 mod peer;
 mod peer_call;
-mod periodic_flush;
 pub mod pipeline;
-mod ranges;
-mod read_check;
-mod recover;
-mod remove;
-mod rename;
-pub mod replay;
-mod rescue;
-mod room;
-mod scan_schedule;
-mod shrinking;
+pub mod rebalance;
+pub mod recovery;
+pub mod replication;
+pub mod sessions;
 #[cfg(test)]
 pub mod sim;
-pub mod stand_in;
 mod state;
-mod streams;
 pub mod stripes;
-mod sync;
 #[cfg(test)]
 mod tests;
-mod transaction;
-mod unseen;
 pub mod upkeep;
 mod world;
-mod write_over;
 
 use crate::brick::effect::Outcome;
-use crate::brick::store::BrickStore;
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
-pub use elastic::departure::restore as restore_transit;
 pub use peer_call::{PeerCall, PeerReply};
 pub use pipeline::{Ask, Ran, Retry, Stop};
+pub use rebalance::departure::restore as restore_transit;
 pub use state::{Slot, State};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -102,7 +62,7 @@ struct Shared {
     /// See `stand_in`.
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
-    jobs: elastic::driver::Jobs,
+    jobs: rebalance::driver::Jobs,
     /// `VolumeMap::stripes`, which never changes.
     stripes: Option<Stripes>,
     stripe_turns: stripes::Turns,
@@ -179,7 +139,7 @@ impl Volume {
         if is_home || !self.lock().map.has_moves() {
             return Ok(attr);
         }
-        match Box::pin(elastic::locate::find(self, object.gfid, None)).await? {
+        match Box::pin(rebalance::locate::find(self, object.gfid, None)).await? {
             Some(home) => self.attr_on(home, object.gfid).await,
             None => Ok(None),
         }

@@ -3,15 +3,17 @@
 //! node is asked through `World::send`. A set that is asked never asks a third one.
 
 use super::Volume;
-use super::elastic::{Site, calls, retired};
 use super::peer_call::{Described, PeerCall, PeerReply, TxState};
+use super::rebalance::{Site, calls, retired};
 use crate::brick::effect::{CopyOf, Item, Old, Place, Step};
 use crate::brick::handover::Role;
 use crate::brick::held::HELD_MAX;
 use crate::brick::meta::{Meta, Position};
 use crate::brick::set::{Look, SetEngine};
-use crate::brick::store::BrickStore;
 use crate::brick::transit::Withheld;
+use crate::brick::volume::namespace::{directories, inheritance, listing};
+use crate::brick::volume::recovery::{lost_and_found, transactions};
+use crate::brick::volume::replication;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
@@ -36,7 +38,7 @@ impl Volume {
             call,
             PeerCall::Barrier | PeerCall::LockRenames { .. } | PeerCall::Describe { .. } | PeerCall::Ask { .. }
         );
-        if self.leads_only(to) && !is_passed_on {
+        if replication::driver::leads_only(self, to) && !is_passed_on {
             return self.answer_here(to, &call).await;
         }
         if self.is_here(to) {
@@ -49,8 +51,8 @@ impl Volume {
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
     /// before (R10). Only that set is waited for: one that waits for a dead member holds up nobody else.
     pub(super) async fn tell(&self, by: SetId, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
-        let is_in_one_log = by == to && self.leads_only(to);
-        if !is_in_one_log && !self.settle_reply(by).await {
+        let is_in_one_log = by == to && replication::driver::leads_only(self, to);
+        if !is_in_one_log && !replication::driver::settle_reply(self, by).await {
             return Err(Errno::EHOSTDOWN);
         }
         self.peer(to, call).await
@@ -74,13 +76,13 @@ impl Volume {
     async fn serve_here(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
         if matches!(call, PeerCall::Barrier) {
             return match self.is_here(to) {
-                true => self.flush_own(to).await.map(|life| PeerReply::DoneIn { life }),
+                true => transactions::flush_own(self, to).await.map(|life| PeerReply::DoneIn { life }),
                 // Another member leads it, or soon will.
                 false => Err(Errno::EHOSTDOWN),
             };
         }
         let answer = self.answer_here(to, &call).await;
-        if self.settle_reply(to).await { answer } else { Err(Errno::EHOSTDOWN) }
+        if replication::driver::settle_reply(self, to).await { answer } else { Err(Errno::EHOSTDOWN) }
     }
 
     /// What a set of this node says now; it may still be lost.
@@ -103,7 +105,7 @@ impl Volume {
             match answer {
                 Answer::Now(result) => {
                     if matches!(call, PeerCall::Finish { .. } | PeerCall::MakeLostAndFound { .. }) {
-                        self.lock().forget_grown(to);
+                        listing::forget_grown(&mut self.lock(), to);
                         self.tell_touches_later(to);
                     }
                     return result;
@@ -122,19 +124,19 @@ impl Volume {
     pub(super) fn tell_touches_later(&self, set: SetId) {
         let me = self.for_background();
         if me.lock().set(set).is_ok_and(|engine| !engine.to_be_told(false).is_empty()) {
-            self.world().spawn(Box::pin(async move { drop(me.tell_touches(set).await) }));
+            self.world().spawn(Box::pin(async move { drop(directories::tell_touches(&me, set).await) }));
         }
     }
 }
 
 /// What a set needs to know of the volume to answer.
-pub(super) struct Context {
+pub struct Context {
     pub now: Timestamp,
     pub root_home: SetId,
     /// Devices of the sets of this node, for who shares whose power loss.
     pub devices: std::sync::Arc<[Option<u64>]>,
     /// Objects that clients have open.
-    pub opens: super::clients::OpenObjects,
+    pub opens: super::sessions::clients::OpenObjects,
 }
 
 impl super::State {
@@ -158,7 +160,7 @@ impl Context {
 }
 
 fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
-    if let Err(error) = set.may_answer(call).and_then(|()| super::elastic::gate::check(set, call)) {
+    if let Err(error) = set.may_answer(call).and_then(|()| super::rebalance::gate::check(set, call)) {
         return Answer::Now(Err(error));
     }
     match call {
@@ -299,15 +301,15 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
             set.commit(None, context.now, vec![step], Default::default())?;
             Ok(PeerReply::Done)
         }
-        PeerCall::AccessAcl { gfid } => super::acl_rights::read(&mut *set.store, gfid),
-        PeerCall::Inherit { copy } => set.inherit(context.now, copy),
+        PeerCall::AccessAcl { gfid } => super::namespace::acl_rights::read(&mut *set.store, gfid),
+        PeerCall::Inherit { copy } => inheritance::inherit(set, context.now, copy),
         PeerCall::Follow { dir, to, position } => {
             set.follow(context.now, dir, to, *position)?;
             Ok(PeerReply::Done)
         }
         PeerCall::UnlockRenames { tx } => set.finish_part(context, tx, false, &[]).map(|()| PeerReply::Done),
         PeerCall::Outbox { by, after } => Ok(set.tell_outbox(*by, *after)),
-        PeerCall::MakeLostAndFound { denied } => set.make_lost_and_found(context.now, *denied),
+        PeerCall::MakeLostAndFound { denied } => lost_and_found::make_lost_and_found(set, context.now, *denied),
         PeerCall::Prepare { .. } | PeerCall::Await { .. } | PeerCall::Describe { .. } => Err(Errno::EPROTO),
         PeerCall::Look { .. } | PeerCall::HasDir { .. } | PeerCall::LockRenames { .. } => Err(Errno::EPROTO),
         PeerCall::Confirm { .. } => Err(Errno::EPROTO),

@@ -1,7 +1,7 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
-use super::elastic::calls::{Call, Reply};
+use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
 use crate::brick::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::meta::Position;

@@ -1,22 +1,23 @@
 //! What a volume's lock guards: the map, the sets that have a brick here, and the state of each subsystem. The methods give
 //! access to a set only while this node may decide for it.
 
-use super::clients::Clients;
-use super::clients::epoch_of;
-use super::elastic::overflow::Overflow;
-use super::listing::Snapshots;
-use super::lock_table::LockTable;
+use super::World;
+use super::data::space::Room;
+use super::data::writeback::Writeback;
+use super::data::{disks, periodic_flush, remote_flush};
+use super::namespace::listing::Snapshots;
 use super::options::Options;
 use super::pipeline::running::RunningRequests;
-use super::room::Room;
-use super::scan_schedule::ScanSchedule;
-use super::streams::Writeback;
-use super::{World, disks, periodic_flush, sync};
+use super::rebalance::overflow::Overflow;
+use super::recovery::scan_schedule::ScanSchedule;
+use super::sessions::clients::{Clients, epoch_of};
+use super::sessions::lock_table::LockTable;
 use crate::brick::effect::{Effect, Outcome, Step};
 use crate::brick::replica::Replica;
 use crate::brick::set::{Asker, SetEngine};
 use crate::brick::slots::TO_OPEN;
-use crate::brick::store::BrickStore;
+use crate::brick::volume::namespace::inheritance;
+use crate::brick::volume::recovery::transactions;
 use brickfs_common::attr::Kind;
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
@@ -78,7 +79,7 @@ impl State {
             Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => None,
         };
         let devices = sets.iter().map(device).collect();
-        sync::expect_unflushed(&mut sets);
+        remote_flush::expect_unflushed(&mut sets);
         let mut state = State {
             options: Options::of(&map),
             map: Arc::new(map),
@@ -102,7 +103,7 @@ impl State {
             writeback: Writeback::default(),
         };
         state.show_map();
-        state.hold_again();
+        transactions::hold_again(&mut state);
         state
     }
 
@@ -233,7 +234,7 @@ impl State {
         {
             self.world.run_blocking(flush);
         }
-        self.log_untold(set);
+        inheritance::log_untold(self, set);
     }
 
     /// An operation that waited while another member led may have been asked again there, and have run: it does not run a

@@ -7,7 +7,8 @@ use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::open;
 use crate::brick::replica::disk_check::DiskCheck;
 use crate::brick::replica::{MemberMessage, SetAsk};
-use crate::brick::store::BrickStore as _;
+use crate::brick::slots;
+use crate::brick::volume::replication;
 use crate::brick::world::{ThisNode, Ways};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -107,10 +108,10 @@ fn sets_go_on_without_a_brick_that_is_not_there_unless_the_volume_was_stopped() 
     let asked: Arc<Mutex<Vec<SetAsk>>> = Arc::default();
     let ways = ways(&dir.path().join("notes"), &asked);
     let volume = open_volume(1, map(&dir.path().join("b")), HERE, &ways);
-    volume.give_up_missing(HERE, &ways);
+    slots::give_up_missing(&volume, HERE, &ways);
     assert_eq!(asked.lock().unwrap().len(), 1);
     volume.lock().is_stopped = true;
-    volume.give_up_missing(HERE, &ways);
+    slots::give_up_missing(&volume, HERE, &ways);
     assert_eq!(asked.lock().unwrap().len(), 1);
 }
 
@@ -124,11 +125,11 @@ fn a_brick_that_is_about_to_be_opened_after_a_restore_is_not_given_up() {
     let ways = ways(&dir.path().join("notes"), &asked);
     let volume = open_volume(1, waits, HERE, &ways);
     assert_eq!(asked.lock().unwrap().len(), 1, "what it knows");
-    volume.close_former(&known, HERE);
-    volume.on_map(2, known);
-    volume.give_up_missing(HERE, &ways);
+    slots::close_former(&volume, &known, HERE);
+    replication::driver::on_map(&volume, 2, known);
+    slots::give_up_missing(&volume, HERE, &ways);
     assert_eq!(asked.lock().unwrap().len(), 1);
-    assert!(volume.open_missing(HERE, &ways, false));
+    assert!(slots::open_missing(&volume, HERE, &ways, false));
 }
 
 /// Runs a request of the client, which has the answers to all before it.

@@ -1,10 +1,15 @@
 //! The work that a volume needs apart from requests: periodic steps, map updates and the shutdown. The host calls these
-//! on timers and the simulator on its own schedule, as they do `Volume::pass_barriers`, `Volume::settle_unfinished`,
-//! `stripes::reaper::run` and `elastic::driver::tick`.
+//! on timers and the simulator on its own schedule, as they do `recovery::transactions::pass_barriers`,
+//! `recovery::transactions::settle_unfinished`, `stripes::reaper::run` and `rebalance::driver::tick`.
 
 use super::{Slot, State, Volume};
 use crate::brick::format::note_layout;
+use crate::brick::slots;
 use crate::brick::slots::tell_map;
+use crate::brick::volume::data::{disks, periodic_flush};
+use crate::brick::volume::recovery::pending_scan;
+use crate::brick::volume::replication;
+use crate::brick::volume::sessions::{locks, orphans};
 use crate::brick::world::Ways;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
@@ -12,48 +17,48 @@ use tokio::time::Instant;
 
 /// Ends expired client leases, deletes orphans and starts a recovery scan that is due. Call it every second.
 pub fn tick_clients(volume: &Volume) {
-    volume.tick();
+    orphans::tick(volume);
     let mut state = volume.lock();
     forget_ended(&mut state);
     let is_due = state.scans.take_due(Instant::now());
     drop(state);
     if is_due {
-        volume.mend_beside();
+        pending_scan::mend_beside(volume);
     }
 }
 
 /// Renews the replicas' leases, resends what was not acknowledged and watches the disks. Call it every 100 ms.
 pub fn tick_replicas(volume: &Volume) {
-    volume.close_wiped();
-    volume.tick_members();
-    volume.watch_disks();
+    slots::close_wiped(volume);
+    replication::driver::tick_members(volume);
+    disks::watch_disks(volume);
 }
 
 /// Starts a flush of every brick that has changed. Call it every few seconds.
 pub fn flush(volume: &Volume) {
-    volume.flush_members();
-    volume.flush_unreplicated();
+    replication::driver::flush_members(volume);
+    periodic_flush::flush_unreplicated(volume);
 }
 
 /// Opens the bricks that the map has added, and with `retries` also those that failed to open. Asks the manager to
 /// continue without the rest. Call it every second; it waits for disks.
 pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) {
-    if volume.open_missing(node, ways, retries) {
+    if slots::open_missing(volume, node, ways, retries) {
         tell_map(volume);
     }
-    volume.give_up_missing(node, ways);
+    slots::give_up_missing(volume, node, ways);
 }
 
 /// Takes over the map of the cluster state with the Raft index `applied`. It waits for disks.
 pub fn update_map(volume: &Volume, node: NodeId, applied: u64, map: VolumeMap) {
     // This comes first because it is slow: between the next steps, a brick could be opened by the previous map.
-    volume.note_map(&map);
-    volume.close_former(&map, node);
-    volume.note_resets(&map);
+    replication::driver::note_map(volume, &map);
+    slots::close_former(volume, &map, node);
+    pending_scan::note_resets(volume, &map);
     if map.elastic.is_some() {
         note_layouts(volume, &map);
     }
-    volume.on_map(applied, map);
+    replication::driver::on_map(volume, applied, map);
 }
 
 /// Closes the bricks. All sessions fail from now on.
@@ -92,5 +97,5 @@ fn forget_ended(state: &mut State) {
         state.locks.end_client(id);
     }
     state.clients.ended.clear();
-    state.look_at_grace();
+    locks::look_at_grace(state);
 }

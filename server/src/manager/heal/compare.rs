@@ -5,7 +5,7 @@
 use super::jobs::Job;
 use super::mend::Mends;
 use super::{Asker, SetNow};
-use crate::brick::volume::compare::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
+use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
 use brickfs_common::heal::portion::{Suspect, compare_digests, compare_portions, share_done};

@@ -4,7 +4,7 @@
 
 use super::SetNow;
 use super::compare::{Comparing, States};
-use crate::brick::volume::compare::{Answer, EXACT_KEYS_MAX, Question};
+use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
 use brickfs_common::heal::verdict::{Mend, choose_to_mend, find_differences};
 use brickfs_common::ids::BrickId;

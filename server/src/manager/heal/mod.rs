@@ -14,7 +14,7 @@ pub(super) mod info;
 pub(super) mod jobs;
 mod mend;
 
-use crate::brick::volume::compare::{Answer, Question};
+use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::manager::Manager;
 use crate::manager::bricks::Bricks;
 use crate::manager::node::Node;

@@ -15,8 +15,9 @@
 use super::{Ran, Request, Retry, Stop};
 use crate::brick::effect::Outcome as StoredResult;
 use crate::brick::replica::Waiting;
-use crate::brick::volume::elastic::locate;
-use crate::brick::volume::read_check::Part;
+use crate::brick::volume::rebalance::locate;
+use crate::brick::volume::replication::read_check::Part;
+use crate::brick::volume::replication::{overwrites, read_check};
 use crate::brick::volume::stripes::gate;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::errno::Errno;
@@ -100,7 +101,7 @@ fn take_turn(state: &mut State, request: &Request, woken: Option<Queue>) -> Opti
         // The request renews the client's lease, however long it waits.
         client.last_seen = Some(Instant::now());
     }
-    let to_compare = state.to_compare(request);
+    let to_compare = read_check::to_compare(state, request);
     let Some(replica) = state.replica(request.set()) else { return not_primary() };
     let (epoch, asked_in) = (replica.member.map().epoch, request.header.epoch);
     let can_decide = match replica.is_primary() {
@@ -197,7 +198,7 @@ pub fn park_if_blocked(request: &Request, must_retry: bool) -> Option<Parked> {
     if let Some(keys) = keys
         && let Some(waiting) = replica.blocked.wait(id_of(request), objects_of(request), keys)
     {
-        request.volume.name_overwritten(&mut state, request.set());
+        overwrites::name_overwritten(&request.volume, &mut state, request.set());
         return Some(Parked { queue: Queue::Keys, waiting });
     }
     replica.end_blocked(id_of(request));

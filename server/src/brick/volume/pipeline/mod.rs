@@ -17,11 +17,13 @@ mod outcome;
 mod request;
 pub mod running;
 
-use crate::brick::volume::Volume;
-use crate::brick::volume::elastic::locate::{self, Address};
-use crate::brick::volume::fsync;
-use crate::brick::volume::read_check;
+use super::data::fsync;
+use super::rebalance::locate;
+use super::rebalance::locate::Address;
+use super::replication::read_check;
+use crate::brick::volume::replication::flush;
 use crate::brick::volume::stripes::gate::{self, Verdict};
+use crate::brick::volume::{Volume, replication};
 use admission::{Admission, Parked, Queue, Standing};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
@@ -145,18 +147,18 @@ fn replicate(request: &Request, flushes: bool, progress: Progress) -> Progress {
 async fn replicate_later(request: Request, flushes: bool, progress: Progress) -> Ran {
     let (volume, set, reads_disk) = (&request.volume, request.set(), matches!(progress, Outcome::Later(_)));
     let ran = match finish(volume, progress).await {
-        Err(Stop::Failed(error)) if reads_disk => Err(volume.read_failed(set, error).into()),
+        Err(Stop::Failed(error)) if reads_disk => Err(replication::driver::read_failed(volume, set, error).into()),
         ran => ran,
     };
     // The flush follows the effect on the wire, so both take one round trip together.
     let flushing = match (&request.fop, &ran) {
         (Fop::Fsync { object, .. } | Fop::Write { object, .. }, Ok(reply)) if flushes && reply.result.is_ok() => {
-            volume.flush_sets(set, object.gfid, reply)
+            flush::flush_sets(volume, set, object.gfid, reply)
         }
         _ => Vec::new(),
     };
     let reply = finish(volume, hold_until_replicated(&request, ran)).await?;
-    if flushes && reply.result.is_ok() { volume.flushed(set, flushing, reply).await } else { Ok(reply) }
+    if flushes && reply.result.is_ok() { flush::flushed(volume, set, flushing, reply).await } else { Ok(reply) }
 }
 
 /// Holds a result until everything that it may have seen is on all in-sync replicas (R1, R10). That includes the set
@@ -178,14 +180,14 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     };
     if matches!(request.fop, Fop::Release { .. }) {
         // It has no stored result, so a retry would count it twice. Its reply reveals nothing.
-        volume.drive(&mut state, set);
+        replication::driver::drive(volume, &mut state, set);
         return Outcome::Reply(ran);
     }
     let changed = state.clients.set_of_result(request.client, request.number()).filter(|other| *other != set);
     let mut confirmations: Vec<oneshot::Receiver<bool>> = Vec::new();
     for set in [Some(set), changed].into_iter().flatten() {
         confirmations.extend(state.replica(set).and_then(|replica| replica.settle()));
-        volume.drive(&mut state, set);
+        replication::driver::drive(volume, &mut state, set);
     }
     if confirmations.is_empty() {
         return Outcome::Reply(ran);

@@ -2,8 +2,10 @@
 
 use super::{Ask, Progress, Ran, Request, Retry, finish, from_reply, running};
 use crate::brick::effect::Outcome as StoredResult;
-use crate::brick::volume::fsync;
-use crate::brick::volume::ranges::Span;
+use crate::brick::volume::data::ranges::Span;
+use crate::brick::volume::data::{change_counters, disks, file_io, fsync, ranges, truncation};
+use crate::brick::volume::namespace::{attrs, inheritance, link, listing, lookup, make, remove, rename};
+use crate::brick::volume::sessions::locks;
 use crate::brick::volume::stripes::gate;
 use crate::brick::volume::{Volume, done};
 use brickfs_common::errno::Errno;
@@ -11,13 +13,13 @@ use brickfs_common::fop::{Fop, Making};
 
 /// Runs a new request as far as it can go without waiting.
 pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
-    if let Some(outcome) = volume.run_locks(&ask, &fop) {
+    if let Some(outcome) = locks::run_locks(volume, &ask, &fop) {
         return outcome.map(from_reply);
     }
-    if let Some(truncation) = volume.long_truncation(&ask, &fop) {
+    if let Some(truncation) = truncation::long_truncation(volume, &ask, &fop) {
         let handle = volume.clone();
         return running::start(volume, ask.asker, async move {
-            handle.shrink(&ask, truncation).await?;
+            truncation::shrink(&handle, &ask, truncation).await?;
             if gate::is_striped(&handle, &fop) {
                 return Err(Retry::Unavailable.into());
             }
@@ -36,11 +38,9 @@ pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
 /// Answers a request that has run before from its stored result.
 pub fn repeat(request: &Request, fop: Fop, result: StoredResult) -> Progress {
     let (volume, number) = (request.volume.clone(), request.number());
-    running::start(
-        &request.volume,
-        request.ask().asker,
-        async move { volume.answer_again(&fop, number, &result).await },
-    )
+    running::start(&request.volume, request.ask().asker, async move {
+        inheritance::answer_again(&volume, &fop, number, &result).await
+    })
 }
 
 /// Operations on one object at its home.
@@ -59,27 +59,30 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         state.clients.changers.note(asker.client, &object.gfid);
     }
     let result = match fop {
-        Fop::GetAttr { object } => state.get_attr(request, *object).map(|reply| state.with_others(asker.client, reply)),
-        Fop::ReadLink { object } => state.read_link(request, *object),
+        Fop::GetAttr { object } => attrs::get_attr(&mut state, request, *object)
+            .map(|reply| change_counters::with_others(&state, asker.client, reply)),
+        Fop::ReadLink { object } => attrs::read_link(&mut state, request, *object),
         Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
-            let opened = state.open_file(ask, *object, *truncate, *wants_descriptor);
-            let opened = opened.map(|reply| state.with_others(asker.client, reply));
-            opened.map(|reply| if *wants_content { state.with_content(ask, reply) } else { reply })
+            let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
+            let opened = opened.map(|reply| change_counters::with_others(&state, asker.client, reply));
+            opened.map(|reply| if *wants_content { file_io::with_content(&mut state, ask, reply) } else { reply })
         }
-        Fop::Release { object } => Ok(state.release(asker, *object)),
+        Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
         Fop::Read { object, offset, size, wants_descriptor } => {
-            return Some(state.read(request, *object, (*offset, *size), *wants_descriptor));
+            return Some(file_io::read(&mut state, request, *object, (*offset, *size), *wants_descriptor));
         }
-        Fop::Write { object, offset, data, flags } => state.write(asker, *object, *offset, data, *flags),
-        Fop::Fallocate { object, mode, offset, length } => state.fallocate(ask, *object, *mode, (*offset, *length)),
+        Fop::Write { object, offset, data, flags } => file_io::write(&mut state, asker, *object, *offset, data, *flags),
+        Fop::Fallocate { object, mode, offset, length } => {
+            ranges::fallocate(&mut state, ask, *object, *mode, (*offset, *length))
+        }
         Fop::CopyRange { object, offset, source, source_offset, length } => {
             let target = Span { object: *object, offset: *offset };
-            state.copy_range(ask, target, Span { object: *source, offset: *source_offset }, *length)
+            ranges::copy_range(&mut state, ask, target, Span { object: *source, offset: *source_offset }, *length)
         }
-        Fop::Seek { object, offset, whence } => state.seek(request, *object, *offset, *whence),
-        Fop::StatFs => state.stat_fs(request),
-        Fop::GetXattr { object, name } => state.get_xattr(request, *object, name),
-        Fop::ListXattr { object } => state.list_xattr(request, *object),
+        Fop::Seek { object, offset, whence } => ranges::seek(&mut state, request, *object, *offset, *whence),
+        Fop::StatFs => disks::stat_fs(&mut state, request),
+        Fop::GetXattr { object, name } => attrs::get_xattr(&mut state, request, *object, name),
+        Fop::ListXattr { object } => attrs::list_xattr(&mut state, request, *object),
         Fop::Renew => Ok(done(request)),
         _ => return None,
     };
@@ -90,24 +93,25 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
 async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
     match fop {
         Fop::LookupOpen { parent, name, wants_content } => {
-            let found = volume.lookup(ask, parent, &name).await?;
+            let found = lookup::lookup(volume, ask, parent, &name).await?;
             let mut state = volume.lock();
-            let reply = state.open_found(&ask, found, wants_content);
-            let reply = if reply.opened { state.with_others(ask.asker.client, reply) } else { reply };
-            Ok(if wants_content && reply.opened { state.with_content(&ask, reply) } else { reply })
+            let reply = file_io::open_found(&mut state, &ask, found, wants_content);
+            let reply =
+                if reply.opened { change_counters::with_others(&state, ask.asker.client, reply) } else { reply };
+            Ok(if wants_content && reply.opened { file_io::with_content(&mut state, &ask, reply) } else { reply })
         }
         Fop::SetXattr { object, name, value, flags } => {
-            volume.change_xattr(ask, object, &name, Some(&value), flags).await
+            attrs::change_xattr(volume, ask, object, &name, Some(&value), flags).await
         }
-        Fop::RemoveXattr { object, name } => volume.change_xattr(ask, object, &name, None, 0).await,
+        Fop::RemoveXattr { object, name } => attrs::change_xattr(volume, ask, object, &name, None, 0).await,
         Fop::ReadDir { directory, after, limit, plus } => {
-            Ok(volume.read_dir(ask.asker.request, ask.set, directory, after, (limit, plus)).await?)
+            Ok(listing::read_dir(volume, ask.asker.request, ask.set, directory, after, (limit, plus)).await?)
         }
         make @ Fop::Make { making: Making::File { open: true, .. }, .. } => {
             let made = run_names(volume, ask, make).await?;
             let state = volume.lock();
             let is_here = made.attr.as_ref().is_some_and(|attr| state.is_here(attr.home));
-            Ok(if is_here { state.with_others(ask.asker.client, made) } else { made })
+            Ok(if is_here { change_counters::with_others(&state, ask.asker.client, made) } else { made })
         }
         other => run_names(volume, ask, other).await,
     }
@@ -116,15 +120,17 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
 /// Operations on names, and changes of attributes.
 pub async fn run_names(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
     match fop {
-        Fop::Lookup { parent, name } => volume.lookup(ask, parent, &name).await,
-        Fop::Make { parent, name, making, perm, umask } => volume.make(ask, parent, &name, making, (perm, umask)).await,
-        Fop::Unlink { parent, name } => volume.unlink(ask, parent, &name).await,
-        Fop::Rmdir { parent, name } => volume.rmdir(ask, parent, &name).await,
-        Fop::Rename { parent, name, new_parent, new_name, flags } => {
-            volume.rename(ask, (parent, &name), (new_parent, &new_name), flags).await
+        Fop::Lookup { parent, name } => lookup::lookup(volume, ask, parent, &name).await,
+        Fop::Make { parent, name, making, perm, umask } => {
+            make::make(volume, ask, parent, &name, making, (perm, umask)).await
         }
-        Fop::SetAttr { object, set } => volume.set_attr(ask, object, set).await,
-        Fop::Link { object, new_parent, new_name } => volume.link(ask, object, new_parent, &new_name).await,
+        Fop::Unlink { parent, name } => remove::unlink(volume, ask, parent, &name).await,
+        Fop::Rmdir { parent, name } => remove::rmdir(volume, ask, parent, &name).await,
+        Fop::Rename { parent, name, new_parent, new_name, flags } => {
+            rename::rename(volume, ask, (parent, &name), (new_parent, &new_name), flags).await
+        }
+        Fop::SetAttr { object, set } => attrs::set_attr(volume, ask, object, set).await,
+        Fop::Link { object, new_parent, new_name } => link::link(volume, ask, object, new_parent, &new_name).await,
         _ => Err(Errno::EOPNOTSUPP.into()),
     }
 }

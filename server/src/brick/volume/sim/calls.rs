@@ -5,9 +5,12 @@ use crate::brick::effect::Outcome;
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
 use crate::brick::store::BrickStore as _;
-use crate::brick::volume::elastic::locate::{self, Address};
+use crate::brick::volume::namespace::inheritance;
+use crate::brick::volume::namespace::listing;
 use crate::brick::volume::pipeline::admission::{Standing, check_session};
 use crate::brick::volume::pipeline::{Request, run_names};
+use crate::brick::volume::rebalance::locate;
+use crate::brick::volume::rebalance::locate::Address;
 use crate::brick::volume::{Ask, Ran, Stop, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
@@ -54,14 +57,16 @@ async fn run(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     match standing {
         Standing::New => {}
         Standing::Refused(stop) => return Err(stop),
-        Standing::Repeated(result) => return volume.answer_again(&call.fop, header.request, &result).await,
+        Standing::Repeated(result) => {
+            return inheritance::answer_again(volume, &call.fop, header.request, &result).await;
+        }
         Standing::SessionOver | Standing::Running(_) => return Err(Errno::EIO.into()),
     }
     let asker = Asker { client: call.client, request: call.request };
     let ask = Ask { asker, set: call.set, uid: 0, gid: 0 };
     match call.fop {
         Fop::ReadDir { directory, after, limit, plus } => {
-            volume.read_dir(call.request, call.set, directory, after, (limit, plus)).await.map_err(Stop::from)
+            listing::read_dir(volume, call.request, call.set, directory, after, (limit, plus)).await.map_err(Stop::from)
         }
         Fop::Write { object, offset, data, .. } => Ok(write(volume, object, offset, &data)?),
         Fop::Read { object, .. } => Ok(read(volume, object)?),

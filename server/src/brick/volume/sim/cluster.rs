@@ -10,8 +10,11 @@ use crate::brick::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::disk::{Process, SharedDisks};
-use crate::brick::volume::elastic::{Site, arrival};
-use crate::brick::volume::replay::{first_seq, make_whole, untold};
+use crate::brick::volume::namespace::inheritance;
+use crate::brick::volume::rebalance::{Site, arrival};
+use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
+use crate::brick::volume::recovery::scan;
+use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::{Ran, Slot, Volume, World as _};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{CallHeader, Fop};
@@ -51,7 +54,7 @@ struct Task {
 
 /// The recovery scan, if power was lost.
 async fn scan(volume: &Volume, lost_power: &AtomicBool) {
-    if lost_power.load(Ordering::Relaxed) && volume.mend().await.is_done {
+    if lost_power.load(Ordering::Relaxed) && scan::mend(volume).await.is_done {
         lost_power.store(false, Ordering::Relaxed);
         volume.lock().open_sets().for_each(|engine| engine.in_doubt = false);
     }
@@ -174,7 +177,7 @@ impl Cluster {
         let is_serving = self.nodes[node].is_serving.clone();
         let lost_power = self.nodes[node].lost_power.clone();
         let recover = async move {
-            volume.recover(last).await;
+            transactions::recover(&volume, last).await;
             is_serving.store(true, Ordering::Relaxed);
             scan(&volume, &lost_power).await;
         };
@@ -187,7 +190,11 @@ impl Cluster {
     /// A live node settles what it can again.
     pub fn recover(&mut self, node: usize) {
         if let Some(volume) = self.nodes[node].volume.clone() {
-            self.spawn(node, "recover again".into(), Box::pin(async move { volume.recover(Vec::new()).await }));
+            self.spawn(
+                node,
+                "recover again".into(),
+                Box::pin(async move { transactions::recover(&volume, Vec::new()).await }),
+            );
         }
     }
 
@@ -198,7 +205,7 @@ impl Cluster {
                 node,
                 "mend".into(),
                 Box::pin(async move {
-                    volume.mend().await;
+                    scan::mend(&volume).await;
                 }),
             );
         }
@@ -207,7 +214,7 @@ impl Cluster {
     /// A live node passes its barriers, as its ticker does.
     pub fn pass_barriers(&mut self, node: usize) {
         if let Some(volume) = self.nodes[node].volume.clone() {
-            self.spawn(node, "barriers".into(), Box::pin(async move { volume.pass_barriers().await }));
+            self.spawn(node, "barriers".into(), Box::pin(async move { transactions::pass_barriers(&volume).await }));
         }
     }
 
@@ -224,7 +231,7 @@ impl Cluster {
             return;
         }
         let tick = async move {
-            volume.pass_barriers().await;
+            transactions::pass_barriers(&volume).await;
             let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
             for set in sets {
                 // It fails only when the process dies.
@@ -294,7 +301,7 @@ impl Cluster {
             for (set, effect) in &results {
                 state.clients.remember(*set, effect);
                 if let Ok(engine) = state.set(*set) {
-                    engine.note_untold_of(effect);
+                    inheritance::note_untold_of(engine, effect);
                 }
             }
         }

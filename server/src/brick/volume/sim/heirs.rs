@@ -2,6 +2,7 @@
 
 use super::stage::Stage;
 use crate::brick::effect::{Place, Step};
+use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::attr::SetAttr;
 use brickfs_common::fop::{Fop, ObjectRef};
@@ -92,8 +93,8 @@ fn what_is_untold_is_logged_again_when_the_log_is_turned() {
     let volume = stage.cluster.nodes[0].volume.clone().unwrap();
     {
         let mut state = volume.lock();
-        state.note_untold(dir).unwrap();
-        state.log_untold(dir.home);
+        inheritance::note_untold(&mut state, dir).unwrap();
+        inheritance::log_untold(&mut state, dir.home);
     }
     let log = stage.cluster.disks.lock().log(dir.home);
     let last = log.iter().max_by_key(|effect| effect.position).unwrap();

@@ -27,6 +27,7 @@ mod stage;
 mod traces;
 mod undone;
 
+use crate::brick::volume::sessions::orphans;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -168,7 +169,7 @@ impl Sim {
     fn tick(&mut self, node: usize) {
         self.cluster.pass_barriers(node);
         if let Some(volume) = &self.cluster.nodes[node].volume {
-            volume.tick();
+            orphans::tick(volume);
         }
     }
 

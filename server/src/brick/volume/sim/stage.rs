@@ -5,6 +5,7 @@ use super::client::{Ended, name};
 use super::cluster::{Back, Call, CallId, Cluster};
 use super::oracle;
 use super::shape::Shape;
+use crate::brick::volume::sessions::orphans;
 use crate::brick::volume::{PeerCall, Stop};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -202,7 +203,7 @@ impl Stage {
             for node in 0..self.cluster.nodes.len() {
                 if let Some(volume) = &self.cluster.nodes[node].volume {
                     volume.lock().clients.end_grace();
-                    volume.tick();
+                    orphans::tick(volume);
                 }
             }
             self.pass_barriers();

@@ -2,6 +2,7 @@
 
 use super::stage::{Stage, exchange, link, make, rename, rmdir, unlink};
 use crate::brick::volume::PeerCall;
+use crate::brick::volume::sessions::orphans;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -195,15 +196,15 @@ fn an_open_file_without_a_name_outlives_a_restart_of_its_home() {
     stage.restart(0);
     let volume = stage.cluster.nodes[0].volume.clone().unwrap();
     volume.lock().clients.expect([client]);
-    volume.tick();
+    orphans::tick(&volume);
     assert!(stage.cluster.disks.lock().fs(f.home).orphans.contains(&f.gfid));
     volume.lock().clients.client(client).last_seen = Some(tokio::time::Instant::now());
     volume.lock().clients.announce(client, HashMap::from([(f.gfid, (f.home, 1))]));
     volume.lock().clients.end_grace();
-    volume.tick();
+    orphans::tick(&volume);
     assert!(stage.cluster.disks.lock().fs(f.home).orphans.contains(&f.gfid));
     volume.lock().clients.announce(client, HashMap::new());
-    volume.lock().delete_if_orphan(f);
+    orphans::delete_if_orphan(&mut volume.lock(), f);
     assert!(!stage.cluster.disks.lock().fs(f.home).orphans.contains(&f.gfid));
     stage.finish("16 d");
 }

@@ -7,8 +7,9 @@ use super::pieces::{self, Action, Found};
 use super::resize::moved_meanwhile;
 use crate::brick::effect::Outcome;
 use crate::brick::stripe_record::Record;
-use crate::brick::volume::attrs::of;
-use crate::brick::volume::{Ask, done};
+use crate::brick::volume::data::file_io;
+use crate::brick::volume::namespace::attrs::of;
+use crate::brick::volume::{Ask, done, replication};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply};
 use brickfs_common::ids::SetId;
@@ -32,10 +33,10 @@ impl Home {
         let outcome =
             Outcome { written: Some((data.len() as u32, offset)), parent: keep(record.number), ..of(self.file) };
         if kill_priv {
-            self.with(|state| state.drop_privileges(self.file))?;
+            self.with(|state| file_io::drop_privileges(state, self.file))?;
         }
         self.replace_record(ask, (before, record), outcome)?;
-        if !self.volume.settle_reply(self.file.home).await {
+        if !replication::driver::settle_reply(&self.volume, self.file.home).await {
             return Err(Errno::EHOSTDOWN);
         }
         self.write_reserved(ask, &all, (offset, data), record).await

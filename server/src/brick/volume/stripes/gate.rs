@@ -6,12 +6,11 @@
 
 use super::{Home, append};
 use crate::brick::effect::Outcome as Kept;
-use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::Allocation;
 use crate::brick::stripe_record::marker_of;
-use crate::brick::volume::State;
+use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::{Outcome, Progress, running};
-use crate::brick::volume::{Ask, Volume, done};
+use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
@@ -105,7 +104,7 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
         // It stands for a write to the parts, which needs the client's lease here and may have to drop setuid.
         Fop::Write { ref data, offset, flags, .. } if is_striped && data.is_empty() => {
             if flags.kill_priv {
-                home.with(|state| state.kill_priv(home.file, ask.asker))?;
+                home.with(|state| file_io::kill_priv(state, home.file, ask.asker))?;
             }
             Outcome::Reply(Ok(FopReply { result: Ok(Answer::Written { count: 0, offset }), ..done(ask.asker.request) }))
         }

@@ -4,8 +4,9 @@
 use super::pieces::{self, Found};
 use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
-use crate::brick::volume::elastic::parts;
-use crate::brick::volume::names::Seen;
+use crate::brick::volume::namespace::lookup;
+use crate::brick::volume::namespace::lookup::Seen;
+use crate::brick::volume::rebalance::parts;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
@@ -108,8 +109,9 @@ async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Resul
 /// Where the object at a path is stored. Symbolic links are not followed.
 pub async fn locate(volume: &Volume, names: &[Name]) -> Result<Location, Errno> {
     let object = match names.split_last() {
-        None => volume.find_dir(&[]).await?,
-        Some((name, dirs)) => match volume.see(volume.find_dir(dirs).await?.gfid, name, false).await? {
+        None => lookup::find_dir(volume, &[]).await?,
+        Some((name, dirs)) => match lookup::see(volume, lookup::find_dir(volume, dirs).await?.gfid, name, false).await?
+        {
             Seen::Found(found) => found.object,
             Seen::Absent(_) => return Err(Errno::ENOENT),
         },

@@ -4,10 +4,11 @@
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::Asker;
-use crate::brick::store::BrickStore as _;
 use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR};
-use crate::brick::volume::elastic::locate;
-use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
+use crate::brick::volume::data::file_io;
+use crate::brick::volume::rebalance::locate;
+use crate::brick::volume::replication::overwrites;
+use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, WriteFlags};
@@ -112,7 +113,7 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
     let piece = ObjectRef { gfid: call.gfid, home: set };
     if let Action::Resize { number, share, .. } = call.action {
         while shorten(volume, piece, number, share) == Ok(true) {
-            if !volume.settle_reply(set).await {
+            if !replication::driver::settle_reply(volume, set).await {
                 return Err(Errno::EHOSTDOWN);
             }
             tokio::time::sleep(SHORTEN_PAUSE).await;
@@ -122,7 +123,7 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
     if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
         sync(volume, piece).await?;
     }
-    if volume.settle_reply(set).await { answer } else { Err(Errno::EHOSTDOWN) }
+    if replication::driver::settle_reply(volume, set).await { answer } else { Err(Errno::EHOSTDOWN) }
 }
 
 /// Frees the end of a large part, as `truncation` does for plain files. False once the rest can be freed in one go. An
@@ -160,7 +161,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
         }
         Action::Write { number, offset, data } if found.record.number <= *number => {
             check_overwrite(volume, state, piece, (*offset, offset.saturating_add(data.len() as u64)))?;
-            state.write(NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
+            file_io::write(state, NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
         }
         Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } => {}
         Action::Delete => {
@@ -253,7 +254,7 @@ fn check_overwrite(
     if state.set(piece.home)?.may_write_over(&[Key::Data { gfid: piece.gfid, start, end }]) {
         return Ok(());
     }
-    volume.name_overwritten(state, piece.home);
+    overwrites::name_overwritten(volume, state, piece.home);
     Err(Errno::EHOSTDOWN)
 }
 
@@ -267,7 +268,7 @@ pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Errno>
         }
         if let Some(replica) = &mut engine.replica {
             let waiting = replica.sync(piece.gfid);
-            volume.drive(&mut state, piece.home);
+            replication::driver::drive(volume, &mut state, piece.home);
             waiting
         } else {
             let (syncer, me, (sender, waiting)) =

@@ -14,7 +14,7 @@ use super::append::closed;
 use super::pieces::{self, Action, Found};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::stripe_record::{Intent, Record};
-use crate::brick::volume::attrs::{check_owner, of};
+use crate::brick::volume::namespace::attrs::{check_owner, of};
 use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;

@@ -2,8 +2,8 @@
 //! and each node hears of the resulting maps in order, whenever it is its turn.
 
 use crate::brick::volume::Volume;
-use crate::brick::volume::elastic::worker::{Pace, Worked, Worker};
-use crate::brick::volume::elastic::{Site, steps};
+use crate::brick::volume::rebalance::worker::{Pace, Worked, Worker};
+use crate::brick::volume::rebalance::{Site, steps};
 use crate::brick::volume::sim::client::name;
 use crate::brick::volume::sim::cluster::Cluster;
 use brickfs_common::attr::Kind;

@@ -10,7 +10,7 @@ use super::cluster::Cluster;
 use super::rng::Rng;
 use super::shape::Shape;
 use super::{env_number, oracle};
-use crate::brick::volume::elastic::calls::Call;
+use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
@@ -194,7 +194,7 @@ fn data_that_never_reaches_the_destination_is_noticed() {
     let mut history = History::new(1, (&[0, 1, 2], false), SHRINK, Faults::None);
     history.cluster.shared.lock().meddle = Some(Box::new(|call| match &call {
         PeerCall::Elastic(inner) if matches!(**inner, Call::Edit { .. }) => {
-            Err(PeerReply::Elastic(Box::new(crate::brick::volume::elastic::calls::Reply::Done)))
+            Err(PeerReply::Elastic(Box::new(crate::brick::volume::rebalance::calls::Reply::Done)))
         }
         _ => Ok(call),
     }));

@@ -1,0 +1,221 @@
+//! Opens, reads, writes and releases files.
+
+use super::writeback;
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::set::Asker;
+use crate::brick::set::effects::Write;
+use crate::brick::store::files::DataFile;
+use crate::brick::volume::namespace::attrs::of;
+use crate::brick::volume::namespace::make;
+use crate::brick::volume::pipeline::Progress;
+use crate::brick::volume::sessions::orphans;
+use crate::brick::volume::{Ask, State, done};
+use brickfs_common::attr::{Attr, Kind, without_suidgid};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::volume_spec::{Atime, ReadCheck};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Least size of a file that a write may reach: what ext4 with 4 KiB blocks takes.
+pub const FILE_SIZE_MAX: u64 = brickfs_common::stripes::FILE_BYTES_MAX;
+
+pub fn open_file(
+    state: &mut State,
+    ask: &Ask,
+    object: ObjectRef,
+    truncate: bool,
+    wants_descriptor: bool,
+) -> Result<FopReply, Errno> {
+    let engine = state.set(object.home)?;
+    match engine.store.meta(&object.gfid)?.kind {
+        Kind::File => {}
+        Kind::Directory => return Err(Errno::EISDIR),
+        Kind::Symlink => return Err(Errno::ELOOP),
+        _ => return Err(Errno::ENXIO),
+    }
+    let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
+    if descriptor.is_none() {
+        state.set(object.home)?.store.open_file(&object.gfid)?;
+    }
+    Ok(FopReply { descriptor, ..make::open_existing(state, ask, object, truncate)? })
+}
+
+/// Opens the file that was found: its client will probably ask for that next. One on this machine may get it along.
+pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: bool) -> FopReply {
+    let file = found.attr.as_ref().filter(|attr| attr.kind == Kind::File);
+    let Some(object) = file.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }) else { return found };
+    if state.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+        return found;
+    }
+    // A small file's bytes may go by a ring, which a descriptor cannot.
+    let is_sent_whole = wants_content && file.is_some_and(|attr| may_send_whole(state, ask, attr));
+    let descriptor = if is_sent_whole { None } else { descriptor(state, object) };
+    // Without it the client reads through this node, which keeps the file open for that.
+    let can_open =
+        descriptor.is_some() || state.set(object.home).is_ok_and(|engine| engine.store.open_file(&object.gfid).is_ok());
+    if !can_open {
+        return found;
+    }
+    state.clients.count_open(ask.asker.client, object.gfid, object.home, 1);
+    FopReply { descriptor, opened: true, ..found }
+}
+
+/// Whether all of a file may be the answer to its open.
+fn may_send_whole(state: &State, ask: &Ask, attr: &Attr) -> bool {
+    // Else each read is to be compared, or to be counted.
+    let is_plain = state.options.read_check == ReadCheck::Off && state.options.atime != Atime::Strict;
+    // The reply waits for the set that was asked, and for no other one (R5, R10).
+    is_plain && attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size)
+}
+
+/// The reply to an open, with all of the file if that is small and in the page cache.
+pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
+    let is_fit = |attr: &&Attr| reply.descriptor.is_none() && may_send_whole(state, ask, attr);
+    let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
+        let file = state.set(attr.home).ok()?.store.open_file(&attr.gfid).ok()?;
+        // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
+        let data = file.read_cached(0, attr.size as usize + 1).ok()??;
+        (data.len() as u64 == attr.size).then_some(data)
+    });
+    FopReply { result: Ok(content.map_or(Answer::Done, Answer::Data)), ..reply }
+}
+
+/// The file for a client on this machine to read from, where its reads leave the access time that the volume's
+/// option asks for.
+fn descriptor(state: &mut State, object: ObjectRef) -> Option<Descriptor> {
+    let policy = state.options.atime;
+    // Of several members, only who holds the lease may answer (R5).
+    let engine = state.set(object.home).ok().filter(|engine| engine.replica.is_none())?;
+    let file = engine.store.file_to_read(&object.gfid, policy).ok()??;
+    Some(Descriptor(Arc::new(file)))
+}
+
+pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
+    let is_open = state.clients.by_id.get(&asker.client).is_some_and(|c| c.opens.contains_key(&object.gfid));
+    if is_open {
+        let is_last = state.clients.count_open(asker.client, object.gfid, object.home, -1);
+        if !state.clients.by_id[&asker.client].opens.contains_key(&object.gfid) {
+            state.locks.end_file(asker.client, object.gfid);
+        }
+        if is_last {
+            orphans::delete_if_orphan(state, object);
+        }
+    }
+    done(asker.request)
+}
+
+pub fn read(
+    state: &mut State,
+    request: u64,
+    object: ObjectRef,
+    (offset, size): (u64, u32),
+    wants_descriptor: bool,
+) -> Progress {
+    let opened = state.set(object.home).and_then(|engine| {
+        let ctime = engine.store.meta(&object.gfid)?.ctime;
+        Ok((engine.store.open_file(&object.gfid)?, ctime))
+    });
+    let (file, ctime) = match opened {
+        Ok(opened) => opened,
+        Err(error) => return Err(error).into(),
+    };
+    let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
+    let (atime, size) = (state.options.atime, size as usize);
+    let read = move |file: &dyn DataFile, data| {
+        match &descriptor {
+            Some(passed) => read_through(passed, offset),
+            None => file.note_read(atime, ctime),
+        }
+        FopReply { result: Ok(Answer::Data(data)), descriptor, ..done(request) }
+    };
+    match file.read_cached(offset, size) {
+        Ok(Some(data)) => Ok(read(&*file, data)).into(),
+        Ok(None) => Progress::Later(Box::new(move || {
+            let reply = file.read(offset, size).map(|data| read(&*file, data));
+            Box::pin(async { Ok(reply?) })
+        })),
+        Err(error) => Err(error).into(),
+    }
+}
+
+pub fn write(
+    state: &mut State,
+    asker: Asker,
+    object: ObjectRef,
+    offset: u64,
+    data: &Bytes,
+    flags: WriteFlags,
+) -> Result<FopReply, Errno> {
+    let file = state.set(object.home)?.store.open_file(&object.gfid)?;
+    if let Err(full) = state.check_space(object.home, data.len() as u64)
+        && (flags.append || !file.has_blocks(offset, data.len() as u64)?)
+    {
+        return Err(full);
+    }
+    if flags.kill_priv {
+        kill_priv(state, object, asker)?;
+    }
+    let offset = match flags.append {
+        true => file.size()?,
+        false => offset,
+    };
+    if offset.saturating_add(data.len() as u64) > FILE_SIZE_MAX {
+        return Err(Errno::EFBIG);
+    }
+    // Also where it fails: a part may stay.
+    state.clients.changers.note(asker.client, &object.gfid);
+    let length = data.len() as u32;
+    let write = Write { gfid: object.gfid, offset, data, is_append: flags.append };
+    let outcome = Outcome { written: Some((length, offset)), ..of(object) };
+    let time = state.now();
+    state.check_reign(object.home, Some(asker))?;
+    let effect = state.set(object.home)?.commit_write(Some(asker), time, write, outcome)?;
+    state.clients.remember(object.home, &effect);
+    writeback::follow_stream(state, object.home, &effect);
+    let answer = Answer::Written { count: length, offset };
+    let attr = if flags.append { state.set(object.home)?.store.attr(&object.gfid).ok() } else { None };
+    Ok(FopReply { result: Ok(answer), attr, ..done(asker.request) })
+}
+
+/// Drops setuid, setgid and capabilities before a write of somebody who may not keep them.
+pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(), Errno> {
+    drop_privileges(state, object).inspect_err(|error| {
+        if *error == Errno::EHOSTDOWN
+            && let Ok(engine) = state.set(object.home)
+        {
+            engine.refuse_call(asker, object.gfid);
+        }
+    })
+}
+
+pub fn drop_privileges(state: &mut State, object: ObjectRef) -> Result<(), Errno> {
+    let attr = state.attr_at_home(object)?;
+    let time = state.now();
+    let mut steps = Vec::new();
+    if let Some(perm) = without_suidgid(attr.perm) {
+        steps.push(Step::SetAttr {
+            gfid: object.gfid.0,
+            perm: Some(perm),
+            uid: None,
+            gid: None,
+            size: None,
+            atime: None,
+            mtime: None,
+        });
+    }
+    if attr.has_capability {
+        steps.push(Step::Xattr { gfid: object.gfid.0, name: b"security.capability".to_vec(), value: None });
+    }
+    if !steps.is_empty() {
+        state.commit(object.home, None, time, steps, Outcome::default())?;
+    }
+    Ok(())
+}
+
+/// Reads through a descriptor that is passed on, so that its kernel keeps the access time from this read on. Were it
+/// set here, the ctime that moves with it would be the later one, and the next read through it would count again.
+fn read_through(passed: &Descriptor, offset: u64) {
+    // What cannot be read now has been read before, through another one.
+    rustix::io::pread(&*passed.0, &mut [0; 1][..], offset).ok();
+}

@@ -1,0 +1,162 @@
+//! Operations on ranges of a file that carry no data: fallocate, copies within one set, and seeks for data and holes.
+//!
+//! They run under the volume's lock, so a long one is done in pieces. The reply says how far it got, and the client asks
+//! for the rest.
+
+use super::file_io;
+use super::file_io::FILE_SIZE_MAX;
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::store::files::{Allocation, OpenFile};
+use crate::brick::volume::namespace::attrs::of;
+use crate::brick::volume::{Ask, State, done};
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, FopReply, ObjectRef, WriteFlags};
+
+/// Most bytes that one call copies: some milliseconds where both files are in memory.
+const COPY_BYTES_MAX: u64 = 4 << 20;
+
+/// The same where the bytes go to other members of the set: as much as a write.
+const REPLICATED_BYTES_MAX: u64 = 1 << 20;
+
+/// Bytes of a file.
+#[derive(Clone, Copy)]
+pub struct Span {
+    /// The file.
+    pub object: ObjectRef,
+    /// First byte.
+    pub offset: u64,
+}
+
+/// What a change of data does to times.
+fn touch(object: ObjectRef, time: Timestamp) -> Step {
+    Step::SetAttr { gfid: object.gfid.0, perm: None, uid: None, gid: None, size: None, atime: None, mtime: Some(time) }
+}
+
+pub fn fallocate(
+    state: &mut State,
+    ask: &Ask,
+    object: ObjectRef,
+    mode: i32,
+    (offset, length): (u64, u64),
+) -> Result<FopReply, Errno> {
+    if state.attr_at_home(object)?.kind != Kind::File {
+        return Err(Errno::ENODEV);
+    }
+    let allocation = Allocation::of(mode)?;
+    if length == 0 {
+        return Err(Errno::EINVAL);
+    }
+    if offset.saturating_add(length) > FILE_SIZE_MAX {
+        return Err(Errno::EFBIG);
+    }
+    let file = state.set(object.home)?.store.open_file(&object.gfid)?;
+    // All of it, also where it is done in pieces: who is refused has changed nothing.
+    if allocation.takes_space()
+        && let Err(full) = state.check_space(object.home, length)
+        && !file.has_blocks(offset, length)?
+    {
+        return Err(full);
+    }
+    if ask.uid != 0 {
+        file_io::kill_priv(state, object, ask.asker)?;
+    }
+    let piece = length.min(state.set(object.home)?.store.allocation_step(&object.gfid, allocation, offset)?);
+    // What is all done says no more than that.
+    let written = u32::try_from(piece).ok().filter(|_| piece < length).map(|count| (count, offset));
+    let time = state.now();
+    let allocate = Step::Fallocate { gfid: object.gfid.0, mode, offset, length: piece };
+    let outcome = Outcome { written, ..of(object) };
+    state.commit(object.home, Some(ask.asker), time, vec![allocate, touch(object, time)], outcome)?;
+    let answer = written.map_or(Answer::Done, |(count, offset)| Answer::Written { count, offset });
+    Ok(FopReply { result: Ok(answer), attr: Some(state.attr_at_home(object)?), ..done(ask.asker.request) })
+}
+
+/// Copies bytes between two files of a set. In the log it is a write: its bytes are not there, and a client that
+/// has no answer asks again. What was copied to its end has the effect's position in its record.
+pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, length: u64) -> Result<FopReply, Errno> {
+    if source.object.home != target.object.home {
+        return Err(Errno::EOPNOTSUPP);
+    }
+    let (from, to) = (file_to_copy(state, source.object)?, file_to_copy(state, target.object)?);
+    let size = from.size()?;
+    let length = length.min(size.saturating_sub(source.offset));
+    if source.object == target.object && source.offset.abs_diff(target.offset) < length {
+        return Err(Errno::EINVAL);
+    }
+    let length = length.min(COPY_BYTES_MAX);
+    if target.offset.saturating_add(length) > FILE_SIZE_MAX {
+        return Err(Errno::EFBIG);
+    }
+    if length == 0 {
+        return copied(state, ask, target, 0);
+    }
+    if let Err(full) = state.check_space(target.object.home, length)
+        && !to.has_blocks(target.offset, length)?
+    {
+        return Err(full);
+    }
+    if ask.uid != 0 {
+        file_io::kill_priv(state, target.object, ask.asker)?;
+    }
+    let is_replicated = state.set(target.object.home)?.replica.is_some();
+    let count = match is_replicated {
+        // The other members have to get the bytes.
+        true => {
+            let piece = length.min(REPLICATED_BYTES_MAX) as usize;
+            let data = from.read(source.offset, piece)?;
+            file_io::write(state, ask.asker, target.object, target.offset, &data, WriteFlags::default())?;
+            data.len() as u32
+        }
+        false => copy_logged(state, ask, target, source, length as u32)?,
+    };
+    let ctime = state.set(source.object.home)?.store.meta(&source.object.gfid)?.ctime;
+    from.note_read(state.options.atime, ctime);
+    copied(state, ask, target, count)
+}
+
+fn file_to_copy(state: &mut State, object: ObjectRef) -> Result<OpenFile, Errno> {
+    match state.attr_at_home(object)?.kind {
+        Kind::File => state.set(object.home)?.store.open_file(&object.gfid),
+        Kind::Directory => Err(Errno::EISDIR),
+        _ => Err(Errno::EINVAL),
+    }
+}
+
+fn copied(state: &mut State, ask: &Ask, target: Span, count: u32) -> Result<FopReply, Errno> {
+    let answer = Answer::Written { count, offset: target.offset };
+    let attr = Some(state.attr_at_home(target.object)?);
+    Ok(FopReply { result: Ok(answer), attr, ..done(ask.asker.request) })
+}
+
+fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length: u32) -> Result<u32, Errno> {
+    let (object, asker, time) = (target.object, Some(ask.asker), state.now());
+    let write = |length| Step::Write { gfid: object.gfid.0, offset: target.offset, length, append: false };
+    let outcome = |count| Outcome { written: Some((count, target.offset)), ..of(object) };
+    let touched = touch(object, time);
+    let engine = state.set(object.home)?;
+    let mut effect = engine.log(asker, time, vec![write(length), touched.clone()], outcome(length))?;
+    let (from, to) = ((&source.object.gfid, source.offset), (&object.gfid, target.offset));
+    let copied = engine.store.copy_range(from, to, u64::from(length)).and_then(|count| {
+        let count = count as u32;
+        if count < length {
+            // A disk that is full or fails in the middle: what a retry is answered with has to say so.
+            effect = engine.log(asker, time, vec![write(count), touched.clone()], outcome(count))?;
+        }
+        engine.store.apply(&touched, &effect.stamp()).map(|()| count)
+    });
+    match copied {
+        Ok(_) => state.clients.remember(object.home, &effect),
+        Err(_) => engine.log_aborted(asker, time),
+    }
+    copied
+}
+
+pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whence: i32) -> Result<FopReply, Errno> {
+    // Beyond what lseek(2) takes there is nothing.
+    if i64::try_from(offset).is_err() {
+        return Err(Errno::ENXIO);
+    }
+    let found = state.set(object.home)?.store.seek_in(&object.gfid, offset, whence)?;
+    Ok(FopReply { result: Ok(Answer::Offset(found)), ..done(request) })
+}

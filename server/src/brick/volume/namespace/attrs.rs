@@ -1,0 +1,190 @@
+//! Attributes and extended attributes. A change that a directory's children inherit reaches all copies of the directory
+//! before it is acknowledged, see `inheritance`.
+
+use super::inheritance;
+use super::inheritance::DEFAULT_ACL;
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::replica::capacity::check_xattr;
+use crate::brick::set::Asker;
+use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
+use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
+use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, FopReply, ObjectRef};
+use brickfs_common::name::RESERVED_XATTR_PREFIX;
+use bytes::Bytes;
+
+const XATTR_CREATE: u32 = 1;
+const XATTR_REPLACE: u32 = 2;
+/// XATTR_SIZE_MAX; the local file system may take less and says so.
+const XATTR_VALUE_MAX: usize = 65536;
+const SETGID: u32 = 0o2000;
+
+pub async fn set_attr(volume: &Volume, ask: Ask, object: ObjectRef, set: SetAttr) -> Ran {
+    let (reply, inherits) = {
+        let mut state = volume.lock();
+        let before = state.attr_at_home(object)?;
+        if set.perm.is_some() || set.uid.is_some() || set.gid.is_some() {
+            check_owner(&ask, &before)?;
+        }
+        if before.kind == Kind::Directory && (set.perm.is_some() || set.gid.is_some()) {
+            inheritance::check_untold(&mut state, object)?;
+        }
+        let reply = commit_attrs(&mut state, ask.asker, &before, set)?;
+        let inherits = before.kind == Kind::Directory
+            && reply.attr.as_ref().is_some_and(|after| inherited_part(&before) != inherited_part(after));
+        if inherits {
+            inheritance::note_untold(&mut state, object)?;
+        }
+        (reply, inherits)
+    };
+    if inherits {
+        inheritance::pass_on(volume, object).await?;
+    }
+    Ok(reply)
+}
+
+pub async fn change_xattr(
+    volume: &Volume,
+    ask: Ask,
+    object: ObjectRef,
+    name: &Bytes,
+    value: Option<&Bytes>,
+    flags: u32,
+) -> Ran {
+    let inherits = &name[..] == DEFAULT_ACL;
+    let reply = {
+        let mut state = volume.lock();
+        if name.starts_with(b"system.posix_acl_") {
+            check_owner(&ask, &state.attr_at_home(object)?)?;
+        }
+        if inherits {
+            inheritance::check_untold(&mut state, object)?;
+        }
+        let reply = set_xattr(&mut state, ask.asker, object, name, value, flags)?;
+        if inherits {
+            inheritance::note_untold(&mut state, object)?;
+        }
+        reply
+    };
+    if inherits {
+        inheritance::pass_on(volume, object).await?;
+    }
+    Ok(reply)
+}
+
+/// The rights to what root owns are changed by root alone, as on NFS. A client's kernel judges by the owner that it has heard of
+/// last, however long ago: a former owner could make a program of root's. Of other owners nothing can be said here, for the root of a
+/// container has any number.
+pub fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Errno> {
+    if attr.uid == 0 && ask.uid != 0 { Err(Errno::EPERM) } else { Ok(()) }
+}
+
+/// What of a directory's attributes its children get.
+fn inherited_part(attr: &Attr) -> (u32, u32, u32) {
+    (attr.gid, attr.perm & SETGID, attr.project)
+}
+
+/// Changes attributes of an object that is `before` now.
+pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr) -> Result<FopReply, Errno> {
+    let object = ObjectRef { gfid: before.gfid, home: before.home };
+    let time = state.now();
+    let mut perm = set.perm.map(|perm| perm & 0o7777);
+    if let Some(size) = set.size {
+        match before.kind {
+            Kind::File => {}
+            Kind::Directory => return Err(Errno::EISDIR),
+            _ => return Err(Errno::EINVAL),
+        }
+        if size > FILE_SIZE_MAX {
+            return Err(Errno::EFBIG);
+        }
+        if size > before.size {
+            state.check_space(object.home, 0)?;
+        }
+        if set.kill_suidgid && perm.is_none() {
+            perm = without_suidgid(before.perm);
+        }
+    }
+    let at = |time_to_set: Option<SetTime>| -> Option<Timestamp> {
+        time_to_set.map(|t| match t {
+            SetTime::Now => time,
+            SetTime::At(at) => at,
+        })
+    };
+    let step = Step::SetAttr {
+        gfid: object.gfid.0,
+        perm,
+        uid: set.uid,
+        gid: set.gid,
+        size: set.size,
+        atime: at(set.atime),
+        mtime: at(set.mtime).or(set.size.map(|_| time)),
+    };
+    state.commit(object.home, Some(asker), time, vec![step], of(object))?;
+    Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(asker.request) })
+}
+
+pub fn get_attr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+    Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(request) })
+}
+
+pub fn read_link(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+    let target = state.set(object.home)?.store.read_link(&object.gfid)?;
+    Ok(FopReply { result: Ok(Answer::Data(Bytes::from(target))), ..done(request) })
+}
+
+pub fn set_xattr(
+    state: &mut State,
+    asker: Asker,
+    object: ObjectRef,
+    name: &Bytes,
+    value: Option<&Bytes>,
+    flags: u32,
+) -> Result<FopReply, Errno> {
+    if name.starts_with(RESERVED_XATTR_PREFIX) {
+        return Err(Errno::EPERM);
+    }
+    state.attr_at_home(object)?;
+    let exists = match state.set(object.home)?.store.xattr(&object.gfid, name) {
+        Ok(_) => true,
+        Err(Errno::ENODATA) => false,
+        Err(error) => return Err(error),
+    };
+    match value {
+        None if !exists => return Err(Errno::ENODATA),
+        Some(_) if exists && flags & XATTR_CREATE != 0 => return Err(Errno::EEXIST),
+        Some(_) if !exists && flags & XATTR_REPLACE != 0 => return Err(Errno::ENODATA),
+        Some(value) if value.len() > XATTR_VALUE_MAX => return Err(Errno::E2BIG),
+        _ => {}
+    }
+    if let Some(value) = value {
+        state.check_space(object.home, 0)?;
+        let engine = state.set(object.home)?;
+        if let Some(replica) = &engine.replica {
+            check_xattr(&mut *engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
+        }
+    }
+    let time = state.now();
+    let step = Step::Xattr { gfid: object.gfid.0, name: name.to_vec(), value: value.map(|v| v.to_vec()) };
+    state.commit(object.home, Some(asker), time, vec![step], of(object))?;
+    Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(asker.request) })
+}
+
+pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Errno> {
+    if name.starts_with(RESERVED_XATTR_PREFIX) {
+        return Err(Errno::ENODATA);
+    }
+    let value = state.set(object.home)?.store.xattr(&object.gfid, name)?;
+    Ok(FopReply { result: Ok(Answer::Data(Bytes::from(value))), ..done(request) })
+}
+
+pub fn list_xattr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+    let names = state.set(object.home)?.store.xattr_names(&object.gfid)?;
+    Ok(FopReply { result: Ok(Answer::Data(Bytes::from(names))), ..done(request) })
+}
+
+/// The outcome of an operation on one object.
+pub fn of(object: ObjectRef) -> Outcome {
+    Outcome { object: known(object), ..Outcome::default() }
+}

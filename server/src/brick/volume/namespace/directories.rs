@@ -1,0 +1,244 @@
+//! Directories on several sets. A set gets a copy of a directory before it stores a child of it, and reports changes of
+//! entries to the directory's home (PROTOCOL 9, 26-28).
+
+use super::lookup;
+use super::transaction::ATTEMPTS_MAX;
+use crate::brick::effect::{Effect, Place, Step};
+use crate::brick::handover::HandoverStep;
+use crate::brick::set::{SetEngine, Touch};
+use crate::brick::store::{BrickStore, TouchedAt};
+use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
+use brickfs_common::attr::{Attr, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+use std::collections::HashSet;
+
+/// Deepest path that a copy is made for; a bound for damaged handles, not for users.
+const DEPTH_MAX: usize = 100_000;
+
+/// How an attempt to bring a directory to a set ended.
+enum Ensured {
+    There,
+    /// Something came in between.
+    Disturbed,
+    /// The directory, or this one above it, is not at its home.
+    Gone(Gfid),
+}
+
+/// Makes sure that a set has a directory and takes entries in it, after asking the home whether it
+/// lives: ESTALE if it does not.
+pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Errno> {
+    // The usual case, without a question.
+    if lookup::is_open_on(volume, set, dir)? {
+        return Ok(());
+    }
+    if volume.is_here(set) && volume.lock().set(set)?.in_doubt {
+        lookup::directory(volume, dir).await?;
+    }
+    let mut last_gone = None;
+    for _ in 0..ATTEMPTS_MAX {
+        match try_ensure_dir(volume, set, dir).await? {
+            Ensured::There => return Ok(()),
+            Ensured::Disturbed => {}
+            Ensured::Gone(gone) if gone == dir.gfid || last_gone == Some(gone) => return Err(Errno::ESTALE),
+            // It may have been moved out of that one while the homes were asked.
+            Ensured::Gone(above) => last_gone = Some(above),
+        }
+    }
+    Err(Errno::EHOSTDOWN)
+}
+
+async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<Ensured, Errno> {
+    let mut copies = Vec::new();
+    let mut asked_at = None;
+    let mut at = dir;
+    loop {
+        match volume.peer(set, PeerCall::HasDir { dir: at.gfid }).await? {
+            PeerReply::HasDir { has_it: true, .. } => break,
+            PeerReply::HasDir { has_it: false, closings } => asked_at = asked_at.or(Some(closings)),
+            _ => return Err(Errno::EPROTO),
+        }
+        if at.gfid == Gfid::ROOT || at.home == set || copies.len() > DEPTH_MAX {
+            return Ok(Ensured::Gone(at.gfid));
+        }
+        match volume.peer(at.home, PeerCall::Describe { dir: at.gfid, is_patient: false }).await {
+            Ok(PeerReply::Described(described)) => {
+                at = described.parent;
+                copies.push((Place { parent: at.gfid.0, name: described.name }, described.copy));
+            }
+            Ok(_) | Err(Errno::ENOENT) => return Ok(Ensured::Gone(at.gfid)),
+            Err(error) => return Err(error),
+        }
+    }
+    let Some(closings) = asked_at else { return Ok(Ensured::There) };
+    copies.reverse();
+    match volume.peer(set, PeerCall::MakeCopies { closings, copies }).await? {
+        PeerReply::Done => Ok(Ensured::There),
+        _ => Ok(Ensured::Disturbed),
+    }
+}
+
+/// Tells the homes of directories that are homed elsewhere of an effect that changed entries of them
+/// on `set`. What cannot be told now is told with the next barrier, or when the set is opened again.
+/// Answers the attributes of the directories whose homes were told, as they are after it.
+pub async fn send_touches(volume: &Volume, set: SetId, effect: &Effect) -> Vec<Attr> {
+    if let Ok(engine) = volume.lock().set(set) {
+        engine.note_touches(effect, false);
+    }
+    let (mut away, mut attrs) = (HashSet::new(), Vec::new());
+    for (dir, _) in touched(effect) {
+        let begun = begin_touch(&mut volume.lock(), set, dir, &away);
+        attrs.extend(match begun {
+            Some(told) => send_touch(volume, (set, dir), told, false, &mut away).await,
+            None => send_time(volume, (set, dir), effect.time, &away).await,
+        });
+    }
+    volume.tell_touches_later(set);
+    attrs
+}
+
+/// Sends the time of a change while another operation's touch is in flight, so that the directory has this time before
+/// the client gets its reply. The subdirectory count follows later, because counts must arrive in order.
+async fn send_time(volume: &Volume, (set, dir): (SetId, Gfid), time: Timestamp, away: &HashSet<SetId>) -> Option<Attr> {
+    let home = foreign_home(&mut volume.lock(), set, dir).filter(|home| !away.contains(home))?;
+    let touch = TouchedAt { time: Some(time), is_late: false };
+    // If this fails, the pending touch still has the time.
+    let PeerReply::Attr(attr) =
+        volume.tell(set, home, PeerCall::Touch { dir, set, touch, subdirs: None }).await.ok()?
+    else {
+        return None;
+    };
+    if let Some(pending) = volume.lock().set(set).ok()?.touches.get_mut(&dir).filter(|pending| pending.time == time) {
+        pending.time = Timestamp::default();
+    }
+    attr.map(|attr| *attr)
+}
+
+/// Sends a touch that `begin_touch` has begun. One that no client waits for `is_late`: a program may have set the
+/// directory's times since, and these must stay.
+async fn send_touch(
+    volume: &Volume,
+    (set, dir): (SetId, Gfid),
+    (home, touch, subdirs): Told,
+    is_late: bool,
+    away: &mut HashSet<SetId>,
+) -> Option<Attr> {
+    let time = Some(touch.time).filter(|time| *time != Timestamp::default());
+    let at = TouchedAt { time, is_late: is_late || touch.is_late };
+    let told = volume.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
+    if let Err(error) = &told {
+        tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
+        away.extend((*error == Errno::EHOSTDOWN).then_some(home));
+    }
+    if let Ok(engine) = volume.lock().set(set) {
+        engine.end_touch(&dir, &touch, told.is_ok());
+    }
+    match told {
+        Ok(PeerReply::Attr(attr)) => attr.map(|attr| *attr),
+        _ => None,
+    }
+}
+
+/// Tells what homes have to be told of recent changes on a set, if it is of this node. Answers what they say of the
+/// directories after it.
+pub async fn tell_touches(volume: &Volume, set: SetId) -> Vec<Attr> {
+    tell_homes(volume, set, false).await
+}
+
+/// The same, `with_late` also what could not be told in its time, which no program is to wait for. Each directory is told
+/// once: what others change meanwhile is told beside the caller, whose reply would else wait for as long as they go on.
+pub async fn tell_homes(volume: &Volume, set: SetId, with_late: bool) -> Vec<Attr> {
+    let (mut away, mut attrs) = (HashSet::new(), Vec::new());
+    let dirs = volume.lock().set(set).map(|engine| engine.to_be_told(with_late)).unwrap_or_default();
+    for dir in dirs {
+        let Some(told) = begin_touch(&mut volume.lock(), set, dir, &away) else { continue };
+        attrs.extend(send_touch(volume, (set, dir), told, true, &mut away).await);
+    }
+    volume.tell_touches_later(set);
+    attrs
+}
+
+/// Who is told what of a directory: its home, the touch, subdirectories on this set now.
+type Told = (SetId, Touch, Option<u32>);
+
+/// The home of a directory of which `set` has a copy.
+fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
+    let home = if dir == Gfid::ROOT { state.map.root_home } else { state.set(set).ok()?.store.meta(&dir).ok()?.home };
+    (home != set).then_some(home)
+}
+
+/// The home of a directory is going to be told of changes on a set, unless it is `away` or somebody else does so.
+fn begin_touch(state: &mut State, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Told> {
+    let root_home = state.map.root_home;
+    let engine = state.set(set).ok()?;
+    let touch = engine.touches.get_mut(&dir).filter(|touch| !touch.is_sent)?;
+    let meta = engine.store.meta(&dir).ok();
+    let home = if dir == Gfid::ROOT { Some(root_home) } else { meta.as_ref().map(|meta| meta.home) };
+    let Some(home) = home.filter(|home| *home != set) else {
+        // It is homed here, or gone.
+        engine.touches.remove(&dir);
+        return None;
+    };
+    if away.contains(&home) {
+        touch.is_late = true;
+        return None;
+    }
+    touch.is_sent = true;
+    Some((home, *touch, meta.map(|meta| meta.subdirs)))
+}
+
+impl SetEngine {
+    /// Homes are to be told of what an effect touched, now or long ago (`is_late`).
+    pub fn note_touches(&mut self, effect: &Effect, is_late: bool) {
+        for (dir, _) in touched(effect) {
+            let touch = self.touches.entry(dir).or_insert(Touch { is_late: true, ..Touch::default() });
+            // A handover changes a count of subdirectories and no time.
+            if !effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
+                touch.is_late &= is_late;
+                // So does a participant of a transaction: see `recount_steps`.
+                if !effect.steps.iter().any(|step| matches!(step, Step::TouchFrom { .. })) {
+                    touch.time = touch.time.max(effect.time);
+                }
+            }
+            touch.changes += 1;
+        }
+    }
+
+    /// The steps by which a participant of a transaction updates subdirectory counts. The directories keep their times:
+    /// the coordinator has set these before its reply, and a participant may finish much later.
+    pub fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Errno> {
+        let mut steps = Vec::new();
+        for step in self.touch_steps(changes)? {
+            let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };
+            let touch = TouchedAt { time: Some(self.store.attr(&Gfid(gfid))?.mtime), is_late: false };
+            steps.extend([step, Step::TouchFrom { gfid, set: self.id, touch, subdirs: None }]);
+        }
+        Ok(steps)
+    }
+
+    /// The directories whose homes nobody is telling yet.
+    pub fn to_be_told(&self, with_late: bool) -> Vec<Gfid> {
+        let waiting = self.touches.iter().filter(|(_, touch)| !touch.is_sent && (with_late || !touch.is_late));
+        waiting.map(|(dir, _)| *dir).collect()
+    }
+
+    /// A home was told, or not.
+    fn end_touch(&mut self, dir: &Gfid, told: &Touch, is_told: bool) {
+        let Some(touch) = self.touches.get_mut(dir) else { return };
+        touch.is_sent = false;
+        touch.is_late |= !is_told;
+        if is_told && touch.changes == told.changes {
+            self.touches.remove(dir);
+        }
+    }
+}
+
+/// Directories that an effect touched.
+pub fn touched(effect: &Effect) -> impl Iterator<Item = (Gfid, Option<u32>)> + '_ {
+    effect.steps.iter().filter_map(|step| match step {
+        Step::TouchDir { gfid, subdirs } => Some((Gfid(*gfid), *subdirs)),
+        Step::Handover(HandoverStep::Restore { gfid, subdirs: subdirs @ Some(_), .. }) => Some((*gfid, *subdirs)),
+        _ => None,
+    })
+}

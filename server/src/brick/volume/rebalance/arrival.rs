@@ -1,0 +1,268 @@
+//! The participants' side of a handover: the destination receives the object and becomes its home, dentry sets change
+//! their claims, and sets with a copy of a directory note its new home.
+
+use super::calls::{Edit, Reply};
+use super::{Site, steps};
+use crate::brick::effect::{Item, Outcome, Place, Step};
+use crate::brick::handover::{Arrival, HandoverStep, Image, Piece, Role};
+use crate::brick::meta::Position;
+use crate::brick::set::effects::Write;
+use crate::brick::set::{SetEngine, Stage, Touch};
+use crate::brick::volume::recovery::outbox;
+use crate::brick::volume::{PeerReply, State, peer};
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{Gfid, SetId, TxId};
+use std::collections::BTreeSet;
+
+/// FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE.
+const PUNCH_HOLE: i32 = 3;
+
+/// Whether a transaction may still act on an earlier life of the object here. A departure that is repeated after a
+/// restart would remove what has come back.
+fn is_in_use(engine: &SetEngine, gfid: &Gfid) -> bool {
+    let mut open = engine.committed.values().filter(|it| matches!(it.stage, Stage::Finishing | Stage::Finished));
+    engine.held.concerns(gfid) || open.any(|it| it.commitment.handover().is_some_and(|(_, left, _)| left == *gfid))
+}
+
+pub(super) fn stage(
+    site: Site<'_>,
+    (tx, from): (TxId, SetId),
+    (gfid, kind): (Gfid, Kind),
+    target: &[u8],
+    bytes: u64,
+) -> Result<Reply, Errno> {
+    let mut state = site.volume.lock();
+    let now = state.now();
+    let engine = outbox::settled(&mut state, site.set)?;
+    if engine.in_doubt || engine.transit.map.is_none() {
+        return Err(Errno::EHOSTDOWN);
+    }
+    if engine.held.object_holder(&gfid) == Some(tx) {
+        return Ok(Reply::Done);
+    }
+    if is_in_use(engine, &gfid) {
+        return Ok(Reply::Busy);
+    }
+    match engine.store.meta(&gfid) {
+        Ok(meta) if meta.home == site.set || meta.kind == Kind::Directory => return Err(Errno::EEXIST),
+        Ok(_) | Err(Errno::ESTALE) => {}
+        Err(error) => return Err(error),
+    }
+    state.check_space(site.set, bytes)?;
+    let engine = state.set(site.set)?;
+    steps::apply(engine, now, [HandoverStep::Stage { gfid, kind, from, target: target.to_vec() }])?;
+    engine.held.hold(tx, from, vec![Item::Handover { gfid: gfid.0, role: Role::Receiving }], 0);
+    engine.transit.receiving.insert(gfid, 0);
+    Ok(Reply::Done)
+}
+
+pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &Edit) -> Result<Reply, Errno> {
+    let mut state = site.volume.lock();
+    let now = state.now();
+    let engine = state.set(site.set)?;
+    let is_own = engine.held.object_holder(&gfid) == Some(tx);
+    let latest = engine.transit.receiving.get_mut(&gfid).filter(|latest| is_own && **latest <= round);
+    *latest.ok_or(Errno::EHOSTDOWN)? = round;
+    match edit {
+        Edit::Truncate(size) => {
+            let (gfid, size) = (gfid.0, Some(*size));
+            let step = Step::SetAttr { gfid, perm: None, uid: None, gid: None, size, atime: None, mtime: None };
+            engine.commit(None, now, vec![step], Outcome::default())?;
+        }
+        Edit::Fill(piece) => fill(&mut state, site.set, gfid, piece)?,
+        Edit::Replace(piece) => {
+            let length = piece.end.saturating_sub(piece.start);
+            if piece.data_bytes() < length {
+                let punch = Step::Fallocate { gfid: gfid.0, mode: PUNCH_HOLE, offset: piece.start, length };
+                engine.commit(None, now, vec![punch], Outcome::default())?;
+            }
+            fill(&mut state, site.set, gfid, piece)?;
+        }
+    }
+    Ok(Reply::Done)
+}
+
+fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Errno> {
+    for (offset, data) in &piece.extents {
+        state.check_space(set, data.len() as u64)?;
+        let now = state.now();
+        let engine = state.set(set)?;
+        engine.commit_write(None, now, Write { gfid, offset: *offset, data, is_append: false }, Outcome::default())?;
+        engine.applied += 1;
+    }
+    Ok(())
+}
+
+pub(super) fn hold(
+    site: Site<'_>,
+    (tx, from): (TxId, SetId),
+    items: &[Item],
+    image: Option<&Image>,
+) -> Result<Reply, Errno> {
+    let mut state = site.volume.lock();
+    let arrival = items.iter().find_map(Item::arrival);
+    // A client that this node does not know could not be told of the new home.
+    if arrival.is_some_and(|(_, it)| !it.holders.iter().all(|client| state.clients.has_lease(client))) {
+        return Ok(Reply::Busy);
+    }
+    let context = state.peer_context();
+    let engine = outbox::settled(&mut state, site.set)?;
+    let is_receiving = |item: &Item| matches!(item, Item::Handover { role: Role::Receiving, .. });
+    let is_repeated = engine.held.get(&tx).is_some_and(|holding| !holding.items.iter().all(is_receiving));
+    if engine.in_doubt || engine.transit.map.is_none() || is_repeated {
+        return Err(Errno::EHOSTDOWN);
+    }
+    if let Some((gfid, arrival)) = arrival {
+        if !make_way(engine, context.now, (tx, gfid), arrival)? {
+            return Ok(Reply::Busy);
+        }
+        let image = Box::new(image.ok_or(Errno::EPROTO)?.clone());
+        steps::apply(engine, context.now, [HandoverStep::Settle { gfid, image }])?;
+    }
+    match peer::prepare(engine, &context, tx, from, items)? {
+        PeerReply::Prepared { olds, is_held } => Ok(Reply::Held { olds, is_held, life: engine.life }),
+        _ => Ok(Reply::Busy),
+    }
+}
+
+/// Checks that the object can take its names here, and puts the copy of a directory at its name.
+fn make_way(
+    engine: &mut SetEngine,
+    now: Timestamp,
+    (tx, gfid): (TxId, Gfid),
+    arrival: &Arrival,
+) -> Result<bool, Errno> {
+    for place in &arrival.places {
+        if engine.takes_entries(&place.parent())? != Ok(true) || engine.native(&place.parent(), &place.name)?.is_some()
+        {
+            return Ok(false);
+        }
+    }
+    if arrival.kind != Kind::Directory {
+        // A restart or a failover since staging has lost the hold, and perhaps data.
+        let is_staged =
+            engine.held.object_holder(&gfid) == Some(tx) && engine.transit.receiving.remove(&gfid).is_some();
+        return if is_staged { Ok(true) } else { Err(Errno::EHOSTDOWN) };
+    }
+    let [place] = &arrival.places[..] else { return Err(Errno::EPROTO) };
+    if is_in_use(engine, &gfid) || !engine.store.has_dir(&gfid)? {
+        return Ok(false);
+    }
+    if !engine.store.bears(&gfid, &place.parent(), &place.name)? {
+        let known = engine.store.meta(&gfid)?.position;
+        let follow =
+            Step::Follow { gfid: gfid.0, to: place.clone(), position: Position { seq: known.seq + 1, ..known } };
+        engine.commit(None, now, vec![follow], Outcome::default())?;
+    }
+    engine.store.bears(&gfid, &place.parent(), &place.name)
+}
+
+pub(super) fn follow(
+    site: Site<'_>,
+    home: SetId,
+    (dir, to): (Gfid, &Place),
+    position: Position,
+) -> Result<Reply, Errno> {
+    let mut state = site.volume.lock();
+    let now = state.now();
+    let engine = outbox::settled(&mut state, site.set)?;
+    if !engine.held.hands_over(&dir) && engine.store.meta(&dir).is_ok_and(|meta| meta.home == home) {
+        engine.follow(now, &dir, to, position)?;
+    }
+    Ok(Reply::Done)
+}
+
+/// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
+pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Errno> {
+    let mut steps = Vec::new();
+    for item in items {
+        let Item::Handover { gfid, role } = item else { continue };
+        let gfid = Gfid(*gfid);
+        let home = match engine.store.meta(&gfid) {
+            Ok(meta) => meta.home,
+            Err(Errno::ESTALE) => continue,
+            Err(error) => return Err(error),
+        };
+        match role {
+            // It is done already. The object may have changed since.
+            _ if home == engine.id => {}
+            Role::Receiving => {}
+            Role::Redirect(new) => steps.extend((home != *new).then_some(HandoverStep::Redirect { gfid, home: *new })),
+            Role::Arrive(arrival) => {
+                if arrival.kind == Kind::Directory {
+                    // Entries that changed here meanwhile could not be reported to the old home.
+                    let touched = engine.touches.get(&gfid).map(|touch| touch.time).filter(|time| time.sec != 0);
+                    let mtime = touched.map_or(arrival.mtime, |time| time.max(arrival.mtime));
+                    steps.push(HandoverStep::Restore { gfid, mtime: Some(mtime), subdirs: None });
+                }
+                steps.push(HandoverStep::Arrive { gfid, places: arrival.places.clone() });
+                steps.extend(restore_parents(engine, arrival, 1)?);
+            }
+        }
+    }
+    Ok(steps.into_iter().map(Step::Handover).collect())
+}
+
+/// A handover is no change of the parent directories. These steps keep their times, and count a subdirectory that
+/// comes (`change` is 1) or goes (-1).
+pub(super) fn restore_parents(
+    engine: &mut SetEngine,
+    arrival: &Arrival,
+    change: i32,
+) -> Result<Vec<HandoverStep>, Errno> {
+    let mut steps = Vec::new();
+    for gfid in arrival.places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
+        if !engine.store.has_dir(&gfid)? {
+            continue;
+        }
+        let meta = engine.store.meta(&gfid)?;
+        if arrival.kind == Kind::Directory {
+            let subdirs = Some(meta.subdirs.saturating_add_signed(change));
+            steps.push(HandoverStep::Restore { gfid, mtime: None, subdirs });
+        } else if meta.home == engine.id {
+            steps.push(HandoverStep::Restore { gfid, mtime: Some(engine.store.attr(&gfid)?.mtime), subdirs: None });
+        }
+    }
+    Ok(steps)
+}
+
+/// Moves change the counts of subdirectories without any program's doing, so no fsync has made the home's total durable.
+pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Errno> {
+    site.with(|engine, _| {
+        if engine.store.has_dir(dir)? {
+            engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
+        }
+        Ok(Reply::Done)
+    })
+}
+
+/// A transaction with these items has been finished or aborted here.
+pub fn note_decided(engine: &mut SetEngine, items: &[Item], is_committed: bool) {
+    for item in items {
+        let Item::Handover { gfid, role } = item else { continue };
+        engine.transit.receiving.remove(&Gfid(*gfid));
+        engine.transit.has_garbage |= !is_committed;
+        if let (Role::Arrive(arrival), true) = (role, is_committed) {
+            engine.transit.grown.extend(arrival.places.iter().map(Place::parent));
+            engine.transit.await_holders(Gfid(*gfid), &arrival.holders);
+        }
+    }
+}
+
+/// Deletes the staged files of handovers that were aborted.
+pub fn collect_garbage(site: Site<'_>) -> Result<(), Errno> {
+    let orphans =
+        site.with(|engine, _| match engine.is_settled() && std::mem::take(&mut engine.transit.has_garbage) {
+            true => engine.store.orphans(),
+            false => Ok(Vec::new()),
+        })?;
+    orphans.iter().try_for_each(|gfid| {
+        site.with(|engine, now| match engine.store.meta(gfid) {
+            Ok(meta) if meta.home != engine.id => {
+                engine.delete_orphan(now, gfid).inspect_err(|_| engine.transit.has_garbage = true)
+            }
+            _ => Ok(()),
+        })
+    })
+}

@@ -1,0 +1,88 @@
+//! What follows the commit of a handover at its source: once the commit is on the disk, the object is removed here and
+//! the others may learn of it. A restart or a failover repeats this until the transaction is flushed everywhere.
+
+use super::calls::{Call, Reply};
+use super::{Site, arrival, ask, flush, steps};
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::handover::HandoverStep;
+use crate::brick::set::{SetEngine, Stage};
+use crate::brick::transit::{Dirty, Leaving, Transit, Withheld};
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{SetId, TxId};
+
+/// Rebuilds what is in transit from the transactions on the brick.
+pub fn restore(engine: &mut SetEngine) {
+    let mut transit = Transit { map: engine.transit.map.take(), has_garbage: true, ..Transit::default() };
+    for (tx, committed) in engine.committed.iter().filter(|(_, it)| it.stage == Stage::Finishing) {
+        if let Some((_, gfid, _)) = committed.commitment.handover() {
+            transit.leaving.insert(gfid, Leaving { tx: *tx, is_sealed: true, dirty: Dirty::default() });
+            transit.withheld.insert(*tx, Withheld::Recovered);
+        }
+    }
+    for (tx, _) in engine.held.decided_elsewhere(engine.id) {
+        let finished = engine.held.get(&tx).filter(|holding| holding.is_finished);
+        for (gfid, arrival) in finished.iter().flat_map(|holding| &holding.items).filter_map(|item| item.arrival()) {
+            transit.await_holders(gfid, &arrival.holders);
+        }
+    }
+    engine.transit = transit;
+}
+
+/// Removes the object of a commit that is on the disk, and lets the others learn of the commit.
+pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Errno> {
+    let committed = engine.committed.get(tx).filter(|_| engine.transit.withheld.contains_key(tx));
+    let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
+    let arrival = arrival.clone();
+    let step = match arrival.kind {
+        Kind::Directory if engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) => {
+            Some(HandoverStep::Redirect { gfid, home })
+        }
+        Kind::Directory => None,
+        _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
+    };
+    if let Some(step) = step {
+        let restored = arrival::restore_parents(engine, &arrival, -1)?;
+        steps::apply(engine, now, std::iter::once(step).chain(restored))?;
+    }
+    engine.transit.leaving.remove(&gfid);
+    engine.transit.withheld.remove(tx);
+    Ok(())
+}
+
+/// Ends the departures that a restart, a failover or a failed flush has interrupted.
+pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
+    let interrupted: Vec<(TxId, SetId)> = site.with(|engine, _| {
+        let recovered = engine.transit.withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
+        Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.committed.get(tx)?.commitment.handover()?.0))).collect())
+    })?;
+    if interrupted.is_empty() {
+        return Ok(());
+    }
+    flush(site.volume, site.set).await?;
+    let mut result = Ok(());
+    for (tx, to) in interrupted {
+        result = result.and(resume_one(site, tx, to).await);
+    }
+    result
+}
+
+/// The destination keeps its record until this set has flushed the departure. If it has none, it was given up or reset,
+/// and the object here is the only one.
+async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Errno> {
+    let is_lost =
+        site.map().is_retired(to) || matches!(ask(site.volume, to, Call::Holds { tx }).await?, Reply::Holds(false));
+    site.with(|engine, now| {
+        let committed = engine.committed.get(&tx).filter(|_| engine.transit.withheld.contains_key(&tx));
+        let Some((_, gfid, _)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
+        if !is_lost || !engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) {
+            return depart(engine, now, &tx);
+        }
+        tracing::warn!(set = %engine.id, %gfid, %to, "a move is cancelled, because its destination has lost the object");
+        engine.commit(None, now, vec![Step::Forget { tx }], Outcome::default())?;
+        engine.committed.remove(&tx);
+        engine.transit.leaving.remove(&gfid);
+        engine.transit.withheld.remove(&tx);
+        Ok(())
+    })
+}

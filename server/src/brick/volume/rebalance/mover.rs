@@ -1,0 +1,355 @@
+//! The source's side of handovers. Each object has a two-phase commit of its own, and a batch shares the flushes.
+//!
+//! ```text
+//! watch ─▶ stage and copy ─▶ seal ─▶ copy the rest ─▶ prepare ─▶ flush the participants
+//!                                                                        │
+//!        finish the participants ◀─ depart ◀─ flush this set ◀─ commit ◀─┘
+//! ```
+//!
+//! Before the commit, any failure is an abort and the object stays. The commit is a single record, and nobody learns of it
+//! before it is on the disk, so a handover is never undone: the destination may have taken fsynced writes by then.
+
+use super::calls::{Call, Reply};
+use super::copy::DataCopy;
+use super::{Site, ask, departure, flush, live_sets, steps};
+use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
+use crate::brick::handover::{Arrival, Image, Role};
+use crate::brick::set::{Committed, SetEngine, Stage};
+use crate::brick::transit::{Dirty, Leaving, Withheld};
+use crate::brick::volume::namespace::transaction::Tx;
+use crate::brick::volume::namespace::{directories, transaction};
+use crate::brick::volume::recovery::outbox;
+use crate::brick::volume::{PeerCall, State};
+use brickfs_common::attr::Kind;
+use brickfs_common::cluster::elastic::Amount;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::name::Name;
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most bytes of an object's names, or of its extended attributes. One log record has to hold them.
+const RECORD_BYTES_MAX: usize = 400 << 10;
+/// What a name takes in a record besides its own bytes. It stands there up to three times.
+const NAME_OVERHEAD_BYTES: usize = 192;
+/// With more than this copied, the destinations are flushed before the files are sealed.
+const EARLY_FLUSH_BYTES: u64 = 8 << 20;
+
+/// Throttles the copying of data.
+pub trait Pace: Sync {
+    /// So many bytes were copied. May sleep. False: the run is over, and the copy is to be given up.
+    fn proceed(&self, bytes: u64) -> bool;
+}
+
+/// An object that is to move.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub gfid: Gfid,
+    pub kind: Kind,
+    /// All its names.
+    pub places: Vec<Place>,
+    pub amount: Amount,
+    pub to: SetId,
+}
+
+/// Why an object did not move.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Refused {
+    #[error("it was removed meanwhile")]
+    Gone,
+    #[error("it was being renamed or linked, or a mount that has it open does not reach the destination")]
+    Busy,
+    #[error("it is written faster than it can be copied")]
+    WrittenTooFast,
+    #[error("its destination or the owner of its name is down, recovering or being healed")]
+    Unavailable,
+    #[error("the destination does not have enough free space")]
+    NoSpace,
+    #[error("it has several names, and a rebalance leaves such files in place")]
+    HardLinked,
+    #[error("its names or extended attributes take more than 400 KiB; copy it to a new name and remove it")]
+    TooLarge,
+    #[error("the run was stopped")]
+    Stopped,
+    #[error("it could not be read or stored: {0}")]
+    Failed(Errno),
+}
+
+impl From<Errno> for Refused {
+    fn from(errno: Errno) -> Refused {
+        match errno {
+            Errno::EHOSTDOWN | Errno::EAGAIN => Refused::Unavailable,
+            Errno::ESTALE | Errno::ENOENT => Refused::Gone,
+            Errno::ENOSPC => Refused::NoSpace,
+            other => Refused::Failed(other),
+        }
+    }
+}
+
+/// One object on its way.
+struct Handover<'a> {
+    what: &'a Candidate,
+    tx: Tx,
+    copy: Option<DataCopy>,
+    holders: Vec<ClientId>,
+    /// The sets that may hold something for it.
+    asked: BTreeSet<SetId>,
+    participants: Vec<Participant>,
+    /// The life in which each participant prepared.
+    lives: BTreeMap<SetId, u64>,
+    /// False once the commit has been attempted: from then on only the record on this set says what was decided.
+    may_abort: bool,
+    outcome: Result<(), Refused>,
+}
+
+/// Moves a batch of objects. Returns what became of each.
+pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> Vec<Result<(), Refused>> {
+    let mut begun: Vec<Result<Handover<'_>, Refused>> = batch.iter().map(|what| Handover::begin(site, what)).collect();
+    let mut all: Vec<&mut Handover<'_>> = begun.iter_mut().flatten().collect();
+    join_all(going(&mut all).map(|it| async move { it.outcome = it.stage(site, pace).await })).await;
+    if going(&mut all).filter_map(|it| it.copy.as_ref()).map(DataCopy::unflushed).sum::<u64>() > EARLY_FLUSH_BYTES {
+        flush_all(site, going(&mut all).map(|it| it.what.to).collect()).await;
+    }
+    join_all(going(&mut all).map(|it| async move { it.outcome = it.prepare(site).await })).await;
+    // Programs do not have to wait for the flushes where the handover has failed already.
+    join_all(all.iter_mut().map(|it| it.abort_if_failed(site))).await;
+    let lives = flush_all(site, going(&mut all).flat_map(|it| it.lives.keys().copied()).collect()).await;
+    going(&mut all).for_each(|it| it.outcome = it.commit(site, &lives));
+    join_all(all.iter_mut().map(|it| it.abort_if_failed(site))).await;
+    if going(&mut all).next().is_some() {
+        let flushed = flush(site.volume, site.set).await.map(drop);
+        going(&mut all).for_each(|it| it.depart(site, flushed));
+        join_all(going(&mut all).map(|it| transaction::finish_now(site.volume, site.set, it.tx.id))).await;
+    }
+    begun.into_iter().map(|it| it.and_then(|it| it.outcome)).collect()
+}
+
+fn going<'a, 'b>(all: &'b mut [&mut Handover<'a>]) -> impl Iterator<Item = &'b mut Handover<'a>> {
+    all.iter_mut().map(|it| &mut **it).filter(|it| it.outcome.is_ok())
+}
+
+/// The lives of the sets that could be flushed.
+async fn flush_all(site: Site<'_>, sets: BTreeSet<SetId>) -> BTreeMap<SetId, u64> {
+    // Other nodes are asked first, because the flush of a brick on this node blocks the thread.
+    let mut sets: Vec<SetId> = sets.into_iter().collect();
+    sets.sort_by_key(|set| site.volume.is_here(*set));
+    let flushed = join_all(sets.iter().map(|set| flush(site.volume, *set))).await;
+    sets.into_iter().zip(flushed).filter_map(|(set, life)| Some((set, life.ok()?))).collect()
+}
+
+/// The set, if objects may leave it now. During the grace period it is not known who has them open.
+fn source(state: &mut State, set: SetId) -> Result<&mut SetEngine, Refused> {
+    if !state.map.moves_files() {
+        return Err(Refused::Stopped);
+    }
+    let is_grace = state.clients.is_grace();
+    let engine = outbox::settled(state, set)?;
+    if is_grace || engine.in_doubt { Err(Refused::Unavailable) } else { Ok(engine) }
+}
+
+/// Checks that the object has exactly the candidate's names, and that no transaction can change them.
+fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
+    if engine.store.meta(&what.gfid)?.home != engine.id {
+        return Err(Refused::Gone);
+    }
+    let mut is_same =
+        what.kind == Kind::Directory || engine.store.link_count(&what.gfid)? as usize == what.places.len();
+    for place in &what.places {
+        is_same &= engine.store.bears(&what.gfid, &place.parent(), &place.name)?;
+    }
+    let is_used = engine.held.concerns(&what.gfid) || engine.untold.contains(&what.gfid);
+    if is_same && !is_used { Ok(()) } else { Err(Refused::Busy) }
+}
+
+impl<'a> Handover<'a> {
+    /// Starts to note changes of the object.
+    fn begin(site: Site<'_>, what: &'a Candidate) -> Result<Handover<'a>, Refused> {
+        let name_bytes = |place: &Place| 3 * place.name.len() + NAME_OVERHEAD_BYTES;
+        if what.places.iter().map(name_bytes).sum::<usize>() > RECORD_BYTES_MAX {
+            return Err(Refused::TooLarge);
+        }
+        let tx = transaction::begin(site.volume, site.set, 0)?;
+        let watch = || {
+            let mut state = site.volume.lock();
+            let engine = source(&mut state, site.set)?;
+            check_names(engine, what)?;
+            if engine.transit.leaving.contains_key(&what.gfid) || engine.transit.is_sealed(&what.gfid) {
+                return Err(Refused::Busy);
+            }
+            let reader = (what.kind == Kind::File).then(|| engine.store.reader(&what.gfid)).transpose()?;
+            engine.transit.leaving.insert(what.gfid, Leaving { tx: tx.id, is_sealed: false, dirty: Dirty::default() });
+            Ok(reader.map(|reader| DataCopy::new(tx.id, what.gfid, what.to, reader)))
+        };
+        let (copy, outcome) = watch().map_or_else(|why| (None, Err(why)), |copy| (copy, Ok(())));
+        let (holders, asked, participants, lives) = Default::default();
+        Ok(Handover { what, tx, copy, holders, asked, participants, lives, may_abort: true, outcome })
+    }
+
+    fn note_asked(&mut self, site: Site<'_>, set: SetId) {
+        outbox::note_asked(site.volume, &self.tx, set);
+        self.asked.insert(set);
+    }
+
+    /// Gives the destination the directories and the data.
+    async fn stage(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
+        let Candidate { gfid, kind, to, amount, .. } = *self.what;
+        let mut dirs: BTreeSet<Gfid> = self.what.places.iter().map(Place::parent).collect();
+        dirs.extend((kind == Kind::Directory).then_some(gfid));
+        for dir in dirs.into_iter().filter(|dir| *dir != Gfid::ROOT) {
+            let home = site.with(|engine, _| Ok(engine.store.meta(&dir)?.home))?;
+            // The directory may be on its way to another home itself.
+            let ensured = directories::ensure_dir(site.volume, to, ObjectRef { gfid: dir, home }).await;
+            ensured.map_err(|error| if error == Errno::ESTALE { Refused::Busy } else { error.into() })?;
+        }
+        if kind == Kind::Directory {
+            return Ok(());
+        }
+        let target = match kind {
+            Kind::Symlink => site.with(|engine, _| engine.store.image(&gfid))?.target,
+            _ => Vec::new(),
+        };
+        self.note_asked(site, to);
+        let stage = Call::Stage { tx: self.tx.id, from: site.set, gfid, kind, target, bytes: amount.bytes };
+        if let Reply::Busy = ask(site.volume, to, stage).await? {
+            return Err(Refused::Busy);
+        }
+        match &mut self.copy {
+            Some(copy) => copy.converge(site, pace).await,
+            None => Ok(()),
+        }
+    }
+
+    /// From now on nothing changes the object, opens it or locks it.
+    fn seal(&mut self, site: Site<'_>) -> Result<Image, Refused> {
+        let (gfid, mut state) = (self.what.gfid, site.volume.lock());
+        let engine = source(&mut state, site.set)?;
+        check_names(engine, self.what)?;
+        let image = steps::image_of(engine, &gfid)?;
+        if image.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > RECORD_BYTES_MAX {
+            return Err(Refused::TooLarge);
+        }
+        let leaving = engine.transit.leaving.get_mut(&gfid).filter(|leaving| leaving.tx == self.tx.id);
+        leaving.ok_or(Refused::Unavailable)?.is_sealed = true;
+        self.holders = state.clients.holders_of(&gfid);
+        // A lock that is granted here from now on would not be known at the destination.
+        state.locks.turn_away(gfid);
+        Ok(image)
+    }
+
+    /// Seals the object, completes the copy, and prepares all participants.
+    async fn prepare(&mut self, site: Site<'_>) -> Result<(), Refused> {
+        if !self.copy.as_ref().map_or(Ok(true), |copy| copy.may_be_sealed(site))? {
+            return Err(Refused::WrittenTooFast);
+        }
+        let image = self.seal(site)?;
+        if let Some(copy) = &mut self.copy {
+            copy.catch_up(site, None).await?;
+        }
+        let parts = self.parts(site, &image)?;
+        parts.keys().for_each(|set| self.note_asked(site, *set));
+        let hold = |(set, items): (&SetId, &Vec<Item>)| {
+            let image = (*set == self.what.to).then(|| image.clone());
+            ask(site.volume, *set, Call::Hold { tx: self.tx.id, from: site.set, items: items.clone(), image })
+        };
+        let answers = join_all(parts.iter().map(hold)).await;
+        let own = Old::Claim(Claim { gfid: self.what.gfid.0, home: site.set });
+        for ((set, items), answer) in parts.into_iter().zip(answers) {
+            match answer? {
+                Reply::Held { is_held: false, .. } => {}
+                Reply::Held { olds, life, .. } if olds.iter().all(|old| *old == own) => {
+                    self.lives.insert(set, life);
+                    self.participants.push((set, items));
+                }
+                _ => return Err(Refused::Busy),
+            }
+        }
+        // The destination is finished first, so that a claim never leads to a set that has not got the object.
+        self.participants.sort_by_key(|(set, _)| *set != self.what.to);
+        Ok(())
+    }
+
+    /// What each set has to do.
+    fn parts(&self, site: Site<'_>, image: &Image) -> Result<BTreeMap<SetId, Vec<Item>>, Refused> {
+        let Candidate { gfid, kind, to, .. } = *self.what;
+        let (places, holders) = (self.what.places.clone(), self.holders.clone());
+        let role = Role::Arrive(Arrival { kind, places, holders, mtime: image.mtime });
+        let mut parts = BTreeMap::from([(to, vec![Item::Handover { gfid: gfid.0, role }])]);
+        if kind == Kind::Directory {
+            for set in live_sets(site.volume).into_iter().filter(|set| ![site.set, to].contains(set)) {
+                parts.insert(set, vec![Item::Handover { gfid: gfid.0, role: Role::Redirect(to) }]);
+            }
+        }
+        let map = site.map();
+        for place in &self.what.places {
+            let owner = map.layout.dentry_set(&place.parent(), &Name::new(place.name.clone())?);
+            if owner == site.set {
+                return Err(Refused::Busy);
+            }
+            let new = (owner != to).then_some(Claim { gfid: gfid.0, home: to });
+            let old = Old::Claim(Claim { gfid: gfid.0, home: site.set });
+            parts.entry(owner).or_default().push(Item::Name { place: place.clone(), new, old });
+        }
+        Ok(parts)
+    }
+
+    /// `flushed` has the life in which each set was flushed. One that has restarted since it prepared may have lost data.
+    fn commit(&mut self, site: Site<'_>, flushed: &BTreeMap<SetId, u64>) -> Result<(), Refused> {
+        if self.lives.iter().any(|(set, life)| flushed.get(set) != Some(life)) {
+            return Err(Refused::Unavailable);
+        }
+        let (tx, mut state) = (self.tx.id, site.volume.lock());
+        if !state.clients.holders_of(&self.what.gfid).iter().all(|client| self.holders.contains(client)) {
+            return Err(Refused::Busy);
+        }
+        let now = state.now();
+        let engine = source(&mut state, site.set)?;
+        engine.check_undecided(&tx)?;
+        check_names(engine, self.what)?;
+        let commitment = Commitment { participants: self.participants.clone(), change: None };
+        self.may_abort = false;
+        engine.commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())?;
+        engine.undecided.remove(&tx);
+        engine.transit.withheld.insert(tx, Withheld::Flushing);
+        let committed = Committed { commitment, stage: Stage::Finishing, is_busy: false, lives: BTreeMap::new() };
+        engine.committed.insert(tx, committed);
+        Ok(())
+    }
+
+    /// If this fails, the handover is committed all the same, and `departure::resume` goes on with it.
+    fn depart(&self, site: Site<'_>, flushed: Result<(), Errno>) {
+        let tx = self.tx.id;
+        let departed = site.with(|engine, now| {
+            let departed = flushed.and_then(|()| match engine.transit.withheld.get(&tx) {
+                Some(Withheld::Flushing) => departure::depart(engine, now, &tx),
+                // This member has lost and regained the lead since the commit.
+                Some(Withheld::Recovered) | None => Ok(()),
+            });
+            engine.transit.withheld.entry(tx).and_modify(|why| *why = Withheld::Recovered);
+            departed
+        });
+        if let Err(error) = departed {
+            tracing::info!(set = %site.set, gfid = %self.what.gfid, "a committed move will be completed later: {error}");
+        }
+    }
+
+    async fn abort_if_failed(&mut self, site: Site<'_>) {
+        let (tx, gfid) = (self.tx.id, self.what.gfid);
+        if self.outcome.is_ok() {
+            return;
+        }
+        // A set that is not led here any more has forgotten both.
+        site.with(|engine, _| {
+            if engine.undecided.remove(&tx).is_some() && engine.transit.leaving.get(&gfid).is_some_and(|it| it.tx == tx)
+            {
+                engine.transit.leaving.remove(&gfid);
+            }
+            Ok(())
+        })
+        .ok();
+        // A participant that is not told asks within a second.
+        let asked = std::mem::take(&mut self.asked).into_iter().filter(|_| self.may_abort);
+        let abort = |set| site.volume.peer(set, PeerCall::Finish { tx, is_committed: false, items: Vec::new() });
+        join_all(asked.map(abort)).await;
+    }
+}

@@ -1,0 +1,126 @@
+//! What the primary of a set does before it acknowledges a step of a layout change, or the end of a stopped run. Each
+//! step can be run again from its start, and an error means that it has to be.
+
+use super::calls::{Call, Reply};
+use super::{Site, ask, flush, sweep};
+use crate::brick::effect::{Outcome, Step};
+use crate::brick::handover::{HandoverStep, Image};
+use crate::brick::meta::Meta;
+use crate::brick::set::{SetEngine, Stage};
+use crate::brick::volume::namespace::inheritance;
+use crate::brick::volume::recovery::{outbox, scan};
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::elastic::Phase;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+
+/// Does the work of the step that `map` is at, unless that is the moving of files. EAGAIN: transactions have to pass
+/// their barriers first.
+pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+    match map.layout_change().map(|change| (change.phase, change.root_home)) {
+        Some((Phase::Preparing, _)) => prepare(site, map).await,
+        Some((Phase::Frozen, root_home)) => freeze(site, map, root_home).await,
+        Some((Phase::Sweeping, _)) => {
+            // The old home of the root may not have been able to pass on its last change.
+            pass_on_root(site, map).await?;
+            sweep::run(site, map).await
+        }
+        None => end_run(site, map).await,
+    }
+}
+
+async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+    // The freeze would have to wait for the recovery scan. After a loss, the scan itself waits for this change.
+    if outbox::settled(&mut site.volume.lock(), site.set)?.in_doubt && !map.is_after_loss() {
+        return Err(Errno::EHOSTDOWN);
+    }
+    // The root directory of a new brick lacks the group and the default ACL that its children inherit.
+    pass_on_root(site, map).await?;
+    flush(site.volume, site.set).await.map(drop)
+}
+
+async fn pass_on_root(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+    match map.root_home == site.set {
+        true => inheritance::pass_on(site.volume, ObjectRef { gfid: Gfid::ROOT, home: site.set }).await,
+        false => Ok(()),
+    }
+}
+
+/// Whether no transaction of this set can still be finished or undone, here or elsewhere.
+fn is_quiet(engine: &SetEngine) -> bool {
+    let are_flushed = engine.committed.values().all(|it| matches!(it.stage, Stage::Flushed | Stage::Released));
+    let holds_nothing = engine.held.decided_elsewhere(engine.id).is_empty();
+    engine.is_settled() && are_flushed && holds_nothing && engine.undecided.is_empty()
+}
+
+async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(), Errno> {
+    let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life) } else { Err(Errno::EAGAIN) })?;
+    let step = map.elastic.as_ref().map_or(0, |elastic| elastic.step);
+    if map.root_home == site.set && root_home != site.set {
+        hand_over_root(site, step, root_home).await?;
+    } else if map.is_retired(map.root_home) && root_home == site.set {
+        let image = site.with(|engine, _| engine.store.image(&Gfid::ROOT))?;
+        take_root(site, step, &image)?;
+    }
+    if flush(site.volume, site.set).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+}
+
+/// The root cannot change during the freeze (`Transit::is_root_closed`). The map decides which set is its home, so the
+/// copy does no harm if the freeze is lifted.
+async fn hand_over_root(site: Site<'_>, step: u64, to: SetId) -> Result<(), Errno> {
+    let image = site.with(|engine, _| image_of(engine, &Gfid::ROOT))?;
+    let life = flush(site.volume, to).await?;
+    ask(site.volume, to, Call::TakeRoot { step, image }).await?;
+    if flush(site.volume, to).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+}
+
+/// The image of an object as its next home needs it.
+pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Errno> {
+    let mut image = engine.store.image(gfid)?;
+    let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
+    // The ctime that programs see also depends on the local file's, which does not move with it.
+    meta.ctime = engine.store.attr(gfid)?.ctime;
+    meta.set_spread(engine.id, meta.subdirs);
+    image.record = meta.encode();
+    Ok(image)
+}
+
+pub(super) fn take_root(site: Site<'_>, step: u64, image: &Image) -> Result<Reply, Errno> {
+    site.with(|engine, now| {
+        let elastic = engine.transit.map.as_ref().and_then(|map| map.elastic.as_ref());
+        if elastic.is_none_or(|elastic| elastic.step != step) {
+            return Err(Errno::EHOSTDOWN);
+        }
+        let settle = HandoverStep::Settle { gfid: Gfid::ROOT, image: Box::new(image.clone()) };
+        apply(engine, now, [settle, HandoverStep::Arrive { gfid: Gfid::ROOT, places: Vec::new() }])?;
+        Ok(Reply::Done)
+    })
+}
+
+/// Commits handover steps as one effect.
+pub(super) fn apply(
+    engine: &mut SetEngine,
+    now: Timestamp,
+    steps: impl IntoIterator<Item = HandoverStep>,
+) -> Result<(), Errno> {
+    let effect = engine.commit(None, now, steps.into_iter().map(Step::Handover).collect(), Outcome::default())?;
+    engine.note_touches(&effect, true);
+    Ok(())
+}
+
+/// Whether objects that left this set may not have reached their destinations.
+pub(super) fn has_handovers(engine: &SetEngine) -> bool {
+    let is_open = |stage| matches!(stage, Stage::Finishing | Stage::Finished);
+    !engine.transit.leaving.is_empty()
+        || engine.committed.values().any(|it| is_open(it.stage) && it.commitment.handover().is_some())
+}
+
+async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+    site.with(|engine, _| if has_handovers(engine) { Err(Errno::EAGAIN) } else { Ok(()) })?;
+    if map.is_after_loss() && !scan::mend_sets(site.volume, vec![site.set]).await.is_done {
+        return Err(Errno::EHOSTDOWN);
+    }
+    flush(site.volume, site.set).await.map(drop)
+}

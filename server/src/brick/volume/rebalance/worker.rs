@@ -1,0 +1,398 @@
+//! Finds the objects of one set that have to move, and moves them batch by batch. There is no work list: a pass walks
+//! the brick, and a worker that starts after a crash simply walks it again.
+//!
+//! A rebalance moves each file with one name to its dentry set. A leaving set also moves files with several names, then
+//! its directories, then files that are unlinked but open. In a striped volume a second worker then moves the parts.
+
+use super::mover::{Candidate, Refused, move_all};
+use super::walk::{Cursor, Walk, amount_of, path_of};
+use super::{Site, flush, inquiry, overflow, parts, steps};
+use crate::brick::effect::Place;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, SetFacts, Skipped};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::name::Name;
+use brickfs_common::stripes::is_partial;
+use brickfs_common::volume_spec;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+pub use super::mover::Pace;
+
+/// Most objects and bytes of one batch. They are sealed together for the time of two flushes.
+const BATCH_FILES: usize = 128;
+const BATCH_BYTES: u64 = 16 << 20;
+/// Turns of the walk after which a batch goes as it is, so that the caller can throttle the walk too.
+const BATCH_TURNS: usize = 256;
+/// No further batch starts while this many transactions wait for their barriers.
+const UNFLUSHED_MAX: usize = 8192;
+/// Most names of hard-linked files that a pass collects. The other files wait for the next pass.
+const LINKS_MAX: usize = 1 << 20;
+/// Passes after which a rebalance gives up on files that stay busy.
+const BUSY_PASSES_MAX: u32 = 4;
+
+/// What a call of `Worker::work` came to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Worked {
+    /// There is more to do at once.
+    More,
+    /// There is more to do once transactions have passed their barriers.
+    Blocked,
+    /// A whole pass moved nothing, and what is left may be able to move later.
+    Idle,
+    /// The set has finished, and can acknowledge the run.
+    Done,
+}
+
+/// Where a pass is.
+enum Scan {
+    Names(Walk),
+    /// The next bucket of handles. These show everything that is left, also what a rename has hidden from the walk.
+    Handles(u8),
+    Orphans,
+    End,
+}
+
+/// One walk over the brick.
+struct Pass {
+    scan: Scan,
+    /// `SetEngine::name_changes` at its start.
+    name_changes: u64,
+    queue: VecDeque<Candidate>,
+    links: BTreeMap<Gfid, Vec<Place>>,
+    links_count: usize,
+    /// Objects that were tried or skipped, as far as they are listed.
+    refused: BTreeSet<Gfid>,
+    skipped: Vec<Skipped>,
+    left: Amount,
+    moved_count: u64,
+    has_busy: bool,
+    has_unavailable: bool,
+}
+
+/// See the file's head.
+pub struct Worker {
+    is_leaving: bool,
+    pass: Option<Pass>,
+    passes: u32,
+    /// What the run's status shows of this set.
+    pub report: Report,
+}
+
+impl Worker {
+    /// `id` tells this worker's reports from those of earlier ones.
+    pub fn new(id: u64, is_leaving: bool) -> Worker {
+        Worker { is_leaving, pass: None, passes: 0, report: Report { worker: id, ..Report::default() } }
+    }
+
+    /// Moves one batch. After an error it can be called again.
+    pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Errno> {
+        if site.with(|engine, _| Ok(engine.committed.len() >= UNFLUSHED_MAX))? || site.volume.lock().clients.is_grace()
+        {
+            return Ok(Worked::Blocked);
+        }
+        let map = site.map();
+        if self.passes == 0 {
+            let survey = inquiry::survey_set(site.volume, site.set, &map.layout, self.is_leaving).await?;
+            survey.moves.into_values().for_each(|amount| self.report.left += amount);
+            self.passes = 1;
+        }
+        let pass = match &mut self.pass {
+            Some(pass) => pass,
+            none => none.insert(Pass::new(site.with(|engine, _| Ok(engine.name_changes))?)),
+        };
+        for _ in 0..BATCH_TURNS {
+            if pass.queue.len() < BATCH_FILES {
+                pass.scan(site, &map, self.is_leaving)?;
+            }
+        }
+        let batch = pass.take_batch(site, &map, self.is_leaving).await;
+        for (what, outcome) in batch.iter().zip(move_all(site, &batch, pace).await) {
+            match outcome {
+                Ok(()) => {
+                    pass.moved_count += 1;
+                    self.report.moved += what.amount;
+                    self.report.left.files = self.report.left.files.saturating_sub(1);
+                    self.report.left.bytes = self.report.left.bytes.saturating_sub(what.amount.bytes);
+                }
+                Err(why) => pass.skip(site, what, why),
+            }
+        }
+        if self.passes == 1 {
+            (self.report.skipped_count, self.report.skipped) = (pass.left.files, pass.skipped.clone());
+        }
+        match self.pass.take_if(|pass| matches!(pass.scan, Scan::End) && pass.queue.is_empty()) {
+            Some(pass) => self.end_pass(site, pass).await,
+            None => Ok(Worked::More),
+        }
+    }
+
+    async fn end_pass(&mut self, site: Site<'_>, pass: Pass) -> Result<Worked, Errno> {
+        let gives_up_on_busy = !self.is_leaving && self.passes >= BUSY_PASSES_MAX;
+        let may_move_later = pass.has_unavailable || pass.has_busy && !gives_up_on_busy;
+        self.passes = self.passes.saturating_add(1);
+        (self.report.skipped_count, self.report.skipped) = (pass.left.files, pass.skipped);
+        self.report.left = if may_move_later || self.is_leaving { pass.left } else { Amount::default() };
+        if pass.moved_count > 0 && (may_move_later || self.is_leaving) {
+            return Ok(Worked::More);
+        }
+        if may_move_later {
+            return Ok(Worked::Idle);
+        }
+        let is_empty = self.is_leaving && pass.left.files == 0;
+        let is_quiet = site.with(|engine, _| {
+            // A transaction that is undone can give a name back, and a touch has the last count of subdirectories.
+            let is_final = engine.held.is_empty() && engine.committed.is_empty() && engine.touches.is_empty();
+            let is_final =
+                is_final && engine.is_settled() && !engine.in_doubt && engine.name_changes == pass.name_changes;
+            Ok(!steps::has_handovers(engine) && (is_final || !is_empty))
+        })?;
+        if !is_quiet {
+            // A rebalance only has to wait. A leaving set has to be seen empty after the last transaction.
+            self.pass = (!is_empty).then(|| Pass { skipped: self.report.skipped.clone(), ..Pass::ended(pass.left) });
+            return Ok(Worked::Blocked);
+        }
+        flush(site.volume, site.set).await?;
+        self.report.has_failed = self.is_leaving && !is_empty;
+        Ok(Worked::Done)
+    }
+}
+
+impl Pass {
+    fn new(name_changes: u64) -> Pass {
+        Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, ..Pass::ended(Amount::default()) }
+    }
+
+    fn ended(left: Amount) -> Pass {
+        let (queue, links, refused, skipped) = Default::default();
+        let (has_busy, has_unavailable) = (false, false);
+        let (name_changes, links_count, moved_count) = (0, 0, 0);
+        Pass {
+            scan: Scan::End,
+            name_changes,
+            queue,
+            links,
+            links_count,
+            refused,
+            skipped,
+            left,
+            moved_count,
+            has_busy,
+            has_unavailable,
+        }
+    }
+
+    /// Looks at a few more objects. A stage begins only when the one before has moved all that it found.
+    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<(), Errno> {
+        match &mut self.scan {
+            Scan::Names(walk) => match walk.next(site)? {
+                Some(found) => {
+                    for found in found {
+                        match found.attr {
+                            Ok(attr) => self.see_name(site, map, (found.place, &attr), is_leaving)?,
+                            Err(error) => self.skip(site, &unreadable(site, found.place), Refused::Failed(error)),
+                        }
+                    }
+                }
+                None if self.queue.is_empty() => {
+                    self.scan = match is_leaving {
+                        true => Scan::Handles(0),
+                        false if moves_parts(map) => Scan::Orphans,
+                        false => Scan::End,
+                    }
+                }
+                None => {}
+            },
+            Scan::Handles(bucket) => {
+                let bucket = *bucket;
+                for (gfid, _) in site.with(|engine, _| engine.store.handles(bucket))? {
+                    self.see_handle(site, map, gfid)?;
+                }
+                self.scan = bucket.checked_add(1).map_or(Scan::Orphans, Scan::Handles);
+            }
+            Scan::Orphans if self.queue.is_empty() => {
+                for gfid in site.with(|engine, _| engine.store.orphans())? {
+                    self.see_orphan(site, map, gfid, is_leaving)?;
+                }
+                self.scan = Scan::End;
+            }
+            Scan::Orphans | Scan::End => {}
+        }
+        Ok(())
+    }
+
+    fn see_name(
+        &mut self,
+        site: Site<'_>,
+        map: &VolumeMap,
+        (place, attr): (Place, &Attr),
+        is_leaving: bool,
+    ) -> Result<(), Errno> {
+        let what = candidate(map, attr, vec![place])?;
+        match (attr.kind, attr.nlink) {
+            (Kind::Directory, _) => {}
+            _ if what.to == site.set => {}
+            (_, 0 | 1) => self.queue.push_back(what),
+            _ if !is_leaving => self.skip(site, &what, Refused::HardLinked),
+            _ if self.links_count >= LINKS_MAX && !self.links.contains_key(&attr.gfid) => {}
+            (_, names) => {
+                let places = self.links.entry(attr.gfid).or_default();
+                places.extend(what.places.iter().cloned());
+                self.links_count += 1;
+                if places.len() >= names as usize {
+                    let places = self.links.remove(&attr.gfid).unwrap_or_default();
+                    self.links_count -= places.len();
+                    self.queue.push_back(Candidate { places, ..what });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn see_handle(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<(), Errno> {
+        let (attr, place) = site.with(|engine, _| Ok((engine.store.attr(&gfid), engine.store.dir_place(&gfid)?)))?;
+        match (attr, place) {
+            (Ok(attr), _) if attr.home != site.set || gfid == Gfid::ROOT => {}
+            (Ok(attr), Some((parent, name))) => {
+                self.queue.push_back(candidate(map, &attr, vec![Place { parent: parent.0, name }])?);
+            }
+            // Without a name it is what a crash left of a file that was being made or removed.
+            (Ok(attr), None) if attr.nlink == 0 => {}
+            // It was refused for a reason that is known, unless too many were for all to be remembered.
+            (Ok(_), None) if self.refused.contains(&gfid) || self.refused.len() >= LINKS_MAX => {}
+            (Ok(attr), None) => self.skip(site, &candidate(map, &attr, Vec::new())?, Refused::Busy),
+            (Err(Errno::ESTALE | Errno::ENOENT), _) => {}
+            (Err(error), _) => {
+                let what = Candidate {
+                    gfid,
+                    places: Vec::new(),
+                    ..unreadable(site, Place { parent: gfid.0, name: Vec::new() })
+                };
+                self.skip(site, &what, Refused::Failed(error));
+            }
+        }
+        Ok(())
+    }
+
+    fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Errno> {
+        let is_open = site.volume.lock().clients.opens().is_open(&gfid);
+        let attr = match site.with(|engine, _| Ok(engine.store.attr(&gfid)))? {
+            Ok(attr) if attr.home == site.set => attr,
+            Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error),
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        let what = candidate(map, &attr, Vec::new())?;
+        match (map.is_part(gfid), is_leaving) {
+            (true, _) => self.queue.extend(moves_parts(map).then_some(what)),
+            (false, true) if is_open => self.queue.push_back(what),
+            // It is deleted, and its parts are about to be freed.
+            (false, true) if is_partial(&attr) => self.skip(site, &what, Refused::Busy),
+            (false, _) => {}
+        }
+        Ok(())
+    }
+
+    /// A candidate with its destination: that of a part depends on where its file is now. `None` if it stays.
+    async fn place(&mut self, site: Site<'_>, map: &VolumeMap, what: Candidate) -> Option<Candidate> {
+        if !map.is_part(what.gfid) {
+            return Some(what);
+        }
+        let to = parts::destination(site, map, what.gfid).await;
+        let to = to.inspect_err(|_| self.skip(site, &what, Refused::Unavailable)).ok()??;
+        (to != site.set).then_some(Candidate { to, ..what })
+    }
+
+    /// The next objects, each with a destination that has room for it.
+    async fn take_batch(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Vec<Candidate> {
+        if self.queue.is_empty() {
+            return Vec::new();
+        }
+        let mut room = overflow::ask_all(site.volume, None).await;
+        let own = room.remove(&site.set).unwrap_or_default();
+        // A move to a set that lacks a replica would leave the object with fewer copies than it has.
+        room.retain(|set, _| {
+            map.sets.get(usize::from(set.0)).is_some_and(|set| set.is_whole()) && !map.is_leaving(*set)
+        });
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for _ in 0..BATCH_FILES {
+            let Some(what) = (bytes < BATCH_BYTES).then(|| self.queue.pop_front()).flatten() else { break };
+            let Some(what) = Box::pin(self.place(site, map, what)).await else { continue };
+            match destination(map, &room, (&own, is_leaving), &what) {
+                Ok(to) => {
+                    let take = |facts: &mut SetFacts| {
+                        facts.available_bytes = facts.available_bytes.saturating_sub(what.amount.bytes);
+                    };
+                    room.entry(to).and_modify(take);
+                    bytes += what.amount.bytes;
+                    batch.push(Candidate { to, ..what });
+                }
+                Err(why) => self.skip(site, &what, why),
+            }
+        }
+        batch
+    }
+
+    fn skip(&mut self, site: Site<'_>, what: &Candidate, why: Refused) {
+        self.has_busy |= matches!(why, Refused::Busy | Refused::WrittenTooFast);
+        self.has_unavailable |= matches!(why, Refused::Unavailable | Refused::Stopped);
+        if why == Refused::Gone {
+            return;
+        }
+        if self.refused.len() < LINKS_MAX {
+            self.refused.insert(what.gfid);
+        }
+        self.left += what.amount;
+        let is_lasting = !matches!(why, Refused::Busy | Refused::Unavailable | Refused::Stopped);
+        if !is_lasting && self.skipped.len() >= LISTED_MAX {
+            return;
+        }
+        let named =
+            what.places.first().and_then(|place| site.with(|engine, _| Ok(path_of(&*engine.store, place))).ok());
+        let path = named.unwrap_or_else(|| format!("<{}>", what.gfid));
+        if is_lasting {
+            tracing::info!(set = %site.set, "{path} is not moved: {why}");
+        }
+        if self.skipped.len() < LISTED_MAX {
+            self.skipped.push(Skipped { path, reason: why.to_string() });
+        }
+    }
+}
+
+fn moves_parts(map: &VolumeMap) -> bool {
+    map.run().is_some_and(|run| run.moves_parts)
+}
+
+/// An object with the dentry set of its first name as its destination.
+fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candidate, Errno> {
+    let to = match places.first() {
+        Some(place) => map.layout.dentry_set(&place.parent(), &Name::new(place.name.clone())?),
+        None => map.root_home,
+    };
+    Ok(Candidate { gfid: attr.gfid, kind: attr.kind, places, amount: amount_of(attr), to })
+}
+
+/// Stands for a name whose object is damaged.
+fn unreadable(site: Site<'_>, place: Place) -> Candidate {
+    let amount = Amount { files: 1, bytes: 0 };
+    Candidate { gfid: place.parent(), kind: Kind::File, places: vec![place], amount, to: site.set }
+}
+
+/// The dentry set takes the object if it keeps `min-free-disk`, or stays emptier than the source. Otherwise a leaving
+/// set sends it to the set with the most room, and a rebalance leaves it.
+fn destination(
+    map: &VolumeMap,
+    room: &BTreeMap<SetId, SetFacts>,
+    (own, is_leaving): (&SetFacts, bool),
+    what: &Candidate,
+) -> Result<SetId, Refused> {
+    let facts = room.get(&what.to).ok_or(Refused::Unavailable)?;
+    let after = SetFacts { available_bytes: facts.available_bytes.saturating_sub(what.amount.bytes), ..*facts };
+    let least = u64::from(volume_spec::min_free_percent(&map.options));
+    let least = if is_leaving { least } else { least.min(overflow::free_percent(own)) };
+    if what.amount.bytes == 0 || overflow::free_percent(&after) >= least {
+        return Ok(what.to);
+    }
+    let roomiest = room.iter().max_by_key(|(set, facts)| (facts.available_bytes, **set == what.to));
+    roomiest.filter(|_| is_leaving).map(|(set, _)| *set).ok_or(Refused::NoSpace)
+}

@@ -1,0 +1,17 @@
+//! Brings a volume back to a consistent state after a crash or a power loss.
+//!
+//! | module | job |
+//! |---|---|
+//! | `replay` | redoes or voids the end of the effect log |
+//! | `transactions` | completes or aborts interrupted transactions, and forgets durable ones |
+//! | `outbox` | asks other sets for the transactions that a power loss has erased here |
+//! | `scan`, `lost_and_found` | the recovery scan, which repairs what no record describes |
+//! | `pending_scan`, `scan_schedule` | whether and when that scan runs |
+
+pub mod lost_and_found;
+pub mod outbox;
+pub mod pending_scan;
+pub mod replay;
+pub mod scan;
+pub mod scan_schedule;
+pub mod transactions;

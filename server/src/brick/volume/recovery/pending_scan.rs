@@ -1,0 +1,130 @@
+//! After all replicas of a set lose power, the primary runs a recovery scan (PROTOCOL 8, 19). Every replica stores a "scan
+//! pending" record, in the form of a transaction that is never decided, so a new primary resumes the scan. Until that
+//! record is replicated, a mark on the primary's brick stands for it.
+
+use super::scan;
+use super::scan::Mended;
+use crate::brick::effect::Step;
+use crate::brick::set::SetEngine;
+use crate::brick::volume::peer::Context;
+use crate::brick::volume::{Volume, replication};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{SetId, TxId};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// The record. No transaction has this id.
+const UNSEEN: TxId = TxId([0xfe; 16]);
+
+/// Whether all members have lost power, and nobody has looked through the set since.
+pub fn is_unseen(engine: &SetEngine) -> bool {
+    engine.store.is_unseen() || has_record(engine)
+}
+
+fn has_record(engine: &SetEngine) -> bool {
+    engine.held.get(&UNSEEN).is_some()
+}
+
+/// Whether the brick is to be looked through here: one that is alone, or leads a set of which all had lost power. Other
+/// members are made equal to that one.
+pub fn is_to_be_looked_through(engine: &SetEngine) -> bool {
+    match &engine.replica {
+        None => engine.store.lost_power(),
+        // Also one that will lead once it has a lease: `volume status` shows it.
+        Some(replica) => replica.is_primary() && is_unseen(engine),
+    }
+}
+
+/// Lets all members know. EHOSTDOWN: not now.
+pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), Errno> {
+    if has_record(engine) {
+        return Ok(());
+    }
+    let step = Step::Prepare { tx: UNSEEN, part: 0, coordinator: engine.id, items: Vec::new() };
+    engine.commit(None, context.now, vec![step], Default::default())?;
+    engine.held.hold(UNSEEN, engine.id, Vec::new(), 1);
+    Ok(())
+}
+
+/// The set has been looked through.
+pub fn note_seen(engine: &mut SetEngine, context: &Context) -> Result<(), Errno> {
+    engine.finish_part(context, &UNSEEN, false, &[])?;
+    engine.store.note_unseen(false);
+    Ok(())
+}
+
+/// A set that an operator has reset goes back in time, and with it names and directories of what lives on other sets:
+/// all of them are looked through.
+pub fn note_resets(volume: &Volume, map: &VolumeMap) {
+    let mut state = volume.lock();
+    if map.sets.len() == 1 || state.map.sets.iter().zip(&map.sets).all(|(old, new)| old.last_reset == new.last_reset) {
+        return;
+    }
+    for engine in state.bricks() {
+        if engine.replica.as_ref().is_some_and(|replica| map.sets.iter().any(|set| set.primary == replica.me)) {
+            engine.store.note_unseen(true);
+        }
+    }
+    state.scans.schedule_soon(Instant::now());
+}
+
+/// Looks through the bricks on a thread of its own, if power may have been lost.
+pub fn mend_beside(volume: &Volume) {
+    let mut state = volume.lock();
+    let context = state.peer_context();
+    // Each with since when it is led here.
+    let mut concerned = BTreeMap::new();
+    for engine in state.open_sets().filter(|engine| is_to_be_looked_through(engine)) {
+        concerned.insert(engine.id, engine.replica.as_ref().map(|replica| replica.since_epoch));
+        if engine.replica.is_some()
+            && let Err(error) = record_unseen(engine, &context)
+        {
+            tracing::info!(set = %engine.id, "the other replicas do not know yet that a recovery scan is running: {error}");
+        }
+    }
+    if concerned.is_empty() {
+        return;
+    }
+    if std::mem::replace(&mut state.scans.is_running, true) {
+        return state.scans.schedule_soon(Instant::now());
+    }
+    drop(state);
+    volume.world().run_apart("brick-mend", Box::pin(look_at(volume.clone(), concerned)));
+}
+
+async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
+    tracing::info!("power may have been lost: starting a recovery scan");
+    for set in concerned.keys() {
+        // With the record on all members the mark here is needed no more: it would stay if another member went on.
+        if replication::driver::settle_reply(&volume, *set).await
+            && let Some(engine) = volume.lock().replicated(*set)
+            && has_record(engine)
+        {
+            engine.store.note_unseen(false);
+        }
+    }
+    let Mended { total, is_done } = scan::mend(&volume).await;
+    let mut state = volume.lock();
+    state.scans.is_running = false;
+    if !is_done {
+        tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
+        return state.scans.schedule_again(Instant::now());
+    }
+    tracing::info!(mended = total, "the recovery scan has finished");
+    let context = state.peer_context();
+    let mut is_noted = true;
+    for engine in state.bricks() {
+        let Some(since) = concerned.get(&engine.id) else { continue };
+        match &engine.replica {
+            None => engine.store.note_mended(),
+            // It was led by another one meanwhile, and not looked at here.
+            Some(replica) if !replica.leads || Some(replica.since_epoch) != *since => continue,
+            Some(_) => is_noted &= note_seen(engine, &context).is_ok(),
+        }
+        engine.in_doubt = false;
+    }
+    if !is_noted {
+        state.scans.schedule_again(Instant::now());
+    }
+}

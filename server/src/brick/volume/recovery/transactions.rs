@@ -1,0 +1,390 @@
+//! Completes or aborts the transactions that a crash or a lost message has interrupted, at the start and in the background.
+//! Barriers then release and forget the transactions that are durable on all their sets (PROTOCOL 5, 8).
+
+use super::{outbox, scan};
+use crate::brick::effect::{Effect, Item, Outcome, Step};
+use crate::brick::set::SetEngine;
+use crate::brick::set::Stage;
+use crate::brick::volume::namespace::{directories, inheritance, transaction};
+use crate::brick::volume::peer_call::TxState;
+use crate::brick::volume::rebalance::{Site, departure};
+use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
+use brickfs_common::attr::Timestamp;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{SetId, TxId};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+
+/// Transactions that are looked after together: they share their messages, and a program waits behind no more.
+const TRANSACTIONS_TURN: usize = 16;
+
+/// Settles what an earlier process of any node has left between the sets. `last` are the effects of the sets of
+/// this node that homes may not have been told of (`replay::untold`).
+/// What cannot be told now is told with the next barrier.
+pub async fn recover(volume: &Volume, last: Vec<(SetId, Effect)>) {
+    finish_again(&mut volume.lock());
+    outbox::end_doubts(volume).await;
+    settle_all(volume).await;
+    for (set, effect) in last {
+        if let Ok(engine) = volume.lock().set(set) {
+            engine.note_touches(&effect, true);
+        }
+    }
+    tell_all_touches(volume).await;
+}
+
+async fn tell_all_touches(volume: &Volume) {
+    let sets: Vec<SetId> = volume.lock().set_ids().collect();
+    for set in sets {
+        directories::tell_homes(volume, set, true).await;
+    }
+}
+
+/// Asks what became of transactions that others decide, and tells others of what was decided here: an
+/// answer, an abort or a finish may have been lost on its way. Programs wait for these, so they have a turn every
+/// second, however long barriers take.
+pub async fn settle_unfinished(volume: &Volume) {
+    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+    for set in sets {
+        if let Err(error) = departure::resume(Site { volume: volume, set }).await {
+            tracing::info!(%set, "moves that were interrupted cannot be completed yet: {error}");
+        }
+    }
+    settle_held(volume, false).await;
+    let committed = finishing(&mut volume.lock());
+    for (set, tx) in committed {
+        transaction::finish(volume, set, tx).await;
+    }
+}
+
+/// Those too that are finished here: a coordinator that lost power takes them back.
+async fn settle_all(volume: &Volume) {
+    settle_unfinished(volume).await;
+    settle_held(volume, true).await;
+}
+
+/// A coordinator that is away is asked for one turn, not for each of its transactions.
+async fn settle_held(volume: &Volume, are_finished: bool) {
+    let mut held = held_for_others(&mut volume.lock(), are_finished);
+    held.sort_by_key(|(set, _, coordinator)| (*set, *coordinator));
+    for of_pair in held.chunk_by(|one, other| (one.0, one.2) == (other.0, other.2)) {
+        for some in of_pair.chunks(TRANSACTIONS_TURN) {
+            let settled = join_all(some.iter().copied().map(|holder| settle(volume, holder))).await;
+            if let Some(error) = settled.iter().find_map(|settled| settled.err()) {
+                let (set, _, coordinator) = some[0];
+                tracing::warn!(%set, %coordinator, "transactions are waiting for their coordinator: {error}");
+            }
+            if settled.iter().all(|settled| *settled == Err(Errno::EHOSTDOWN)) {
+                break;
+            }
+        }
+    }
+}
+
+async fn settle(volume: &Volume, (set, tx, coordinator): Holder) -> Result<(), Errno> {
+    let has_record = volume.lock().peer_context().needs_record(set, coordinator);
+    match is_committed(volume, tx, coordinator).await? {
+        // Its coordinator finishes it. A set without a record cannot know that it has done so already, and would do
+        // it again over what has become of the name since (N3, N5).
+        Some(true) if !has_record => Ok(()),
+        Some(true) if volume.lock().set(set)?.held.get(&tx).is_none_or(|holding| holding.is_finished) => Ok(()),
+        // Its record may be a part of what it has to do: the outbox tells all of it.
+        Some(true) if volume.lock().set(set)?.is_asking() => Ok(()),
+        Some(is_committed) => settle_as(volume, (set, tx, coordinator), is_committed, Vec::new()).await,
+        None => Ok(()),
+    }
+}
+
+/// Asks the coordinator; `None` if it is not decided.
+pub async fn is_committed(volume: &Volume, tx: TxId, coordinator: SetId) -> Result<Option<bool>, Errno> {
+    match volume.peer(coordinator, PeerCall::Ask { tx }).await? {
+        PeerReply::Tx(TxState::Committed) => Ok(Some(true)),
+        PeerReply::Tx(TxState::Unknown) => Ok(Some(false)),
+        PeerReply::Tx(TxState::Undecided) => Ok(None),
+        _ => Err(Errno::EPROTO),
+    }
+}
+
+/// Does on a set of this node what was decided of a transaction that it holds; `items` as its coordinator has them, if
+/// that is known.
+pub async fn settle_as(volume: &Volume, holder: Holder, is_committed: bool, items: Vec<Item>) -> Result<(), Errno> {
+    let (set, tx, coordinator) = holder;
+    volume.peer(set, PeerCall::Finish { tx, is_committed, items }).await?;
+    if is_committed {
+        note_finished_by(volume, coordinator, tx, set);
+    }
+    directories::tell_touches(volume, set).await;
+    Ok(())
+}
+
+/// A participant has finished a transaction. One that shares this set's fate keeps no record of its own:
+/// what it has done is written off here, and on the disk too where others keep the transaction alive.
+pub fn note_finished_by(volume: &Volume, set: SetId, tx: TxId, by: SetId) {
+    let mut state = volume.lock();
+    let context = state.peer_context();
+    let Ok(engine) = state.set(set) else { return };
+    let Some(committed) = engine.committed.get(&tx) else { return };
+    let outlives = |other: &SetId| context.needs_record(*other, set);
+    if outlives(&by) {
+        return;
+    }
+    let mut rest = committed.commitment.clone();
+    rest.participants.retain(|(other, _)| *other != by);
+    let at = engine.next_stamp(context.now);
+    let written = match rest.participants.iter().any(|(other, _)| outlives(other)) {
+        true => engine.store.apply(&Step::Commit { tx, commitment: rest.clone() }, &at),
+        false => Ok(()),
+    };
+    match written {
+        Ok(()) => drop(engine.committed.get_mut(&tx).map(|committed| committed.commitment = rest)),
+        Err(error) => tracing::warn!(%set, %tx, "cannot record that a set has finished a transaction: {error}"),
+    }
+}
+
+/// Whether a participant was written off, and must not be told to finish again.
+pub fn is_written_off(volume: &Volume, set: SetId, tx: TxId, by: SetId) -> bool {
+    let mut state = volume.lock();
+    let committed = state.set(set).ok().and_then(|engine| engine.committed.get(&tx));
+    committed.is_some_and(|committed| committed.commitment.participants.iter().all(|(other, _)| *other != by))
+}
+
+/// All participants of a transaction have finished it.
+pub fn note_finished(volume: &Volume, set: SetId, tx: TxId) {
+    let mut state = volume.lock();
+    let context = state.peer_context();
+    let Ok(engine) = state.set(set) else { return };
+    let Some(committed) = engine.committed.get_mut(&tx) else { return };
+    committed.stage = Stage::Finished;
+    let shares_fate = |(other, _): &(SetId, _)| !context.needs_record(*other, set);
+    if committed.commitment.participants.iter().all(shares_fate) {
+        // One journal keeps all of it in order, or nothing.
+        forget(engine, &tx, &context);
+    }
+}
+
+/// Lets go what was only waited for because of other disks. Called every few seconds; may sleep.
+pub async fn pass_barriers(volume: &Volume) {
+    outbox::end_doubts(volume).await;
+    settle_all(volume).await;
+    scan::mend_strays(volume);
+    tell_all_touches(volume).await;
+    inheritance::pass_on_untold(volume).await;
+    let mut waiting = waiting_for_barriers(&mut volume.lock());
+    let mut sets: Vec<SetId> =
+        waiting.iter().flat_map(|(set, _, _, others)| others.iter().copied().chain([*set])).collect();
+    sets.sort_unstable();
+    sets.dedup();
+    let mut lives = BTreeMap::new();
+    for set in sets {
+        match flush_set(volume, set).await {
+            Ok(life) => drop(lives.insert(set, life)),
+            Err(error) => tracing::warn!(%set, "a barrier failed: {error}"),
+        }
+    }
+    waiting.retain(|(set, _, _, others)| others.iter().chain([set]).all(|involved| lives.contains_key(involved)));
+    for of_set in waiting.chunk_by(|one, other| one.0 == other.0) {
+        for some in of_set.chunks(TRANSACTIONS_TURN) {
+            let passes: Vec<_> = some
+                .iter()
+                .map(|(set, tx, stage, others)| pass_stage(volume, (*set, *tx, *stage), others, &lives))
+                .collect();
+            join_all(passes).await;
+            // Each stage is an effect, and replies to programs wait for all that are on their way.
+            if !replication::driver::settle_reply(volume, some[0].0).await {
+                break;
+            }
+        }
+    }
+}
+
+/// All sets of a transaction have passed a barrier, in these lives.
+async fn pass_stage(
+    volume: &Volume,
+    (set, tx, stage): (SetId, TxId, Stage),
+    others: &[SetId],
+    lives: &BTreeMap<SetId, u64>,
+) {
+    if stage != Stage::Flushed {
+        let mut state = volume.lock();
+        let context = state.peer_context();
+        let Ok(engine) = state.set(set) else { return };
+        let Some(committed) = engine.committed.get_mut(&tx).filter(|committed| committed.stage == stage) else {
+            return;
+        };
+        let is_flushed = others.iter().all(|other| committed.lives.get(other) == lives.get(other));
+        match (stage, is_flushed) {
+            (Stage::Released, true) => forget(engine, &tx, &context),
+            (_, true) => note_flushed(engine, &tx, &context),
+            // Some set has started anew in between, and may have lost what it had done.
+            (Stage::Released, false) => committed.stage = Stage::Flushed,
+            (_, false) => committed.stage = Stage::Finishing,
+        }
+        return;
+    }
+    for other in others {
+        let done = volume.tell(set, *other, PeerCall::Release { tx }).await;
+        if let Err(error) = note_life(volume, set, tx, *other, done) {
+            tracing::warn!(set = %other, %tx, "cannot yet release the objects that a transaction parked: {error}");
+            return;
+        }
+    }
+    if let Ok(engine) = volume.lock().set(set)
+        && let Some(committed) = engine.committed.get_mut(&tx)
+    {
+        committed.stage = Stage::Released;
+    }
+}
+
+/// Notes in which life a set has done what a transaction wants of it.
+pub fn note_life(
+    volume: &Volume,
+    set: SetId,
+    tx: TxId,
+    by: SetId,
+    done: Result<PeerReply, Errno>,
+) -> Result<(), Errno> {
+    let PeerReply::DoneIn { life } = done? else { return Err(Errno::EPROTO) };
+    if let Some(committed) = volume.lock().set(set)?.committed.get_mut(&tx) {
+        committed.lives.insert(by, life);
+    }
+    Ok(())
+}
+
+/// Flushes a set's disk, outside of the volume's lock; answers the life in which it did.
+async fn flush_set(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+    if !volume.is_here(set) {
+        return match volume.peer(set, PeerCall::Barrier).await? {
+            PeerReply::DoneIn { life } => Ok(life),
+            _ => Err(Errno::EPROTO),
+        };
+    }
+    flush_own(volume, set).await
+}
+
+/// Flushes a set that is asked on this node.
+pub async fn flush_own(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+    let is_replicated = volume.lock().is_replicated(set);
+    if is_replicated { replication::driver::flush_replicated(volume, set).await } else { flush_here(volume, set) }
+}
+
+/// Flushes a set of this node, with nothing locked meanwhile; answers its life.
+pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+    let (flusher, applied) = {
+        let mut state = volume.lock();
+        let engine = state.set(set)?;
+        (engine.store.flusher(), engine.applied)
+    };
+    let flushed = flusher();
+    let mut state = volume.lock();
+    let engine = state.set(set)?;
+    if let Err(error) = flushed {
+        // Told once: the next fsync would not hear of it (R8).
+        engine.fail("a barrier", error);
+        return Err(error);
+    }
+    engine.flushed = engine.flushed.max(applied);
+    Ok(engine.life)
+}
+
+/// A transaction that a set holds for another: that set, itself, its coordinator.
+type Holder = (SetId, TxId, SetId);
+
+/// A transaction on its way through the barriers: its set, itself, its stage, the other sets.
+type Waiting = (SetId, TxId, Stage, Vec<SetId>);
+
+/// What is held for others, and is finished here or is not.
+fn held_for_others(state: &mut State, are_finished: bool) -> Vec<Holder> {
+    let mut held = Vec::new();
+    for engine in state.open_sets() {
+        let mut elsewhere = engine.held.decided_elsewhere(engine.id);
+        elsewhere.retain(|(tx, _)| engine.held.get(tx).is_some_and(|holding| holding.is_finished == are_finished));
+        held.extend(elsewhere.into_iter().map(|(tx, coordinator)| (engine.id, tx, coordinator)));
+    }
+    held
+}
+
+/// Own transactions that others have still to finish.
+fn finishing(state: &mut State) -> Vec<(SetId, TxId)> {
+    let mut committed = Vec::new();
+    for engine in state.open_sets() {
+        let unfinished = engine.committed.iter().filter(|(_, c)| c.stage == Stage::Finishing);
+        committed.extend(unfinished.map(|(tx, _)| (engine.id, *tx)));
+    }
+    committed
+}
+
+/// A set that shares the fate of a coordinator has no record of what it holds for it: after a restart the
+/// coordinator's record says so, until the set has finished.
+pub fn hold_again(state: &mut State) {
+    let context = state.peer_context();
+    let mut to_hold = Vec::new();
+    for engine in state.open_sets() {
+        let unfinished = engine.committed.iter().filter(|(_, committed)| committed.stage == Stage::Finishing);
+        for (tx, committed) in unfinished {
+            let no_record =
+                committed.commitment.participants.iter().filter(|(set, _)| !context.needs_record(*set, engine.id));
+            to_hold.extend(no_record.map(|(set, items)| (*set, *tx, engine.id, items.clone())));
+        }
+    }
+    for (set, tx, coordinator, items) in to_hold {
+        if let Ok(engine) = state.set(set)
+            && engine.held.get(&tx).is_none()
+            && engine.held.blocker(&tx, &items).is_none()
+        {
+            engine.held.hold(tx, coordinator, items, 0);
+        }
+    }
+}
+
+/// A set of a node that comes back may have lost what it has finished and not flushed: it is told again.
+/// Where it has not, its own record keeps it from doing so again.
+fn finish_again(state: &mut State) {
+    for engine in state.open_sets() {
+        for committed in engine.committed.values_mut() {
+            match committed.stage {
+                Stage::Finished => committed.stage = Stage::Finishing,
+                Stage::Released => committed.stage = Stage::Flushed,
+                Stage::Finishing | Stage::Flushed => {}
+            }
+        }
+    }
+}
+
+fn waiting_for_barriers(state: &mut State) -> Vec<Waiting> {
+    let mut waiting = Vec::new();
+    for engine in state.open_sets() {
+        let past = engine.committed.iter().filter(|(_, c)| c.stage != Stage::Finishing);
+        waiting.extend(
+            past.map(|(tx, c)| {
+                (engine.id, *tx, c.stage, c.commitment.participants.iter().map(|(set, _)| *set).collect())
+            }),
+        );
+    }
+    waiting
+}
+
+/// A step that is no effect where nobody else has to hear of it.
+fn apply_beside(engine: &mut SetEngine, step: Step, now: Timestamp) -> Result<(), Errno> {
+    match engine.replica.is_some() {
+        true => engine.commit(None, now, vec![step], Outcome::default()).map(drop),
+        false => engine.store.apply(&step, &engine.next_stamp(now)),
+    }
+}
+
+/// Writes that a transaction is on the disks everywhere.
+fn note_flushed(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
+    let written = apply_beside(engine, Step::Flushed { tx: *tx }, context.now);
+    match (written, engine.committed.get_mut(tx)) {
+        (Ok(()), Some(committed)) => committed.stage = Stage::Flushed,
+        (Ok(()), None) => {}
+        (Err(error), _) => tracing::warn!(set = %engine.id, %tx, "cannot resolve a transaction yet: {error}"),
+    }
+}
+
+/// Forgets a transaction that is on the disks everywhere. Not an effect: nothing depends on it.
+fn forget(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
+    match apply_beside(engine, Step::Forget { tx: *tx }, context.now) {
+        Ok(()) => drop(engine.committed.remove(tx)),
+        Err(error) => tracing::warn!(set = %engine.id, %tx, "cannot delete a transaction's record: {error}"),
+    }
+}

@@ -1,0 +1,336 @@
+//! Answers the questions of `volume heal`: digests of a brick portion by portion, the state of a key on all replicas at one
+//! position in the order of effects, and the progress of a heal.
+//!
+//! It takes the volume's lock for a few objects at a time, and then leaves it free for as long. It reads data without it.
+
+use super::driver;
+use crate::brick::store::BrickStore;
+use crate::brick::store::heal::Scanner;
+use crate::brick::volume::Volume;
+use brickfs_common::attr::Kind;
+use brickfs_common::cluster::heal_report::{HealFailure, HealLeft};
+use brickfs_common::errno::Errno;
+use brickfs_common::heal::estimate::{compute_remaining, estimate};
+use brickfs_common::heal::portion::{Digests, Inside, Item, Portion};
+use brickfs_common::heal::verdict::{Aspect, KeyState};
+use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::replicate::compare::Mending;
+use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
+use brickfs_common::replicate::progress::Progress;
+use brickfs_common::replicate::stream::Stage;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+use std::time::Duration;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+/// Objects of a portion.
+const PORTION_OBJECTS: usize = 256;
+/// What is looked at under the lock at once.
+const TURN_KEYS: usize = 16;
+/// Names of directories up to this are told with their objects.
+const SMALL_DIR_NAMES: usize = 1_024;
+/// Names that are told at once; a directory is asked for in more parts than it needs for this.
+pub const NAMES_MAX: u64 = 8_192;
+/// Keys that are compared exactly at once.
+pub const EXACT_KEYS_MAX: usize = 16;
+/// How long other members may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Something that is asked of a brick. Travels as postcard, see `HealRequest`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Question {
+    /// What is there from a gfid on: `Answer::Portion`.
+    Portion(Gfid),
+    /// The data of a file from a piece on: `Answer::Pieces`.
+    Pieces(Gfid, u64),
+    /// The names in a directory whose hash falls into one of so many parts: `Answer::Names`.
+    Names(Gfid, u64, u64),
+    /// What the members in sync have of these keys at one place of the order; of the primary: `Answer::Exactly`.
+    Exactly(Vec<Key>),
+    /// To heal a member of these keys; of the primary: `Answer::Mending`.
+    Mend(BrickId, Vec<Key>),
+    /// Where these keys are in the volume: `Answer::Paths`.
+    Paths(Vec<Key>),
+    /// What is left to be healed: `Answer::Health`.
+    Health,
+    /// Files that are not read until an operator has decided (`read-check`); of the primary: `Answer::Undecided`.
+    Undecided,
+}
+
+/// What a brick says.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[allow(missing_docs)] // named as the questions
+pub enum Answer {
+    Portion(Portion),
+    Pieces(Digests<u64>),
+    Names(Digests<Vec<u8>>),
+    /// The members with what they have of each key; none: not now.
+    Exactly(Option<Vec<(BrickId, Vec<KeyState>)>>),
+    Mending(Mending),
+    Paths(Vec<Option<String>>),
+    Health(Health),
+    /// With what each member has.
+    Undecided(Vec<(Gfid, Aspect)>),
+}
+
+/// What a brick knows of healing.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Health {
+    /// The last heal that failed on it.
+    pub last_failure: Option<HealFailure>,
+    /// Of a primary: how it stands with the others.
+    pub others: Vec<(BrickId, MemberHealth)>,
+    /// It leads, and decides.
+    pub leads: bool,
+}
+
+/// How it stands with the healing of a member.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MemberHealth {
+    /// See `MemberHeal::stage`; none while the member is away.
+    pub stage: Option<String>,
+    /// What is left; none: not known yet.
+    pub left: Option<HealLeft>,
+    /// What is done, in percent.
+    pub done_percent: u8,
+    /// How long it takes.
+    pub time_left_ms: Option<u64>,
+}
+
+/// A digest of names and what they lead to, whatever their order.
+fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
+    names.fold(0, |sum, (name, digest)| {
+        let named = [&digest.to_le_bytes()[..], &name].concat();
+        sum.wrapping_add(xxh3_128(&named))
+    })
+}
+
+/// Answers a question about a brick of this node. May take seconds.
+pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
+    with_brick(volume, set, brick, |_| ())?;
+    Ok(match question {
+        Question::Portion(from) => Answer::Portion(tell_portion(volume, set, brick, &from)?),
+        Question::Pieces(gfid, from) => Answer::Pieces(scanner(volume, set, brick)?.pieces(&gfid, from)?),
+        Question::Names(dir, part, parts) => Answer::Names(tell_names(volume, set, brick, &dir, (part, parts))?),
+        Question::Exactly(keys) => Answer::Exactly(compare_exactly(volume, set, &keys)),
+        Question::Mend(brick, keys) => Answer::Mending(mend_member(volume, set, brick, &keys)),
+        Question::Paths(keys) => Answer::Paths(find_paths(volume, set, brick, &keys)?),
+        Question::Health => Answer::Health(health(volume, set)),
+        Question::Undecided => Answer::Undecided(undecided(volume, set)),
+    })
+}
+
+/// Uses the store of a brick; EHOSTDOWN if it is not served here, or not any more.
+fn with_brick<R>(
+    volume: &Volume,
+    set: SetId,
+    brick: BrickId,
+    look: impl FnOnce(&mut dyn BrickStore) -> R,
+) -> Result<R, Errno> {
+    let mut state = volume.lock();
+    let is_meant = |engine: &&mut crate::brick::set::SetEngine| {
+        engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.store.is_wiped()
+    };
+    let engine = state.replicated(set).filter(is_meant).ok_or(Errno::EHOSTDOWN)?;
+    Ok(look(&mut *engine.store))
+}
+
+pub fn scanner(volume: &Volume, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Errno> {
+    with_brick(volume, set, brick, |store| store.scanner())?
+}
+
+/// Looks at things of a brick, a few at a time.
+pub fn look_in_turns<T, R>(
+    volume: &Volume,
+    (set, brick): (SetId, BrickId),
+    things: &[T],
+    mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
+) -> Result<Vec<R>, Errno> {
+    let mut found = Vec::with_capacity(things.len());
+    for turn in things.chunks(TURN_KEYS) {
+        let begun = Instant::now();
+        with_brick(volume, set, brick, |store| found.extend(turn.iter().map(|thing| look(store, thing))))?;
+        // What serves programs has the lock for at least as long.
+        std::thread::sleep(begun.elapsed());
+    }
+    Ok(found)
+}
+
+fn tell_portion(volume: &Volume, set: SetId, brick: BrickId, from: &Gfid) -> Result<Portion, Errno> {
+    let scanner = scanner(volume, set, brick)?;
+    let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
+    ids.iter().for_each(|gfid| scanner.warm(gfid));
+    let outlines = look_in_turns(volume, (set, brick), &ids, |store, gfid| store.outline(gfid))?;
+    let mut items = Vec::with_capacity(ids.len());
+    for (gfid, (object, kind, dir)) in ids.into_iter().zip(outlines) {
+        let inside = match kind {
+            Some(Kind::File) => scanner.data_of(&gfid)?,
+            Some(Kind::Directory) | None => {
+                let (names, count) = scanner.names(&gfid, &dir, SMALL_DIR_NAMES, &|_| true)?;
+                match count {
+                    0 if kind.is_none() => Inside::Nothing,
+                    _ if count > SMALL_DIR_NAMES as u64 => Inside::ManyNames(count),
+                    _ => Inside::Names(digest_of_names(tell_entries(volume, set, brick, &gfid, names)?.into_iter())),
+                }
+            }
+            Some(_) => Inside::Nothing,
+        };
+        items.push(Item { gfid, object, inside });
+    }
+    Ok(Portion { items, until })
+}
+
+fn tell_entries(
+    volume: &Volume,
+    set: SetId,
+    brick: BrickId,
+    dir: &Gfid,
+    names: BTreeSet<Vec<u8>>,
+) -> Result<Vec<(Vec<u8>, u128)>, Errno> {
+    let names: Vec<Vec<u8>> = names.into_iter().collect();
+    let digests = look_in_turns(volume, (set, brick), &names, |store, name| {
+        let key = Key::Entry { parent: *dir, name: name.clone() };
+        store.digest(&key).unwrap_or_else(|_| rand::random())
+    })?;
+    Ok(names.into_iter().zip(digests).collect())
+}
+
+fn tell_names(
+    volume: &Volume,
+    set: SetId,
+    brick: BrickId,
+    dir: &Gfid,
+    (part, parts): (u64, u64),
+) -> Result<Digests<Vec<u8>>, Errno> {
+    let scanner = scanner(volume, set, brick)?;
+    let fd = with_brick(volume, set, brick, |store| store.outline(dir).2)?;
+    let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
+    // One more than fits would be a directory that has doubled meanwhile: it is told up to there.
+    let max = 2 * NAMES_MAX as usize;
+    let (mut names, count) = scanner.names(dir, &fd, max, &is_wanted)?;
+    let until = if count > max as u64 { names.pop_last() } else { None };
+    Ok(Digests { of: tell_entries(volume, set, brick, dir, names)?, until })
+}
+
+/// What the members in sync have of keys, each at the same place of the order.
+fn compare_exactly(volume: &Volume, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
+    let keys = keys.get(..keys.len().min(EXACT_KEYS_MAX))?;
+    let (number, answers, mut missing, mut states) = {
+        let mut state = volume.lock();
+        let engine = state.replicated(set)?;
+        let replica = engine.replica.as_mut()?;
+        let (sender, answers) = mpsc::channel();
+        let number = replica.compares.begin(false, move |answer| drop(sender.send(answer)))?;
+        let Some(asked) = replica.member.compare(number, keys, false) else {
+            replica.compares.end(number);
+            return None;
+        };
+        // Before anything else is decided.
+        let own = (replica.me, keys.iter().map(|key| engine.store.describe(key)).collect());
+        driver::drive(volume, &mut state, set);
+        (number, answers, asked.into_iter().collect::<BTreeSet<_>>(), vec![own])
+    };
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    while !missing.is_empty() {
+        let answer = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        let Ok((from, Some(content))) = answer else { break };
+        let Ok(told) = postcard::from_bytes::<Vec<KeyState>>(&content) else { break };
+        if told.len() == keys.len() && missing.remove(&from) {
+            states.push((from, told));
+        }
+    }
+    let mut state = volume.lock();
+    let replica = state.replica(set);
+    replica.into_iter().for_each(|replica| replica.compares.end(number));
+    missing.is_empty().then_some(states)
+}
+
+fn mend_member(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
+    let mut state = volume.lock();
+    let replica = state.replica(set);
+    let mending = replica.map_or(Mending::NotPrimary, |replica| {
+        replica.compares.differing.note_decided(keys);
+        replica.member.mend(brick, keys)
+    });
+    driver::drive(volume, &mut state, set);
+    mending
+}
+
+fn find_paths(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Result<Vec<Option<String>>, Errno> {
+    let mut paths = look_in_turns(volume, (set, brick), keys, |store, key| match key {
+        Key::Entry { parent, name } => Some(store.path_in_volume(parent, name)),
+        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => store.path_of_dir(gfid),
+    })?;
+    let gfid_of = |key: &Key| match key {
+        Key::Entry { .. } => None,
+        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => Some(*gfid),
+    };
+    let missing = keys.iter().zip(&paths).filter(|(_, path)| path.is_none()).filter_map(|(key, _)| gfid_of(key));
+    let missing: Vec<Gfid> = missing.collect();
+    if !missing.is_empty() {
+        let found = scanner(volume, set, brick)?.paths(&missing)?;
+        for (key, path) in keys.iter().zip(&mut paths).filter(|(_, path)| path.is_none()) {
+            *path = gfid_of(key).and_then(|gfid| found.get(&gfid).cloned());
+        }
+    }
+    Ok(paths)
+}
+
+fn undecided(volume: &Volume, set: SetId) -> Vec<(Gfid, Aspect)> {
+    let mut state = volume.lock();
+    let Some(engine) = state.replicated(set).filter(|engine| engine.leads()) else { return Vec::new() };
+    let Some(replica) = &mut engine.replica else { return Vec::new() };
+    // What was removed since needs no decision.
+    replica.compares.differing.undecided(|gfid| engine.store.meta(gfid).err() != Some(Errno::ESTALE))
+}
+
+fn health(volume: &Volume, set: SetId) -> Health {
+    let mut state = volume.lock();
+    let Some(engine) = state.replicated(set) else { return Health::default() };
+    let Some(replica) = &engine.replica else { return Health::default() };
+    let (me, now_ms, last_failure) = (replica.me, replica.now_ms(), replica.compares.last_failure.clone());
+    let others = replica.member.map().members.iter().map(|member| member.brick).filter(|brick| *brick != me);
+    let progress = others.filter_map(|brick| Some((brick, replica.member.progress_of(now_ms, brick)?)));
+    let progress: Vec<(BrickId, Progress)> = progress.collect();
+    let leads = replica.leads;
+    let others = progress.into_iter().map(|(brick, progress)| {
+        let tails = progress.left.iter().flat_map(|left| &left.tails);
+        let tail_bytes = tails.map(|(gfid, start)| engine.store.size_of(gfid).saturating_sub(*start)).sum();
+        (brick, MemberHealth::of(&progress, tail_bytes))
+    });
+    Health { last_failure, others: others.collect(), leads }
+}
+
+impl MemberHealth {
+    fn of(progress: &Progress, tail_bytes: u64) -> MemberHealth {
+        let remaining = progress.left.as_ref().map(|left| compute_remaining(left, tail_bytes)).unwrap_or_default();
+        let left = progress.left.as_ref().map(|left| HealLeft {
+            names: left.names,
+            objects: left.objects,
+            ranges: left.ranges,
+            bytes: remaining.bytes,
+        });
+        let (done_percent, time_left_ms) = match (&left, progress.stage) {
+            (Some(_), Some(_)) => estimate(remaining.steps, progress.steps_done, progress.for_ms),
+            _ => (0, None),
+        };
+        let stage = progress.stage.map(|stage| match stage {
+            Stage::Asking => "asking",
+            Stage::Forgetting => "forgetting",
+            Stage::Listing => "listing",
+            Stage::Healing => "healing",
+            Stage::Copying | Stage::Equal => "joining",
+        });
+        MemberHealth { stage: stage.map(str::to_owned), left, done_percent, time_left_ms }
+    }
+}
+
+/// A member's answer to its primary, which asks for it in the order of effects.
+pub fn compared(store: &mut dyn BrickStore, stream: Stream, number: u64, keys: &[Key]) -> Message {
+    let states: Vec<KeyState> = keys.iter().map(|key| store.describe(key)).collect();
+    let content = postcard::to_allocvec(&states).ok().map(bytes::Bytes::from);
+    Message::ToPrimary(stream, ToPrimary::Compared { number, content })
+}

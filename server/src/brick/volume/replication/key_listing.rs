@@ -1,0 +1,90 @@
+//! Lists every key of a brick, for a full comparison with another replica (PROTOCOL 2, 17). There may be millions, so they
+//! are read a few at a time while requests and leases continue. Keys that change meanwhile are healed through their effects.
+
+use super::{compare, driver};
+use crate::brick::volume::{State, Volume};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
+use brickfs_common::replicate::primary::Listed;
+
+/// Objects whose ids are read at once.
+const OBJECTS: usize = 4_096;
+
+/// Who wants the keys of the next objects.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    /// The stream.
+    pub stream: Stream,
+    /// To whom they are told.
+    pub to: BrickId,
+    /// Which member is compared.
+    pub of: BrickId,
+    /// The first object.
+    pub from: Gfid,
+}
+
+impl Wanted {
+    fn key(&self) -> (Stream, BrickId, Gfid) {
+        (self.stream, self.of, self.from)
+    }
+}
+
+/// Begins to list objects of a brick, unless the same is under way: it is asked for again and again.
+pub fn begin_list(volume: &Volume, state: &mut State, set: SetId, wanted: Wanted) {
+    let Some(replica) = state.replica(set) else { return };
+    if !replica.listings.insert(wanted.key()) {
+        return;
+    }
+    let (me, brick) = (volume.clone(), replica.me);
+    state.world.run_blocking(Box::new(move || {
+        let listed = list_objects(&me, set, brick, wanted.from);
+        end_list(&me, set, brick, wanted, listed);
+    }));
+}
+
+fn list_objects(volume: &Volume, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Errno> {
+    let scanner = compare::scanner(volume, set, brick)?;
+    let (gfids, next) = scanner.ids(&from, OBJECTS)?;
+    gfids.iter().for_each(|gfid| scanner.warm(gfid));
+    let dirs = compare::look_in_turns(volume, (set, brick), &gfids, |store, gfid| store.dir_to_list(gfid))?;
+    let mut keys = Vec::new();
+    for (gfid, dir) in gfids.iter().zip(dirs) {
+        keys.extend(scanner.keys(gfid, &dir?)?);
+    }
+    Ok((keys, next))
+}
+
+fn end_list(
+    volume: &Volume,
+    set: SetId,
+    brick: BrickId,
+    wanted: Wanted,
+    listed: Result<(Vec<Key>, Option<Gfid>), Errno>,
+) {
+    let Wanted { stream, to, of, from } = wanted;
+    let mut state = volume.lock();
+    let Some(engine) = state.replicated(set) else { return };
+    let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == brick) else { return };
+    replica.listings.remove(&wanted.key());
+    match listed {
+        Ok((keys, next)) if to == brick => {
+            let now_ms = replica.now_ms();
+            replica.member.listed(now_ms, of, stream, Listed { is_own: true, from, keys: &keys, next });
+        }
+        Ok((keys, next)) => {
+            if next.is_none() {
+                // It begins anew: what it does not know any more it must not seem to know after a restart.
+                replica.store_index();
+            }
+            replica.tell(to, Message::ToPrimary(stream, ToPrimary::Listing { from, keys, next }));
+        }
+        // It is asked for again.
+        Err(error) => {
+            tracing::error!(%set, "a brick cannot be listed: {error}");
+            engine.disk_failed("a listing", error);
+        }
+    }
+    driver::drive(volume, &mut state, set);
+}

@@ -1,0 +1,114 @@
+//! The volume's side of a session handshake: checks the client, and takes over its open files and locks (PROTOCOL 16).
+
+use super::{locks, orphans};
+use crate::brick::slots;
+use crate::brick::volume::rebalance::holders;
+use crate::brick::volume::{State, Volume, stripes};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef, OwnedLock};
+use brickfs_common::ids::{Gfid, NodeId, SetId};
+use std::collections::HashSet;
+use std::sync::Arc;
+
+/// What the answer to a handshake has to say about the volume.
+pub struct Accepted {
+    /// The map in force.
+    pub map: Arc<VolumeMap>,
+    /// The client's lease had expired, so its locks are gone. It has to repeat the handshake without them.
+    pub locks_lost: bool,
+    /// The client's open files that have moved here.
+    pub arrivals: Vec<ObjectRef>,
+}
+
+/// Starts a session, which supersedes the client's earlier ones. A remote client has an `owner`, the holder of its
+/// certificate. The error is a line for the client's user.
+pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId>) -> Result<Accepted, String> {
+    let mut state = volume.lock();
+    check(&mut state, hello, owner)?;
+    let is_known = state.clients.has_lease(&hello.client);
+    let accepted = Accepted { map: state.map.clone(), locks_lost: false, arrivals: Vec::new() };
+    if state.clients.refuses_reclaim(hello) || !is_known && !hello.locks.is_empty() {
+        let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
+        let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
+        let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
+        if locked.map(|(object, _)| object.home).any(|set| slots::is_about_to_lead(&state, node, set, epoch_of(set))) {
+            return Err("this node is becoming the primary of a set in which the client holds locks".to_owned());
+        }
+        return Ok(Accepted { locks_lost: true, ..accepted });
+    }
+    if !is_known && !hello.epochs.is_empty() && state.has_begun_to_lead_since(&hello.epochs) {
+        // The client will announce its locks in that set once it has the new map, and another client may hold them by
+        // now. It stays unknown until then, or that announcement would be trusted.
+        return Ok(accepted);
+    }
+    if !is_known {
+        note_client(&mut state, hello);
+    }
+    take_announced(&mut state, hello, owner);
+    Ok(Accepted { arrivals: holders::arrivals_for(&mut state, hello.client), ..accepted })
+}
+
+fn check(state: &mut State, hello: &Hello, owner: Option<NodeId>) -> Result<(), String> {
+    let known = state.clients.by_id.get(&hello.client).map_or(0, |client| client.session);
+    if hello.session <= known {
+        return Err(format!("session {} of this client was superseded by session {known}", hello.session));
+    }
+    if is_too_old(hello) && state.map.elastic.is_some() {
+        return Err(format!(
+            "volume '{}' has been resized, which this brickfs is too old for: upgrade it",
+            state.map.name
+        ));
+    }
+    if hello.features & FEATURE_STRIPES == 0 && state.map.stripes.is_some() {
+        return Err(format!("volume '{}' is striped, which this brickfs is too old for: upgrade it", state.map.name));
+    }
+    state.clients.check_owner(&hello.client, owner)?;
+    if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
+        return Err("an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned());
+    }
+    Ok(())
+}
+
+/// Notes a new client on the bricks.
+fn note_client(state: &mut State, hello: &Hello) {
+    for engine in state.bricks() {
+        if let Err(error) = engine.store.note_client(&hello.client) {
+            let brick = engine.store.path().display();
+            tracing::warn!(client = %hello.client, %brick, "cannot record this client, so a restart will not wait for it to reclaim its locks: {error}");
+        }
+    }
+}
+
+/// Whether a client is of a release that cannot follow a layout change.
+fn is_too_old(hello: &Hello) -> bool {
+    hello.features & FEATURE_ELASTIC == 0
+}
+
+/// Starts a client's session with the open files and locks that it announces.
+fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>) {
+    // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
+    let epochs = match hello.epochs.is_empty() {
+        true => state.map.sets.iter().map(|set| set.epoch).collect(),
+        false => hello.epochs.clone(),
+    };
+    let opens = hello.open_objects.iter().filter(|(_, count)| *count > 0);
+    let closed = state.clients.announce(hello.client, opens.map(|(it, count)| (it.gfid, (it.home, *count))).collect());
+    let client = state.clients.client(hello.client);
+    (client.session, client.owner, client.is_too_old) = (hello.session, owner, is_too_old(hello));
+    client.epochs.clone_from(&epochs);
+    client.seen(hello.lowest_unanswered);
+    let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
+    let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
+    state.locks.announce(hello.client, &locks);
+    state.clients.note_handshake(hello);
+    holders::note_announced(state, hello.client, &hello.open_objects);
+    stripes::reaper::note_announced(state, &hello.open_objects);
+    if state.has_begun_to_lead_since(&epochs) {
+        // It did not know whom to tell what it has of a set: its next greeting does (PROTOCOL 16).
+        state.clients.expect_again(hello.client);
+    }
+    locks::look_at_grace(state);
+    for (gfid, home) in closed {
+        orphans::delete_if_orphan(state, ObjectRef { gfid, home });
+    }
+}

@@ -1,0 +1,97 @@
+//! The lock operations. A client can lock only files that it has open, and its locks end with its lease.
+
+use super::lock_table::{Asked, LockOwner, Wanted};
+use crate::brick::volume::data::change_counters;
+use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::{Ask, State, Volume, done};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::ids::ClientId;
+use brickfs_common::locks::{LockKind, LockRange};
+
+/// A lock as a client asks for it.
+struct Asking {
+    object: ObjectRef,
+    owner: LockOwner,
+    range: LockRange,
+    kind: Option<LockKind>,
+    pid: u32,
+    waits: bool,
+}
+
+/// Runs an operation on locks; `None` if it is another one.
+pub fn run_locks(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Outcome> {
+    let (client, request) = (ask.asker.client, ask.asker.request);
+    let (Fop::Lock { object, .. } | Fop::TestLock { object, .. } | Fop::CancelLock { object, .. }) = fop else {
+        return None;
+    };
+    let is_open = volume.lock().clients.by_id.get(&client).is_some_and(|c| c.opens.contains_key(&object.gfid));
+    if !is_open {
+        return Some(Outcome::Reply(FopReply::failed(request, Errno::EBADF)));
+    }
+    let result = match *fop {
+        Fop::Lock { object, owner, range, kind, pid, waits } => {
+            let owner = LockOwner { client, number: owner };
+            let asking = Asking { object, owner, range, kind, pid, waits };
+            return Some(lock_file(volume, request, asking));
+        }
+        Fop::TestLock { object, owner, range, kind } => {
+            let wanted = Wanted { owner: LockOwner { client, number: owner }, range, kind, pid: 0 };
+            let in_the_way = volume.lock().locks.in_the_way(&object.gfid, &wanted);
+            FopReply { result: Ok(Answer::InTheWay(in_the_way)), ..done(request) }
+        }
+        Fop::CancelLock { object, request: cancelled } => {
+            volume.lock().locks.cancel(object.gfid, client, cancelled);
+            done(request)
+        }
+        _ => return None,
+    };
+    Some(Outcome::Reply(result))
+}
+
+fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
+    let (object, client) = (asking.object, asking.owner.client);
+    let asked = ask_for_lock(&mut volume.lock(), request, asking);
+    match asked {
+        Asked::Now(result) => Outcome::Reply(locked(&mut volume.lock(), client, request, object, result)),
+        Asked::Later(answer) => {
+            let me = volume.clone();
+            Outcome::Waiting(Box::pin(async move {
+                // Without an answer the volume is stopped.
+                let result = answer.await.unwrap_or(Err(Errno::EIO));
+                locked(&mut me.lock(), client, request, object, result)
+            }))
+        }
+    }
+}
+
+fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
+    let Asking { object, owner, range, kind, pid, waits } = asking;
+    if state.map.has_moves() && state.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+        return Asked::Now(Err(Errno::EHOSTDOWN));
+    }
+    state.clients.note_lock_request(owner.client, object.home);
+    let Some(kind) = kind else {
+        return Asked::Now(state.locks.unlock(object.gfid, owner, range));
+    };
+    state.locks.ask(object.gfid, request, Wanted { owner, range, kind, pid }, waits)
+}
+
+/// The reply, with the file as it is now: who has got a lock sees all that was written before.
+fn locked(state: &mut State, client: ClientId, request: u64, object: ObjectRef, result: Result<(), Errno>) -> FopReply {
+    match result {
+        Ok(()) => {
+            let attr = state.attr_at_home(object).ok();
+            change_counters::with_others(state, client, FopReply { attr, ..done(request) })
+        }
+        Err(errno) => FopReply::failed(request, errno),
+    }
+}
+
+/// Whether clients may still announce locks that they had before the start. Those whose time is over are first
+/// forgotten on the bricks.
+pub fn look_at_grace(state: &mut State) {
+    state.locks.set_grace(state.clients.is_lock_grace() || !state.clients.ended.is_empty());
+    // What is removed meanwhile may be open and is kept; it is looked at again after that.
+    state.are_orphans_swept &= !state.clients.is_grace();
+}
