@@ -1,9 +1,12 @@
 //! A volume's bricks without a wire, for benchmarks: what an operation costs on the brick.
 
-use crate::brick::host::{Host, SessionHandle};
+use crate::brick::host::Host;
+use crate::brick::session::Caller;
 use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::sessions::handshake;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};
+use crate::workers::EventLoop;
 use anyhow::Context as _;
 use brickfs_common::activity::Origin;
 use brickfs_common::cluster::admin::AdminCall;
@@ -15,7 +18,6 @@ use brickfs_common::ids::{ClientId, Gfid, SetId};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Runtime;
 
 /// Name of the node.
 pub const NODE: &str = "node-1";
@@ -26,10 +28,9 @@ pub const VOLUME: &str = "bench";
 pub struct Bricks {
     opened: Opened,
     manager: Arc<Manager>,
-    host: Arc<Host>,
-    session: SessionHandle,
+    caller: Caller,
     map: VolumeMap,
-    runtime: Runtime,
+    event_loop: EventLoop,
     request: u64,
 }
 
@@ -42,8 +43,7 @@ impl Bricks {
     /// So many bricks in `dir`, which is empty.
     pub fn make(dir: &Path, count: usize) -> anyhow::Result<Bricks> {
         std::fs::create_dir_all(state_dir(dir))?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let inside = runtime.enter();
+        let event_loop = EventLoop::start(None)?;
         let settings = Settings {
             name: Some(NODE.to_owned()),
             default_name: NODE.to_owned(),
@@ -54,12 +54,8 @@ impl Bricks {
             certificate_life: Duration::from_secs(CERTIFICATE_LIFE_S),
         };
         let opened = startup::open(&state_dir(dir), &settings)?;
-        let host = Host::new(
-            opened.cluster,
-            opened.node.id,
-            opened.identity_path(),
-            opened.ways(runtime.handle(), &Arc::default()),
-        );
+        let ways = opened.ways(event_loop.scheduler().handle(), &Arc::default());
+        let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, event_loop.scheduler());
         let manager = Manager::start(&opened, host.clone(), NodeRole::Server, Vec::new());
         manager.serve_bricks();
         let bricks = (1..=count).map(|number| format!("{NODE}:{}", dir.join(format!("b{number}")).display())).collect();
@@ -90,9 +86,11 @@ impl Bricks {
             origin: Origin::default(),
             lowest_unanswered: 1,
         };
-        let (_, session) = host.hello(&hello, None).map_err(|reason| anyhow::anyhow!("{reason}"))?;
-        drop(inside);
-        Ok(Bricks { opened, manager, host, session, map, runtime, request: 0 })
+        let served = host.served(map.id).context("the volume is not served")?;
+        let volume = &served.any_shard().volume;
+        handshake::accept(volume, host.node(), &hello, None).map_err(|reason| anyhow::anyhow!("{reason}"))?;
+        let caller = Caller::new(volume, &served.activity, &hello);
+        Ok(Bricks { opened, manager, caller, map, event_loop, request: 0 })
     }
 
     /// The root directory.
@@ -109,17 +107,13 @@ impl Bricks {
         let generation = self.map.layout.generation;
         let header =
             CallHeader { request, lowest_unanswered: request, set: set.0, generation, epoch, ..CallHeader::default() };
-        let (host, session) = (&self.host, &self.session);
-        self.runtime.block_on(async {
-            let reply = match host.call(session, &header, fop) {
+        self.event_loop.scheduler().handle().block_on(async {
+            match self.caller.call(&header, fop) {
                 Outcome::Reply(reply) => reply,
                 Outcome::Later(work) => work().await,
                 Outcome::Waiting(reply) => reply.await,
                 Outcome::SessionOver => FopReply::failed(request, Errno::EIO),
-            };
-            // What the operation has begun beside its answer goes on.
-            tokio::task::yield_now().await;
-            reply
+            }
         })
     }
 
@@ -141,7 +135,7 @@ impl Bricks {
 
     /// Stops the volume's bricks.
     pub fn close(self) {
-        let _inside = self.runtime.enter();
+        drop(self.event_loop);
         self.manager.stop();
         drop(self.manager);
         self.opened.stop();

@@ -1,7 +1,7 @@
-//! `brickd`: one daemon a node. It holds the lock of its state directory, serves the bricks of its started
-//! volumes and answers `brickctl` on one Unix socket, other nodes on one TCP port, all on one thread; what waits for
-//! disks or for the agreement of nodes is on another one. A library beside the binary, so that benchmarks can work with a
-//! brick, and fuzzers with what it decodes.
+//! `brickd`: one daemon for each node. It holds the lock of its state directory, serves the bricks of its started volumes,
+//! and answers `brickctl` on one Unix socket and other nodes on one TCP port. One event loop serves all connections, workers
+//! run the volumes (`workers`), and Raft has a thread of its own. It is a library beside the binary, so that benchmarks can
+//! work with a brick, and fuzzers with what it decodes.
 
 pub mod bench;
 mod brick;
@@ -12,6 +12,7 @@ mod metrics;
 mod priority;
 mod security;
 mod systemd;
+mod workers;
 
 use anyhow::{Context as _, bail};
 use brick::host::Host;
@@ -38,12 +39,13 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, UnixListener, UnixSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
+use workers::EventLoop;
 
 const FRAME_MAX_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -52,8 +54,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const STREAMS_MAX: u32 = 64;
 /// An end that has gone without a word is noticed after at most twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// How long calls under way may take once the end was asked for.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections to the Unix socket that wait to be accepted. The kernel may allow fewer.
+const BACKLOG: u32 = 65_535;
 
 /// The whole of `brickd`, from its arguments to its exit code.
 pub fn run() -> ExitCode {
@@ -93,18 +95,16 @@ fn serve_until_stopped(config: &Config) -> anyhow::Result<()> {
 /// From the opening of the state to its closing.
 fn serve_once(config: &Config) -> anyhow::Result<End> {
     let opened = startup::open(&config.state, &Settings::of(config))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let activity = Arc::new(Activity::default());
-    let ways = opened.ways(runtime.handle(), &activity);
-    let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways);
+    let event_loop = EventLoop::start(priority::choose(config.nice))?;
+    let (scheduler, activity) = (event_loop.scheduler(), Arc::new(Activity::default()));
+    let ways = opened.ways(scheduler.handle(), &activity);
+    let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, scheduler);
     opened.node.peers.deliver_to(&host);
-    let manager = {
-        let _inside = runtime.enter();
-        Manager::start(&opened, host.clone(), config.role, opened.node.addresses.clone())
-    };
-    let result = runtime.block_on(serve(config, &opened, manager.clone(), host, activity));
+    let manager = Manager::start(&opened, host.clone(), config.role, opened.node.addresses.clone());
+    // This thread only accepts connections and waits for signals, so no disk can keep it from stopping.
+    let result = scheduler.handle().block_on(serve(config, &opened, manager.clone(), host, activity));
     // Connections end before volumes do, so that a mount sees a lost server and waits for the next one.
-    runtime.shutdown_timeout(STOP_TIMEOUT);
+    drop(event_loop);
     manager.stop();
     drop(manager);
     opened.stop();
@@ -165,9 +165,12 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
         Ok(_) => fs::remove_file(socket).with_context(|| format!("cannot remove the old {}", socket.display()))?,
         Err(_) => (),
     }
-    let old_mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
-    let listener = UnixListener::bind(socket);
-    rustix::process::umask(old_mask);
+    let listener = UnixSocket::new_stream().and_then(|unbound| {
+        // The file gets the socket's mode. A umask would also apply to the files that workers create meanwhile.
+        rustix::fs::fchmod(&unbound, rustix::fs::Mode::from_raw_mode(0o600))?;
+        unbound.bind(socket)?;
+        unbound.listen(BACKLOG)
+    });
     listener.with_context(|| format!("cannot listen on {}", socket.display()))
 }
 
@@ -239,7 +242,6 @@ async fn serve(
         tokio::task::spawn_blocking(move || manager.serve_bricks()).await?;
         bricks_are_served.send_replace(true);
         let listener = listen(&config.socket).await?;
-        priority::serve_with(config.nice);
         let listening = config.listen.map_or_else(|| "none".to_owned(), |address| address.to_string());
         tracing::info!(socket = %config.socket.display(), listen = listening, state = %config.state.display(), "serving");
         systemd::notify_ready();

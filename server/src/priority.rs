@@ -1,22 +1,28 @@
-//! How much the thread that serves wants the CPU (nice(2); on Linux each thread has a niceness of its own).
+//! How much the threads that serve files want the CPU (nice(2); on Linux each thread has a niceness of its own).
 
 #![allow(unsafe_code)] // sched_setscheduler(2), which no safe wrapper has
 
 use std::io;
 
-/// Niceness of the thread that serves, where nobody chose another. Beside the programs that wait for it, a
+/// Niceness of the threads that serve, where nobody chose another. Beside the programs that wait for it, a
 /// server of the same weight is often behind one of them on one CPU while another CPU idles, and all wait.
 const SERVING_NICE: i32 = -5;
 
-/// Sets the niceness of this thread, from now on the one that serves; the threads that it starts get none
-/// below 0. Unless one is asked for, a brickd that was started with a niceness keeps it.
-pub fn serve_with(nice: Option<i32>) {
+/// Returns the niceness for the threads that serve, or `None` if it is not permitted. Unless one is asked for, a brickd
+/// that was started with a niceness keeps it.
+pub fn choose(asked: Option<i32>) -> Option<i32> {
     let started_with = rustix::process::getpriority_process(None).unwrap_or(0);
-    let nice = nice.unwrap_or(if started_with == 0 { SERVING_NICE } else { started_with });
-    let set = keep_from_children().and_then(|()| Ok(rustix::process::setpriority_process(None, nice)?));
-    if let Err(error) = set {
-        tracing::info!("running at niceness {started_with} instead of {nice}: {error}");
-    }
+    let nice = asked.unwrap_or(if started_with == 0 { SERVING_NICE } else { started_with });
+    // Tried on another thread, which leaves this one and its later children as they are.
+    let tried = std::thread::Builder::new().spawn(move || set(nice)).and_then(|trial| trial.join().unwrap_or(Ok(())));
+    tried.inspect_err(|error| tracing::info!("running at niceness {started_with} instead of {nice}: {error}")).ok()?;
+    Some(nice)
+}
+
+/// Sets the niceness of this thread. The threads that it starts get none below 0.
+pub fn set(nice: i32) -> io::Result<()> {
+    keep_from_children()?;
+    Ok(rustix::process::setpriority_process(None, nice)?)
 }
 
 fn keep_from_children() -> io::Result<()> {
@@ -35,6 +41,10 @@ mod tests {
 
     fn niceness() -> i32 {
         rustix::process::getpriority_process(None).unwrap()
+    }
+
+    fn serve_with(asked: Option<i32>) {
+        choose(asked).into_iter().for_each(|nice| set(nice).unwrap());
     }
 
     fn in_thread<T: Send>(run: impl FnOnce() -> T + Send) -> T {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Host {
     fn started(&self, id: VolumeId) -> Answered<Volume> {
-        self.volume(id).ok_or((SetId(0), Errno::EHOSTDOWN))
+        self.responding_volume(id).map_err(|errno| (SetId(0), errno))
     }
 
     /// The space and the mounts of every set.
@@ -37,12 +37,12 @@ impl Host {
 
     /// One line for each missing part and each part without a file.
     pub fn stripe_faults(&self, id: VolumeId) -> Result<Vec<String>, Errno> {
-        Ok(block_on(stripes::inquiry::check(&self.volume(id).ok_or(Errno::EHOSTDOWN)?)))
+        Ok(block_on(stripes::inquiry::check(&self.responding_volume(id)?)))
     }
 
     /// Where the object at a path is stored.
     pub fn locate(&self, id: VolumeId, names: &[Name]) -> Result<Location, Errno> {
-        block_on(stripes::inquiry::locate(&self.volume(id).ok_or(Errno::EHOSTDOWN)?, names))
+        block_on(stripes::inquiry::locate(&self.responding_volume(id)?, names))
     }
 
     /// How many names the other sets know to lead to the `lost` ones, and the first of them.

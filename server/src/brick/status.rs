@@ -1,6 +1,5 @@
 //! What a node reports of each of its bricks.
 
-use crate::brick::store::BrickStore as _;
 use crate::brick::volume::Slot;
 use crate::brick::volume::recovery::pending_scan;
 use brickfs_common::cluster::map::SetMap;

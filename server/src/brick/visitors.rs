@@ -13,7 +13,6 @@ use brickfs_proto::v1::{Call, Op};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-use tokio::sync::Semaphore;
 
 /// Sessions of one client at once: a mount has one with each node.
 pub const SESSIONS_MAX: usize = 16;
@@ -37,8 +36,6 @@ const SAID_FOR_ONE: usize = 1_000;
 pub const REPLIES_MAX: usize = ((OWN_BYTES + SHARED_MAX_BYTES) / CALL_BYTES) as usize + 1_024;
 /// What a call takes besides its data: so no more than 16,384 are under way.
 const CALL_BYTES: u32 = 4 << 10;
-/// Calls of one client that wait for a disk, or run, in the pool that all share.
-const WORKS_MAX: usize = 64;
 /// A listing's entry with its attributes.
 const ENTRY_BYTES: u32 = 512;
 /// The longest value of an xattr.
@@ -55,7 +52,6 @@ struct Share {
     sessions_count: usize,
     begun: Allowance,
     memory: Memory,
-    works: Arc<Semaphore>,
 }
 
 /// A session of a client from elsewhere; dropping it gives its place back.
@@ -66,7 +62,6 @@ pub struct Visitor {
     pub access: Arc<Access>,
     visitors: Arc<Visitors>,
     memory: Memory,
-    works: Arc<Semaphore>,
 }
 
 impl Visitors {
@@ -90,8 +85,8 @@ impl Visitors {
             return Err(format!("client '{}' opens more than {SESSIONS_PER_S} sessions a second", grant.name));
         }
         share.sessions_count += 1;
-        let (access, memory, works) = (Arc::new(Access::new(grant)), share.memory.clone(), share.works.clone());
-        Ok(Visitor { id, access, visitors: self.clone(), memory, works })
+        let (access, memory) = (Arc::new(Access::new(grant)), share.memory.clone());
+        Ok(Visitor { id, access, visitors: self.clone(), memory })
     }
 
     fn shares(&self) -> MutexGuard<'_, HashMap<NodeId, Share>> {
@@ -102,7 +97,7 @@ impl Visitors {
 impl Share {
     fn new(memory: Memory) -> Share {
         let begun = Allowance::new(SESSIONS_PER_S, SESSIONS_AT_ONCE, Instant::now());
-        Share { sessions_count: 0, begun, memory, works: Arc::new(Semaphore::new(WORKS_MAX)) }
+        Share { sessions_count: 0, begun, memory }
     }
 
     /// Whether it has sessions, or calls under way of ones that ended.
@@ -132,11 +127,6 @@ impl Visitor {
             Op::Lock => self.memory.take_to_wait(LOCK_BYTES).await,
             _ => self.memory.take(bytes_of(call)).await,
         }
-    }
-
-    /// Its turns in the pool of threads that wait for disks. Never closed.
-    pub fn turns(&self) -> Arc<Semaphore> {
-        self.works.clone()
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::brick::open::now;
 use crate::brick::replica::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
+use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::map::VolumeMap;
@@ -42,6 +43,8 @@ pub struct ThisNode {
     /// The node of who leads each set.
     nodes: Mutex<Vec<Option<NodeId>>>,
     ask: AskNode,
+    worker: Arc<Worker>,
+    blocking: Lane,
 }
 
 /// The node of the primary of each set.
@@ -50,9 +53,18 @@ fn nodes_of(map: &VolumeMap) -> Vec<Option<NodeId>> {
 }
 
 impl ThisNode {
-    /// The world of a volume with this map.
-    pub fn new(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
-        Arc::new(ThisNode { volume: map.id, nodes: Mutex::new(nodes_of(map)), ask: ways.ask.clone() })
+    /// The world of a volume with this map. Its tasks run on `worker`, and its blocking work on `blocking`.
+    pub fn new(map: &VolumeMap, ways: &Ways, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
+        let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
+        Arc::new(ThisNode { volume: map.id, nodes, ask, worker, blocking })
+    }
+
+    /// The same for a volume without a host, on an event loop that all tests share.
+    #[cfg(test)]
+    pub fn detached(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
+        use crate::workers::EventLoop;
+        static SHARED: std::sync::LazyLock<EventLoop> = std::sync::LazyLock::new(|| EventLoop::start(None).unwrap());
+        ThisNode::new(map, ways, Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4))
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
@@ -83,10 +95,7 @@ impl World for ThisNode {
     }
 
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(work)),
-            Err(_) => drop(std::thread::spawn(work)),
-        }
+        self.blocking.spawn(work);
     }
 
     fn run_apart(&self, name: &str, task: BoxFuture<()>) {
@@ -96,10 +105,6 @@ impl World for ThisNode {
     }
 
     fn spawn(&self, task: BoxFuture<()>) {
-        // The thread of leases and barriers has no runtime of its own.
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(task)),
-            Err(_) => drop(std::thread::spawn(move || block_on(task))),
-        }
+        self.worker.spawn(task);
     }
 }

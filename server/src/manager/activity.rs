@@ -1,14 +1,13 @@
 //! Answers `brickctl volume clients`, `locks`, `profile`, `top` and `evict` by asking every node that serves the volume.
 //! A node that does not answer in time is named in the report, which is complete for the others.
 
-use crate::brick::activity::paths;
 use crate::brick::activity::report::MountRelease;
 use crate::brick::host::mounts::EVICTION_TIMEOUT;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::figures;
 use crate::manager::reports::name_of;
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use brickfs_common::activity::{ActivityReport, MOUNTS_MAX, MountVersion, Unanswered, View};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, VolumeId};
@@ -42,17 +41,9 @@ pub enum ActivityOrder {
 /// Carries out an order, on a thread that may block. Answers the JSON of its result.
 pub(super) fn answer(manager: &Manager, order: ActivityOrder) -> anyhow::Result<Vec<u8>> {
     let (host, state) = (manager.bricks.host(), manager.state()?);
-    let served =
-        |id: VolumeId| host.volume(id).zip(host.activity(id)).ok_or(anyhow!("it does not serve the volume yet"));
     Ok(match order {
-        ActivityOrder::Report { volume, view } => {
-            let (volume, activity) = served(volume)?;
-            serde_json::to_vec(&activity.report(&volume, (&state, manager.node.id), view))?
-        }
-        ActivityOrder::Paths { volume, files } => {
-            let (volume, activity) = served(volume)?;
-            serde_json::to_vec(&paths::find(&volume, &activity, &files))?
-        }
+        ActivityOrder::Report { volume, view } => serde_json::to_vec(&host.report(volume, &state, view)?)?,
+        ActivityOrder::Paths { volume, files } => serde_json::to_vec(&host.paths(volume, files)?)?,
         ActivityOrder::Evict { volume, mount } => {
             host.begin_eviction(volume, mount)?;
             host.await_eviction(volume, mount)?;

@@ -207,7 +207,7 @@ impl Manager {
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Status { volume, applied } => {
-                self.bricks.follow(&*self.state_of(applied)?);
+                self.bricks.follow_for(&*self.state_of(applied)?, volume);
                 serde_json::to_vec(&self.bricks.status(volume))?
             }
         })

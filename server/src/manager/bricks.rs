@@ -22,7 +22,7 @@ const VOTER_INTERVAL: Duration = Duration::from_millis(200);
 /// The host, and the state that it follows.
 pub struct Bricks {
     host: Arc<Host>,
-    /// Held while the host is brought to another state.
+    /// Held while the host is told of another state, which does not wait for disks.
     followed: Mutex<Followed>,
 }
 
@@ -32,6 +32,8 @@ struct Followed {
     state: Option<ClusterState>,
     /// Whether any is followed: not before the start is complete, and not after the end has begun.
     is_on: bool,
+    /// For each volume, the number of the state in which it was last started here.
+    starts: BTreeMap<VolumeId, u64>,
 }
 
 impl Bricks {
@@ -45,9 +47,20 @@ impl Bricks {
         self.followed.lock().unwrap_or_else(PoisonError::into_inner).is_on = true;
     }
 
-    /// Brings the host to a state, unless it follows a newer one. May wait for disks.
+    /// Brings the host to a state, unless it follows a newer one. Waits for the volumes, but not for a disk that hangs.
     pub fn follow(&self, state: &ClusterState) {
-        // A panic while a volume was opened has been reported; the next state is followed all the same.
+        self.announce(state);
+        self.host.settle(None);
+    }
+
+    /// The same, but waits for one volume only.
+    pub fn follow_for(&self, state: &ClusterState, volume: VolumeId) {
+        self.announce(state);
+        self.host.settle(Some(volume));
+    }
+
+    /// Tells the host of a state. Each volume then follows it by itself.
+    fn announce(&self, state: &ClusterState) {
         let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known = followed.state.as_ref().is_some_and(|followed| followed.applied >= state.applied);
         if is_known || !followed.is_on {
@@ -59,14 +72,15 @@ impl Bricks {
                 Step::Stop(volume) => self.host.stop_volume(volume),
                 Step::Update(map) => self.host.update_map(state.applied, map),
                 Step::Start(map) => {
-                    let name = map.name.clone();
-                    self.host.start_volume(state.applied, map).iter().for_each(|brick| report_brick(&name, brick));
+                    followed.starts.insert(map.id, state.applied);
+                    self.host.start_volume(state.applied, map);
                 }
             }
         }
         // After the maps: what is told of volumes from now on is at least of this state.
         let addresses = |(id, node): (&NodeId, &NodeState)| (*id, node.addresses.clone());
         self.host.update_nodes(state.applied, state.nodes.iter().map(addresses).collect());
+        followed.starts.retain(|volume, _| state.volume_by_id(*volume).is_some());
         followed.state = Some(state.clone());
     }
 
@@ -75,11 +89,7 @@ impl Bricks {
         loop {
             let state = watched.borrow_and_update().clone();
             if let Some(state) = state {
-                let bricks = self.clone();
-                let followed = tokio::task::spawn_blocking(move || bricks.follow(&state)).await;
-                if followed.is_err() {
-                    tracing::error!("cannot apply a change of the cluster state to the bricks");
-                }
+                self.announce(&state);
             }
             if watched.changed().await.is_err() {
                 return;
@@ -117,12 +127,20 @@ impl Bricks {
         for volume in followed.state.take().iter().flat_map(|state| state.volumes.values()) {
             self.host.stop_volume(volume.map.id);
         }
+        drop(followed);
+        self.host.await_closed();
     }
 
-    /// Runs `work` while the volume is stopped here and cannot start; `None` if it is started.
+    /// Runs `work` on the closed bricks of a stopped volume. `None` if the volume is not stopped here before and after.
     pub fn while_stopped<T>(&self, volume: VolumeId, work: impl FnOnce() -> T) -> Option<T> {
-        let followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-        (!followed.state.as_ref()?.volume_by_id(volume)?.started).then(work)
+        let starts_if_stopped = || {
+            let followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_stopped = !followed.state.as_ref()?.volume_by_id(volume)?.started;
+            is_stopped.then(|| followed.starts.get(&volume).copied())
+        };
+        let before = starts_if_stopped()?;
+        let result = self.host.settle(Some(volume)).then(work)?;
+        (starts_if_stopped()? == before).then_some(result)
     }
 
     /// How many clients this node serves a volume to.
@@ -138,15 +156,5 @@ impl Bricks {
     /// The bricks of a volume that this node serves.
     pub fn status(&self, volume: VolumeId) -> Vec<BrickStatus> {
         self.host.volume_status(volume)
-    }
-}
-
-fn report_brick(volume: &str, brick: &BrickStatus) {
-    if !brick.online {
-        let error = brick.error.as_deref().unwrap_or("unknown");
-        tracing::error!(volume, set = brick.set.0, path = brick.path, error, "brick is not served");
-    }
-    for damage in &brick.damage {
-        tracing::error!(volume, set = brick.set.0, path = brick.path, damage, "brick is damaged");
     }
 }

@@ -19,7 +19,7 @@ const GAP_MS: u64 = 8_000;
 
 /// Answers `BrickOrder::Contacts`.
 pub(super) fn contacts_here(bricks: &Bricks, volume: VolumeId) -> Option<Contacts> {
-    Contacts::of(&bricks.host().volume(volume)?.lock().clients)
+    bricks.host().contacts(volume)
 }
 
 /// The broken paths of a volume. Nodes that do not answer are left out: the status reports them anyway.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::brick::host::Host;
 use crate::manager::startup::{Opened, Settings, open};
+use crate::workers::EventLoop;
 use brickfs_common::cluster::command::{Command, CreateVolume, NewBrick};
 use brickfs_common::cluster::state::NodeRole;
 use brickfs_common::ids::{BrickId, VolumeId};
@@ -17,7 +18,7 @@ struct Running {
     dir: TempDir,
     opened: Opened,
     manager: Arc<Manager>,
-    runtime: tokio::runtime::Runtime,
+    runtime: EventLoop,
 }
 
 impl Running {
@@ -32,11 +33,10 @@ impl Running {
             certificate_life: Duration::from_secs(3_600),
         };
         let opened = open(dir.path(), &settings).unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = EventLoop::start(None).unwrap();
         let manager = {
-            let _inside = runtime.enter();
-            let ways = opened.ways(runtime.handle(), &Arc::default());
-            let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways);
+            let ways = opened.ways(runtime.scheduler().handle(), &Arc::default());
+            let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, runtime.scheduler());
             Manager::start(&opened, host, NodeRole::Server, Vec::new())
         };
         Running { dir, opened, manager, runtime }
@@ -107,7 +107,7 @@ fn a_fresh_node_takes_the_place_of_the_lost_one() {
     let restored = fresh.restore(1, &text, Some(PASSPHRASE)).unwrap();
     assert_eq!((restored.name.as_str(), restored.volumes_count, restored.is_done), ("node-1", 1, false));
     let node = fresh.opened.node.clone();
-    fresh.runtime.block_on(node.rejoined());
+    fresh.runtime.scheduler().handle().block_on(node.rejoined());
     drop(node);
     let fresh = Running::start(fresh.stop(), "elsewhere");
     let state = fresh.state();

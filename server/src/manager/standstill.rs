@@ -1,5 +1,5 @@
-//! What becomes of this node while its thread that serves files stands still, as on a disk that hangs. Nobody reaches the
-//! node then, and all its sets wait; but the manager thread lives, and would go on leading the cluster, or ask for votes.
+//! Restrains this node while its event loop is stalled. Nobody reaches the node then, and all its sets wait; but the manager
+//! thread lives, and would go on leading the cluster, or ask for votes. A brick's disk cannot cause this (`brick::host`).
 //!
 //! ```text
 //! silent for 0.5 s ─▶ no leader can be heard: asks for no votes, and for nobody's removal (`set_asks`)
@@ -45,9 +45,7 @@ pub async fn watch(node: Arc<Node>) {
         let is_still = silence >= STILL_AFTER;
         match (was_still, is_still) {
             (false, true) => {
-                tracing::warn!(
-                    "file serving is stalled, possibly by a hung disk: other nodes take over where they can"
-                );
+                tracing::warn!("file serving is stalled: other nodes take over where they can");
             }
             (true, false) => tracing::info!("file serving has resumed"),
             _ => (),

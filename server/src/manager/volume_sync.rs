@@ -16,7 +16,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// Returns when every set has flushed its in-sync bricks.
 pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
     let volume = manager.volume(name)?;
-    manager.bricks.follow(&*manager.state()?);
+    manager.bricks.follow_for(&*manager.state()?, volume.map.id);
     let served = manager.bricks.host().volume(volume.map.id);
     let served = served.with_context(|| format!("volume '{name}' is not started, so it cannot be synced"))?;
     let not_synced = |set: SetId, why: &str| {

@@ -4,6 +4,7 @@ mod brick_replacement;
 mod catch_up;
 mod client_failures;
 mod conformance;
+mod disk_isolation;
 mod failover;
 mod fault_sequences;
 mod hanging_disks;

@@ -5,7 +5,6 @@
 
 use super::Activity;
 use crate::brick::format::DOT_DIR;
-use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
 use brickfs_common::ids::{Gfid, SetId};

@@ -2,34 +2,55 @@
 
 use super::{Activity, Mount};
 use crate::brick::volume::Volume;
+use crate::brick::volume::sessions::clients::Client;
 use brickfs_common::activity::operations::OperationStats;
-use brickfs_common::activity::{ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, MountReport, Traffic, View};
+use brickfs_common::activity::{
+    ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, LockReport, MountReport, Traffic, View,
+};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// A connected mount, with its release and the newest protocol version that it speaks.
 pub type MountRelease = (ClientId, Option<String>, u32);
 
+/// What the mounts hold in one shard.
+pub struct Holdings {
+    locks: Vec<LockReport>,
+    open_files: HashMap<ClientId, u64>,
+}
+
+impl Holdings {
+    /// What a view needs of them. This waits for the volume's lock.
+    pub fn of(volume: &Volume, view: View) -> Holdings {
+        let state = volume.lock();
+        let locks = if matches!(view, View::Locks) { state.locks.list(LOCKS_MAX + 1) } else { Vec::new() };
+        let files = |client: &Client| client.opens.keys().filter(|gfid| !state.map.is_part(**gfid)).count() as u64;
+        Holdings { locks, open_files: state.clients.by_id.iter().map(|(id, client)| (*id, files(client))).collect() }
+    }
+}
+
 impl Activity {
-    /// This node's part of a view. It waits for the volume's lock.
-    pub fn report(&self, volume: &Volume, (cluster, node): (&ClusterState, NodeId), view: View) -> ActivityReport {
+    /// This node's part of a view.
+    pub fn report(
+        &self,
+        (map, mut holdings): (&VolumeMap, Vec<Holdings>),
+        (cluster, node): (&ClusterState, NodeId),
+        view: View,
+    ) -> ActivityReport {
         let mut report = ActivityReport::default();
         match view {
             View::Clients => {}
-            View::Locks => report.locks = volume.lock().locks.list(LOCKS_MAX + 1),
-            View::Profile => {
-                let map = volume.lock().map.clone();
-                return ActivityReport { bricks: self.profiles(&map, node), ..report };
-            }
+            View::Locks => holdings.iter_mut().for_each(|shard| report.locks.append(&mut shard.locks)),
+            View::Profile => return ActivityReport { bricks: self.profiles(map, node), ..report },
             View::Top => {
                 let rates = self.lock().busy_files.rates(self.now_ms());
                 report.files =
                     rates.into_iter().map(|(gfid, per_second)| BusyFile { gfid, path: None, per_second }).collect();
             }
         }
-        report.mounts = self.mounts(volume, cluster, node);
+        report.mounts = self.mounts(&holdings, cluster, node);
         ActivityReport::merge([report])
     }
 
@@ -67,7 +88,7 @@ impl Activity {
         .collect()
     }
 
-    fn mounts(&self, volume: &Volume, cluster: &ClusterState, node: NodeId) -> Vec<MountReport> {
+    fn mounts(&self, holdings: &[Holdings], cluster: &ClusterState, node: NodeId) -> Vec<MountReport> {
         let (mounts, rates) = {
             let mut counters = self.lock();
             (counters.mounts.clone(), counters.busy_mounts.rates(self.now_ms()))
@@ -76,11 +97,7 @@ impl Activity {
             Some((name, _)) => Some(name.to_owned()),
             None => cluster.nodes.get(&id).map(|node| node.name.clone()),
         };
-        let open_files = |id: &ClientId| {
-            let state = volume.lock();
-            let opens = state.clients.by_id.get(id).into_iter().flat_map(|client| client.opens.keys());
-            opens.filter(|gfid| !state.map.is_part(**gfid)).count() as u64
-        };
+        let open_files = |id: &ClientId| holdings.iter().filter_map(|shard| shard.open_files.get(id)).sum();
         let describe = |(id, mount): (ClientId, Mount)| MountReport {
             id,
             origin: mount.origin,

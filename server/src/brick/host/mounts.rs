@@ -4,12 +4,16 @@
 //! early would not be safe: the mount relies on its length when it reclaims locks after a failover, and when it resends
 //! writes to the parts of a striped file.
 
-use super::{Host, SessionHandle, lock};
-use crate::brick::activity::{Activity, Source};
+use super::{Host, Served};
+use crate::brick::activity::report::Holdings;
+use crate::brick::activity::{Activity, paths};
+use crate::brick::volume::Volume;
 use crate::brick::volume::sessions::clients::CLIENT_LEASE;
+use crate::brick::volume::sessions::contacts::Contacts;
 use anyhow::{Context as _, bail};
-use brickfs_common::fop::Hello;
-use brickfs_common::ids::{ClientId, VolumeId};
+use brickfs_common::activity::{ActivityReport, View};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::{ClientId, Gfid, VolumeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,34 +21,65 @@ use std::time::{Duration, Instant};
 pub const EVICTION_TIMEOUT: Duration = CLIENT_LEASE.saturating_mul(2);
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 
+const NOT_RESPONDING: &str = "a brick of the volume is not responding";
+
 impl Host {
-    /// The counters of a served volume. This never waits for a disk.
+    fn with_mounts(&self, id: VolumeId) -> anyhow::Result<Arc<Served>> {
+        self.served(id).context("it does not serve the volume yet")
+    }
+
+    /// The counters of a served volume.
     pub fn activity(&self, id: VolumeId) -> Option<Arc<Activity>> {
-        lock(&self.activities).get(&id).cloned()
+        Some(self.served(id)?.activity.clone())
+    }
+
+    /// How many clients have a session with a served volume.
+    pub fn clients_count(&self, id: VolumeId) -> usize {
+        let Some(served) = self.served(id) else { return 0 };
+        served.ask_all(|volume| volume.lock().clients.sessions_count()).into_iter().flatten().max().unwrap_or(0)
+    }
+
+    /// When the mounts of a volume were last heard. `None` if that is not known.
+    pub fn contacts(&self, id: VolumeId) -> Option<Contacts> {
+        let served = self.served(id)?;
+        futures::executor::block_on(served.any_shard().ask(|volume| Contacts::of(&volume.lock().clients)))?
+    }
+
+    /// This node's part of a view of a volume's activity.
+    pub fn report(&self, id: VolumeId, cluster: &ClusterState, view: View) -> anyhow::Result<ActivityReport> {
+        let served = self.with_mounts(id)?;
+        let holdings: Option<Vec<_>> = served.ask_all(move |volume| Holdings::of(volume, view)).into_iter().collect();
+        Ok(served.activity.report((&served.map(), holdings.context(NOT_RESPONDING)?), (cluster, self.node()), view))
+    }
+
+    /// The paths of those files that a primary on this node stores and can find.
+    pub fn paths(&self, id: VolumeId, files: Vec<Gfid>) -> anyhow::Result<Vec<(Gfid, String)>> {
+        let served = self.with_mounts(id)?;
+        let activity = served.activity.clone();
+        let found = served.ask_all(move |volume| paths::find(volume, &activity, &files));
+        Ok(found.into_iter().flatten().flatten().collect())
     }
 
     /// Stops renewing a mount's lease. A restart of this node forgets that.
     pub fn begin_eviction(&self, id: VolumeId, mount: ClientId) -> anyhow::Result<()> {
-        let volume = self.volume(id).context("it does not serve the volume yet")?;
-        let mut state = volume.lock();
-        let has_lease = state.clients.has_lease(&mount);
-        match state.clients.by_id.get_mut(&mount).filter(|client| client.session > 0) {
-            Some(client) => client.is_evicted = true,
-            None if has_lease => bail!("it is waiting for the mount to reconnect after a restart or failover"),
-            None => return Ok(()),
+        let mut is_known = false;
+        for marked in self.with_mounts(id)?.ask_all(move |volume| mark_evicted(volume, mount)) {
+            is_known |= marked.context(NOT_RESPONDING)??;
         }
-        tracing::warn!(client = %mount, "evicting a mount");
+        if is_known {
+            tracing::warn!(client = %mount, "evicting a mount");
+        }
         Ok(())
     }
 
     /// Blocks until the lease of an evicted mount has expired and its locks are released.
     pub fn await_eviction(&self, id: VolumeId, mount: ClientId) -> anyhow::Result<()> {
-        let (Some(volume), started) = (self.volume(id), Instant::now()) else { return Ok(()) };
-        let is_pending = || {
+        let (Some(served), started) = (self.served(id), Instant::now()) else { return Ok(()) };
+        let is_pending = move |volume: &Volume| {
             let clients = &volume.lock().clients;
             clients.by_id.get(&mount).is_some_and(|client| client.is_evicted) || clients.ended.contains(&mount)
         };
-        while is_pending() {
+        while served.ask_all(is_pending).into_iter().any(|is_pending| is_pending != Some(false)) {
             if started.elapsed() > EVICTION_TIMEOUT {
                 bail!("the lease has not expired yet");
             }
@@ -54,9 +89,14 @@ impl Host {
     }
 }
 
-impl SessionHandle {
-    /// Records where the session comes from.
-    pub fn note_source(&self, hello: &Hello, source: Source) {
-        self.activity.connected(hello, source);
+/// Returns whether the mount has a lease.
+fn mark_evicted(volume: &Volume, mount: ClientId) -> anyhow::Result<bool> {
+    let mut state = volume.lock();
+    let has_lease = state.clients.has_lease(&mount);
+    match state.clients.by_id.get_mut(&mount).filter(|client| client.session > 0) {
+        Some(client) => client.is_evicted = true,
+        None if has_lease => bail!("it is waiting for the mount to reconnect after a restart or failover"),
+        None => {}
     }
+    Ok(has_lease)
 }

@@ -72,7 +72,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
 }
 
 fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Volume {
-    let world = ThisNode::new(&map, ways);
+    let world = ThisNode::detached(&map, ways);
     open::open_volume(applied, map, node, ways, world)
 }
 

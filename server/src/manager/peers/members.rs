@@ -100,9 +100,10 @@ impl Peers {
         tracing::debug!(%node, version, "a replication connection opened");
         let mut has_reported = false;
         let take = |frame: Frame| {
-            activity.message(frame.size());
+            let bytes = frame.size();
+            activity.message(bytes);
             match decode(frame).filter(|decoded| version_of_message(&decoded.message) <= version) {
-                Some(message) => host.on_member_message(message),
+                Some(message) => host.on_member_message(message, bytes),
                 None if std::mem::replace(&mut has_reported, true) => {}
                 None => {
                     tracing::error!(%node, version, "cannot decode a replication message in the negotiated protocol version")

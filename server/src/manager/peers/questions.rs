@@ -1,10 +1,11 @@
-//! The line over which this node asks the sets of another one. It lives on the thread that serves files, as most who ask
-//! do: a question is a message in a queue, its answer is handed to who waits by the reader of the line. When the line
+//! The line over which this node asks the sets of another one. It lives on the event loop.
+//! A question is a message in a queue, its answer is handed to who waits by the reader of the line. When the line
 //! ends, all that waits fails as away, and who asks next begins another one.
 
 use super::WIRE_MAX_BYTES;
 use super::line::{self, Frame};
 use super::sets::{AWAY, decode_reply, encode_question};
+use crate::brick::host::ANSWER_TIMEOUT;
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::security::accept::ToNode;
 use brickfs_common::errno::Errno;
@@ -19,8 +20,6 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// How long a set may take to answer: it may wait for a transaction to end, or for its disk.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often questions are looked at that wait for long.
 const LOOK: Duration = Duration::from_secs(1);
 /// Most questions that wait for answers of one node.

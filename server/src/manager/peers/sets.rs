@@ -8,20 +8,16 @@ use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
 use crate::manager::peers::line::{self, Frame};
 use crate::manager::peers::protocol::version_of_call;
-use crate::manager::peers::questions::{ANSWER_TIMEOUT, Asking};
+use crate::manager::peers::questions::Asking;
 use crate::security::accept::Connection;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_transport::same_host::polling::Activity;
-use futures::executor::block_on;
 use std::future::ready;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Waker};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
 
 /// Part of every request. It is the same in all protocol versions, which the connection negotiates.
 const FORM_VERSION: u32 = 2;
@@ -29,9 +25,6 @@ const FORM_VERSION: u32 = 2;
 pub const AWAY: Errno = Errno::EHOSTDOWN;
 /// Answers that wait to be sent; beyond it no further question is read.
 const REPLIES_MAX: usize = 1024;
-/// Questions of a node that wait for a transaction to end, and as many others. One more is answered as by a node that is
-/// away: what ends the waiting comes over the same line, and has places of its own.
-const WAITING_MAX: usize = 4096;
 
 /// What stands before a question: its number, which the answer bears too; the version; whom it is for.
 type Envelope = (u64, u32, [u8; 16], SetId);
@@ -69,9 +62,7 @@ pub fn decode_reply(head: &[u8]) -> Option<(u64, Result<PeerReply, Errno>)> {
 /// Answers the sets of another node, until the line ends.
 pub async fn answer_all(host: Arc<Host>, activity: Arc<Activity>, connection: Connection, version: u32) {
     let (sender, queue) = line::queue(REPLIES_MAX);
-    let [waiting, deciding] = [(); 2].map(|()| Arc::new(Semaphore::new(WAITING_MAX)));
-    let answering =
-        Answering { host, activity, version, sender, waiting, deciding, has_reported: AtomicBool::new(false) };
+    let answering = Answering { host, activity, version, sender, has_reported: AtomicBool::new(false) };
     let error = line::run(connection, version, queue, WIRE_MAX_BYTES, |frame| answering.answer(frame)).await;
     tracing::info!("the connection for another node's requests closed: {error}");
 }
@@ -82,15 +73,11 @@ struct Answering {
     /// The connection's protocol version.
     version: u32,
     sender: mpsc::Sender<Frame>,
-    /// Places of questions that wait for a transaction.
-    waiting: Arc<Semaphore>,
-    /// Places of all others, among them what ends the waiting: they wait for a disk or for other members at most.
-    deciding: Arc<Semaphore>,
     has_reported: AtomicBool,
 }
 
 impl Answering {
-    /// Answers a question, at once where nothing has to be waited for.
+    /// Passes a question to its set's worker, which bounds how many wait. The connection never waits for a worker.
     async fn answer(&self, frame: Frame) {
         self.activity.message(frame.size());
         let Ok((number, _)) = postcard::take_from_bytes(&frame.head) else { return };
@@ -104,36 +91,16 @@ impl Answering {
             }
             return self.send(encode(number, Err(Errno::EPROTO))).await;
         };
-        let (host, sender) = (self.host.clone(), self.sender.clone());
-        if call.is_slow() {
-            // It sleeps on the disk, and this thread serves files.
-            tokio::task::spawn_blocking(move || {
-                let reply = block_on(host.serve_peer(volume, set, call));
-                sender.blocking_send(encode(number, reply)).ok();
-            });
-            return;
-        }
-        let places = if call.may_wait() { &self.waiting } else { &self.deciding }.clone();
-        let mut answer = Box::pin(async move { host.serve_peer(volume, set, call).await });
-        let reply = match Pin::as_mut(&mut answer).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(reply) => reply,
-            Poll::Pending => match places.try_acquire_owned() {
-                Ok(place) => {
-                    tokio::spawn(async move {
-                        // Who has given up must not take what it waits for: it has asked anew, or wants it no more.
-                        let reply = tokio::select! {
-                            reply = timeout(ANSWER_TIMEOUT, answer) => reply.unwrap_or(Err(AWAY)),
-                            () = sender.closed() => return,
-                        };
-                        sender.send(encode(number, reply)).await.ok();
-                        drop(place);
-                    });
-                    return;
-                }
-                Err(_) => Err(AWAY),
-            },
-        };
-        self.send(encode(number, reply)).await
+        let (answer, sender) = (self.host.serve_peer(volume, set, call, frame.size()), self.sender.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                // Fails only when the connection has ended.
+                reply = answer => drop(sender.send(encode(number, reply)).await),
+                () = sender.closed() => {}
+            }
+        });
+        // No further question is read while too many answers wait to be sent.
+        drop(self.sender.reserve().await);
     }
 
     async fn send(&self, reply: Frame) {

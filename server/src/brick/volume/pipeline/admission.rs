@@ -15,14 +15,14 @@
 use super::{Ran, Request, Retry, Stop};
 use crate::brick::effect::Outcome as StoredResult;
 use crate::brick::replica::Waiting;
+use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check::Part;
 use crate::brick::volume::replication::{overwrites, read_check};
 use crate::brick::volume::stripes::gate;
-use crate::brick::volume::{State, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making};
-use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::base::Admission as ReplicaAdmission;
 use brickfs_common::replicate::message::Request as RequestId;
 use tokio::sync::oneshot;
@@ -210,11 +210,6 @@ pub fn wake_next(request: &Request) {
     if let Some(replica) = request.volume.lock().replica(request.set()) {
         replica.turns.wake_next();
     }
-}
-
-/// Whether a request of this epoch would be parked until the map arrives, with all later requests to its set behind it.
-pub fn is_unheard_of(volume: &Volume, set: SetId, epoch: u64) -> bool {
-    volume.lock().replica(set).is_some_and(|replica| epoch > replica.member.map().epoch)
 }
 
 fn id_of(request: &Request) -> RequestId {

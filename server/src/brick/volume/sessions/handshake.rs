@@ -4,16 +4,12 @@ use super::{locks, orphans};
 use crate::brick::slots;
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{State, Volume, stripes};
-use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use std::collections::HashSet;
-use std::sync::Arc;
 
 /// What the answer to a handshake has to say about the volume.
 pub struct Accepted {
-    /// The map in force.
-    pub map: Arc<VolumeMap>,
     /// The client's lease had expired, so its locks are gone. It has to repeat the handshake without them.
     pub locks_lost: bool,
     /// The client's open files that have moved here.
@@ -26,7 +22,7 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId
     let mut state = volume.lock();
     check(&mut state, hello, owner)?;
     let is_known = state.clients.has_lease(&hello.client);
-    let accepted = Accepted { map: state.map.clone(), locks_lost: false, arrivals: Vec::new() };
+    let accepted = Accepted { locks_lost: false, arrivals: Vec::new() };
     if state.clients.refuses_reclaim(hello) || !is_known && !hello.locks.is_empty() {
         let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
         let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();

@@ -1,0 +1,217 @@
+//! The volumes that this node serves.
+//!
+//! ```text
+//! Host ── one for each started volume ──▶ Served ── one for each disk ──▶ Shard: a `Volume`, its worker and its threads
+//! ```
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `served` | opens a volume, brings its shards to each new map, and closes it |
+//! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
+//! | `periodic` | a shard's timers |
+//! | `stalls` | detects a shard that hangs, and gives its sets away |
+//! | `queries`, `mounts` | what the manager asks about bricks and mounts |
+//!
+//! No lock of these modules is held during I/O or while a `Volume` is locked, so a disk that hangs blocks only the
+//! threads of its shard. `Host::table` is locked before `Served::life`.
+
+pub mod mounts;
+mod periodic;
+mod queries;
+mod served;
+mod shard;
+mod stalls;
+
+pub use served::Served;
+pub use shard::{ANSWER_TIMEOUT, Shard};
+
+use crate::brick::replica::MemberMessage;
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
+use crate::brick::world::Ways;
+use crate::workers::Scheduler;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Hello, VolumeNews};
+use brickfs_common::ids::{ClusterId, NodeId, SetId, VolumeId};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The volumes of this node.
+pub struct Host {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The file with the node's key and certificate, for mounts on this machine.
+    pub identity_path: String,
+    context: Arc<Context>,
+    nodes: Mutex<Nodes>,
+    table: Mutex<Table>,
+}
+
+/// What all shards of the node share.
+struct Context {
+    node: NodeId,
+    ways: Ways,
+    scheduler: Arc<Scheduler>,
+    /// See `Host::note_voter_lost`.
+    is_voter_lost: AtomicBool,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The started volumes, including those that are still being opened.
+    started: HashMap<VolumeId, Arc<Served>>,
+    /// Stopped volumes whose bricks may still be open.
+    closing: Vec<Arc<Served>>,
+}
+
+/// Where nodes are reached.
+#[derive(Default)]
+struct Nodes {
+    /// The number of commands in the cluster state that the addresses come from.
+    applied: u64,
+    addresses: BTreeMap<NodeId, Vec<String>>,
+}
+
+/// These locks guard plain values that no panic can leave half changed.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Host {
+    /// A host without volumes. Clears the umask.
+    pub fn new(
+        cluster: ClusterId,
+        node: NodeId,
+        identity_path: String,
+        ways: Ways,
+        scheduler: &Arc<Scheduler>,
+    ) -> Arc<Host> {
+        rustix::process::umask(rustix::fs::Mode::empty());
+        let context = Context { node, ways, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
+        let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
+        Arc::new(Host { cluster, identity_path, context, nodes, table })
+    }
+
+    /// This node.
+    pub fn node(&self) -> NodeId {
+        self.context.node
+    }
+
+    /// The directory of this node's notes on its bricks.
+    pub fn notes_dir(&self) -> &std::path::Path {
+        &self.context.ways.notes
+    }
+
+    /// Begins to open and recover this node's bricks of a volume. `applied` is the number of commands in the cluster
+    /// state that the map comes from.
+    pub fn start_volume(&self, applied: u64, map: VolumeMap) {
+        let mut table = lock(&self.table);
+        table.closing.retain(|served| !served.is_closed());
+        let served = Served::start(&self.context, applied, map, table.closing.clone());
+        table.started.insert(served.id, served);
+    }
+
+    /// Begins to take over a changed map.
+    pub fn update_map(&self, applied: u64, map: VolumeMap) {
+        lock(&self.table).started.get(&map.id).into_iter().for_each(|served| served.update(applied, map.clone()));
+    }
+
+    /// Begins to close a volume's bricks. Its sessions fail from then on.
+    pub fn stop_volume(&self, id: VolumeId) {
+        let mut table = lock(&self.table);
+        let Some(served) = table.started.remove(&id) else { return };
+        served.stop();
+        table.closing.retain(|served| !served.is_closed());
+        table.closing.push(served);
+    }
+
+    /// Waits for what the three functions above have begun, for one volume or for all. It gives up on a volume that
+    /// takes too long, and then returns false.
+    pub fn settle(&self, only: Option<VolumeId>) -> bool {
+        let table = lock(&self.table);
+        let all = table.closing.iter().chain(table.started.values());
+        let awaited: Vec<_> = all.filter(|served| only.is_none_or(|id| id == served.id)).cloned().collect();
+        drop(table);
+        awaited.iter().filter(|served| !served.settle()).count() == 0
+    }
+
+    /// Waits until the bricks of all stopped volumes are closed, however long their disks take.
+    pub fn await_closed(&self) {
+        let closing = lock(&self.table).closing.clone();
+        closing.iter().for_each(|served| served.await_closed());
+        lock(&self.table).closing.retain(|served| !served.is_closed());
+    }
+
+    /// Takes over the addresses of a cluster state, after its maps.
+    pub fn update_nodes(&self, applied: u64, addresses: BTreeMap<NodeId, Vec<String>>) {
+        let mut nodes = lock(&self.nodes);
+        let is_new = nodes.addresses != addresses;
+        *nodes = Nodes { applied, addresses };
+        drop(nodes);
+        if is_new {
+            lock(&self.table).started.values().for_each(|served| served.note_change());
+        }
+    }
+
+    /// Says whether this is one of two nodes, and the other one has the only vote and is silent (PROTOCOL 24).
+    pub fn note_voter_lost(&self, is_lost: bool) {
+        self.context.is_voter_lost.store(is_lost, Ordering::Relaxed);
+    }
+
+    /// A volume that is started and open.
+    pub fn served(&self, id: VolumeId) -> Option<Arc<Served>> {
+        lock(&self.table).started.get(&id).filter(|served| served.is_open()).cloned()
+    }
+
+    /// The volume that a handshake names. The error is a line for the client's user.
+    pub fn find_volume(&self, hello: &Hello) -> Result<Arc<Served>, String> {
+        let table = lock(&self.table);
+        let mut named = table.started.values().filter(|served| {
+            let has_name = hello.volume.is_empty() || served.map().name == hello.volume;
+            served.is_open() && has_name && hello.volume_id.is_none_or(|id| id == served.id)
+        });
+        match (named.next(), named.next()) {
+            (Some(served), None) => Ok(served.clone()),
+            (Some(_), Some(_)) => Err("this node serves several volumes: name one, as in HOST:/VOLUME".into()),
+            (None, _) if hello.volume.is_empty() => Err("this node serves no volume".into()),
+            (None, _) => Err(format!("volume '{}' does not exist here or is not started", hello.volume)),
+        }
+    }
+
+    /// What all clients of a volume have to know about it now.
+    pub fn news(&self, served: &Served) -> Result<VolumeNews, String> {
+        // In this order, the news never claim a newer state than their map has.
+        let followed = lock(&self.nodes).applied;
+        let (applied, map) = served.map_as_of(followed);
+        let map_json = Bytes::from(serde_json::to_vec(&*map).map_err(|error| error.to_string())?);
+        let having: BTreeSet<NodeId> = map.sets.iter().flat_map(|set| set.bricks()).map(|member| member.node).collect();
+        let known = lock(&self.nodes);
+        let addresses = |node: NodeId| (node, known.addresses.get(&node).cloned().unwrap_or_default());
+        let nodes = having.into_iter().map(addresses).collect();
+        Ok(VolumeNews { applied, map_json, nodes, stands_in: served.stands_in(), arrivals: Vec::new() })
+    }
+
+    /// Queues the call of a set on another node, which took `bytes` on the wire. This never blocks.
+    pub fn serve_peer(
+        &self,
+        id: VolumeId,
+        to: SetId,
+        call: PeerCall,
+        bytes: usize,
+    ) -> BoxFuture<Result<PeerReply, Errno>> {
+        match self.served(id) {
+            Some(served) => served.shard_of(to).serve_peer(to, call, bytes),
+            // Not yet, or not any more: the caller tries again.
+            None => Box::pin(std::future::ready(Err(Errno::EHOSTDOWN))),
+        }
+    }
+
+    /// Queues a message for a replica on this node, or drops it. This never blocks.
+    pub fn on_member_message(&self, message: MemberMessage, bytes: usize) {
+        if let Some(served) = self.served(message.volume) {
+            served.shard_of(message.set).on_member_message(message, bytes);
+        }
+    }
+}

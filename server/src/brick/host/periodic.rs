@@ -1,0 +1,104 @@
+//! The timers of a shard. They are tasks of its worker, so they pause while it hangs. The volume then sees a gap between
+//! two ticks, and extends its clients' leases by that much.
+
+use super::{Served, Shard};
+use crate::brick::volume::rebalance::driver;
+use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::replication::leaseless_reads;
+use crate::brick::volume::{stripes, upkeep};
+use futures::executor::block_on;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// For client leases, barriers and unfinished transactions.
+const TICK: Duration = Duration::from_secs(1);
+/// For the leases of replicas, and for resending.
+const REPLICA_TICK: Duration = Duration::from_millis(100);
+/// For flushing what has changed (PROTOCOL 19).
+const FLUSH_TICK: Duration = Duration::from_secs(5);
+/// Bricks that failed to open are tried again after this many ticks.
+const RETRY_TICKS: u64 = 5;
+
+/// Starts the timers. They end when the volume is stopped.
+pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
+    let timers = Timers { served, shard };
+    shard.worker.spawn(Box::pin(tick_replicas(served.clone(), shard.clone())));
+    // Each has a timer of its own: a barrier waits for disks and other nodes, but a lease must end in time.
+    timers.every(TICK, |served, shard, _| tick_clients(served, shard));
+    timers.every(TICK, |_, shard, _| block_on(transactions::pass_barriers(&shard.volume)));
+    timers.every(TICK, |_, shard, _| block_on(transactions::settle_unfinished(&shard.volume)));
+    timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
+    timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
+    timers.every_or_at_new_map(TICK, |served, shard, count| {
+        upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count % RETRY_TICKS == 0);
+    });
+    shard.worker.spawn(Box::pin(drive_resizes(served.clone(), shard.clone())));
+}
+
+/// A step that may block. It gets the number of its round, from 1.
+type Step = fn(&Served, &Shard, u64);
+
+struct Timers<'a> {
+    served: &'a Arc<Served>,
+    shard: &'a Arc<Shard>,
+}
+
+impl Timers<'_> {
+    fn every(&self, pause: Duration, step: Step) {
+        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, false), step)));
+    }
+
+    fn every_or_at_new_map(&self, pause: Duration, step: Step) {
+        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, true), step)));
+    }
+}
+
+async fn repeat(served: Arc<Served>, shard: Arc<Shard>, (pause, follows_maps): (Duration, bool), step: Step) {
+    let (lane, mut maps) = (served.context.scheduler.lane(1), shard.map_changes.subscribe());
+    // The timers of a node are spread out, so that few threads can serve them all.
+    let mut next_pause = pause.mul_f64(rand::random());
+    for round in 1.. {
+        match follows_maps {
+            true => drop(timeout(next_pause, maps.changed()).await),
+            false => sleep(next_pause).await,
+        }
+        if served.is_stopped() {
+            return;
+        }
+        let (served, shard) = (served.clone(), shard.clone());
+        lane.run(move || step(&served, &shard, round)).await;
+        next_pause = pause;
+    }
+}
+
+async fn tick_replicas(served: Arc<Served>, shard: Arc<Shard>) {
+    while !served.is_stopped() {
+        upkeep::tick_replicas(&shard.volume);
+        if leaseless_reads::look_at_stand_in(&shard.volume, served.context.is_voter_lost.load(Ordering::Relaxed)) {
+            served.note_change();
+        }
+        sleep(REPLICA_TICK).await;
+    }
+}
+
+/// Only a volume that has been resized needs this timer.
+async fn drive_resizes(served: Arc<Served>, shard: Arc<Shard>) {
+    let mut maps = shard.map_changes.subscribe();
+    while served.newest_map().elastic.is_none() && !served.is_stopped() {
+        timeout(TICK, maps.changed()).await.ok();
+    }
+    let step: Step = |served, shard, _| {
+        if driver::tick(&shard.volume, &shard.ways.resize) {
+            served.note_change();
+        }
+    };
+    repeat(served, shard, (REPLICA_TICK, true), step).await;
+}
+
+fn tick_clients(served: &Served, shard: &Shard) {
+    upkeep::tick_clients(&shard.volume);
+    let state = shard.volume.lock();
+    served.activity.forget_ended(|id| state.clients.has_lease(id));
+}

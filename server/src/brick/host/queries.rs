@@ -1,0 +1,85 @@
+//! What the manager asks about the bricks of a started volume. These functions block their caller. Those behind the
+//! status and the metrics never wait for a stalled shard; the others refuse to begin on one.
+
+use super::{Host, Served};
+use crate::brick::status::{BrickStatus, brick_status};
+use crate::brick::volume::replication::compare;
+use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::brick::volume::{Slot, Volume};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use brickfs_common::volume_spec::reserve_percent;
+use futures::executor::block_on;
+use futures::future::join_all;
+
+impl Served {
+    /// Puts a short question to all shards. A shard that does not respond gives `None`.
+    pub(super) fn ask_all<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&Volume) -> T + Clone + Send + 'static,
+    ) -> Vec<Option<T>> {
+        block_on(join_all(self.shards().iter().map(|shard| shard.ask(question.clone()))))
+    }
+}
+
+impl Host {
+    /// A handle for long work that asks all sets of a volume.
+    pub(crate) fn volume(&self, id: VolumeId) -> Option<Volume> {
+        Some(self.served(id)?.any_shard().volume.clone())
+    }
+
+    /// The same, or EHOSTDOWN if the volume is not served or does not respond.
+    pub(crate) fn responding_volume(&self, id: VolumeId) -> Result<Volume, Errno> {
+        let shard = self.served(id).map(|served| served.any_shard().clone());
+        shard.filter(|shard| !shard.health.is_stalled()).map(|shard| shard.volume.clone()).ok_or(Errno::EHOSTDOWN)
+    }
+
+    /// Whether a volume is read here without a lease.
+    pub fn stands_in(&self, id: VolumeId) -> bool {
+        self.served(id).is_some_and(|served| served.stands_in())
+    }
+
+    /// Answers what `volume heal` asks of a brick of this node. May take seconds.
+    pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
+        let served = self.served(id).ok_or(Errno::EHOSTDOWN)?;
+        let (shard, is_short) = (served.shard_of(set), matches!(question, Question::Health));
+        let answer = move |volume: &Volume| compare::answer_heal(volume, set, brick, question);
+        match is_short || shard.health.is_stalled() {
+            true => block_on(shard.ask(answer)).unwrap_or(Err(Errno::EHOSTDOWN)),
+            false => answer(&shard.volume),
+        }
+    }
+
+    /// The bricks of a served volume.
+    pub fn volume_status(&self, id: VolumeId) -> Vec<BrickStatus> {
+        let (Some(served), node) = (self.served(id), self.node()) else { return Vec::new() };
+        let (answers, map) = (served.ask_all(move |volume| statuses(node, volume)), served.newest_map());
+        let silent = map.sets.iter().filter(|set| answers[served.index_of(set.id)].is_none());
+        let not_responding = Slot::Failed("it is not responding, possibly because its disk hangs".to_owned());
+        let mut bricks: Vec<BrickStatus> =
+            silent.filter_map(|set| brick_status(node, set, &not_responding, 0)).collect();
+        bricks.extend(answers.into_iter().flatten().flatten());
+        bricks.sort_by_key(|brick| brick.set);
+        bricks
+    }
+}
+
+fn statuses(node: NodeId, volume: &Volume) -> Vec<BrickStatus> {
+    let state = volume.lock();
+    let reserve = reserve_percent(&state.map.options);
+    state.map.sets.iter().zip(&state.sets).filter_map(|(set, slot)| brick_status(node, set, slot, reserve)).collect()
+}
+
+/// Logs what is wrong with bricks that have just been opened.
+pub(super) fn report_bricks(node: NodeId, opened: &Volume) {
+    let volume = opened.lock().map.name.clone();
+    for brick in statuses(node, opened) {
+        if !brick.online {
+            let error = brick.error.as_deref().unwrap_or("unknown");
+            tracing::error!(volume, set = brick.set.0, path = brick.path, error, "brick is not served");
+        }
+        for damage in &brick.damage {
+            tracing::error!(volume, set = brick.set.0, path = brick.path, damage, "brick is damaged");
+        }
+    }
+}

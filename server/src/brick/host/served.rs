@@ -1,0 +1,298 @@
+//! The life of one started volume on this node. Every step waits for disks, so it runs on a thread of its own, and each
+//! shard takes its steps alone.
+//!
+//! ```text
+//! start ─▶ an earlier run of the volume has closed ─▶ open ─▶ each shard: take over the newest map ─▶ close
+//!                                                                          ▲                    │
+//!                                                                          └────────────────────┘
+//! ```
+
+use super::shard::Shard;
+use super::{Context, lock, periodic, queries, stalls};
+use crate::brick::activity::Activity;
+use crate::brick::volume::replication::leaseless_reads;
+use crate::brick::volume::upkeep;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::ids::{SetId, VolumeId};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// How long commands wait for a volume to open or close.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// How often a wait checks whether it should give up.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// A started volume.
+pub struct Served {
+    /// The volume.
+    pub id: VolumeId,
+    /// Its counters.
+    pub activity: Arc<Activity>,
+    pub(super) context: Arc<Context>,
+    /// Set when the bricks are open. Never empty.
+    shards: OnceLock<Vec<Arc<Shard>>>,
+    life: Mutex<Life>,
+    /// Signals the end of each step.
+    progress: Condvar,
+    /// Set under the lock of `life`.
+    is_stopped: AtomicBool,
+    /// Signals that clients need news, or that the volume is stopped.
+    changes: watch::Sender<()>,
+}
+
+/// A map, and the number of commands in the cluster state that it comes from.
+#[derive(Clone)]
+struct Version {
+    applied: u64,
+    map: Arc<VolumeMap>,
+}
+
+struct Life {
+    /// The newest map that the cluster has committed.
+    wanted: Version,
+    /// The newest map that a shard has taken over. Clients are told this one.
+    shown: Version,
+    is_opening: bool,
+    /// When the start or the stop was asked for.
+    asked_at: Instant,
+    /// By shard.
+    followers: Vec<Follower>,
+}
+
+/// How far one shard has got.
+#[derive(Clone)]
+struct Follower {
+    applied: u64,
+    /// When its current step began, if a thread is working on it.
+    busy_since: Option<Instant>,
+    is_closed: bool,
+}
+
+impl Life {
+    fn is_closed(&self) -> bool {
+        !self.is_opening && self.followers.iter().all(|follower| follower.is_closed)
+    }
+}
+
+impl Served {
+    /// Begins to open a volume once the volumes in `closing` have let go of their bricks.
+    pub(super) fn start(
+        context: &Arc<Context>,
+        applied: u64,
+        map: VolumeMap,
+        closing: Vec<Arc<Served>>,
+    ) -> Arc<Served> {
+        let (id, activity, wanted) = (map.id, Activity::new(&map), Version { applied, map: Arc::new(map) });
+        let life =
+            Life { shown: wanted.clone(), wanted, is_opening: true, asked_at: Instant::now(), followers: Vec::new() };
+        let served = Arc::new(Served {
+            id,
+            activity,
+            context: context.clone(),
+            shards: OnceLock::new(),
+            life: Mutex::new(life),
+            progress: Condvar::new(),
+            is_stopped: AtomicBool::new(false),
+            changes: watch::Sender::new(()),
+        });
+        served.on_thread(move |served| {
+            for other in closing {
+                // Another volume matters only if one of its bricks was wiped and given to this one.
+                while !other.settle() && other.id == served.id && !served.is_stopped() {
+                    std::thread::sleep(CHECK_EVERY);
+                }
+            }
+            if !served.is_stopped() && catch_unwind(AssertUnwindSafe(|| served.open())).is_err() {
+                tracing::error!(volume = %served.map().name, "cannot open the volume: stop it and start it again");
+            }
+            let mut life = lock(&served.life);
+            life.is_opening = false;
+            served.wake_followers(&mut life);
+            served.progress.notify_all();
+        });
+        served
+    }
+
+    fn on_thread(self: &Arc<Self>, step: impl FnOnce(&Arc<Served>) + Send + 'static) {
+        let served = self.clone();
+        self.context.scheduler.lane(1).spawn(Box::new(move || step(&served)));
+    }
+
+    fn open(self: &Arc<Self>) {
+        let Version { applied, map } = lock(&self.life).wanted.clone();
+        let shards = vec![Shard::open(self, applied, &map)];
+        shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
+        let mut life = lock(&self.life);
+        life.followers = vec![Follower { applied, busy_since: None, is_closed: false }; shards.len()];
+        life.shown = Version { applied, map };
+        drop(life);
+        for (index, shard) in self.shards.get_or_init(|| shards).iter().enumerate() {
+            periodic::start(self, shard);
+            self.context.scheduler.handle().spawn(stalls::watch(self.clone(), index));
+        }
+    }
+
+    pub(super) fn update(self: &Arc<Self>, applied: u64, map: VolumeMap) {
+        self.activity.follow(&map);
+        let mut life = lock(&self.life);
+        if applied > life.wanted.applied {
+            life.wanted = Version { applied, map: Arc::new(map) };
+            self.wake_followers(&mut life);
+        }
+    }
+
+    pub(super) fn stop(self: &Arc<Self>) {
+        let mut life = lock(&self.life);
+        self.is_stopped.store(true, Ordering::Release);
+        life.asked_at = Instant::now();
+        self.wake_followers(&mut life);
+        drop(life);
+        self.note_change();
+    }
+
+    fn is_behind(&self, follower: &Follower, wanted: u64) -> bool {
+        !follower.is_closed && (self.is_stopped() || follower.applied < wanted)
+    }
+
+    /// Gives a thread to each shard that has a step to take.
+    fn wake_followers(self: &Arc<Self>, life: &mut Life) {
+        let (wanted, is_opening) = (life.wanted.applied, life.is_opening);
+        for (index, follower) in life.followers.iter_mut().enumerate() {
+            if !is_opening && follower.busy_since.is_none() && self.is_behind(follower, wanted) {
+                follower.busy_since = Some(Instant::now());
+                self.on_thread(move |served| served.take_step(index));
+            }
+        }
+    }
+
+    /// Closes a shard, or brings it to the newest map.
+    fn take_step(self: &Arc<Self>, index: usize) {
+        let (shard, wanted, is_stopped) = (&self.shards()[index], lock(&self.life).wanted.clone(), self.is_stopped());
+        let step = || match is_stopped {
+            true => upkeep::stop(&shard.volume),
+            false => upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone()),
+        };
+        if catch_unwind(AssertUnwindSafe(step)).is_err() {
+            tracing::error!(volume = %wanted.map.name, "cannot apply a change of the cluster state to the bricks");
+        }
+        let mut life = lock(&self.life);
+        life.followers[index] = Follower { applied: wanted.applied, busy_since: None, is_closed: is_stopped };
+        let is_news = !is_stopped && wanted.applied > life.shown.applied;
+        if is_news {
+            life.shown = wanted.clone();
+        }
+        self.wake_followers(&mut life);
+        self.progress.notify_all();
+        drop(life);
+        if wanted.map.elastic.is_some() {
+            shard.map_changes.send_replace(());
+        }
+        if is_news {
+            self.note_change();
+        }
+    }
+
+    fn wait<'a>(&self, life: MutexGuard<'a, Life>) -> MutexGuard<'a, Life> {
+        self.progress.wait_timeout(life, CHECK_EVERY).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Waits until the steps that have been asked for are done. Returns false if it gives up.
+    pub(super) fn settle(&self) -> bool {
+        let mut life = lock(&self.life);
+        let wanted = life.wanted.applied;
+        loop {
+            let mut behind = life.followers.iter().zip(self.shards()).filter(|(it, _)| self.is_behind(it, wanted));
+            if !life.is_opening && behind.clone().next().is_none() {
+                return true;
+            }
+            let gives_up = match life.is_opening || self.is_stopped() {
+                true => life.asked_at.elapsed() > PATIENCE,
+                false => behind.all(|(_, shard)| shard.health.is_stalled()),
+            };
+            if gives_up {
+                return false;
+            }
+            life = self.wait(life);
+        }
+    }
+
+    pub(super) fn await_closed(&self) {
+        let mut life = lock(&self.life);
+        while !life.is_closed() {
+            life = self.wait(life);
+        }
+    }
+
+    /// Whether a stopped volume has let go of its bricks.
+    pub(super) fn is_closed(&self) -> bool {
+        lock(&self.life).is_closed()
+    }
+
+    /// When a shard began the step that it is taking.
+    pub(super) fn step_began(&self, index: usize) -> Option<Instant> {
+        lock(&self.life).followers[index].busy_since
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.shards.get().is_some()
+    }
+
+    /// Whether the volume has been stopped. If it is started again, that is another `Served`.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Acquire)
+    }
+
+    /// The shards. There is at least one in every volume that the host hands out.
+    pub fn shards(&self) -> &[Arc<Shard>] {
+        self.shards.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// The index of the shard that answers for a set.
+    pub fn index_of(&self, _set: SetId) -> usize {
+        0
+    }
+
+    /// That shard.
+    pub fn shard_of(&self, set: SetId) -> &Arc<Shard> {
+        &self.shards()[self.index_of(set)]
+    }
+
+    /// A shard for work that asks all sets: one that responds, if there is any.
+    pub fn any_shard(&self) -> &Arc<Shard> {
+        self.shards().iter().find(|shard| !shard.health.is_stalled()).unwrap_or(&self.shards()[0])
+    }
+
+    /// The map that clients are told.
+    pub fn map(&self) -> Arc<VolumeMap> {
+        lock(&self.life).shown.map.clone()
+    }
+
+    /// The same, with the number of a cluster state that has this map. The host follows the state `followed`.
+    pub(super) fn map_as_of(&self, followed: u64) -> (u64, Arc<VolumeMap>) {
+        let life = lock(&self.life);
+        let is_current = life.shown.applied == life.wanted.applied;
+        (if is_current { followed } else { life.shown.applied.min(followed) }, life.shown.map.clone())
+    }
+
+    /// The newest map, which a stalled shard may not have taken over.
+    pub(super) fn newest_map(&self) -> Arc<VolumeMap> {
+        lock(&self.life).wanted.map.clone()
+    }
+
+    /// Whether this node offers reads without a lease.
+    pub fn stands_in(&self) -> bool {
+        self.shards().iter().any(|shard| leaseless_reads::stands_in(&shard.volume))
+    }
+
+    /// Signals each change from now on that clients have to hear of.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    pub(super) fn note_change(&self) {
+        self.changes.send_replace(());
+    }
+}

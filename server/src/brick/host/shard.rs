@@ -1,0 +1,193 @@
+//! A `Volume` with the worker and the threads that run it. Everything that decides about the shard's sets runs on its
+//! worker, in the order of arrival. Nothing here waits for the volume's lock on the caller's thread.
+
+use super::Served;
+use super::stalls::{self, Health};
+use crate::brick::open::open_volume;
+use crate::brick::replica::MemberMessage;
+use crate::brick::volume::recovery::pending_scan;
+use crate::brick::volume::replication::driver;
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, stripes};
+use crate::brick::world::{ThisNode, Ways};
+use crate::workers::{Lane, Worker};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::SetId;
+use futures::executor::block_on;
+use std::future::ready;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::time::timeout;
+
+/// How long a set may take to answer another: it may wait for a transaction to end, or for its disk.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Messages and calls from other sets that wait for the worker take at most this much memory.
+const INBOX_BYTES: usize = 256 << 20;
+/// Each counts for at least this, so at most 32,768 wait.
+const MESSAGE_MIN_BYTES: usize = 8 << 10;
+/// Calls of other sets that wait for a transaction. As many others may wait for a disk or for replicas: these end
+/// transactions, so the first kind must not crowd them out.
+const WAITING_MAX: usize = 16_384;
+/// Threads for the cold reads and flushes of clients, and how many of those may wait or run.
+const FILE_THREADS: usize = 4;
+const FILE_JOBS_MAX: usize = 4_096;
+/// Threads for the volume's own blocking work. Some of it waits for other nodes.
+const BACKGROUND_THREADS: usize = 256;
+/// Threads for the manager's questions.
+const QUESTION_THREADS: usize = 4;
+
+/// See the module.
+pub struct Shard {
+    /// Its lock may be held by a thread that hangs, so only this shard's threads may take it.
+    pub volume: Volume,
+    /// Decides all calls.
+    pub worker: Arc<Worker>,
+    /// Whether the worker responds.
+    pub health: Arc<Health>,
+    /// The ways from this shard to others.
+    pub(super) ways: Ways,
+    /// Signals a new map during a layout change.
+    pub(super) map_changes: watch::Sender<()>,
+    files: Lane,
+    background: Lane,
+    questions: Lane,
+    // The semaphores are never closed.
+    inbox: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+    deciding: Arc<Semaphore>,
+    file_jobs: Arc<Semaphore>,
+}
+
+impl Shard {
+    /// Opens and recovers the bricks. This waits for disks.
+    pub(super) fn open(served: &Arc<Served>, applied: u64, map: &VolumeMap) -> Arc<Shard> {
+        let (context, health) = (&served.context, Arc::new(Health::default()));
+        let (worker, background) = (Worker::new(&context.scheduler), context.scheduler.lane(BACKGROUND_THREADS));
+        let ways = Ways { manager: stalls::unless_deaf(&context.ways.manager, &health), ..context.ways.clone() };
+        let world = ThisNode::new(map, &ways, worker.clone(), background.clone());
+        let volume = open_volume(applied, map.clone(), context.node, &ways, world);
+        pending_scan::mend_beside(&volume);
+        let limit = |count| Arc::new(Semaphore::new(count));
+        Arc::new(Shard {
+            volume,
+            worker,
+            health,
+            ways,
+            map_changes: watch::Sender::new(()),
+            files: context.scheduler.lane(FILE_THREADS),
+            background,
+            questions: context.scheduler.lane(QUESTION_THREADS),
+            inbox: limit(INBOX_BYTES),
+            waiting: limit(WAITING_MAX),
+            deciding: limit(WAITING_MAX),
+            file_jobs: limit(FILE_JOBS_MAX),
+        })
+    }
+
+    fn room_in_inbox(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        // The largest message still fits beside some others.
+        self.inbox.clone().try_acquire_many_owned(bytes.clamp(MESSAGE_MIN_BYTES, INBOX_BYTES / 2) as u32).ok()
+    }
+
+    /// Runs a task on the worker once the shard is not stalled, and returns its result, or `None` if it panics. The task
+    /// is cancelled if the future is dropped.
+    pub async fn run<F>(&self, task: impl FnOnce(Volume) -> F) -> Option<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.health.responds().await;
+        self.spawn_cancellable(task(self.volume.clone())).await.ok()
+    }
+
+    /// The task does not begin, or goes no further, once the receiver is dropped.
+    fn spawn_cancellable<F>(&self, task: F) -> oneshot::Receiver<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (mut sender, receiver) = oneshot::channel();
+        self.worker.spawn(Box::pin(async move {
+            let output = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                output = task => output,
+            };
+            sender.send(output).ok();
+        }));
+        receiver
+    }
+
+    /// Queues a replication message. If the inbox is full it is dropped, and its sender repeats it.
+    pub(super) fn on_member_message(&self, message: MemberMessage, bytes: usize) {
+        let (volume, Some(room)) = (self.volume.clone(), self.room_in_inbox(bytes)) else { return };
+        self.worker.spawn(Box::pin(async move {
+            driver::on_member_message(&volume, message.set, message.from, message.to, message.message);
+            drop(room);
+        }));
+    }
+
+    /// Queues the call of another set. EHOSTDOWN means, as for a node that is away, that the call may or may not have
+    /// run. Dropping the future cancels the call: a caller that has given up must not get what it waited for.
+    pub(super) fn serve_peer(
+        self: &Arc<Self>,
+        to: SetId,
+        call: PeerCall,
+        bytes: usize,
+    ) -> BoxFuture<Result<PeerReply, Errno>> {
+        let Some(room) = self.room_in_inbox(bytes).filter(|_| !self.health.is_stalled()) else {
+            return Box::pin(ready(Err(Errno::EHOSTDOWN)));
+        };
+        let (shard, health) = (self.clone(), self.health.clone());
+        let receiver = self.spawn_cancellable(async move {
+            drop(room);
+            shard.answer_peer(to, call).await
+        });
+        Box::pin(async move {
+            let answered = health.unless_stalled(receiver).await;
+            answered.and_then(Result::ok).unwrap_or(Err(Errno::EHOSTDOWN))
+        })
+    }
+
+    async fn answer_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+        let places = if call.may_wait() { &self.waiting } else { &self.deciding };
+        let take_place = || places.clone().try_acquire_owned().map_err(|_| Errno::EHOSTDOWN);
+        let (is_slow, volume) = (call.is_slow(), self.volume.clone());
+        let mut answer = Box::pin(async move {
+            match call {
+                PeerCall::Stripe(call) => stripes::pieces::serve(&volume, to, *call).await,
+                call => volume.serve_peer(to, call).await,
+            }
+        });
+        if is_slow {
+            // The job keeps its place, because a timeout does not stop it.
+            let place = take_place()?;
+            let job = self.background.run(move || (block_on(answer), place).0);
+            return timeout(ANSWER_TIMEOUT, job).await.ok().flatten().unwrap_or(Err(Errno::EHOSTDOWN));
+        }
+        if let Poll::Ready(reply) = std::future::poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await {
+            return reply;
+        }
+        let _place = take_place()?;
+        timeout(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Errno::EHOSTDOWN))
+    }
+
+    /// Queues a client's read or flush that may wait for the disk. Waits while too many others are queued.
+    pub async fn queue_file_job(&self, job: impl FnOnce() + Send + 'static) {
+        let room = self.file_jobs.clone().acquire_owned().await;
+        self.files.spawn(Box::new(move || {
+            job();
+            drop(room);
+        }));
+    }
+
+    /// Answers a short question about the volume. `None` if the shard does not respond.
+    pub async fn ask<T: Send + 'static>(&self, question: impl FnOnce(&Volume) -> T + Send + 'static) -> Option<T> {
+        if self.health.is_stalled() {
+            return None;
+        }
+        let volume = self.volume.clone();
+        self.health.unless_stalled(self.questions.run(move || question(&volume))).await.flatten()
+    }
+}

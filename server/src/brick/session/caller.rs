@@ -1,0 +1,84 @@
+//! A session as one shard sees it: how its calls enter the volume. All of this runs on the shard's worker.
+
+use crate::brick::activity::Activity;
+use crate::brick::visitors::OPENS_MAX;
+use crate::brick::volume::Volume;
+use crate::brick::volume::namespace::{lookup, permissions};
+use crate::brick::volume::pipeline::{self, Outcome, Request, Stop};
+use crate::brick::volume::replication::leaseless_reads;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello};
+use brickfs_common::ids::ClientId;
+use std::sync::Arc;
+
+/// See the module.
+pub struct Caller {
+    volume: Volume,
+    client: ClientId,
+    session: u64,
+    activity: Arc<Activity>,
+    /// See `FEATURE_STAND_IN`.
+    takes_stand_in: bool,
+}
+
+impl Caller {
+    /// The session that a handshake has begun.
+    pub fn new(volume: &Volume, activity: &Arc<Activity>, hello: &Hello) -> Caller {
+        let (volume, activity) = (volume.clone(), activity.clone());
+        let takes_stand_in = hello.features & FEATURE_STAND_IN != 0;
+        Caller { volume, client: hello.client, session: hello.session, activity, takes_stand_in }
+    }
+
+    /// The handle with which an operation runs.
+    fn volume_for(&self, fop: &Fop) -> Volume {
+        let needs_no_lease = self.takes_stand_in && leaseless_reads::stands_in(&self.volume) && fop.only_reads();
+        if needs_no_lease { self.volume.without_lease() } else { self.volume.clone() }
+    }
+
+    fn request(&self, header: &CallHeader, fop: Fop) -> Request {
+        Request::new(self.volume_for(&fop), self.client, self.session, header, fop)
+    }
+
+    /// Runs one call.
+    pub fn call(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        if matches!(fop, Fop::Renew) {
+            self.volume.lock().clients.note_renewal(self.client, self.session, header);
+        }
+        let measurement = self.activity.begin(self.client, header, &fop);
+        let outcome = pipeline::call(self.request(header, fop));
+        let Some(measurement) = measurement else { return outcome };
+        outcome.map(move |reply| {
+            measurement.end(&reply);
+            reply
+        })
+    }
+
+    /// Refuses one call, unless it ran before. It renews the lease all the same.
+    pub(super) fn refuse(&self, header: &CallHeader, fop: Fop, refusal: Stop) -> Outcome {
+        pipeline::refuse(self.request(header, fop), refusal)
+    }
+
+    /// Runs one call if its user has the permission. That may have to be asked of other sets.
+    pub(super) async fn call_judged(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        match permissions::judge(&self.volume_for(&fop), header.uid, &fop).await {
+            Ok(()) => self.call(header, fop),
+            Err(errno) => self.refuse(header, fop, errno.into()),
+        }
+    }
+
+    /// The refusal for a remote client's call that opens one object too many.
+    pub(super) fn check_opens(&self, fop: &Fop) -> Option<Stop> {
+        let is_full = || {
+            let state = self.volume.lock();
+            state.clients.by_id.get(&self.client).is_some_and(|client| client.opens.len() >= OPENS_MAX)
+        };
+        (fop.opens() && is_full()).then_some(Stop::Failed(Errno::ENFILE))
+    }
+
+    /// For a client that cannot compute the set of a new name: corrects the header if this shard has that set, and
+    /// otherwise returns the redirect.
+    pub(super) fn place(&self, header: &mut CallHeader, fop: &Fop) -> Option<Stop> {
+        let (parent, name) = fop.made_name()?;
+        lookup::place(&self.volume, header, parent, name).map(Stop::Redirect)
+    }
+}

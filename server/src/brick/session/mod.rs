@@ -1,0 +1,262 @@
+//! The session stream between a mount and this node. Its task runs on the event loop and never touches a volume.
+//!
+//! ```text
+//! event loop:  handshake (`opening`) ─▶ read and decode a call ─▶ choose its shard (`routes`)
+//!                                                                        │ `queue`
+//! worker:      send the reply (`replies`) ◀─ decide the call (`caller`) ◀┘
+//! ```
+
+mod caller;
+mod opening;
+mod queue;
+mod replies;
+mod routes;
+
+pub use caller::Caller;
+
+use crate::brick::activity::Source;
+use crate::brick::host::{Host, Served};
+use crate::brick::memory::Shared;
+use crate::brick::visitors::{self, Visitor, Visitors};
+use crate::brick::volume::rebalance::holders;
+use crate::brick::volume::{BoxFuture, Volume};
+use crate::security::accept::Remote;
+use crate::security::audit::{Audit, Entry};
+use crate::security::grants::Grants;
+use crate::security::layer::entry_of;
+use crate::security::role::Role;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{FopReply, GREETING_MAX_BYTES, MESSAGE_MAX_BYTES, VolumeNews};
+use brickfs_common::ids::ClientId;
+use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
+use brickfs_proto::v1::fops_server::{Fops, FopsServer};
+use brickfs_proto::v1::{Call, Op, Reply};
+use brickfs_transport::same_host::polling::Activity;
+use brickfs_transport::same_host::{Calls, SameHost};
+use bytes::Bytes;
+use futures::future::join_all;
+use opening::Opened;
+use queue::{Ender, ReplyTo};
+use replies::{Replies, Room, SentStream};
+use routes::Routes;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+use tonic::{Request, Response, Status, Streaming};
+
+/// Replies that wait to be sent; beyond it no further call is run.
+const REPLIES_MAX: usize = 1024;
+
+/// Brings the host to what the cluster has committed up to now, as far as that can be known.
+pub type CatchUp = Arc<dyn Fn() -> BoxFuture<()> + Send + Sync>;
+
+/// The gRPC service of file operations.
+#[derive(Clone)]
+pub struct FopsService {
+    host: Arc<Host>,
+    catch_up: CatchUp,
+    activity: Arc<Activity>,
+    visitors: Arc<Visitors>,
+    audit: Arc<Audit>,
+}
+
+/// The service with its message limits. Clients from elsewhere are let in by `grants`.
+pub fn fops_service(
+    host: Arc<Host>,
+    catch_up: CatchUp,
+    activity: Arc<Activity>,
+    grants: Arc<Grants>,
+    audit: Arc<Audit>,
+) -> FopsServer<FopsService> {
+    let visitors = Visitors::new(grants, Shared::of_machine());
+    FopsServer::new(FopsService { host, catch_up, activity, visitors, audit })
+        .max_decoding_message_size(GREETING_MAX_BYTES)
+        .max_encoding_message_size(2 * MESSAGE_MAX_BYTES)
+}
+
+#[tonic::async_trait]
+impl Fops for FopsService {
+    type SessionStream = SentStream;
+
+    async fn session(&self, request: Request<Streaming<Call>>) -> Result<Response<SentStream>, Status> {
+        let same_host = SameHost::of_connection(request.extensions());
+        let address = request.extensions().get::<Remote>().map(|remote| remote.address.ip());
+        let remote = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
+        let source = Source { address, holder: remote.map(|identity| identity.id) };
+        let who = entry_of(request.extensions());
+        let visitor = match remote.filter(|identity| identity.role == Role::Client) {
+            None => None,
+            Some(identity) => match self.visitors.enter(identity.id) {
+                Ok(visitor) => Some(visitor),
+                Err(reason) => {
+                    self.note_refusal(who, "", &reason);
+                    return Err(Status::resource_exhausted(reason));
+                }
+            },
+        };
+        let access = visitor.as_ref().map(|visitor| visitor.access.clone());
+        let (sender, receiver) = mpsc::channel(if access.is_some() { visitors::REPLIES_MAX } else { REPLIES_MAX });
+        let (service, replies) = (self.clone(), Replies { sender, same_host, access });
+        tokio::spawn(async move {
+            if let Err(status) = service.run_session((who, source), visitor, request.into_inner(), &replies).await {
+                tracing::info!("a session ended: {}", status.message());
+                // The client may be gone already.
+                replies.put(Err(status), None).await.ok();
+            }
+        });
+        Ok(Response::new(SentStream(receiver)))
+    }
+}
+
+impl FopsService {
+    /// Notes that a client was refused. It may come back as often as it likes.
+    fn note_refusal(&self, who: Entry, volume: &str, reason: &str) {
+        let what = format!("session with volume '{}'", volume.escape_debug());
+        self.audit.record_stranger(Entry { what, result: format!("refused: {reason}"), ..who });
+    }
+
+    async fn run_session(
+        &self,
+        (who, source): (Entry, Source),
+        visitor: Option<Visitor>,
+        mut calls: Streaming<Call>,
+        replies: &Replies,
+    ) -> Result<(), Status> {
+        let first = calls.message().await?.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
+        let Ok(ClientMessage::Hello(mut hello)) = ClientMessage::try_from(first) else {
+            return Err(Status::invalid_argument("the first message must be a well-formed Hello"));
+        };
+        let (ender, mut ends) = mpsc::channel(1);
+        let ender = Ender(ender);
+        let opened = opening::open(self, &mut hello, visitor.as_ref(), &ender).await;
+        let Opened { mut welcome, mut routes, changes } = match opened {
+            Ok(opened) => opened,
+            Err(reason) => {
+                if visitor.is_none() {
+                    tracing::info!(client = %hello.client, "a client was refused: {reason}");
+                }
+                // Mounts of nodes greet twice a second for as long as their volume is stopped.
+                if visitor.is_some() || hello.session <= 1 {
+                    self.note_refusal(who, &hello.volume, &reason);
+                }
+                return replies.send(ServerMessage::Refused(reason), None).await;
+            }
+        };
+        if replies.same_host.is_local() {
+            welcome.identity_path = self.host.identity_path.clone();
+        }
+        let mut welcome = Reply::from(ServerMessage::Welcome(welcome));
+        let (same_host, mut calls) = replies.same_host.negotiate(hello.features, &mut welcome, calls, &self.activity);
+        replies.put(Ok(welcome), None).await?;
+        let (served, replies) = (routes.served.clone(), Arc::new(Replies { same_host, ..replies.clone() }));
+        served.activity.connected(&hello, source);
+        let refused = || self.note_refusal(who.clone(), &hello.volume, "a read-only client attempted a change");
+        let ended = tokio::select! {
+            biased;
+            Some(reason) = ends.recv() => Err(reason),
+            () = removed(visitor.as_ref()) => Err(Status::permission_denied("this client was removed from the cluster")),
+            Err(gone) = self.tell_changes(&served, hello.client, changes, &replies) => Err(gone),
+            ended = self.read_calls(&mut routes, visitor.as_ref(), &mut calls, &replies, refused) => ended,
+        };
+        if ended.is_err() {
+            replies.same_host.fail();
+        }
+        // Nothing ends with the stream: the client's lease decides.
+        served.activity.disconnected(hello.client, hello.session);
+        tracing::info!(client = %hello.client, session = hello.session, "session ended");
+        ended
+    }
+
+    /// Tells a client of each change of its volume, until that is stopped.
+    async fn tell_changes(
+        &self,
+        served: &Served,
+        client: ClientId,
+        mut changes: watch::Receiver<()>,
+        replies: &Replies,
+    ) -> Result<(), Status> {
+        while !served.is_stopped() && changes.changed().await.is_ok() && !served.is_stopped() {
+            // Files arrive only in a volume that has been resized.
+            let shards = if served.map().elastic.is_some() { served.shards() } else { &[] };
+            let arrivals = move |volume: &Volume| holders::arrivals_for(&mut volume.lock(), client);
+            let arrivals = join_all(shards.iter().map(|shard| shard.ask(arrivals))).await;
+            match self.host.news(served) {
+                Ok(news) => {
+                    let mut news = VolumeNews { arrivals: arrivals.into_iter().flatten().flatten().collect(), ..news };
+                    replies.access.iter().for_each(|access| access.show_news(&mut news));
+                    replies.send(ServerMessage::News(news), None).await?;
+                }
+                Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
+            }
+        }
+        // Its calls fail from now on, but it would go on reading the files that it was passed.
+        replies.send(ServerMessage::FilesVoid, None).await
+    }
+
+    /// Reads calls until the stream ends. `refused` hears of calls beyond a remote client's grant.
+    async fn read_calls(
+        &self,
+        routes: &mut Routes,
+        visitor: Option<&Visitor>,
+        calls: &mut Calls<Streaming<Call>>,
+        replies: &Arc<Replies>,
+        refused: impl Fn(),
+    ) -> Result<(), Status> {
+        while let Some(mut call) = calls.next().await? {
+            if routes.served.is_stopped() && self.host.served(routes.served.id).is_some() {
+                return Err(Status::unavailable("the volume was restarted: reconnect"));
+            }
+            replies.same_host.resolve_call(&mut call)?;
+            let room = match visitor {
+                None => None,
+                Some(visitor) => self.admit_remote(&routes.served, visitor, &mut call).await?,
+            };
+            let bytes = call.data.len();
+            self.activity.message(bytes.max(if call.op() == Op::Read { call.length as usize } else { 0 }));
+            tracing::trace!(op = ?call.op(), "request");
+            let malformed = match ClientMessage::try_from(call) {
+                Ok(ClientMessage::Call(mut header, mut fop)) => {
+                    let admit = replies.access.as_ref().map(|access| access.admit(&mut header, &mut fop));
+                    let admitted = admit.unwrap_or(Ok(false)).inspect_err(|_| refused());
+                    let reply_to = ReplyTo { replies: replies.clone(), room };
+                    routes.push(queue::Request { header, fop, admitted, reply_to }, bytes).await;
+                    continue;
+                }
+                Ok(ClientMessage::Hello(_)) => FopReply::failed(0, Errno::EPROTO),
+                Err(malformed) => FopReply::failed(malformed.request, malformed.errno),
+            };
+            replies.send(ServerMessage::Reply(malformed), room).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that a remote client's call costs others nothing while it waits, and waits for its memory.
+    async fn admit_remote(&self, served: &Served, visitor: &Visitor, call: &mut Call) -> Result<Room, Status> {
+        // One byte would keep its whole message in memory, however that was padded.
+        for part in [&mut call.name, &mut call.name2, &mut call.data] {
+            *part = Bytes::copy_from_slice(part);
+        }
+        // Such a call would wait until this node knows the epoch, and all others of its set behind it.
+        let is_unheard_of = || {
+            let map = served.map();
+            let set = map.sets.get(call.set as usize).filter(|set| set.members.len() > 1);
+            set.is_some_and(|set| call.epoch > set.epoch && set.member_on(self.host.node()).is_some())
+        };
+        if is_unheard_of() {
+            (self.catch_up)().await;
+            if is_unheard_of() {
+                return Err(Status::unavailable(
+                    "a request names an epoch that this node does not know yet: reconnect",
+                ));
+            }
+        }
+        Ok(visitor.take_room(call).await)
+    }
+}
+
+/// Ends when the client is not let in any more; never for one that needs no grant.
+async fn removed(visitor: Option<&Visitor>) {
+    match visitor {
+        Some(visitor) => visitor.ended().await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,106 @@
+//! The session handshake: finds the volume, applies a remote client's grant, and composes the answer.
+
+use super::FopsService;
+use super::queue::Ender;
+use super::routes::Routes;
+use crate::brick::host::Served;
+use crate::brick::visitors::Visitor;
+use crate::brick::volume::namespace::lookup;
+use crate::brick::volume::sessions::clients::CLIENT_LEASE;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
+use brickfs_common::ids::NodeId;
+use brickfs_common::name::Name;
+use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// How long a handshake waits for a brick. A client waits 10 s, so it gets to hear the reason.
+const BRICK_TIMEOUT: Duration = Duration::from_secs(8);
+const NOT_RESPONDING: &str = "a brick of the volume is not responding on this node, possibly because its disk hangs";
+
+/// A session that has begun.
+pub(super) struct Opened {
+    pub welcome: Welcome,
+    pub routes: Routes,
+    /// Signals the changes that `welcome` may lack.
+    pub changes: watch::Receiver<()>,
+}
+
+/// Answers a handshake. The error is a line for the client's user.
+pub(super) async fn open(
+    service: &FopsService,
+    hello: &mut Hello,
+    visitor: Option<&Visitor>,
+    ender: &Ender,
+) -> Result<Opened, String> {
+    let host = &service.host;
+    if hello.volume_id.is_none() && host.find_volume(hello).is_err() {
+        // Another node may have acknowledged its start a moment ago.
+        (service.catch_up)().await;
+    }
+    let Some(visitor) = visitor else { return accept(service, hello, None, ender).await };
+    let access = &visitor.access;
+    visitor.pay_for(hello);
+    // A client that names the volume by its ID has had a session before, with this node or another one.
+    let has_root = hello.volume_id.is_some();
+    let served =
+        host.find_volume(&Hello { volume_id: access.grant().client.volume.or(hello.volume_id), ..hello.clone() });
+    if served.as_ref().is_ok_and(|served| served.map().stripes.is_some()) {
+        access.note_striped();
+    }
+    access.admit_hello(hello)?;
+    let served = served?;
+    let root = match &access.grant().client.subdir {
+        None => None,
+        Some(path) => match find_dir(&served, path).await {
+            Ok(root) => Some(root),
+            // An existing mount keeps the root that it has, whatever became of the path.
+            Err(_) if has_root => None,
+            Err(reason) => return Err(reason),
+        },
+    };
+    let mut opened = accept(service, hello, Some(visitor.id), ender).await?;
+    opened.welcome.root = root.map(|root| access.show_object(root));
+    access.show_news(&mut opened.welcome.news);
+    Ok(opened)
+}
+
+async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, ender: &Ender) -> Result<Opened, String> {
+    let (host, offered) = (&service.host, Versions { min: hello.protocol_min, max: hello.protocol_max });
+    let protocol = MOUNT_VERSIONS.negotiate("brickd", offered, "brickfs").map_err(|error| error.to_string())?;
+    if hello.cluster.is_some_and(|cluster| cluster != host.cluster) {
+        return Err(format!("this node belongs to cluster {}", host.cluster));
+    }
+    let served = host.find_volume(hello)?;
+    let changes = served.changes();
+    let opening = Routes::open(served, (host.node(), owner), hello, ender);
+    let (routes, accepted) = timeout(BRICK_TIMEOUT, opening).await.map_err(|_| NOT_RESPONDING)??;
+    let welcome = Welcome {
+        protocol,
+        features: 0,
+        lease_ms: CLIENT_LEASE.as_millis() as u32,
+        locks_lost: accepted.locks_lost,
+        node: host.node(),
+        news: VolumeNews { arrivals: accepted.arrivals, ..host.news(&routes.served)? },
+        identity_path: String::new(),
+        root: None,
+    };
+    Ok(Opened { welcome, routes, changes })
+}
+
+/// The directory at a path such as `/a/b`.
+async fn find_dir(served: &Served, path: &str) -> Result<ObjectRef, String> {
+    if served.stands_in() {
+        // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
+        return Err(format!("the directory {path} cannot be mounted while the only voter is unreachable"));
+    }
+    let failed = |error: Errno| format!("the directory {path} of the volume, which is this client's root: {error}");
+    let parts = path.split('/').filter(|part| !part.is_empty());
+    let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
+    let (names, shard) = (names.map_err(failed)?, served.any_shard());
+    let found =
+        shard.health.unless_stalled(shard.run(|volume| async move { lookup::find_dir(&volume, &names).await })).await;
+    found.flatten().ok_or(NOT_RESPONDING)?.map_err(failed)
+}

@@ -1,0 +1,71 @@
+//! The way back to a session's client. Workers and their threads put replies here directly.
+
+use crate::brick::access::Access;
+use crate::brick::memory::Taken;
+use brickfs_common::fop::FopReply;
+use brickfs_proto::convert::fops::ServerMessage;
+use brickfs_proto::v1::Reply;
+use brickfs_transport::same_host::SameHost;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tonic::Status;
+
+/// The memory that a remote client's call takes until its reply is sent.
+pub(super) type Room = Option<Taken>;
+
+/// A message to be sent.
+pub(super) struct Sent {
+    message: Result<Reply, Status>,
+    _room: Room,
+}
+
+/// The messages of a session.
+pub struct SentStream(pub(super) mpsc::Receiver<Sent>);
+
+impl Stream for SentStream {
+    type Item = Result<Reply, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_recv(cx).map(|sent| sent.map(|sent| sent.message))
+    }
+}
+
+/// Where the replies of a session go.
+#[derive(Clone)]
+pub(super) struct Replies {
+    pub sender: mpsc::Sender<Sent>,
+    pub same_host: SameHost,
+    /// What a remote client may do and see.
+    pub access: Option<Arc<Access>>,
+}
+
+impl Replies {
+    /// The reply as it is sent; its file goes ahead.
+    fn to_wire(&self, mut reply: FopReply) -> Reply {
+        if let Some(access) = &self.access {
+            access.show(&mut reply);
+        }
+        let file = reply.descriptor.clone();
+        let mut wire = Reply::from(ServerMessage::Reply(reply));
+        self.same_host.prepare_reply(&mut wire, file.and_then(|file| Arc::into_inner(file.0)));
+        wire
+    }
+
+    /// Waits while too many messages are queued. Fails only if the client is gone.
+    pub async fn send(&self, message: ServerMessage, room: Room) -> Result<(), Status> {
+        let message = match message {
+            ServerMessage::Reply(reply) => self.to_wire(reply),
+            other => other.into(),
+        };
+        self.put(Ok(message), room).await
+    }
+
+    pub async fn put(&self, message: Result<Reply, Status>, room: Room) -> Result<(), Status> {
+        let place = self.sender.reserve().await.map_err(|_| Status::cancelled("the client is gone"))?;
+        self.same_host.send(message, |message| place.send(Sent { message, _room: room }));
+        Ok(())
+    }
+}
