@@ -70,6 +70,20 @@ fn size_holes_and_times_are_exact_on_another_mount() {
 }
 
 #[test]
+fn a_seek_finds_data_in_a_file_that_another_mount_has_widened_since_it_was_opened() {
+    case(MOUNT, |case| {
+        let volume = Striped::start(case, 3, 1)?;
+        let (one, two) = (volume.mount("one")?, volume.mount("two")?);
+        let (file, other) = (open(&one.path().join("file"))?, open(&two.path().join("file"))?);
+        file.write_all_at(b"data", 4 * B).and_then(|()| file.sync_all())?;
+        let found = seek(&other, SeekFrom::Data(0));
+        ensure!(found == Ok(4 * B), "{found:?}");
+        drop((file, other));
+        one.unmount().and(two.unmount())
+    });
+}
+
+#[test]
 fn the_end_of_a_file_is_behind_the_last_write_while_it_is_widened_or_locked() {
     case(MOUNT, |case| {
         let volume = Striped::start(case, 3, 1)?;

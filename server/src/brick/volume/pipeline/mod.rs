@@ -101,9 +101,12 @@ fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     match standing {
         Standing::New => match gate::sort(volume, ask, &fop) {
             Verdict::Run(None) => operations::execute(volume, ask, fop),
-            Verdict::Run(attr) => {
-                operations::execute(volume, ask, fop).map(move |ran| ran.map(|reply| FopReply { attr, ..reply }))
-            }
+            // An error carries the attributes too: the end of the head is not the end of a striped file.
+            Verdict::Run(attr) => operations::execute(volume, ask, fop).map(move |ran| match ran {
+                Ok(reply) => Ok(FopReply { attr, ..reply }),
+                Err(Stop::Failed(error)) => Ok(FopReply { attr, ..FopReply::failed(ask.asker.request, error) }),
+                Err(stop) => Err(stop),
+            }),
             Verdict::Taken(progress) => progress,
         },
         Standing::Repeated(result) => gate::repeat(volume, ask, &fop, &result).unwrap_or_else(|| match fop {
@@ -147,7 +150,9 @@ fn replicate(request: &Request, flushes: bool, progress: Progress) -> Progress {
 async fn replicate_later(request: Request, flushes: bool, progress: Progress) -> Ran {
     let (volume, set, reads_disk) = (&request.volume, request.set(), matches!(progress, Outcome::Later(_)));
     let ran = match finish(volume, progress).await {
-        Err(Stop::Failed(error)) if reads_disk => Err(replication::driver::read_failed(volume, set, error).into()),
+        Err(Stop::Failed(error)) | Ok(FopReply { result: Err(error), .. }) if reads_disk => {
+            Err(replication::driver::read_failed(volume, set, error).into())
+        }
         ran => ran,
     };
     // The flush follows the effect on the wire, so both take one round trip together.
