@@ -1,5 +1,5 @@
 //! The records of a handover, in which an object gets another home: what is logged, stored and sent. They travel as
-//! postcard, so the order of variants and fields is the format. `volume::elastic` has the protocol.
+//! postcard, so the order of variants and fields is the format. `volume::rebalance` has the protocol.
 
 use crate::brick::effect::{Commitment, Item, Place};
 use brickfs_common::attr::{Kind, Timestamp};

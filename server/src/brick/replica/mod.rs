@@ -1,10 +1,10 @@
 //! A member of a replica set on this node: the machine of `common::replicate` beside the engine of its set, and what it
 //! asks for. What concerns the engine alone is done here; what needs the volume (clients, results, other sets) is in
-//! `volume::members`.
+//! `volume::replication`.
 //!
 //! ```text
 //! engine: order ─▶ log, apply ─▶ commit ─▶ member ─▶ actions ─▶ messages, replies   (at once)
-//!                                             └────▶ apply, heal, flush, adopt ...   (`volume::members`)
+//!                                             └────▶ apply, heal, flush, adopt ...   (`volume::replication`)
 //! ```
 //!
 //! `payload` is what travels, `keys` what an effect touches, `journal` what the log says after a restart.

@@ -47,7 +47,7 @@ pub use world::{BoxFuture, World};
 #[derive(Clone)]
 pub struct Volume {
     shared: Arc<Shared>,
-    /// The handle belongs to a request that reads without a lease (`stand_in`).
+    /// The handle belongs to a request that reads without a lease (`replication::leaseless_reads`).
     is_without_lease: bool,
 }
 
@@ -59,7 +59,7 @@ struct Shared {
     has_replicas: bool,
     /// `SetEngine::told_loss` of the sets with one member, by number: it stays while the brick is open.
     losses: Box<[u64]>,
-    /// See `stand_in`.
+    /// See `replication::leaseless_reads`.
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
     jobs: rebalance::driver::Jobs,
@@ -69,7 +69,7 @@ struct Shared {
 }
 
 impl Volume {
-    /// A volume over opened bricks; `recover` before it is served.
+    /// A volume over opened bricks. It needs `recovery::transactions::recover` before it is served.
     pub fn new(map: VolumeMap, sets: Vec<Slot>, world: Arc<dyn World>) -> Volume {
         let has_replicas = map.sets.iter().any(|set| set.members.len() > 1);
         let loss = |slot: &Slot| match slot {

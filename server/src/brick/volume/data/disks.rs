@@ -1,7 +1,7 @@
 //! The file systems of a volume's bricks: reports between replicas, the warning about a full brick, and statfs.
 
 use crate::brick::set::SetEngine;
-use crate::brick::store::{BrickStore as _, Space};
+use crate::brick::store::Space;
 use crate::brick::volume::{State, Volume, done};
 use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;

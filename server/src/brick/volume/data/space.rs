@@ -1,7 +1,7 @@
 //! Checks for free space, so that ENOSPC is decided before anything is applied (PROTOCOL 22, 40). The figures are cached
 //! for each file system, which several bricks may share, and reduced by the bytes written since.
 
-use crate::brick::store::{BrickStore, Space};
+use crate::brick::store::Space;
 use crate::brick::volume::State;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;

@@ -6,7 +6,7 @@ use super::transaction::ATTEMPTS_MAX;
 use crate::brick::effect::{Effect, Place, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Touch};
-use crate::brick::store::{BrickStore, TouchedAt};
+use crate::brick::store::TouchedAt;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;

@@ -3,7 +3,7 @@
 
 use super::lookup;
 use crate::brick::effect::Place;
-use crate::brick::store::{BrickStore, NameReader};
+use crate::brick::store::NameReader;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{State, Volume, done};

@@ -10,7 +10,7 @@ use super::{lost_and_found, outbox, transactions};
 use crate::brick::effect::{Claim, Old, Place, Step};
 use crate::brick::meta::Meta;
 use crate::brick::set::SetEngine;
-use crate::brick::store::{BrickStore, TouchedAt};
+use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{inheritance, lookup};
 use crate::brick::volume::rebalance::calls::Call;

@@ -1,7 +1,7 @@
 //! The keys of a brick that may have changed since a time, after a loss of power (PROTOCOL 19); its space, for the set's
-//! decision on ENOSPC (PROTOCOL 22). Handles lead to all objects, as they do when a brick is looked through (`volume::mend`).
+//! decision on ENOSPC (PROTOCOL 22). Handles lead to all objects, as they do when a brick is looked through (`volume::recovery::scan`).
 
-use super::{PosixStore, look, object, place};
+use super::{PosixStore, object, place};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::heal::Scan;
 use crate::brick::store::posix::{errno, open_dir};
@@ -48,7 +48,7 @@ fn lstat(dir: &OwnedFd, name: &[u8]) -> Result<Stat, Errno> {
 /// Every key that is here, none twice.
 #[cfg(test)]
 pub fn list_keys(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-    let (looker, mut next) = (look::looker(store)?, Some(Gfid([0; 16])));
+    let (looker, mut next) = (super::look::looker(store)?, Some(Gfid([0; 16])));
     while let Some(from) = next {
         let (gfids, after) = looker.ids(&from, 3)?;
         for gfid in gfids {
