@@ -18,6 +18,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
+use futures::future::join_all;
 use std::collections::BTreeSet;
 
 /// Name of the default ACL.
@@ -27,7 +28,7 @@ const TRIES_MAX: usize = 8;
 /// Directories of a set of which others may not know, beyond which no further one is changed.
 const UNTOLD_MAX: usize = 16_384;
 
-/// Tells all other sets what children of a directory inherit. One that cannot be told keeps none of the others from
+/// Tells all other sets, in parallel, what children of a directory inherit. One that cannot be told keeps none of the others from
 /// hearing it.
 pub async fn pass_on(volume: &Volume, object: ObjectRef) -> Result<(), Errno> {
     pass_on_except(volume, object, &mut BTreeSet::new()).await
@@ -42,14 +43,22 @@ async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<
     for _ in 0..TRIES_MAX {
         let mut newest = describe(&mut volume.lock(), object)?;
         let position = newest.as_ref().map(|copy| copy.position);
+        let tell = |set: &SetId| {
+            let (set, is_away, mut copy) = (*set, away.contains(set), newest.clone());
+            async move {
+                let heard =
+                    if is_away { Err(Errno::EHOSTDOWN) } else { pass_on_to(volume, set, object, &mut copy).await };
+                (set, heard, copy)
+            }
+        };
+        let answers = join_all(others.iter().map(tell)).await;
         let mut told = Ok(());
-        for set in &others {
-            let heard = match away.contains(set) {
-                true => Err(Errno::EHOSTDOWN),
-                false => pass_on_to(volume, *set, object, &mut newest).await,
-            };
+        for (set, heard, copy) in answers {
             if heard == Err(Errno::EHOSTDOWN) {
-                away.insert(*set);
+                away.insert(set);
+            }
+            if copy.as_ref().map(|copy| copy.position) != position {
+                newest = copy;
             }
             told = told.and(heard);
         }

@@ -28,6 +28,8 @@ const SNAPSHOT_NAMES_MAX: usize = 2_000_000;
 const PAGE_BYTES_MAX: usize = 384 * 1024;
 /// What an entry with attributes takes on the wire beside its name, at most.
 const ENTRY_BYTES: usize = 192;
+/// The same without attributes.
+const BARE_ENTRY_BYTES: usize = 48;
 
 /// A listing that is older is read again: names that came since are then in it.
 const SNAPSHOT_AGE: Duration = Duration::from_secs(10);
@@ -156,7 +158,10 @@ pub async fn read_dir(
     for tx in holders {
         lookup::outcome_of(volume, set, tx, false).await?;
     }
-    let attr = lookup::directory(volume, directory).await?;
+    // The client lists the directory's home too, which reports a directory that is gone. So another node need not ask
+    // the home, unless the directory may have moved.
+    let checks_directory = volume.is_here(directory.home) || volume.lock().map.has_moves();
+    let attr = if checks_directory { Some(lookup::directory(volume, directory).await?) } else { None };
     if after == u64::MAX {
         // Nothing comes behind it: a mount only wants to hear from this set.
         return Ok(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done(request) });
@@ -178,7 +183,7 @@ pub async fn read_dir(
     if end {
         volume.lock().snapshots.remove(&(set, directory.gfid));
     }
-    let attr = page.1.then_some(attr);
+    let attr = attr.filter(|_| page.1);
     Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
 }
 
@@ -232,7 +237,7 @@ fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) ->
             return Ok(false);
         }
         if let Some(entry) = list_entry(state, page, name, *cookie)? {
-            page.bytes += name.len() + ENTRY_BYTES;
+            page.bytes += name.len() + if page.plus { ENTRY_BYTES } else { BARE_ENTRY_BYTES };
             entries.push(entry);
         }
         page.next += 1;

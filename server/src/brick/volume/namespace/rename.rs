@@ -17,6 +17,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef, RenameFlags};
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::Name;
+use futures::future::join_all;
 use std::collections::HashSet;
 
 /// One of the two names of a rename.
@@ -210,23 +211,24 @@ async fn follow_dir(volume: &Volume, dir: ObjectRef) -> Result<(), Errno> {
     };
     let to = Place { parent: at.parent.gfid.0, name: at.name };
     let others: Vec<SetId> = volume.lock().map.sets_in_use().filter(|set| *set != dir.home).collect();
-    for set in others {
+    let (to, at_parent, position) = (&to, at.parent, at.copy.position);
+    let follow = |set: SetId| async move {
         let has_copy = match volume.lock().set(set) {
             Ok(engine) => engine.store.has_dir(&dir.gfid)?,
             Err(_) => false,
         };
         if has_copy {
-            directories::ensure_dir(volume, set, at.parent).await?;
+            directories::ensure_dir(volume, set, at_parent).await?;
         }
-        let (home, dir, to, position) = (dir.home, dir.gfid, to.clone(), at.copy.position);
+        let (home, dir, to) = (dir.home, dir.gfid, to.clone());
         let has_moves = volume.lock().map.has_moves();
         let follow = match has_moves {
             true => PeerCall::Elastic(Box::new(Call::Follow { home, dir, to, position })),
             false => PeerCall::Follow { dir, to, position },
         };
-        volume.peer(set, follow).await?;
-    }
-    Ok(())
+        volume.peer(set, follow).await.map(drop)
+    };
+    join_all(others.into_iter().map(follow)).await.into_iter().collect()
 }
 
 async fn reply_rename(volume: &Volume, it: &Move<'_>, fresh: &[Attr]) -> FopReply {

@@ -152,15 +152,13 @@ pub async fn abort(volume: &Volume, tx: Tx) {
         engine.undecided.remove(&tx.id);
         engine.held.release(&tx.id);
     }
-    for (set, items) in tx.participants {
-        if set == tx.set {
-            continue;
-        }
+    let tell = |(set, items): Participant| async move {
         let finish = PeerCall::Finish { tx: tx.id, is_committed: false, items };
         if let Err(error) = volume.peer(set, finish).await {
             tracing::info!(%set, "cannot tell a set that a transaction was aborted: {error}; it will ask");
         }
-    }
+    };
+    join_all(tx.participants.into_iter().filter(|(set, _)| *set != tx.set).map(tell)).await;
 }
 
 /// Aborts, and if something was in the way waits for it. `Ok`: start anew.
@@ -223,24 +221,39 @@ async fn finish_all(volume: &Volume, set: SetId, tx: TxId, participants: Vec<Par
 async fn finish_each(volume: &Volume, set: SetId, tx: TxId, participants: Vec<Participant>) -> bool {
     let holds_name = |(_, items): &Participant| items.iter().any(|item| matches!(item, Item::Name { .. }));
     let (last, first): (Vec<_>, Vec<_>) = participants.into_iter().partition(holds_name);
+    // The copies of a removed directory do not depend on each other, and there can be one on every set.
+    let only_closes = |(_, items): &Participant| items.iter().all(|item| matches!(item, Item::Close { .. }));
+    let finish = |participant| finish_one(volume, set, tx, participant);
+    let mut first = first.into_iter();
     let mut is_done = true;
-    for (to, items) in first.into_iter().chain(last) {
-        if transactions::is_written_off(volume, set, tx, to) {
-            continue;
-        }
-        // What is not on all members may not come true.
-        let done = volume.tell(set, to, PeerCall::Finish { tx, is_committed: true, items }).await;
-        if let Err(error) = transactions::note_life(volume, set, tx, to, done) {
-            // That a set is away is said elsewhere, and not for each transaction.
-            if error != Errno::EHOSTDOWN {
-                tracing::warn!(%set, %to, %tx, "a set could not finish a transaction yet: {error}");
-            }
-            is_done = false;
-            continue;
-        }
-        transactions::note_finished_by(volume, set, tx, to);
+    // The directory's home may be the first participant, and keeps its place.
+    if let Some(participant) = first.next() {
+        is_done &= finish(participant).await;
+    }
+    let (copies, others): (Vec<_>, Vec<_>) = first.partition(only_closes);
+    is_done &= join_all(copies.into_iter().map(finish)).await.into_iter().all(|is_done| is_done);
+    for participant in others.into_iter().chain(last) {
+        is_done &= finish(participant).await;
     }
     is_done
+}
+
+/// Whether the participant has finished, or need not.
+async fn finish_one(volume: &Volume, set: SetId, tx: TxId, (to, items): Participant) -> bool {
+    if transactions::is_written_off(volume, set, tx, to) {
+        return true;
+    }
+    // The commit has to be on all replicas first, or a failover could lose it.
+    let done = volume.tell(set, to, PeerCall::Finish { tx, is_committed: true, items }).await;
+    if let Err(error) = transactions::note_life(volume, set, tx, to, done) {
+        // An unreachable set is reported elsewhere, and not for each transaction.
+        if error != Errno::EHOSTDOWN {
+            tracing::warn!(%set, %to, %tx, "a set could not finish a transaction yet: {error}");
+        }
+        return false;
+    }
+    transactions::note_finished_by(volume, set, tx, to);
+    true
 }
 
 impl Tx {
