@@ -1,18 +1,17 @@
-//! Open directories: pages asked of all sets, merged, and given to the kernel as it asks.
+//! Open directories: requests the pages that `dir_stream` asks for, and gives their entries to the kernel.
+//!
+//! The kernel asks for attributes at the start of a directory, and later only if the program has looked up entries since
+//! its last request. So the first pages always have attributes, and later ones only after such a request.
 
-use super::dir_stream::{DOT, DOT_DOT, DirStream, Listed, Next};
+use super::dir_stream::{DOT, DOT_DOT, DirStream, Listed, Next, PageRequest};
 use super::{Fs, TIMEOUT, lock};
 use crate::tables::Asked;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
-use brickfs_common::ids::SetId;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-
-/// Entries asked of a set at once.
-const PAGE_ENTRIES: u32 = 1024;
 
 /// One entry for the kernel.
 pub struct Item<'a> {
@@ -41,9 +40,9 @@ pub struct OpenDir {
     ino: u64,
     object: ObjectRef,
     stream: DirStream,
-    /// Pages asked for and not yet there.
-    asked: usize,
-    /// The reply that waits for them.
+    /// The kernel has asked for attributes beyond the start of the directory.
+    uses_attrs: bool,
+    /// The reply that waits for a page.
     filling: Option<Filling>,
 }
 
@@ -56,6 +55,10 @@ struct Filling {
     /// Offset of the last entry in the reply, or of where the kernel asked to go on.
     offset: u64,
     has_entries: bool,
+    /// The reply continues a listing. A program that only checks whether a directory is empty causes no read-ahead.
+    reads_ahead: bool,
+    /// Pages without usable attributes may be fetched again, once for each reply.
+    may_refetch: bool,
 }
 
 impl Fs {
@@ -63,7 +66,7 @@ impl Fs {
     pub fn open_dir(&self, ino: u64) -> Result<u64, Errno> {
         let object = self.object(ino)?;
         let stream = DirStream::new(self.backend.set_count());
-        let dir = OpenDir { ino, object, stream, asked: 0, filling: None };
+        let dir = OpenDir { ino, object, stream, uses_attrs: false, filling: None };
         Ok(lock(&self.dirs).open(Arc::new(Mutex::new(dir))))
     }
 
@@ -79,85 +82,104 @@ impl Fs {
         {
             let mut dir = lock(&dir);
             dir.stream.seek(offset);
-            dir.filling = Some(Filling { reply, plus, caller, offset, has_entries: false });
+            let reads_ahead = offset != 0;
+            dir.uses_attrs = reads_ahead && (dir.uses_attrs || plus);
+            let may_refetch = plus && reads_ahead && lock(&self.tables).may_be_late(dir.ino);
+            dir.filling = Some(Filling { reply, plus, caller, offset, has_entries: false, reads_ahead, may_refetch });
         }
         self.fill(&dir);
     }
 
-    /// Fills the waiting reply from the stream; asks the sets for more where it is dry.
+    /// Fills the waiting reply from the stream, and requests the pages that are missing or will be needed next.
     fn fill(self: &Arc<Self>, dir: &Arc<Mutex<OpenDir>>) {
         let mut guard = lock(dir);
-        let dir_now = &mut *guard;
-        if dir_now.asked > 0 {
-            return;
-        }
-        let Some(mut filling) = dir_now.filling.take() else { return };
-        dir_now.stream.follow(self.backend.sources());
-        let asks = match self.fill_from(dir_now, &mut filling) {
-            Ok(asks) if !asks.is_empty() => asks,
-            outcome => {
-                drop(guard);
-                return filling.reply.finish(outcome.map(|_| ()));
+        let Some(mut filling) = guard.filling.take() else { return };
+        guard.stream.follow(self.backend.sources());
+        let outcome = self.fill_from(&mut guard, &mut filling);
+        let needs_pages = outcome.is_none_or(|result| result.is_ok() && filling.reads_ahead);
+        let requests = if needs_pages { guard.stream.requests(filling.reads_ahead) } else { Vec::new() };
+        let (object, plus, caller) = (guard.object, filling.plus || guard.uses_attrs, filling.caller);
+        let finished = match outcome {
+            Some(result) => Some((filling.reply, result)),
+            None => {
+                guard.filling = Some(filling);
+                None
             }
         };
-        dir_now.asked = asks.len();
-        let (object, plus, caller) = (dir_now.object, filling.plus, filling.caller);
-        dir_now.filling = Some(filling);
         drop(guard);
-        // A write that has not been sent yet would be missing in the attributes.
-        let actions = lock(&self.writes).send_held();
-        self.perform(actions);
-        for (set, after) in asks {
-            self.ask_page(dir.clone(), (object, SetId(set as u16)), after, plus, caller);
+        if !requests.is_empty() {
+            // A write that has not been sent yet would be missing in the attributes.
+            let actions = lock(&self.writes).send_held();
+            self.perform(actions);
+        }
+        for request in requests {
+            self.ask_page(dir.clone(), object, request, plus, caller);
+        }
+        if let Some((reply, result)) = finished {
+            reply.finish(result);
         }
     }
 
-    /// Adds what is there; answers whom to ask for more, or nobody when the reply is full or all is listed.
-    fn fill_from(&self, dir: &mut OpenDir, filling: &mut Filling) -> Result<Vec<(usize, u64)>, Errno> {
+    /// Adds the entries that are there. Returns the result of the reply, or `None` if it has to wait for a page.
+    fn fill_from(&self, dir: &mut OpenDir, filling: &mut Filling) -> Option<Result<(), Errno>> {
         if filling.add_dots(dir.ino) {
-            return Ok(Vec::new());
+            return Some(Ok(()));
         }
         loop {
             match dir.stream.next() {
+                // One request for fresh attributes saves a lookup for each entry.
+                Next::Entry(listed) if filling.may_refetch && !self.has_usable_attrs(dir.ino, &listed) => {
+                    (filling.may_refetch, filling.reads_ahead) = (false, false);
+                    dir.stream.refetch();
+                }
                 Next::Entry(listed) => {
                     if self.add(dir.ino, &listed, filling) {
-                        return Ok(Vec::new());
+                        return Some(Ok(()));
                     }
-                    dir.stream.advance();
+                    let home = listed.home;
+                    dir.stream.advance(home);
                 }
-                Next::Ask(sets) => return Ok(sets),
-                Next::End => return Ok(Vec::new()),
-                // What was listed is given first: the error is never a shorter list.
-                Next::Failed(_) if filling.has_entries => return Ok(Vec::new()),
-                Next::Failed(errno) => return Err(errno),
+                Next::Wait => return None,
+                Next::End => return Some(Ok(())),
+                // The entries so far are given first, and the kernel's next request gets the error.
+                Next::Failed(_) if filling.has_entries => return Some(Ok(())),
+                Next::Failed(errno) => {
+                    // A program may repeat the call, as after EINTR.
+                    dir.stream.restart();
+                    return Some(Err(errno));
+                }
             }
         }
+    }
+
+    fn has_usable_attrs(&self, parent: u64, listed: &Listed<'_>) -> bool {
+        listed.entry.attr.is_some() && lock(&self.tables).is_page_current(parent, listed.asked, Instant::now())
     }
 
     fn ask_page(
         self: &Arc<Self>,
         dir: Arc<Mutex<OpenDir>>,
-        (directory, set): (ObjectRef, SetId),
-        after: u64,
+        directory: ObjectRef,
+        request: PageRequest,
         plus: bool,
         caller: Caller,
     ) {
         let (fs, asked) = (self.clone(), self.asked());
-        let fop = Fop::ReadDir { directory, after, limit: PAGE_ENTRIES, plus };
+        let fop = Fop::ReadDir { directory, after: request.after, limit: request.limit, plus };
         let done = move |reply: FopReply| {
+            let page = match reply.result {
+                Ok(Answer::Entries { entries, end }) => Ok((entries, end)),
+                Ok(_) => Err(Errno::EIO),
+                Err(errno) => Err(errno),
+            };
             {
                 let mut dir = lock(&dir);
-                dir.asked -= 1;
-                let page = match reply.result {
-                    Ok(Answer::Entries { entries, end }) => Ok((entries, end)),
-                    Ok(_) => Err(Errno::EIO),
-                    Err(errno) => Err(errno),
-                };
-                dir.stream.page(usize::from(set.0), asked, page);
+                let is_waiting = dir.filling.is_some();
+                dir.stream.page((request, asked), page, is_waiting);
             }
             fs.fill(&dir);
         };
-        self.backend.submit_to(set, caller, fop, Box::new(done));
+        self.backend.submit_to(request.set, caller, fop, Box::new(done));
     }
 
     /// Adds an entry; true if it did not fit. Only an entry that fits counts as a lookup.
@@ -172,7 +194,12 @@ impl Fs {
         };
         let attr = entry.attr.as_ref().filter(is_told);
         let ino = match (filling.plus, attr) {
-            (false, _) => ino,
+            (false, None) => ino,
+            (false, Some(attr)) => {
+                let key = tables.key(parent, entry.name.as_bytes());
+                tables.keep_listed(key, attr, listed.asked);
+                ino
+            }
             (true, None) => tables.enter_bare(ObjectRef { gfid: entry.gfid, home: listed.home }),
             (true, Some(attr)) => {
                 let key = tables.key(parent, entry.name.as_bytes());

@@ -18,6 +18,7 @@ mod files;
 mod invalidations;
 mod listing;
 mod locks;
+mod lookup_purpose;
 mod losses;
 mod moved_dirs;
 mod names;
@@ -433,6 +434,7 @@ impl Fs {
         self.mind_lease(now);
         self.moved_dirs.expire(now);
         retries::expire_pins(self, now);
+        lock(&self.tables).expire_listed(now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };

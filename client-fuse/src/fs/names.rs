@@ -3,7 +3,7 @@
 //! The object's home runs unlink, rmdir and rename, so these are sent there if it is known. After a rename, the home may
 //! differ from the set that stores the name.
 
-use super::{Fs, Reply, Told, contents, lock, retries};
+use super::{Fs, Reply, Told, contents, lock, lookup_purpose, retries};
 use crate::tables::{Asked, DentryKey, Outcome};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -19,7 +19,18 @@ type Then = Box<dyn FnOnce(&Arc<Fs>, Result<(), Errno>) + Send>;
 impl Fs {
     /// Finds the object of a name.
     pub fn look_up(self: &Arc<Self>, caller: Caller, parent: u64, name: &[u8], done: Reply<Told>) {
-        self.try_look_up((caller, retries::TRIES), parent, name, done);
+        let listed = {
+            let mut tables = lock(&self.tables);
+            let key = tables.key(parent, name);
+            tables.take_listed(key, Instant::now())
+        };
+        let is_retrying = || lock(&self.retries).is_retrying(caller.pid);
+        match listed.filter(|_| !is_retrying() && lookup_purpose::accepts_cached_entry(caller.pid)) {
+            Some((attr, asked)) => {
+                self.enter(caller, (parent, name), (FopReply { attr: Some(attr), ..FopReply::done(0) }, asked), done);
+            }
+            None => self.try_look_up((caller, retries::TRIES), parent, name, done),
+        }
     }
 
     /// The same; it may start again `tries` times.

@@ -17,6 +17,7 @@ pub mod handles;
 pub mod holds;
 mod inodes;
 mod known_dirs;
+mod listed;
 mod made;
 mod names;
 mod told;
@@ -32,6 +33,7 @@ use habits::Habits;
 use inodes::InodeTable;
 use known_dirs::KnownDirs;
 pub use known_dirs::Outcome;
+use listed::ListedEntries;
 use made::MadeFiles;
 use names::Dentries;
 pub use names::DentryKey;
@@ -58,6 +60,7 @@ pub struct Tables {
     habits: Habits,
     told: ToldFiles,
     made: MadeFiles,
+    listed: ListedEntries,
     /// Counts own changes of objects.
     clock: u64,
     /// That count at the last change of any object that the kernel has forgotten since.
@@ -87,6 +90,7 @@ impl Tables {
             habits: Habits::default(),
             told: ToldFiles::default(),
             made: MadeFiles::default(),
+            listed: ListedEntries::default(),
             clock: 0,
             forgotten_at: 0,
             nameless: HashMap::new(),
@@ -262,6 +266,30 @@ impl Tables {
         changed_at(parent).max(changed_at(self.ino(&attr.gfid))) <= asked.clock && self.is_current(attr, asked)
     }
 
+    /// Whether a page of a directory is recent enough for its attributes to be used, as far as the directory is concerned.
+    pub fn is_page_current(&self, parent: u64, asked: Asked, now: Instant) -> bool {
+        let is_unchanged = self.inodes.get(parent).is_some_and(|dir| dir.changed_at <= asked.clock);
+        is_unchanged && !self.remaining(asked, now).is_zero()
+    }
+
+    /// Keeps the attributes of a listed entry that the kernel gets without them. `is_entry_current` must hold.
+    pub fn keep_listed(&mut self, key: DentryKey, attr: &Attr, asked: Asked) {
+        if self.may_be_late(key.parent) && self.inodes.get(self.ino(&attr.gfid)).is_none() {
+            self.listed.add(key, attr, asked);
+        }
+    }
+
+    /// Takes the attributes that a listing has brought for a name, if they are still valid.
+    pub fn take_listed(&mut self, key: DentryKey, now: Instant) -> Option<(Attr, Asked)> {
+        let (attr, asked) = self.listed.take(key)?;
+        (self.may_be_late(key.parent) && !self.remaining(asked, now).is_zero()).then_some((attr, asked))
+    }
+
+    /// Frees the listed attributes that are no longer valid.
+    pub fn expire_listed(&mut self, now: Instant) {
+        self.listed.expire(now, self.ttl);
+    }
+
     /// A name of a directory is about to be removed, moved or replaced. The kernel lets nobody list it until that is answered.
     pub fn takes_name(&mut self, parent: u64) {
         self.clock += 1;
@@ -280,7 +308,7 @@ impl Tables {
 
     /// The kernel is told that a name leads to an object: counts its lookup. Answers the number.
     pub fn enter(&mut self, key: DentryKey, attr: &Attr, asked: Asked) -> u64 {
-        let ino = self.inodes.count_lookup(ObjectRef { gfid: attr.gfid, home: attr.home });
+        let ino = self.enter_bare(ObjectRef { gfid: attr.gfid, home: attr.home });
         self.inodes.get_mut(ino).into_iter().for_each(|inode| inode.found_as(key, attr.has_acl));
         self.inodes.learn(ino, attr, asked);
         self.made.tell(ino, attr);
@@ -290,10 +318,12 @@ impl Tables {
 
     /// The kernel is told of an object without attributes: counts its lookup. Answers the number.
     pub fn enter_bare(&mut self, object: ObjectRef) -> u64 {
+        self.listed.remove(&object.gfid);
         self.inodes.count_lookup(object)
     }
 
     fn put_name(&mut self, key: DentryKey, ino: u64) {
+        self.listed.take(key);
         if let Some(old) = self.inodes.get_mut(ino).and_then(|inode| inode.set_name(Some(key)))
             && old != key
         {
@@ -455,6 +485,7 @@ impl Tables {
 
     /// A name leads nowhere any more.
     pub fn unname(&mut self, key: DentryKey) {
+        self.listed.take(key);
         if let Some(ino) = self.dentries.take(key)
             && let Some(inode) = self.inodes.get_mut(ino)
             && inode.name() == Some(key)

@@ -89,6 +89,42 @@ fn attributes_that_an_own_write_has_made_old_are_left_out() {
     assert!(lock(&rig.fs.tables).object(ino).is_some());
 }
 
+#[test]
+fn attributes_are_fetched_only_after_the_kernel_has_asked_for_them() {
+    let rig = Rig::new();
+    let handle = rig.fs.open_dir(ROOT).unwrap();
+    let sheet = |room| Box::new(Sheet { room, got: Arc::default(), outcome: Arc::default() });
+    let mut bare = page(&[(5, 10), (6, 11)]);
+    if let Ok(Answer::Entries { entries, .. }) = &mut bare.result {
+        entries.iter_mut().for_each(|entry| entry.attr = None);
+    }
+    rig.fs.list(ME, handle, (2, false), sheet(1));
+    assert!(matches!(rig.answer(bare), Fop::ReadDir { plus: false, .. }));
+    rig.answer(page(&[]));
+    let (got, _) = rig.list(handle, 5 << COOKIE_ORDINAL_BITS, 9);
+    assert!(matches!(rig.answer(page(&[(5, 10), (6, 11)])), Fop::ReadDir { plus: true, .. }));
+    rig.answer(page(&[]));
+    assert_eq!(*lock(&got), [("file11".to_owned(), true)]);
+}
+
+#[test]
+fn listed_attributes_are_dropped_once_the_mount_can_change_the_object() {
+    let rig = Rig::new();
+    let (now, mut tables) = (std::time::Instant::now(), lock(&rig.fs.tables));
+    let (key, other_key, asked) = (tables.key(ROOT, b"a"), tables.key(ROOT, b"b"), tables.asked(now));
+    let file = attr(10, Kind::File, 0);
+    tables.keep_listed(key, &file, asked);
+    assert!(tables.take_listed(key, now).is_some() && tables.take_listed(key, now).is_none());
+    tables.keep_listed(key, &file, asked);
+    assert!(tables.take_listed(key, now + crate::fs::TIMEOUT).is_none());
+    tables.keep_listed(key, &file, asked);
+    tables.unname(key);
+    assert!(tables.take_listed(key, now).is_none());
+    tables.keep_listed(key, &file, asked);
+    tables.enter(other_key, &file, asked);
+    assert!(tables.take_listed(key, now).is_none());
+}
+
 #[test] // PROTOCOL 34
 fn a_set_that_fails_is_an_error_and_never_a_shorter_list() {
     let rig = Rig::new();
