@@ -4,13 +4,25 @@ use crate::away::Away;
 use crate::links::Links;
 pub use crate::pending::Done;
 use crate::stripes::Striper;
+use brickfs_common::activity::operations;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{NodeId, SetId};
+use brickfs_transport::round_trips::{Leg, RoundTrip};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+/// Logs the operation's round trip when its reply arrives, if such events are enabled.
+fn traced(fop: &Fop, done: Done) -> Done {
+    let Some(trip) = RoundTrip::start(Leg::Primary) else { return done };
+    let name = operations::name_of(fop);
+    Box::new(move |reply| {
+        trip.end(&name);
+        done(reply);
+    })
+}
 
 /// How a node is reached.
 #[derive(Clone)]
@@ -178,6 +190,7 @@ impl Volume {
     ///
     /// A lookup or a link of a striped file whose parts do not answer has attributes for which `stripes::is_partial` holds.
     pub fn submit(&self, caller: Caller, fop: Fop, done: Done) {
+        let done = traced(&fop, done);
         match &self.striper {
             Some(striper) => striper.submit(None, caller, fop, done),
             None => self.links.submit(caller, fop, done),
@@ -186,6 +199,7 @@ impl Volume {
 
     /// Sends an operation to a set.
     pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        let done = traced(&fop, done);
         match &self.striper {
             Some(striper) => striper.submit(Some(set), caller, fop, done),
             None => self.links.submit_to(set, caller, fop, done),

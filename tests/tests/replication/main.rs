@@ -15,6 +15,7 @@ mod replica_sets;
 mod restored_backups;
 mod rollbacks;
 mod rolling_upgrades;
+mod round_trips;
 mod small_files;
 mod syncs;
 mod two_nodes;

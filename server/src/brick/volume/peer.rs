@@ -18,7 +18,9 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_transport::round_trips::{self, Leg, RoundTrip};
 use tokio::sync::oneshot;
+use tracing::Instrument as _;
 
 /// The answer of a set to a call: at once, or when a transaction is done there.
 pub(super) enum Answer {
@@ -45,7 +47,15 @@ impl Volume {
             return self.serve_here(to, call).await;
         }
         let map = self.lock().map.clone();
-        if map.is_retired(to) { retired::answer(&map, &call) } else { self.world().send(to, call).await }
+        if map.is_retired(to) {
+            return retired::answer(&map, &call);
+        }
+        let traced = RoundTrip::start(Leg::OtherSet).map(|trip| (trip, call.clone()));
+        let answer = self.world().send(to, call).await;
+        if let Some((trip, call)) = traced {
+            trip.end(&call);
+        }
+        answer
     }
 
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
@@ -82,7 +92,8 @@ impl Volume {
             };
         }
         let answer = self.answer_here(to, &call).await;
-        if replication::driver::settle_reply(self, to).await { answer } else { Err(Errno::EHOSTDOWN) }
+        let span = tracing::trace_span!(target: round_trips::TARGET, "answer", ?call);
+        if replication::driver::settle_reply(self, to).instrument(span).await { answer } else { Err(Errno::EHOSTDOWN) }
     }
 
     /// What a set of this node says now; it may still be lost.

@@ -28,6 +28,7 @@ use admission::{Admission, Parked, Queue, Standing};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
+use brickfs_transport::round_trips::{Leg, traced};
 #[cfg(test)]
 pub use operations::run_names;
 pub use outcome::{Outcome, Progress, Ran, Retry, Stop, from_reply, to_reply};
@@ -199,7 +200,7 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     }
     Outcome::Waiting(Box::pin(async move {
         for confirmation in confirmations {
-            if !confirmation.await.unwrap_or(false) {
+            if !traced(Leg::Backups, &set, confirmation).await.unwrap_or(false) {
                 return Err(Retry::Unconfirmed.into());
             }
         }

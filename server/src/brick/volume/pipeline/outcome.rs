@@ -4,6 +4,7 @@ use crate::brick::volume::BoxFuture;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::FopReply;
 use brickfs_common::ids::SetId;
+use brickfs_transport::round_trips;
 
 /// Why the client has to send a request again. The protocol has one code for all of these, EHOSTDOWN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +52,10 @@ pub fn to_reply(request: u64, ran: Ran) -> FopReply {
             tracing::trace!(request, ?reason, "the client has to retry");
             FopReply::failed(request, Errno::EHOSTDOWN)
         }
-        Stop::Redirect(set) => FopReply { go_to: Some(set), ..FopReply::failed(request, Errno::EIO) },
+        Stop::Redirect(set) => {
+            tracing::trace!(target: round_trips::TARGET, request, %set, "the client is redirected");
+            FopReply { go_to: Some(set), ..FopReply::failed(request, Errno::EIO) }
+        }
     })
 }
 

@@ -26,6 +26,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::{Action, Message};
 use brickfs_common::replicate::rollback::Rollback;
+use brickfs_transport::round_trips::{Leg, traced};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -47,7 +48,7 @@ pub async fn settle_reply(volume: &Volume, set: SetId) -> bool {
     };
     match waiting {
         None => true,
-        Some(waiting) => waiting.await.unwrap_or(false),
+        Some(waiting) => traced(Leg::Backups, &set, waiting).await.unwrap_or(false),
     }
 }
 
