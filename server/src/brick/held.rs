@@ -11,7 +11,7 @@
 
 use crate::brick::effect::{Claim, Item, Old, Place};
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tokio::sync::oneshot;
 
 /// Most transactions that one set takes part in at once; above it a preparation is to be asked for again.
@@ -35,7 +35,7 @@ pub struct Holding {
 /// What is held.
 #[derive(Default)]
 pub struct Held {
-    txs: HashMap<TxId, Holding>,
+    txs: BTreeMap<TxId, Holding>,
     names: HashMap<Place, TxId>,
     objects: HashMap<[u8; 16], TxId>,
     prepared: u64,

@@ -19,6 +19,8 @@ pub mod replica;
 mod requirements;
 pub mod session;
 pub mod set;
+#[cfg(test)]
+pub mod sim;
 pub mod slots;
 pub mod status;
 pub mod store;

@@ -1,5 +1,7 @@
-//! Opens the bricks of a volume: identity, log, what the last effect left half done; then the volume over
-//! them, recovered before it is served.
+//! Opens the bricks of a volume on this node and recovers them before they are served.
+//!
+//! For each brick: check its identity, read its log, and finish or void what the last process left half done. A replica then
+//! starts its state machine from the log. The store and the clocks come from a `Machine`, so the simulator runs this code too.
 
 use crate::brick::conversion::convert;
 use crate::brick::effect::{Effect, Note, Step};
@@ -20,7 +22,6 @@ use crate::brick::replica::torn::Torn;
 use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
-use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::volume::namespace::inheritance;
@@ -43,15 +44,66 @@ use brickfs_common::replicate::key::{Key, overlap};
 use brickfs_common::replicate::member::{Member as ReplicaMember, Start};
 use brickfs_common::replicate::message::{Message, Ordered, Request};
 use brickfs_common::volume_spec::lease_ms;
-use futures::executor::block_on;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A brick is looked through from so long before the last barrier.
+/// The scan for changes after a power loss begins this long before the last barrier.
 const SCAN_MARGIN_S: i64 = 2;
 
-/// What is around one member of this node.
+/// The clocks and the disks of a node.
+pub trait Machine: Send + Sync {
+    /// The wall clock.
+    fn now(&self) -> Timestamp;
+    /// Milliseconds of a clock that only goes forward, also while the machine is suspended.
+    fn uptime_ms(&self) -> u64;
+    /// Opens the brick that the map names (R7), and returns its store and the records of its log.
+    fn open_store(
+        &self,
+        map: &VolumeMap,
+        set: &SetMap,
+        member: &MemberMap,
+    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)>;
+    /// Opens the change index of this node's replica of a set.
+    fn open_index(&self, set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex>;
+}
+
+/// The real clocks, and bricks on local file systems.
+pub struct LocalMachine;
+
+impl Machine for LocalMachine {
+    fn now(&self) -> Timestamp {
+        now()
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        u64::try_from(now.tv_sec).unwrap_or(0) * 1_000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
+    }
+
+    fn open_store(
+        &self,
+        map: &VolumeMap,
+        set: &SetMap,
+        member: &MemberMap,
+    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
+        let path = Path::new(&member.path);
+        find_brick(map, set, member, now())?;
+        check_copy(path)?;
+        crate::brick::format::note_layout(path, map)?;
+        let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+        let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
+        let mut store = PosixStore::open(path, set.id, log).map_err(open_error)?;
+        let effects = convert(&mut store, set, member.brick, effects)?;
+        Ok((Box::new(store), effects))
+    }
+
+    fn open_index(&self, _set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
+        StoredIndex::open(dot_dir)
+    }
+}
+
+/// Connects one replica to its node's clock, to the other replicas and to the manager.
 struct Member {
     volume: VolumeId,
     set: SetId,
@@ -61,7 +113,7 @@ struct Member {
 
 impl Surroundings for Member {
     fn now_ms(&self) -> u64 {
-        uptime_ms()
+        self.ways.machine.uptime_ms()
     }
 
     fn send(&self, node: NodeId, to: BrickId, message: Message) {
@@ -74,19 +126,14 @@ impl Surroundings for Member {
     }
 }
 
-/// A clock that only goes forward, also while the machine sleeps, in milliseconds.
-fn uptime_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    u64::try_from(now.tv_sec).unwrap_or(0) * 1_000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
-}
-
 pub(super) fn now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }
 
 /// Opens this node's bricks of a volume. A brick that does not open is reported; the others are served.
-pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, world: Arc<dyn World>) -> Volume {
+/// It waits for the disks on the calling thread.
+pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, world: Arc<dyn World>) -> Volume {
     let mut last = Vec::new();
     let (mut results, mut lost) = (Vec::new(), Vec::new());
     let is_elsewhere = |set: &SetMap| set.member_on(node).is_none();
@@ -132,7 +179,7 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, worl
         state.clients.expect(noted);
         locks::look_at_grace(&mut state);
     }
-    block_on(transactions::recover(&volume, last));
+    transactions::recover(&volume, last).await;
     volume
 }
 
@@ -147,25 +194,20 @@ pub(super) fn open_set(
     let member = set.member_on(node).context("the set has no brick here")?;
     let path = Path::new(&member.path);
     if let Some(reason) = set.describe_recall() {
-        let change = past::recall(map, set, member, now())?;
+        let change = past::recall(map, set, member, ways.machine.now())?;
         (ways.manager)(SetAsk { volume: map.id, set: set.id, epoch: set.epoch, change });
         bail!(reason);
     }
-    find_brick(map, set, member, now())?;
-    check_copy(path)?;
-    crate::brick::format::note_layout(path, map)?;
-    let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+    let (mut store, mut effects) = ways.machine.open_store(map, set, member)?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
-    let mut store = PosixStore::open(path, set.id, log).map_err(open_error)?;
-    let mut effects = convert(&mut store, set, member.brick, effects)?;
     let lost_power = store.lost_power();
     if set.members.len() > 1 {
-        return open_member(applied, map, set, member, Box::new(store), effects, ways);
+        return open_member(applied, map, set, member, store, effects, ways);
     }
-    make_whole(&mut store, set.id, &mut effects, lost_power).map_err(open_error)?;
-    let seq = first_seq(&effects, now());
+    make_whole(&mut *store, set.id, &mut effects, lost_power).map_err(open_error)?;
+    let seq = first_seq(&effects, ways.machine.now());
     let position = Position { epoch: u32::try_from(set.epoch).context("the epoch is out of range")?, seq };
-    let mut engine = SetEngine::new(set.id, Box::new(store), position).map_err(open_error)?;
+    let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     if lost_power {
         engine.note_lost_power();
         engine.store.note_loss(Position::default());
@@ -253,7 +295,7 @@ fn open_member(
     let has_no_name = store.has_shown_names() == Ok(false);
     let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot read the directory {}", dot_dir.display()))?;
-    let now = now();
+    let now = ways.machine.now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let now_us = u64::try_from(now_us).unwrap_or(0);
     // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
@@ -273,13 +315,13 @@ fn open_member(
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
     let scanned = find_doubtful(&mut *engine.store, &reading, older.is_some()).map_err(open_error)?;
-    let stored = StoredIndex::open(&dot_dir)?;
+    let stored = ways.machine.open_index(set.id, &dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
     let mut journal = reading.journal(stored.load(reading.turned), scanned, older_since);
     if torn.is_torn() {
         journal.begin_mending();
     }
-    let (me, now_ms) = (member.brick, uptime_ms());
+    let (me, now_ms) = (member.brick, ways.machine.uptime_ms());
     let lease_ms = lease_ms(&map.options);
     let granted = Granted::open(&dot_dir, lease_ms)?;
     let lease = Lease::new(me, lease_ms, run, now_ms, set).after_longer(granted.longest_ms());

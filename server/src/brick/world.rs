@@ -1,6 +1,6 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
-use crate::brick::open::now;
+use crate::brick::open::{Machine, now};
 use crate::brick::replica::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
@@ -12,6 +12,7 @@ use brickfs_common::ids::{NodeId, SetId, VolumeId};
 use futures::executor::block_on;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// Asks a set of a volume on another node.
 pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Errno>> + Send + Sync>;
@@ -19,8 +20,8 @@ pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Re
 pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
 /// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
 pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
-/// Proposes a step of a layout change or a run, and waits for the outcome. True if it was applied.
-pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> bool + Send + Sync>;
+/// Proposes a step of a layout change or a run. The future is true if it was applied.
+pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> BoxFuture<bool> + Send + Sync>;
 
 /// The ways from the bricks of this node to others.
 #[derive(Clone)]
@@ -35,6 +36,8 @@ pub struct Ways {
     pub resize: AskResize,
     /// Where this node notes what it knows of its bricks (`notes`).
     pub notes: PathBuf,
+    /// To its clocks and disks.
+    pub machine: Arc<dyn Machine>,
 }
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
@@ -102,6 +105,11 @@ impl World for ThisNode {
         if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(move || block_on(task)) {
             tracing::error!("cannot start the thread {name}: {error}");
         }
+    }
+
+    /// Such a task has a thread to itself, and no runtime with timers.
+    fn rest(&self, time: Duration) -> BoxFuture<()> {
+        Box::pin(async move { std::thread::sleep(time) })
     }
 
     fn spawn(&self, task: BoxFuture<()>) {

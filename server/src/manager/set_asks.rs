@@ -2,6 +2,7 @@
 //! map shows it, so an ask may be lost, and one that is under way is not asked again.
 
 use crate::brick::replica::SetAsk;
+use crate::brick::volume::BoxFuture;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::reach::DEAF_AFTER;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
@@ -67,13 +68,11 @@ impl Node {
         }));
     }
 
-    /// Proposes a step of a layout change or a run, and blocks until the outcome is known. True if it was applied.
-    pub fn propose_resize(self: &Arc<Self>, volume: VolumeId, action: ResizeAction) -> bool {
+    /// Proposes a step of a layout change or a run, on the manager thread. The future is true if it was applied.
+    pub fn propose_resize(self: &Arc<Self>, volume: VolumeId, action: ResizeAction) -> BoxFuture<bool> {
         let (node, command) = (self.clone(), Command::Resize(Resize { volume, action, now_ms: now_ms() }));
-        // The caller may be inside an executor of its own, so this waits on a plain channel.
-        let (sender, receiver) = std::sync::mpsc::channel();
-        self.peers.runtime().spawn(async move { sender.send(node.run(rand::random(), command).await).ok() });
-        matches!(receiver.recv(), Ok(Ok(outcome)) if outcome.refusal.is_none())
+        let proposed = self.peers.runtime().spawn(async move { node.run(rand::random(), command).await });
+        Box::pin(async move { matches!(proposed.await, Ok(Ok(outcome)) if outcome.refusal.is_none()) })
     }
 
     /// Whether the ask is for the removal of a member that was silent while nothing was heard here.

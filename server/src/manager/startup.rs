@@ -10,6 +10,7 @@
 //!
 //! Each arrow is durable before the next one, and each start goes on where the last one ended.
 
+use crate::brick::open::LocalMachine;
 use crate::brick::replica::SetAsk;
 use crate::brick::world::{AskManager, AskResize, Ways};
 use crate::config::Config;
@@ -305,6 +306,7 @@ impl Opened {
             manager: self.ask_manager(),
             resize: self.ask_resize(),
             notes: self.node.state_dir.join("bricks"),
+            machine: Arc::new(LocalMachine),
         }
     }
 
@@ -321,7 +323,10 @@ impl Opened {
     /// The way of a set's acknowledgements and reports to the cluster.
     fn ask_resize(&self) -> AskResize {
         let node = Arc::downgrade(&self.node);
-        Arc::new(move |volume, action| node.upgrade().is_some_and(|node| node.propose_resize(volume, action)))
+        Arc::new(move |volume, action| match node.upgrade() {
+            Some(node) => node.propose_resize(volume, action),
+            None => Box::pin(std::future::ready(false)),
+        })
     }
 
     /// The file with the node's key and certificate.

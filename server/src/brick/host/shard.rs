@@ -68,7 +68,7 @@ impl Shard {
         let (worker, background) = (Worker::new(&context.scheduler), context.scheduler.lane(BACKGROUND_THREADS));
         let ways = Ways { manager: stalls::unless_deaf(&context.ways.manager, &health), ..context.ways.clone() };
         let world = ThisNode::new(map, &ways, worker.clone(), background.clone());
-        let volume = open_volume(applied, map.clone(), context.node, &ways, world);
+        let volume = futures::executor::block_on(open_volume(applied, map.clone(), context.node, &ways, world));
         pending_scan::mend_beside(&volume);
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {

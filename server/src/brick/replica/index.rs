@@ -22,10 +22,59 @@ const ABOUT: &[u8] = &[0];
 const VERSION: u8 = 1;
 const POSITION_LEN: usize = 12;
 
-/// The change index of one brick on its disk.
-pub struct StoredIndex {
+/// A key and its value.
+pub type Row = (Vec<u8>, Vec<u8>);
+
+/// An ordered table on a disk. A crash keeps a prefix of the changes since the last sync.
+pub trait Table: Send {
+    /// The value of a key.
+    fn get(&self, key: &[u8]) -> anyhow::Result<Option<Vec<u8>>>;
+    /// All rows, in the order of their keys.
+    fn rows(&self) -> Box<dyn Iterator<Item = anyhow::Result<Row>>>;
+    /// Sets the value of a key.
+    fn insert(&self, key: &[u8], value: &[u8]) -> anyhow::Result<()>;
+    /// Removes a key.
+    fn remove(&self, key: &[u8]) -> anyhow::Result<()>;
+    /// Removes all keys.
+    fn clear(&self) -> anyhow::Result<()>;
+    /// Waits until all changes are on the disk.
+    fn sync(&self) -> anyhow::Result<()>;
+}
+
+struct SledTable {
     db: ClusterDb,
     tree: sled::Tree,
+}
+
+impl Table for SledTable {
+    fn get(&self, key: &[u8]) -> anyhow::Result<Option<Vec<u8>>> {
+        Ok(self.tree.get(key)?.map(|value| value.to_vec()))
+    }
+
+    fn rows(&self) -> Box<dyn Iterator<Item = anyhow::Result<Row>>> {
+        Box::new(self.tree.iter().map(|row| Ok(row.map(|(key, value)| (key.to_vec(), value.to_vec()))?)))
+    }
+
+    fn insert(&self, key: &[u8], value: &[u8]) -> anyhow::Result<()> {
+        Ok(self.tree.insert(key, value).map(drop)?)
+    }
+
+    fn remove(&self, key: &[u8]) -> anyhow::Result<()> {
+        Ok(self.tree.remove(key).map(drop)?)
+    }
+
+    fn clear(&self) -> anyhow::Result<()> {
+        Ok(self.tree.clear()?)
+    }
+
+    fn sync(&self) -> anyhow::Result<()> {
+        Ok(self.db.sync_blocking()?)
+    }
+}
+
+/// The change index of one brick on its disk.
+pub struct StoredIndex {
+    tree: Box<dyn Table>,
     path: PathBuf,
     /// A part could not be stored: nothing but the whole index is taken.
     is_torn: bool,
@@ -77,14 +126,19 @@ impl StoredIndex {
         };
         let db = db.with_context(|| format!("cannot open the change index {}", path.display()))?;
         let tree = db.tree(TREE)?;
-        Ok(StoredIndex { db, tree, path, is_torn: false })
+        Ok(StoredIndex::in_table(Box::new(SledTable { db, tree }), path))
+    }
+
+    /// The index in an open table. `path` is for messages.
+    pub fn in_table(tree: Box<dyn Table>, path: PathBuf) -> StoredIndex {
+        StoredIndex { tree, path, is_torn: false }
     }
 
     /// The index as it was stored; one that knows nothing before `floor` where none was, or it is damaged.
     pub fn load(&self, floor: Position) -> ChangeIndex {
         match self.read() {
             Ok(Some(index)) => index,
-            Ok(None) if self.tree.is_empty() => ChangeIndex::starting_at(floor),
+            Ok(None) if self.tree.rows().next().is_none() => ChangeIndex::starting_at(floor),
             Ok(None) => {
                 tracing::warn!(path = %self.path.display(), "the change index is incomplete and is ignored");
                 ChangeIndex::starting_at(floor)
@@ -104,7 +158,7 @@ impl StoredIndex {
     fn read(&self) -> anyhow::Result<Option<ChangeIndex>> {
         let Some(about) = self.about()? else { return Ok(None) };
         let mut fault = None;
-        let keys = self.tree.iter().map_while(|record| match record {
+        let keys = self.tree.rows().map_while(|record| match record {
             Ok((key, position)) => Some((key, position)),
             Err(error) => {
                 fault = Some(error);
@@ -113,10 +167,10 @@ impl StoredIndex {
         });
         let keys = keys.filter(|(key, _)| key != ABOUT);
         // A position that is none reads as one that is in doubt for everybody.
-        let keys = keys.map(|(key, bytes)| (key.to_vec(), decode(&bytes).unwrap_or(about.fed_to)));
+        let keys = keys.map(|(key, bytes)| (key, decode(&bytes).unwrap_or(about.fed_to)));
         let index = ChangeIndex::restore(about.floor, about.fed_to, keys);
         match fault {
-            Some(error) => Err(error.into()),
+            Some(error) => Err(error),
             None => index.map(Some).context("it contains an invalid key"),
         }
     }
@@ -140,11 +194,11 @@ impl StoredIndex {
             for (key, position) in part.keys.iter().filter_map(|(key, position)| Some((key, (*position)?))) {
                 self.tree.insert(key, &encode(position))?;
             }
-            self.tree.insert(ABOUT, About { floor: part.floor, fed_to: part.fed_to }.encode())?;
+            self.tree.insert(ABOUT, &About { floor: part.floor, fed_to: part.fed_to }.encode())?;
             for (key, _) in part.keys.iter().filter(|(_, position)| position.is_none() && !part.is_all) {
                 self.tree.remove(key)?;
             }
-            Ok(self.db.sync_blocking()?)
+            self.tree.sync()
         };
         write().with_context(|| format!("the change index {} cannot be stored", self.path.display()))
     }
@@ -155,9 +209,9 @@ impl StoredIndex {
             let Some(about) = self.about()? else { return Ok(()) }; // it knows nothing anyhow
             if about.floor < floor {
                 let raised = About { floor, fed_to: about.fed_to.max(floor) };
-                self.tree.insert(ABOUT, raised.encode())?;
+                self.tree.insert(ABOUT, &raised.encode())?;
             }
-            Ok(self.db.sync_blocking()?)
+            self.tree.sync()
         };
         raise().with_context(|| format!("cannot store the floor of the change index {}", self.path.display()))
     }
@@ -212,7 +266,7 @@ mod tests {
         stored.store(&part).unwrap();
         let (mut stored, mut back) = reopened(dir.path(), stored);
         assert_eq!((back.floor(), back.fed_to(), back.len()), (at(6), at(7), 1));
-        assert_eq!(stored.tree.len(), 2, "what lies below the floor is gone");
+        assert_eq!(stored.tree.rows().count(), 2, "what lies below the floor is gone");
         (0..10_000).for_each(|i| back.note(at(8 + i), &[entry(i)]));
         stored.store(&back.take_unstored()).unwrap();
         let (mut stored, again) = reopened(dir.path(), stored);
@@ -239,7 +293,7 @@ mod tests {
         let (mut stored, mut back) = reopened(dir.path(), stored);
         assert_eq!((back.floor(), back.fed_to(), back.len()), (at(4), at(8), 1));
         stored.store(&back.take_unstored()).unwrap();
-        assert_eq!(stored.tree.len(), 2);
+        assert_eq!(stored.tree.rows().count(), 2);
         stored.keep_floor(at(20)).unwrap();
         assert_eq!((stored.load(at(0)).floor(), stored.load(at(0)).fed_to()), (at(20), at(20)));
     }
@@ -263,7 +317,7 @@ mod tests {
         // And the record: what is below the floor is there and not told.
         stored.store(&cut).unwrap();
         let new = stored.load(at(9));
-        assert_eq!((new.floor(), new.len(), stored.tree.len()), (at(1), 2, 4));
+        assert_eq!((new.floor(), new.len(), stored.tree.rows().count()), (at(1), 2, 4));
         // A whole one without its record.
         stored.tree.remove(ABOUT).unwrap();
         assert_eq!(stored.load(at(9)), ChangeIndex::starting_at(at(9)));
@@ -279,7 +333,7 @@ mod tests {
             index.store_all_again();
             stored.store(&index.take_unstored()).unwrap();
             assert_eq!(stored.load(at(9)), index);
-            stored.tree.insert(key, value).unwrap();
+            stored.tree.insert(key, &value).unwrap();
             let mut empty = stored.load(at(9));
             assert_eq!(empty, ChangeIndex::starting_at(at(9)), "{key:?}");
             assert!(empty.take_unstored().is_all);

@@ -52,7 +52,7 @@ use index::StoredIndex;
 use older::OlderCopy;
 use overwrites::{Overwrites, overwritten};
 use payload::{encode_payload, without_data};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use torn::Torn;
@@ -113,7 +113,7 @@ pub struct Replica {
     queue: VecDeque<Action>,
     /// What concerns keys that nothing changes meanwhile: others may pass it.
     aside: VecDeque<Action>,
-    replies: HashMap<ReplyId, oneshot::Sender<bool>>,
+    replies: BTreeMap<ReplyId, oneshot::Sender<bool>>,
     replies_made: ReplyId,
     /// The older half of the log has no record above this.
     turned_at: Position,
@@ -244,7 +244,7 @@ impl Replica {
             recent,
             queue: VecDeque::new(),
             aside: VecDeque::new(),
-            replies: HashMap::new(),
+            replies: BTreeMap::new(),
             replies_made: NO_REPLY,
             turned_at: found.last,
             flushes: Flushes::default(),

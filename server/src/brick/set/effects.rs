@@ -9,6 +9,8 @@
 use super::{Asker, SetEngine};
 use crate::brick::effect::{Effect, Note, Outcome, Step};
 use crate::brick::replica::payload::{Payload, decode_payload};
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::files::ShortWrite;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -59,6 +61,12 @@ impl SetEngine {
             let failure = |error| Failure { step, error, written: 0 };
             if let Step::Write { gfid, offset, length, .. } = *step {
                 let data = data.get(..length as usize).ok_or(failure(Errno::EPROTO))?;
+                #[cfg(test)]
+                let data = if Mistake::BackupDropsData.is_planted() && matches!(origin, Origin::Primary(_)) {
+                    &[]
+                } else {
+                    data
+                };
                 let file = self.store.open_file(&Gfid(gfid)).map_err(failure)?;
                 file.write(offset, data).map_err(|ShortWrite { written, error }| Failure { step, error, written })?;
                 if let (Origin::Primary(Some(mtime)), Some(replica)) = (origin, &mut self.replica) {

@@ -21,7 +21,7 @@ use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Request;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Who asked for an effect.
 #[derive(Clone, Copy)]
@@ -94,7 +94,7 @@ pub struct SetEngine {
     /// What transactions hold here.
     pub held: Held,
     /// Transactions of this set that are being decided in this process.
-    pub undecided: HashMap<TxId, Undecided>,
+    pub undecided: BTreeMap<TxId, Undecided>,
     /// Transactions of this set that are decided and not yet forgotten.
     pub committed: BTreeMap<TxId, Committed>,
     /// Counts closings of directories, and changes of what their children inherit, over restarts too:
@@ -146,7 +146,7 @@ impl SetEngine {
             id,
             store,
             held: Held::default(),
-            undecided: HashMap::new(),
+            undecided: BTreeMap::new(),
             committed: BTreeMap::new(),
             closings: 0,
             life: 0,

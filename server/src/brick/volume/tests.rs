@@ -66,14 +66,15 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         }),
         tell: Arc::new(|_: NodeId, _: MemberMessage| {}),
         manager: Arc::new(move |ask: SetAsk| asked.lock().unwrap().push(ask)),
-        resize: Arc::new(|_, _| false),
+        resize: Arc::new(|_, _| Box::pin(std::future::ready(false))),
+        machine: Arc::new(open::LocalMachine),
         notes: notes.to_owned(),
     }
 }
 
 fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Volume {
     let world = ThisNode::detached(&map, ways);
-    open::open_volume(applied, map, node, ways, world)
+    futures::executor::block_on(open::open_volume(applied, map, node, ways, world))
 }
 
 fn was_disk_checked(volume: &Volume) -> bool {

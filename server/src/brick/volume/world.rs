@@ -7,6 +7,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 /// A future that another set's answer or a background task is.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -29,9 +30,9 @@ pub trait World: Send + Sync + 'static {
     fn run_apart(&self, _name: &str, task: BoxFuture<()>) {
         self.spawn(task);
     }
-    /// What an answer of a set without other members waits for: nothing, but where a simulation plays their acknowledgement.
-    fn acknowledgement(&self) -> Option<BoxFuture<()>> {
-        None
+    /// Pauses a task that `run_apart` has started.
+    fn rest(&self, time: Duration) -> BoxFuture<()> {
+        Box::pin(tokio::time::sleep(time))
     }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}

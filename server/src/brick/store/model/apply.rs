@@ -1,10 +1,13 @@
 //! Applying the steps of an effect to objects and names, call by call as `posix::apply` does.
 
 use super::disk::{Inode, Spot};
+use super::fs::DEFAULT_ACL;
 use super::{LIMBO, ModelStore};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
 use crate::brick::meta::{HAS_DEFAULT_ACL, Meta, Position};
+use crate::brick::store::files::{Allocation, DataFile as _, FileStore as _};
 use crate::brick::store::{BrickStore as _, TouchedAt};
+use crate::brick::stripe_record::{IS_STRIPED, flags_after};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -23,7 +26,7 @@ fn spot(place: &Place) -> Spot {
 
 impl ModelStore {
     pub(super) fn apply_step(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
-        tracing::debug!(set = %self.set, seq = at.position.seq, "applies {step:?}");
+        tracing::trace!(set = %self.set, seq = at.position.seq, "applies {step}");
         match step {
             Step::Make { place, object } => self.make(place, object, at),
             Step::Copy { place, copy } => self.make_copy(place, copy, at),
@@ -38,8 +41,12 @@ impl ModelStore {
             Step::Follow { gfid, to, position } => self.follow(Gfid(*gfid), to, *position),
             Step::Inherit { copy } => self.inherit(copy),
             Step::TouchDir { gfid, subdirs } => self.touch_dir(Gfid(*gfid), at, *subdirs),
-            Step::SetAttr { gfid, perm, gid, .. } => self.set_attr(Gfid(*gfid), *perm, *gid, at),
-            Step::Xattr { .. } | Step::Write { .. } | Step::Fallocate { .. } => Ok(()),
+            Step::SetAttr { .. } => self.set_attr(step, at),
+            Step::Xattr { gfid, name, value } => self.set_xattr(Gfid(*gfid), name, value.as_deref(), at),
+            Step::Write { .. } => Ok(()), // Its data comes with the call.
+            Step::Fallocate { gfid, mode, offset, length } => {
+                self.file(&Gfid(*gfid))?.allocate(Allocation::of(*mode)?, *offset, offset + length)
+            }
             Step::DropClaim { .. } | Step::Prepare { .. } | Step::Finish { .. } => self.apply_transaction(step, at),
             Step::Release { .. } | Step::Commit { .. } | Step::Flushed { .. } | Step::Forget { .. } => {
                 self.apply_transaction(step, at)
@@ -65,15 +72,15 @@ impl ModelStore {
             subdirs: 0,
             spread: Vec::new(),
         };
-        let (perm, uid, gid) = (object.perm, object.uid, object.gid);
-        let inode = Inode { meta, perm, uid, gid, mtime: at.time, size: 0, default_acl: object.default_acl.clone() };
+        let mut inode = Inode { uid: object.uid, gid: object.gid, ..Inode::new(meta, object.perm) };
+        inode.set_xattr(DEFAULT_ACL, object.default_acl.as_deref());
         if object.kind == Kind::Directory {
             return self.make_dir(place, inode);
         }
         let gfid = inode.meta.gfid;
         self.call(|fs| {
             fs.handles.insert(gfid);
-            fs.inodes.insert(gfid, inode);
+            fs.create(inode);
             Ok(())
         })?;
         self.link_handle(place, gfid)
@@ -93,8 +100,8 @@ impl ModelStore {
             subdirs: 0,
             spread: Vec::new(),
         };
-        let (perm, uid, gid) = (copy.perm, copy.uid, copy.gid);
-        let inode = Inode { meta, perm, uid, gid, mtime: at.time, size: 0, default_acl: copy.default_acl.clone() };
+        let mut inode = Inode { uid: copy.uid, gid: copy.gid, ..Inode::new(meta, copy.perm) };
+        inode.set_xattr(DEFAULT_ACL, copy.default_acl.as_deref());
         self.make_dir(place, inode)
     }
 
@@ -110,7 +117,7 @@ impl ModelStore {
                 if fs.entries.contains_key(&spot) {
                     return Err(Errno::EEXIST);
                 }
-                fs.entries.insert(spot.clone(), gfid);
+                fs.put_entry(spot.clone(), gfid);
                 Ok(())
             })
         };
@@ -137,7 +144,7 @@ impl ModelStore {
         }
         // In `tmp`: an inode without an entry.
         self.call(|fs| {
-            fs.inodes.insert(gfid, inode);
+            fs.create(inode);
             Ok(())
         })?;
         self.put_dir_handle(&gfid, &place.parent(), &place.name)?;
@@ -147,7 +154,7 @@ impl ModelStore {
         self.call(|fs| match fs.entries.contains_key(&spot) {
             true => Err(Errno::EEXIST),
             false => {
-                fs.entries.insert(spot, gfid);
+                fs.put_entry(spot, gfid);
                 Ok(())
             }
         })?;
@@ -187,7 +194,10 @@ impl ModelStore {
     /// What follows the loss of a name.
     pub(super) fn settle_rest(&mut self, gfid: &Gfid, rest: Rest, at: &Stamp) -> Result<(), Errno> {
         let id = *gfid;
-        match rest {
+        // A striped file stays as an orphan until its parts are freed.
+        let is_striped = rest != Rest::Linked && self.meta(gfid).is_ok_and(|meta| meta.flags & IS_STRIPED != 0);
+        self.striped_orphans.extend(is_striped.then_some(id));
+        match if is_striped { Rest::Orphan } else { rest } {
             // A name may have to be given back: what becomes of the file is seen when that is let go.
             _ if self.parked_links.contains_key(gfid) => self.mark(gfid, at),
             Rest::Linked => self.mark(gfid, at),
@@ -286,7 +296,7 @@ impl ModelStore {
     }
 
     /// Sends a copy that lies in the way of a move to the limbo; false if there is none.
-    fn clear_way(&mut self, moved: &Gfid, to: &Gfid) -> Result<bool, Errno> {
+    pub(super) fn clear_way(&mut self, moved: &Gfid, to: &Gfid) -> Result<bool, Errno> {
         let Some((copy, above, name)) = self.copy_in_way(self.set, moved, to)? else { return Ok(false) };
         self.move_to_limbo(&copy, &above, &name)?;
         Ok(true)
@@ -370,7 +380,7 @@ impl ModelStore {
         }
         self.rewrite(&gfid, |inode| {
             (inode.perm, inode.uid, inode.gid) = (copy.perm, copy.uid, copy.gid);
-            inode.default_acl.clone_from(&copy.default_acl);
+            inode.set_xattr(DEFAULT_ACL, copy.default_acl.as_deref());
             inode.meta.position = inode.meta.position.max(copy.position);
         })
     }
@@ -417,11 +427,25 @@ impl ModelStore {
         }
     }
 
-    fn set_attr(&mut self, gfid: Gfid, perm: Option<u32>, gid: Option<u32>, at: &Stamp) -> Result<(), Errno> {
+    fn set_attr(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
+        let Step::SetAttr { gfid, perm, uid, gid, size, mtime, .. } = *step else { return Err(Errno::EIO) };
+        let gfid = Gfid(gfid);
+        size.map_or(Ok(()), |size| self.file(&gfid)?.truncate(size))?;
         self.rewrite(&gfid, |inode| {
-            inode.perm = perm.unwrap_or(inode.perm);
-            inode.gid = gid.unwrap_or(inode.gid);
+            (inode.uid, inode.gid) = (uid.unwrap_or(inode.uid), gid.unwrap_or(inode.gid));
+            (inode.perm, inode.mtime) = (perm.unwrap_or(inode.perm), mtime.unwrap_or(inode.mtime));
         })?;
         self.mark(&gfid, at)
+    }
+
+    fn set_xattr(&mut self, gfid: Gfid, name: &[u8], value: Option<&[u8]>, at: &Stamp) -> Result<(), Errno> {
+        self.rewrite(&gfid, |inode| inode.set_xattr(name, value))?;
+        let bit = if name == DEFAULT_ACL { HAS_DEFAULT_ACL } else { 0 };
+        self.rewrite(&gfid, |Inode { meta, .. }| {
+            (meta.ctime, meta.position) = (at.time, at.position);
+            meta.flags = flags_after(if value.is_some() { meta.flags | bit } else { meta.flags & !bit }, name, value);
+        })?;
+        self.note_if_resizing(gfid);
+        Ok(())
     }
 }

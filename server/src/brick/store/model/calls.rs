@@ -23,7 +23,7 @@ impl ModelStore {
                     (true, false) => return Err(Errno::ENOTDIR),
                     (false, true) => return Err(Errno::EISDIR),
                     (both_dirs, _) => {
-                        fs.entries.insert(to.clone(), gfid);
+                        fs.put_entry(to.clone(), gfid);
                         if both_dirs {
                             fs.inodes.remove(&old);
                         } else {
@@ -31,9 +31,9 @@ impl ModelStore {
                         }
                     }
                 },
-                None => drop(fs.entries.insert(to.clone(), gfid)),
+                None => fs.put_entry(to.clone(), gfid),
             }
-            fs.entries.remove(&from);
+            fs.take_entry(&from);
             Ok(())
         })
     }
@@ -45,8 +45,8 @@ impl ModelStore {
             if fs.is_within(&b.0, &first) || fs.is_within(&a.0, &second) {
                 return Err(Errno::EINVAL);
             }
-            fs.entries.insert(a, second);
-            fs.entries.insert(b, first);
+            fs.put_entry(a, second);
+            fs.put_entry(b, first);
             Ok(())
         })
     }
@@ -62,7 +62,7 @@ impl ModelStore {
     /// unlink(2).
     pub(super) fn unlink_call(&mut self, spot: Spot) -> Result<(), Errno> {
         self.call(|fs| {
-            let gfid = fs.entries.remove(&spot).ok_or(Errno::ENOENT)?;
+            let gfid = fs.take_entry(&spot).ok_or(Errno::ENOENT)?;
             fs.drop_if_unlinked(&gfid);
             Ok(())
         })
@@ -75,7 +75,7 @@ impl ModelStore {
             if !fs.is_empty_dir(&gfid) {
                 return Err(Errno::ENOTEMPTY);
             }
-            fs.entries.remove(&spot);
+            fs.take_entry(&spot);
             fs.inodes.remove(&gfid);
             Ok(())
         })
@@ -83,9 +83,14 @@ impl ModelStore {
 
     pub(super) fn rewrite(&mut self, gfid: &Gfid, change: impl FnOnce(&mut Inode)) -> Result<(), Errno> {
         self.meta(gfid)?;
-        let gfid = *gfid;
+        self.change_inode(gfid, change)
+    }
+
+    /// The same for an inode that may be parked.
+    pub(super) fn change_inode(&mut self, gfid: &Gfid, change: impl FnOnce(&mut Inode)) -> Result<(), Errno> {
         self.call(|fs| {
-            change(fs.inodes.get_mut(&gfid).ok_or(Errno::ENOENT)?);
+            change(fs.inodes.get_mut(gfid).ok_or(Errno::ENOENT)?);
+            fs.touch(gfid);
             Ok(())
         })
     }

@@ -2,18 +2,19 @@
 
 use super::ModelStore;
 use super::disk::Inode;
-use crate::brick::effect::{Place, Stamp};
+use super::heal::extents;
+use crate::brick::effect::{Place, Rest, Stamp};
 use crate::brick::handover::{HandoverStep, Image, Piece, PieceReader};
 use crate::brick::meta::{Meta, Position};
 use crate::brick::store::BrickStore as _;
+use crate::brick::stripe_record::STRIPE_XATTR;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use bytes::Bytes;
+use brickfs_common::name::RESERVED_XATTR_PREFIX;
 
-const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
-/// Small, so that files of a few bytes take several pieces.
-const PIECE_BYTES: u64 = 4;
+/// Written bytes in one piece. It is small, so that the simulator's files take several pieces.
+const PIECE_BYTES: usize = 32;
 
 impl ModelStore {
     pub(super) fn apply_handover(&mut self, step: &HandoverStep, at: &Stamp) -> Result<(), Errno> {
@@ -21,7 +22,7 @@ impl ModelStore {
             HandoverStep::Stage { gfid, kind, from, .. } => self.stage(*gfid, *kind, *from, at),
             HandoverStep::Settle { gfid, image } => self.settle(gfid, image, at),
             HandoverStep::Arrive { gfid, places } => self.arrive(*gfid, places, at),
-            HandoverStep::Depart { gfid, places } => self.depart(*gfid, places),
+            HandoverStep::Depart { gfid, places } => self.depart(*gfid, places, at),
             HandoverStep::Redirect { gfid, home } if self.has_dir(gfid)? => self.rewrite(gfid, |inode| {
                 (inode.meta.home, inode.meta.position, inode.meta.spread) = (*home, Position::default(), Vec::new());
             }),
@@ -39,8 +40,7 @@ impl ModelStore {
         self.call(|fs| {
             fs.handles.remove(&gfid);
             fs.orphans.insert(gfid);
-            fs.data.remove(&gfid);
-            fs.inodes.insert(gfid, Inode { meta, perm: 0, uid: 0, gid: 0, mtime: ctime, size: 0, default_acl: None });
+            fs.create(Inode::new(meta, 0));
             Ok(())
         })
     }
@@ -51,9 +51,9 @@ impl ModelStore {
         let position = if own.kind == Kind::Directory { own.position } else { at.position };
         (meta.home, meta.subdirs, meta.position) = (own.home, own.subdirs, position);
         meta.set_spread(self.set, 0);
-        let default_acl = image.xattrs.iter().find(|(name, _)| name == DEFAULT_ACL).map(|(_, acl)| acl.clone());
-        let Image { perm, uid, gid, size, mtime, .. } = *image;
-        self.rewrite(gfid, |inode| *inode = Inode { meta, perm, uid, gid, mtime, size, default_acl })
+        let mut image = image.clone();
+        image.xattrs.extend(self.inode(gfid)?.xattrs.into_iter().filter(|(name, _)| stays_on_brick(name)));
+        self.settle_attributes(meta, &image)
     }
 
     fn arrive(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
@@ -74,40 +74,35 @@ impl ModelStore {
         self.rewrite(&gfid, |inode| (inode.meta.home, inode.meta.position) = (home, at.position))
     }
 
-    fn depart(&mut self, gfid: Gfid, places: &[Place]) -> Result<(), Errno> {
+    fn depart(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
         for place in places {
             if self.bears(&gfid, &place.parent(), &place.name)? {
                 self.unlink_call((place.parent(), place.name.clone()))?;
             }
         }
-        self.call(|fs| {
-            fs.handles.remove(&gfid);
-            fs.orphans.remove(&gfid);
-            fs.data.remove(&gfid);
-            fs.drop_if_unlinked(&gfid);
-            Ok(())
-        })
+        self.settle_rest(&gfid, Rest::Gone, at)?;
+        self.delete_orphan(&gfid)
     }
 
     pub(super) fn read_image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
-        self.meta(gfid)?;
-        let Inode { meta, perm, uid, gid, mtime, size, default_acl } = self.inode(gfid)?;
-        let xattrs = default_acl.into_iter().map(|acl| (DEFAULT_ACL.to_vec(), acl)).collect();
-        Ok(Image { record: meta.encode(), perm, uid, gid, size, atime: mtime, mtime, target: Vec::new(), xattrs })
+        let mut image = self.read_object(gfid)?.ok_or(Errno::ESTALE)?.image;
+        image.xattrs.retain(|(name, _)| !stays_on_brick(name));
+        Ok(image)
     }
 
-    pub(super) fn piece_reader(&self, gfid: Gfid) -> PieceReader {
-        let (disks, set) = (self.disks.clone(), self.set);
-        Box::new(move |start, end| {
-            let end = end.min(start + PIECE_BYTES);
-            let disks = disks.lock();
-            let data = disks.fs(set).data.get(&gfid).map_or(&[][..], Vec::as_slice);
-            let part = data.get(start as usize..data.len().min(end as usize)).filter(|part| !part.is_empty());
-            Ok(Piece {
-                start,
-                end,
-                extents: part.map(|part| (start, Bytes::copy_from_slice(part))).into_iter().collect(),
-            })
-        })
+    pub(super) fn piece_reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
+        let file = self.file(gfid)?;
+        Ok(Box::new(move |start, end| {
+            let mut bytes: Vec<(u64, u8)> =
+                file.content(|it| it.bytes.range(start..end).take(PIECE_BYTES + 1).map(|(a, b)| (*a, *b)).collect());
+            let next = (bytes.len() > PIECE_BYTES).then(|| bytes.pop()).flatten();
+            let extents = extents(&bytes).map(|(offset, data)| (offset, data.into())).collect();
+            Ok(Piece { start, end: next.map_or(end, |(at, _)| at), extents })
+        }))
     }
+}
+
+/// Whether an extended attribute stays behind when its object moves.
+fn stays_on_brick(name: &[u8]) -> bool {
+    name.starts_with(RESERVED_XATTR_PREFIX) && name != STRIPE_XATTR
 }

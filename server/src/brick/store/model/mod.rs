@@ -1,28 +1,34 @@
-//! The model store of one brick: the same calls in the same order as the POSIX store makes, on a file
-//! system in memory, so that a simulation can end the process at each of them and take the disk's power
-//! away. Holes, ACLs of files and times other than a directory's are left out.
+//! The model store of one brick. It makes the same calls in the same order as the POSIX store, on a file system in memory.
+//! So a simulator can kill the process at any call, and cut the disk's power. Link targets, access times, access ACLs and
+//! full disks are not modelled.
 //!
-//! `disk` is what outlives a process; `apply` changes objects and names, `transactions` what lies between
-//! sets, `redo` finishes what a crash cut: the file names are those of `posix`, function by function.
+//! `disk`, `fs` and `content` are what outlives a process. The other modules follow those of `posix`, function by function.
 
 mod apply;
 mod calls;
+mod condition;
+pub mod content;
 pub mod disk;
+mod files;
+mod fs;
 mod handover;
+mod heal;
+pub mod index;
 mod redo;
 mod transactions;
-mod unmodelled;
 
 use super::{BrickStore, DEPTH_MAX, PendingPart, Space, TouchedAt};
 use crate::brick::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
 use crate::brick::handover::{Image, PieceReader};
 use crate::brick::meta::{HAS_DEFAULT_ACL, Meta};
 use crate::brick::replica::overwrites::Overwriting;
+use crate::brick::stripe_record::marker_of;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use disk::{Fs, Inode, Process, SharedDisks, Spot};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The parent gfid that stands for `.brickfs/limbo`.
@@ -34,6 +40,8 @@ pub struct ModelStore {
     pub damage: Vec<String>,
     /// The disk lost power before this process opened it.
     pub lost_power: bool,
+    /// A real directory for the replica's small record files.
+    pub path: PathBuf,
     device: u64,
     disks: SharedDisks,
     process: Arc<Process>,
@@ -42,6 +50,9 @@ pub struct ModelStore {
     dirs: Option<BTreeSet<Gfid>>,
     parked_links: BTreeMap<Gfid, u32>,
     parked_dirs: BTreeSet<Gfid>,
+    /// As in the POSIX store, only those that this process has noticed.
+    striped_orphans: BTreeSet<Gfid>,
+    resizing: BTreeSet<Gfid>,
 }
 
 impl ModelStore {
@@ -51,18 +62,23 @@ impl ModelStore {
             let disks = disks.lock();
             (disks.device(set), disks.fs(set).parked.values().copied().collect())
         };
+        disks.lock().brick(set).was_opened = true;
+        let lost_power = disks.lock().brick(set).lost_power;
         let dirs = keeps_dirs.then(BTreeSet::new);
         let (parked_links, parked_dirs) = (BTreeMap::new(), BTreeSet::new());
         let mut store = ModelStore {
             set,
             damage: Vec::new(),
-            lost_power: false,
+            lost_power,
+            path: PathBuf::new(),
             device,
             disks,
             process,
             dirs,
             parked_links,
             parked_dirs,
+            striped_orphans: BTreeSet::new(),
+            resizing: BTreeSet::new(),
         };
         for gfid in parked {
             if store.fs(|fs| fs.inodes.get(&gfid).is_some_and(|inode| inode.meta.kind != Kind::Directory)) {
@@ -71,7 +87,7 @@ impl ModelStore {
                 store.parked_dirs.insert(gfid);
             }
         }
-        store.fs(|fs| tracing::debug!(%set, "opens {:?}, handles {:?}", fs.entries, fs.dir_handles));
+        store.fs(|fs| tracing::debug!(%set, "opens {fs:?}"));
         store.heal_limbo();
         store.heal_moved();
         store.disks.lock().change(set, Fs::clear_tmp);
@@ -83,7 +99,7 @@ impl ModelStore {
     }
 
     /// One changing call of the file system.
-    fn call<R>(&mut self, change: impl FnOnce(&mut Fs) -> Result<R, Errno>) -> Result<R, Errno> {
+    fn call<R>(&self, change: impl FnOnce(&mut Fs) -> Result<R, Errno>) -> Result<R, Errno> {
         self.process.call()?;
         self.disks.lock().change(self.set, change)
     }
@@ -176,6 +192,10 @@ impl ModelStore {
         self.fs(|fs| fs.inodes.get(gfid).cloned()).ok_or(Errno::ESTALE)
     }
 
+    fn record_of(&self, gfid: &Gfid) -> Result<Meta, Errno> {
+        self.fs(|fs| fs.inodes.get(gfid).map(|inode| inode.meta.clone())).ok_or(Errno::ESTALE)
+    }
+
     /// Links of a file that are names: neither its handle nor what is parked.
     fn names_of(&self, gfid: &Gfid) -> u32 {
         let ours = 1 + self.parked_links.get(gfid).copied().unwrap_or(0);
@@ -214,24 +234,36 @@ impl BrickStore for ModelStore {
         })
     }
 
-    fn overwriting(&mut self, _gfid: &Gfid, _offset: u64, _barrier: Timestamp) -> Overwriting {
-        Overwriting::Nothing // a file has no data here
+    fn overwriting(&mut self, gfid: &Gfid, offset: u64, barrier: Timestamp) -> Overwriting {
+        self.fs(|fs| match fs.inodes.get(gfid).filter(|inode| inode.size > offset) {
+            None => Overwriting::Nothing,
+            Some(inode) if inode.born.sec > barrier.sec => Overwriting::Young,
+            Some(_) => Overwriting::Old,
+        })
     }
 
     fn log_flusher(&self) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
-        self.flusher()
+        let (disks, process, set) = (self.disks.clone(), self.process.clone(), self.set);
+        Box::new(move || process.call().map(|()| disks.lock().sync_log(set)))
+    }
+
+    fn log_head_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
+        let flush = self.log_flusher();
+        // It fails only in a dead process.
+        Some(Box::new(move || flush().unwrap_or_default()))
     }
 
     fn log_is_full(&self) -> bool {
-        false
+        self.disks.lock().log_is_full(self.set)
     }
 
-    fn turn_log(&mut self, _kept: &[Effect]) -> Result<(), Errno> {
-        Ok(())
+    fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
+        self.process.call().map(|()| self.disks.lock().turn_log(self.set, kept))
     }
 
     fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
         self.process.call()?;
+        tracing::debug!(set = %self.set, "logs {effect:?}");
         self.disks.lock().append(self.set, effect.clone());
         Ok(())
     }
@@ -274,17 +306,17 @@ impl BrickStore for ModelStore {
             Err(error) => return Err(error),
         }
         let Some(gfid) = self.fs(|fs| fs.entries.get(&(*parent, name.to_vec())).copied()) else { return Ok(None) };
-        let meta = self.inode(&gfid).expect("an entry leads to an inode").meta;
+        let meta = self.record_of(&gfid).expect("an entry leads to an inode");
         self.heal_dir_handle(&meta, parent, name)?;
         Ok(Some(meta))
     }
 
     fn meta(&mut self, gfid: &Gfid) -> Result<Meta, Errno> {
         if self.fs(|fs| fs.handles.contains(gfid) || fs.orphans.contains(gfid)) {
-            return self.inode(gfid).map(|inode| inode.meta);
+            return self.record_of(gfid);
         }
         match self.dir(gfid) {
-            Ok(_) => self.inode(gfid).map(|inode| inode.meta),
+            Ok(_) => self.record_of(gfid),
             Err(Errno::ENOENT) => Err(Errno::ESTALE),
             Err(error) => Err(error),
         }
@@ -305,7 +337,7 @@ impl BrickStore for ModelStore {
             nlink,
             size: inode.size,
             blocks: 0,
-            rdev: meta.rdev,
+            rdev: if meta.kind == Kind::File { marker_of(meta.flags) as u32 } else { meta.rdev },
             atime: inode.mtime,
             mtime: inode.mtime,
             ctime: meta.ctime,
@@ -344,7 +376,7 @@ impl BrickStore for ModelStore {
 
     fn default_acl(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
         self.meta(gfid)?;
-        Ok(self.inode(gfid)?.default_acl)
+        Ok(self.inode(gfid)?.xattrs.remove(fs::DEFAULT_ACL))
     }
 
     fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
@@ -364,7 +396,7 @@ impl BrickStore for ModelStore {
     }
 
     fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
-        Ok(self.piece_reader(*gfid))
+        self.piece_reader(gfid)
     }
 
     fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
@@ -427,6 +459,10 @@ impl BrickStore for ModelStore {
         self.fs(|fs| fs.orphans.contains(gfid))
     }
 
+    fn note_striped_orphan(&mut self, gfid: Gfid) {
+        self.striped_orphans.insert(gfid);
+    }
+
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
         let gfid = *gfid;
         self.call(|fs| {
@@ -438,6 +474,8 @@ impl BrickStore for ModelStore {
     }
 
     fn report_damage(&mut self, line: String) {
+        // Every call of a dead process fails, which is no damage.
+        self.disks.lock().brick(self.set).damage.extend((!self.process.is_dead()).then(|| line.clone()));
         self.damage.push(line);
     }
 }

@@ -1,9 +1,11 @@
 //! What a store does at start with the last effect of its log, step by step as `posix::redo` does.
 
 use super::ModelStore;
+use super::content::PAGE_BYTES;
 use crate::brick::effect::{Effect, Item, Place, Stamp, Step};
 use crate::brick::meta::Meta;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::files::DataFile as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -13,7 +15,8 @@ impl ModelStore {
         let damage_before = self.damage.len();
         let redone = self.redo_steps(effect);
         // What looked damaged on the way is what was cut: it is whole now, or lost with the effect.
-        self.damage.truncate(damage_before);
+        let excused = self.damage.split_off(damage_before);
+        self.disks.lock().brick(self.set).damage.retain(|line| !excused.contains(line));
         redone
     }
 
@@ -37,7 +40,8 @@ impl ModelStore {
         let mut stands = true;
         for step in &effect.steps {
             match step {
-                Step::Write { .. } => {}
+                Step::Write { .. } => stands &= self.redo_write(step, &at)?,
+                Step::Fallocate { .. } if is_cut && self.lost_power => stands = false,
                 Step::Make { place, object } if !self.is_made(&Gfid(object.gfid), &at)? => {
                     stands &= self.has_dir(&place.parent())?;
                     if stands {
@@ -81,6 +85,38 @@ impl ModelStore {
             }
         }
         Ok(false)
+    }
+
+    /// Whether an append or a change of attributes has survived a power loss.
+    pub(super) fn is_left(&mut self, step: &Step, at: &Stamp) -> Result<bool, Errno> {
+        match step {
+            Step::Write { gfid, offset, length, append: true } => {
+                Ok(self.file(&Gfid(*gfid))?.size()? >= offset + u64::from(*length))
+            }
+            Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!self.is_before(&Gfid(*gfid), at)?),
+            _ => Ok(true),
+        }
+    }
+
+    /// Whether a write is complete. A part of an append is taken back.
+    fn redo_write(&mut self, step: &Step, at: &Stamp) -> Result<bool, Errno> {
+        let Step::Write { gfid, offset, length, append } = *step else { return Ok(false) };
+        if !append {
+            return Ok(self.meta(&Gfid(gfid)).is_ok_and(|meta| meta.position >= at.position));
+        }
+        if !self.is_before(&Gfid(gfid), at)? {
+            return Ok(true);
+        }
+        let file = self.file(&Gfid(gfid))?;
+        let (size, end) = (file.size()?, offset + u64::from(length));
+        if size > end && !self.lost_power {
+            let from = offset.max(end.saturating_sub(1) / PAGE_BYTES * PAGE_BYTES);
+            return Ok(length == 0 || file.read(from, (end - from) as usize)?.iter().any(|byte| *byte != 0));
+        }
+        if offset < size && size < end {
+            file.truncate(offset)?;
+        }
+        Ok(size >= end)
     }
 
     fn is_before(&mut self, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {

@@ -25,6 +25,7 @@ impl ModelStore {
             },
             Step::Prepare { tx, part, coordinator, items } => self.call(|fs| {
                 fs.pending.insert((*tx, *part), (*coordinator, items.clone(), at.position));
+                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Finish { tx, is_committed, items, rests, parts, is_parked } => {
@@ -46,10 +47,12 @@ impl ModelStore {
             }
             Step::Commit { tx, commitment } => self.call(|fs| {
                 fs.commits.insert(*tx, (commitment.clone(), false));
+                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Flushed { tx } => self.call(|fs| {
                 fs.commits.entry(*tx).and_modify(|(_, is_flushed)| *is_flushed = true);
+                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Forget { tx } => self.call(|fs| {
@@ -63,6 +66,7 @@ impl ModelStore {
     fn mark_finished(&mut self, tx: &TxId) -> Result<(), Errno> {
         self.call(|fs| {
             fs.finished.insert(*tx);
+            fs.touch_records(tx);
             Ok(())
         })
     }
@@ -101,9 +105,9 @@ impl ModelStore {
     }
 
     /// rename(2) into `parked`.
-    fn park(&mut self, from: Spot, parked: (TxId, usize)) -> Result<(), Errno> {
+    pub(super) fn park(&mut self, from: Spot, parked: (TxId, usize)) -> Result<(), Errno> {
         self.call(|fs| {
-            let gfid = fs.entries.remove(&from).ok_or(Errno::ENOENT)?;
+            let gfid = fs.take_entry(&from).ok_or(Errno::ENOENT)?;
             fs.parked.insert(parked, gfid);
             Ok(())
         })
@@ -120,7 +124,7 @@ impl ModelStore {
     }
 
     /// rename(2) out of `parked`.
-    fn unpark(&mut self, parked: (TxId, usize), to: Spot) -> Result<(), Errno> {
+    pub(super) fn unpark(&mut self, parked: (TxId, usize), to: Spot) -> Result<(), Errno> {
         self.call(|fs| {
             let gfid = *fs.parked.get(&parked).ok_or(Errno::ENOENT)?;
             let is_dir = |gfid: &Gfid| fs.inodes[gfid].meta.kind == Kind::Directory;
@@ -130,13 +134,13 @@ impl ModelStore {
                 Some(old) if is_dir(&gfid) && is_dir(&old) => return Err(Errno::ENOTEMPTY),
                 Some(old) if is_dir(&gfid) != is_dir(&old) => return Err(Errno::EISDIR),
                 Some(old) => {
-                    fs.entries.remove(&to);
+                    fs.take_entry(&to);
                     fs.drop_if_unlinked(&old);
                 }
                 None => {}
             }
             fs.parked.remove(&parked);
-            fs.entries.insert(to, gfid);
+            fs.put_entry(to, gfid);
             Ok(())
         })
     }
@@ -271,16 +275,19 @@ impl ModelStore {
         self.settle_rest(&gfid, rest, at)
     }
 
-    fn put_claim(&mut self, place: &Place, claim: &Claim) -> Result<(), Errno> {
+    pub(super) fn put_claim(&mut self, place: &Place, claim: &Claim) -> Result<(), Errno> {
         self.call(|fs| {
             fs.claims.insert((place.parent(), place.name.clone()), *claim);
+            fs.claims_changed.insert((place.parent(), place.name.clone()), fs.now);
             Ok(())
         })
     }
 
-    fn drop_claim(&mut self, place: &Place) -> Result<(), Errno> {
+    pub(super) fn drop_claim(&mut self, place: &Place) -> Result<(), Errno> {
         self.call(|fs| {
-            fs.claims.remove(&(place.parent(), place.name.clone()));
+            let spot = (place.parent(), place.name.clone());
+            fs.claims.remove(&spot);
+            fs.claims_changed.remove(&spot);
             Ok(())
         })
     }
@@ -291,6 +298,7 @@ impl ModelStore {
         for spot in of_dir {
             self.call(|fs| {
                 fs.claims.remove(&spot);
+                fs.claims_changed.remove(&spot);
                 Ok(())
             })?;
         }

@@ -7,7 +7,7 @@ use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The periodic flushes of a volume on this node.
 #[derive(Default)]
@@ -37,8 +37,8 @@ pub fn flush_unreplicated(volume: &Volume) {
     }
 }
 
-fn begin_flushes(state: &mut State) -> HashMap<u64, Flush> {
-    let (mut flushes, mut due) = (std::mem::take(&mut state.periodic_flushes), HashMap::new());
+fn begin_flushes(state: &mut State) -> BTreeMap<u64, Flush> {
+    let (mut flushes, mut due) = (std::mem::take(&mut state.periodic_flushes), BTreeMap::new());
     for engine in state.bricks().filter(|engine| engine.replica.is_none() && engine.failed.is_none()) {
         let (device, end) = (engine.store.device(), engine.next_stamp(Timestamp::default()).position);
         if !flushes.busy.contains(&device) && flushes.ends.insert(engine.id, end) != Some(end) {

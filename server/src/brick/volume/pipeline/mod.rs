@@ -21,6 +21,8 @@ use super::data::fsync;
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::replication::flush;
 use crate::brick::volume::stripes::gate::{self, Verdict};
 use crate::brick::volume::{Volume, replication};
@@ -195,6 +197,8 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
         confirmations.extend(state.replica(set).and_then(|replica| replica.settle()));
         replication::driver::drive(volume, &mut state, set);
     }
+    #[cfg(test)]
+    confirmations.retain(|_| !Mistake::RepliesEarly.is_planted());
     if confirmations.is_empty() {
         return Outcome::Reply(ran);
     }

@@ -133,7 +133,9 @@ impl DataCopy {
                 super::flush(site.volume, this.to).await?;
                 unflushed = 0;
             }
-            if pace.is_some_and(|pace| !pace.proceed(bytes)) {
+            if let Some(pace) = pace
+                && !pace.proceed(bytes).await
+            {
                 return Err(Refused::Stopped);
             }
         }

@@ -12,11 +12,14 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use brickfs_common::volume_spec;
-use futures::executor::block_on;
+use futures::FutureExt as _;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
+/// The name of the jobs' threads.
+const THREAD: &str = "brick-resize";
 /// How long a freeze may last. It grows with each attempt, and stays below the time after which programs get EIO.
 const FREEZE_LIMITS: [Duration; 3] = [Duration::from_secs(5), Duration::from_secs(10), Duration::from_secs(20)];
 /// The pause before a step is tried again: while transactions end, and after an error.
@@ -41,18 +44,12 @@ pub struct Jobs {
     /// The step of the freeze that was seen last, and when to ask for it to be lifted.
     thaw_at: Mutex<Option<(u64, Instant)>>,
     /// Held by the thread that passes the volume's barriers.
-    barriers: Mutex<()>,
+    barriers: tokio::sync::Mutex<()>,
 }
 
-/// Each of these locks guards a plain value that no panic can leave half changed, and no other lock is taken under it
-/// except the volume's under `barriers`.
+/// Each of these locks guards a plain value that no panic can leave half changed, and no other lock is taken under it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn spawn(work: impl FnOnce() + Send + 'static) -> bool {
-    let started = std::thread::Builder::new().name("brick-resize".into()).spawn(work);
-    started.inspect_err(|error| tracing::warn!("cannot start a thread for rebalancing: {error}")).is_ok()
 }
 
 /// Starts what the map asks for. Returns whether clients have to be told of files that have arrived.
@@ -74,15 +71,12 @@ pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
         if awaited.contains(&set) && lock(&volume.shared.jobs.running).insert(set) {
             let job = Job { volume: volume.clone(), resize: resize.clone(), set, step };
             // Dropping the job makes room for the next one, also if the thread does not start.
-            spawn(move || job.run());
+            volume.world().run_apart(THREAD, Box::pin(async move { job.run().await }));
         }
     }
     if is_thaw_due(&volume.shared.jobs, &map, step) {
-        let (resize, waiting) = (resize.clone(), awaited);
-        tracing::warn!(volume = %map.name, sets = ?waiting, "the layout change is postponed: some sets are not ready");
-        spawn(move || {
-            resize(map.id, ResizeAction::Thaw { step });
-        });
+        tracing::warn!(volume = %map.name, sets = ?awaited, "the layout change is postponed: some sets are not ready");
+        volume.world().run_apart(THREAD, Box::pin(resize(map.id, ResizeAction::Thaw { step }).map(drop)));
     }
     has_news
 }
@@ -126,81 +120,82 @@ impl Job {
     }
 
     /// Sleeps, but not beyond the end of the job.
-    fn rest(&self, time: Duration) {
+    async fn rest(&self, time: Duration) {
         let end = Instant::now() + time;
         while self.map().is_some()
-            && let Some(left) = end.checked_duration_since(Instant::now())
+            && let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
         {
-            std::thread::sleep(left.min(WAIT));
+            self.volume.world().rest(left.min(WAIT)).await;
         }
     }
 
-    fn run(&self) {
+    async fn run(&self) {
         let Some(map) = self.map() else { return };
-        if !(if map.moves_files() { self.move_files(map.is_leaving(self.set)) } else { self.do_step() }) {
+        if !(if map.moves_files() { self.move_files(map.is_leaving(self.set)).await } else { self.do_step().await }) {
             return;
         }
         // The work counts only in the life of the set in which it was done.
         let life = || self.site().with(|engine, _| Ok(engine.life));
         let done_in = life();
         while self.map().is_some() && life() == done_in {
-            (self.resize)(map.id, ResizeAction::Acknowledge { step: self.step, sets: BTreeSet::from([self.set]) });
-            self.rest(RETRY);
+            (self.resize)(map.id, ResizeAction::Acknowledge { step: self.step, sets: BTreeSet::from([self.set]) })
+                .await;
+            self.rest(RETRY).await;
         }
     }
 
     /// False if the job ended first.
-    fn do_step(&self) -> bool {
+    async fn do_step(&self) -> bool {
         let mut warned = Instant::now();
         while let Some(map) = self.map() {
-            match block_on(steps::run(self.site(), &map)) {
+            match steps::run(self.site(), &map).await {
                 Ok(()) => return true,
-                Err(Errno::EAGAIN) => self.pass_barriers(),
+                Err(Errno::EAGAIN) => self.pass_barriers().await,
                 // Other nodes hear of the step a moment later.
-                Err(error) => self.retry(error, &mut warned, if map.is_frozen() { WAIT } else { RETRY }),
+                Err(error) => self.retry(error, &mut warned, if map.is_frozen() { WAIT } else { RETRY }).await,
             }
         }
         false
     }
 
-    fn retry(&self, error: Errno, warned: &mut Instant, pause: Duration) {
+    async fn retry(&self, error: Errno, warned: &mut Instant, pause: Duration) {
         if warned.elapsed() >= WARN_EVERY {
             tracing::warn!(set = %self.set, "a layout change or rebalance is waiting for a set: {error}");
             *warned = Instant::now();
         }
-        self.rest(pause);
+        self.rest(pause).await;
     }
 
     /// Ends transactions sooner than the barrier of each second would.
-    fn pass_barriers(&self) {
+    async fn pass_barriers(&self) {
         if let Ok(_passing) = self.volume.shared.jobs.barriers.try_lock() {
-            block_on(transactions::pass_barriers(&self.volume));
+            transactions::pass_barriers(&self.volume).await;
         }
-        self.rest(WAIT);
+        self.rest(WAIT).await;
     }
 
     /// False if the job ended first.
-    fn move_files(&self, is_leaving: bool) -> bool {
-        let mut worker = Worker::new(rand::random(), is_leaving);
+    async fn move_files(&self, is_leaving: bool) -> bool {
+        let mut worker = Worker::new(u128::from_le_bytes(self.volume.world().random_id()) as u64, is_leaving);
         let meter = Meter { job: self, readings: Mutex::new(Readings::new(worker.report.clone())) };
         let (mut idle, mut warned) = (IDLE_FIRST, Instant::now());
-        while meter.proceed(0) {
-            let worked = block_on(worker.work(self.site(), &meter));
+        while meter.proceed(0).await {
+            let worked = worker.work(self.site(), &meter).await;
             meter.take(&worker.report);
             match worked {
                 Ok(Worked::More) => {
                     idle = IDLE_FIRST;
                     continue;
                 }
-                Ok(Worked::Done) if meter.report() => return true,
-                Ok(Worked::Done) => self.rest(RETRY),
-                Ok(Worked::Blocked) => self.rest(RETRY),
+                Ok(Worked::Done) if meter.report().await => return true,
+                Ok(Worked::Done) => self.rest(RETRY).await,
+                Ok(Worked::Blocked) => self.rest(RETRY).await,
                 Ok(Worked::Idle) => {
-                    meter.report();
-                    self.rest(idle);
+                    meter.report().await;
+                    self.rest(idle).await;
                     idle = (idle * 2).min(IDLE_MAX);
                 }
-                Err(error) => self.retry(error, &mut warned, RETRY),
+                Err(error) => self.retry(error, &mut warned, RETRY).await,
             }
             lock(&meter.readings).working_since = Instant::now();
         }
@@ -237,7 +232,7 @@ impl Meter<'_> {
     }
 
     /// Returns whether the cluster has taken the report.
-    fn report(&self) -> bool {
+    async fn report(&self) -> bool {
         let Some(map) = self.job.map() else { return false };
         let report = {
             let mut readings = lock(&self.readings);
@@ -251,12 +246,18 @@ impl Meter<'_> {
             report.bytes_per_second = rate(report.moved.bytes.saturating_sub(bytes));
             report
         };
-        (self.job.resize)(map.id, ResizeAction::Report { step: self.job.step, set: self.job.set, report })
+        (self.job.resize)(map.id, ResizeAction::Report { step: self.job.step, set: self.job.set, report }).await
     }
 }
 
 impl Pace for Meter<'_> {
-    fn proceed(&self, bytes: u64) -> bool {
+    fn proceed(&self, bytes: u64) -> futures::future::BoxFuture<'_, bool> {
+        Box::pin(self.throttle(bytes))
+    }
+}
+
+impl Meter<'_> {
+    async fn throttle(&self, bytes: u64) -> bool {
         let Some(map) = self.job.map() else { return false };
         let (worked, since_report) = {
             let mut readings = lock(&self.readings);
@@ -268,11 +269,11 @@ impl Pace for Meter<'_> {
             return true;
         }
         if is_paused(&map) || since_report >= REPORT_EVERY * map.sets.len().div_ceil(8) as u32 {
-            self.report();
+            self.report().await;
         }
-        self.job.rest((worked * volume_spec::rebalance_rest_factor(&map.options)).min(REST_MAX));
+        self.job.rest((worked * volume_spec::rebalance_rest_factor(&map.options)).min(REST_MAX)).await;
         while self.job.map().is_some_and(|map| is_paused(&map)) {
-            self.job.rest(RETRY);
+            self.job.rest(RETRY).await;
         }
         lock(&self.readings).working_since = Instant::now();
         self.job.map().is_some()

@@ -39,7 +39,7 @@ const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 /// Throttles the copying of data.
 pub trait Pace: Sync {
     /// So many bytes were copied. May sleep. False: the run is over, and the copy is to be given up.
-    fn proceed(&self, bytes: u64) -> bool;
+    fn proceed(&self, bytes: u64) -> futures::future::BoxFuture<'_, bool>;
 }
 
 /// An object that is to move.

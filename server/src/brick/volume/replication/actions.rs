@@ -7,6 +7,8 @@ use crate::brick::replica::overwrites::overwritten;
 use crate::brick::replica::payload::{decode_payload, encode_payload};
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::State;
 use crate::brick::volume::data::writeback;
@@ -126,6 +128,8 @@ fn perform_on_effects(state: &mut State, set: SetId, action: Action) -> Result<(
                 replica.note_recent(&effect);
                 replica.member.applied((stream, from), &effect, is_dropped, outcome, free);
             }
+            #[cfg(test)]
+            let result = result.filter(|_| !Mistake::BackupDropsResult.is_planted());
             let Some(effect) = result else { return Ok(()) };
             state.clients.remember(set, &effect);
             if !is_dropped {

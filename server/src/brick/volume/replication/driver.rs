@@ -12,6 +12,8 @@ use crate::brick::format::DOT_DIR;
 use crate::brick::held::Held;
 use crate::brick::replica::older::OlderCopy;
 use crate::brick::replica::past;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::slots::TO_OPEN;
 use crate::brick::volume::data::disks;
 use crate::brick::volume::data::remote_flush::expect_unflushed;
@@ -35,9 +37,6 @@ use tokio::time::Instant;
 /// this member still leads. False: it must not go, who asked asks again.
 pub async fn settle_reply(volume: &Volume, set: SetId) -> bool {
     if !volume.has_replicas() || volume.is_without_lease {
-        if let Some(played) = volume.world().acknowledgement() {
-            played.await;
-        }
         return true;
     }
     let waiting = match volume.lock().replicated(set) {
@@ -256,7 +255,12 @@ pub fn drive(volume: &Volume, state: &mut State, set: SetId) {
 fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     let context = state.peer_context();
     let Some(engine) = state.replicated(set) else { return };
-    match engine.read_transactions().and_then(|()| engine.store.loss()) {
+    let read = engine.read_transactions();
+    #[cfg(test)]
+    if Mistake::SkipsTransactions.is_planted() {
+        engine.committed.clear();
+    }
+    match read.and_then(|()| engine.store.loss()) {
         Ok(loss) => engine.loss = loss,
         Err(error) => {
             tracing::error!(%set, "cannot read the brick's transaction and recovery records: {error}");

@@ -6,6 +6,8 @@ use crate::brick::effect::Note;
 use crate::brick::replica::flushes::Begun;
 use crate::brick::replica::lock;
 use crate::brick::set::SetEngine;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::data::remote_flush;
 use crate::brick::volume::pipeline::{Ran, Retry};
 use crate::brick::volume::{State, Volume};
@@ -117,6 +119,8 @@ pub fn begin_sync(volume: &Volume, state: &mut State, set: SetId, begun: Option<
     // A member that is killed later is healed of what came after this, not of all since the last barrier.
     let mark = engine.replica.as_mut().and_then(|replica| replica.take_unnoted_mark());
     let noted = mark.map_or(Ok(()), |mark| engine.note(mark, Note::Mark(mark)));
+    #[cfg(test)]
+    let objects = if Mistake::SkipsSync.is_planted() { Vec::new() } else { objects };
     let (syncer, me) = (engine.store.syncer(&objects), volume.clone());
     state.world.run_blocking(Box::new(move || end_sync(&me, set, process, &asked, noted.and_then(|()| syncer()))));
 }

@@ -78,7 +78,7 @@ pub struct Kept {
 /// All clients.
 pub struct Clients {
     /// By id.
-    pub by_id: HashMap<ClientId, Client>,
+    pub by_id: BTreeMap<ClientId, Client>,
     /// Clients whose lease has ended since somebody looked: their records on the bricks go.
     pub ended: Vec<ClientId>,
     /// Who has changed files last.
@@ -117,7 +117,7 @@ impl Clients {
     pub fn new() -> Clients {
         Clients {
             changers: Changers::default(),
-            by_id: HashMap::new(),
+            by_id: BTreeMap::new(),
             ended: Vec::new(),
             expected: HashSet::new(),
             awaited: HashSet::new(),

@@ -4,7 +4,6 @@ use super::cluster::Call;
 use crate::brick::effect::Outcome;
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
-use crate::brick::store::BrickStore as _;
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::namespace::listing;
 use crate::brick::volume::pipeline::admission::{Standing, check_session};

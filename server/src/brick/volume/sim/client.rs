@@ -2,7 +2,7 @@
 //! is sent, and asks again with the same number when the node died under it (PROTOCOL 13).
 
 use super::cluster::{Back, Call, CallId, Cluster};
-use super::rng::Rng;
+use crate::brick::sim::rng::Rng;
 use crate::brick::volume::Stop;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;

@@ -3,13 +3,13 @@
 
 use super::calls::serve_client;
 use super::network::{Cargo, Flying, NodeWorld, Shared};
-use super::rng::Rng;
-use super::shape::{Shape, root_inode, volume_map};
+use super::shape::{Shape, volume_map};
 use crate::brick::effect::Effect;
 use crate::brick::meta::Position;
 use crate::brick::set::SetEngine;
+use crate::brick::sim::rng::Rng;
 use crate::brick::store::model::ModelStore;
-use crate::brick::store::model::disk::{Process, SharedDisks};
+use crate::brick::store::model::disk::{Inode, Process, SharedDisks};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::rebalance::{Site, arrival};
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
@@ -113,7 +113,7 @@ impl Cluster {
         for (index, node) in shape.node_of.iter().enumerate() {
             let set = SetId(index as u16);
             let device = *node as u64 * 100 + if shape.shares_device { 0 } else { index as u64 };
-            disks.lock().add(set, device, root_inode(set, shape.root_home));
+            disks.lock().add(set, device, Inode::root(set, shape.root_home));
         }
         let node_count = shape.node_of.iter().max().map_or(0, |last| last + 1);
         let node = |_| Node {

@@ -1,6 +1,7 @@
-//! Deterministic simulation of the namespace operations between sets on several nodes: a seed decides
-//! which task goes on, which message arrives or is lost, when a process dies at which call of its file
-//! system, what a power loss leaves. When all is over, the oracle looks at what is there (N1-N5).
+//! Scenarios for the namespace protocol on sets without replicas. Unlike the simulator of the whole volume (`brick::sim`),
+//! this stage has no timers and lets a test hold single messages, choose the state that a power loss leaves, and kill a
+//! node at every store call in turn. Its random histories have only name operations, which makes them cheap enough to
+//! reach rare interleavings; some tests pin their seeds. At the end the oracle checks N1 to N5.
 //!
 //! `BRICKFS_SIM_SEED=S` replays one seed, `BRICKFS_SIM_SEEDS=N` runs the first N (`make sim`), and
 //! `BRICKFS_SIM_POWER_SEEDS=N` the first N with losses of power; with `BRICKFS_SIM_FIRST=S` they begin at S.
@@ -20,13 +21,14 @@ mod regained;
 mod rename_lock;
 mod rescued;
 mod resize;
-pub mod rng;
+
 mod sabotage;
 mod shape;
 mod stage;
 mod traces;
 mod undone;
 
+use crate::brick::sim::rng::Rng;
 use crate::brick::volume::sessions::orphans;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
@@ -34,7 +36,6 @@ use brickfs_common::ids::{Gfid, SetId};
 use client::{ALWAYS, Client, Ended, Known, attrs, choose_fop, name};
 use cluster::Cluster;
 use oracle::Findings;
-use rng::Rng;
 use shape::Shape;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -121,9 +122,6 @@ impl Sim {
         }
         self.cluster.flush();
         self.cluster.shared.lock().loses_one_in = self.weather.loses_one_in;
-        // Sets with several members share their fate with no other.
-        let Shape { seed, shares_device, .. } = self.cluster.shape;
-        self.cluster.shared.lock().waits_for_members = !shares_device && seed % 3 > 0;
         for _ in 0..TURNS_MAX {
             if !self.clients.iter().any(|client| client.ops_left > 0) || !self.is_alive() {
                 break;
@@ -222,7 +220,6 @@ impl Sim {
     /// The weather clears: all nodes come back, all that was begun comes to its end.
     fn clear_up(&mut self) {
         self.cluster.shared.lock().loses_one_in = 0;
-        self.cluster.shared.lock().waits_for_members = false;
         for node in 0..self.cluster.nodes.len() {
             self.cluster.nodes[node].is_paused = false;
             self.cluster.nodes[node].process.live();
@@ -278,7 +275,7 @@ fn run_seed(seed: u64, loses_power: bool) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{}seed {seed}, {:?}, {:?}:\n{}\nreplay: BRICKFS_SIM_SEED={seed} cargo test -p brickfs-server sim::seeds",
+        "{}seed {seed}, {:?}, {:?}:\n{}\nreplay: BRICKFS_SIM_SEED={seed} cargo test -p brickfs-server volume::sim::seeds",
         sim.cluster.shared.history(),
         sim.cluster.shape,
         sim.weather,

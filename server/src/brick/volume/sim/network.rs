@@ -1,16 +1,14 @@
 //! What lies between the nodes of a simulated volume: clock, randomness, messages and their fates.
 
 use super::cluster::{Back, CallId};
-use super::rng::Rng;
+use crate::brick::sim::rng::Rng;
 use crate::brick::store::model::disk::Process;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
 use tokio::sync::oneshot;
 
 /// Lines of history that a failure shows.
@@ -51,8 +49,6 @@ pub struct Inner {
     pub backs: Vec<(CallId, Back)>,
     /// A message in so many is lost; 0 for none.
     pub loses_one_in: usize,
-    /// Others go on between an answer of a set and its use, also on one node: as where sets have several members.
-    pub waits_for_members: bool,
     /// The answer of a node that is not reached.
     pub unreachable: Errno,
     pub holds: Option<Holds>,
@@ -72,7 +68,6 @@ impl Shared {
             spawned: Vec::new(),
             backs: Vec::new(),
             loses_one_in: 0,
-            waits_for_members: false,
             unreachable: Errno::EIO,
             holds: None,
             meddle: None,
@@ -151,16 +146,6 @@ impl World for NodeWorld {
         id[..8].copy_from_slice(&inner.rng.next().to_be_bytes());
         id[8..].copy_from_slice(&inner.rng.next().to_be_bytes());
         id
-    }
-
-    fn acknowledgement(&self) -> Option<BoxFuture<()>> {
-        let mut inner = self.shared.lock();
-        let mut turns = 0..inner.waits_for_members.then(|| inner.rng.pick(&[0, 0, 1, 2, 20]))?;
-        Some(Box::pin(poll_fn(move |context| {
-            let Some(_) = turns.next() else { return Poll::Ready(()) };
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })))
     }
 
     fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {

@@ -4,8 +4,8 @@
 use super::client::{Ended, name};
 use super::cluster::{Back, Call, Cluster};
 use crate::brick::effect::Effect;
-use crate::brick::store::model::LIMBO;
-use crate::brick::store::model::disk::Spot;
+use crate::brick::sim::oracle::bricks;
+use crate::brick::sim::oracle::tree::Tree;
 use crate::brick::volume::Stop;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -18,15 +18,6 @@ const OBSERVER: ClientId = ClientId([0xee; 16]);
 
 /// What was found wrong, one line each.
 pub type Findings = Vec<String>;
-
-/// The tree as clients see it.
-#[derive(Default)]
-pub struct Tree {
-    /// Names of each object.
-    pub names: BTreeMap<Gfid, Vec<String>>,
-    pub attrs: BTreeMap<Gfid, Attr>,
-    subdirs: BTreeMap<Gfid, u32>,
-}
 
 /// Runs a call while nothing else goes on, wherever it is sent.
 pub fn ask(cluster: &mut Cluster, set: SetId, fop: Fop) -> Result<FopReply, Errno> {
@@ -113,95 +104,14 @@ pub fn walk(cluster: &mut Cluster, findings: &mut Findings) -> Tree {
     tree
 }
 
-/// Link counts are the numbers of names.
-fn check_counts(tree: &Tree, findings: &mut Findings) {
-    for (gfid, attr) in &tree.attrs {
-        let names = tree.names.get(gfid).cloned().unwrap_or_default();
-        if attr.kind == Kind::Directory {
-            let subdirs = tree.subdirs.get(gfid).copied().unwrap_or(0);
-            if attr.nlink != 2 + subdirs {
-                findings.push(format!("directory {names:?} has nlink {}, {subdirs} subdirectories", attr.nlink));
-            }
-            if names.len() != 1 {
-                findings.push(format!("directory {gfid} has the names {names:?}"));
-            }
-        } else if attr.nlink as usize != names.len() {
-            findings.push(format!("file {gfid} has nlink {} and the names {names:?}", attr.nlink));
-        }
-    }
-}
-
-/// Nothing is on the disks that no name leads to, and nothing is left of transactions.
+/// The bricks hold exactly the objects of the tree, and nothing is left of transactions.
 fn check_disks(cluster: &Cluster, tree: &Tree, findings: &mut Findings) {
     let disks = cluster.disks.lock();
-    for set in cluster.set_ids() {
-        let fs = disks.fs(set);
-        for (what, count) in [
-            ("pending parts", fs.pending.len()),
-            ("commits", fs.commits.len()),
-            ("parked objects", fs.parked.len()),
-            ("orphans", fs.orphans.len()),
-        ] {
-            if count > 0 {
-                findings.push(format!("set {set} is left with {count} {what}"));
-            }
-        }
-        for (gfid, inode) in &fs.inodes {
-            let is_named = *gfid == Gfid::ROOT || tree.names.contains_key(gfid);
-            if !is_named {
-                let is_placed = fs.entries.values().any(|other| other == gfid);
-                // What was being made lies in `tmp`, which the next start empties.
-                if inode.meta.kind == Kind::Directory && !is_placed && !fs.dir_handles.contains_key(gfid) {
-                    continue;
-                }
-                let what = if inode.meta.kind == Kind::Directory { "directory" } else { "file" };
-                let home = if inode.meta.home == set { "" } else { " (copy)" };
-                findings
-                    .push(format!("{what} {gfid}{home} on set {set} has no name (N3); in a directory: {is_placed}"));
-            }
-        }
-        for gfid in fs.dir_handles.keys() {
-            if !fs.inodes.contains_key(gfid) {
-                findings.push(format!("set {set} has a handle of {gfid}, which is not there"));
-            }
-        }
+    let all: Vec<_> = cluster.set_ids().map(|set| (set, disks.fs(set))).collect();
+    for (set, fs) in &all {
+        findings.extend(bricks::leftovers(&cluster.map, fs).map(|what| format!("set {set} is left with {what}")));
     }
-}
-
-/// A name is native on one set at most; claims lie on their dentry sets.
-fn check_claims(cluster: &Cluster, tree: &Tree, findings: &mut Findings) {
-    let disks = cluster.disks.lock();
-    let mut natives: BTreeMap<Spot, Vec<(SetId, Gfid)>> = BTreeMap::new();
-    for set in cluster.set_ids() {
-        let fs = disks.fs(set);
-        for (spot, gfid) in &fs.entries {
-            let meta = &fs.inodes[gfid].meta;
-            if spot.0 != LIMBO && (meta.kind != Kind::Directory || meta.home == set) {
-                natives.entry(spot.clone()).or_default().push((set, *gfid));
-            }
-        }
-    }
-    for (spot, holders) in &natives {
-        if holders.len() > 1 {
-            findings.push(format!("{}/{} belongs to {holders:?} (N5)", spot.0, spot.1.escape_ascii()));
-        }
-    }
-    for set in cluster.set_ids() {
-        for (spot, claim) in &disks.fs(set).claims {
-            let text = String::from_utf8_lossy(&spot.1);
-            if spot.0 != Gfid::ROOT && !tree.names.contains_key(&spot.0) {
-                findings.push(format!("set {set} claims {text} in {}, which is no more", spot.0));
-            }
-            // A claim in a slot that has moved away stays until its directory is removed.
-            if cluster.dentry_set(spot.0, &name(&text)) != set && cluster.map.elastic.is_none() {
-                findings.push(format!("set {set} claims {}/{text}, which is not its name", spot.0));
-            }
-            let bearers = natives.get(spot).into_iter().flatten().filter(|(_, gfid)| gfid.0 == claim.gfid).count();
-            if bearers > 1 {
-                findings.push(format!("the claim of {}/{text} is confirmed {bearers} times", spot.0));
-            }
-        }
-    }
+    bricks::check(&cluster.map, &all, tree, findings);
 }
 
 /// A claim leads to what is listed, or nowhere.
@@ -240,9 +150,7 @@ fn check_damage(cluster: &Cluster, findings: &mut Findings) {
 pub fn check(cluster: &mut Cluster) -> (Tree, Findings) {
     let mut findings = Findings::new();
     let tree = walk(cluster, &mut findings);
-    check_counts(&tree, &mut findings);
     check_disks(cluster, &tree, &mut findings);
-    check_claims(cluster, &tree, &mut findings);
     check_damage(cluster, &mut findings);
     check_unlisted(cluster, &tree, &mut findings);
     (tree, findings)

@@ -1,10 +1,7 @@
 //! What a simulated volume is made of: its map and its new bricks.
 
-use crate::brick::meta::{Meta, Position};
-use crate::brick::store::model::disk::Inode;
-use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
-use brickfs_common::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use std::collections::BTreeMap;
 
@@ -43,22 +40,4 @@ pub fn volume_map(shape: &Shape) -> VolumeMap {
         elastic: None,
         stripes: None,
     }
-}
-
-pub fn root_inode(set: SetId, root_home: SetId) -> Inode {
-    let zero = Timestamp::default();
-    let meta = Meta {
-        gfid: Gfid::ROOT,
-        kind: Kind::Directory,
-        flags: 0,
-        project: 0,
-        btime: zero,
-        ctime: zero,
-        position: Position::default(),
-        home: if set == root_home { set } else { SetId(u16::MAX) },
-        rdev: 0,
-        subdirs: 0,
-        spread: Vec::new(),
-    };
-    Inode { meta, perm: 0o755, uid: 0, gid: 0, mtime: zero, size: 0, default_acl: None }
 }

@@ -24,7 +24,6 @@ pub enum Order {
     Add,
     Rebalance,
     Drain(u16),
-    Stop,
     Commit(u16),
 }
 
@@ -39,8 +38,8 @@ struct Job {
 struct Unthrottled;
 
 impl Pace for Unthrottled {
-    fn proceed(&self, _bytes: u64) -> bool {
-        true
+    fn proceed(&self, _bytes: u64) -> futures::future::BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(true))
     }
 }
 
@@ -52,8 +51,6 @@ pub struct Control {
     maps: Vec<VolumeMap>,
     heard: Vec<usize>,
     jobs: BTreeMap<SetId, Rc<RefCell<Job>>>,
-    /// Turns since the last order, so that a stop comes in the middle of a run.
-    turns: usize,
 }
 
 impl Control {
@@ -72,7 +69,7 @@ impl Control {
         let create = CreateVolume { name: "sim".into(), id: VOLUME, replica: 1, stripe: 1, force: false, bricks };
         let state = apply(&state, &Command::CreateVolume(create)).unwrap();
         let (maps, heard) = (vec![state.volumes["sim"].map.clone()], vec![1; node_of.len()]);
-        Control { state, added, orders: orders.iter().copied().collect(), maps, heard, jobs: BTreeMap::new(), turns: 0 }
+        Control { state, added, orders: orders.iter().copied().collect(), maps, heard, jobs: BTreeMap::new() }
     }
 
     pub fn map(&self) -> VolumeMap {
@@ -97,12 +94,10 @@ impl Control {
 
     /// The operator tries the next order, and a node hears a map or works for one.
     pub fn turn(&mut self, cluster: &mut Cluster, node: usize) {
-        self.turns += 1;
-        if let Some(action) = self.orders.front().and_then(|order| self.action_of(*order))
+        if let Some(action) = self.orders.front().map(|order| self.action_of(*order))
             && self.propose(cluster, action)
         {
             self.orders.pop_front();
-            self.turns = 0;
         }
         if let Some(map) = self.maps.get(self.heard[node]).filter(|_| cluster.is_serving(node)) {
             self.heard[node] += 1;
@@ -122,16 +117,14 @@ impl Control {
         }
     }
 
-    fn action_of(&self, order: Order) -> Option<ResizeAction> {
+    fn action_of(&self, order: Order) -> ResizeAction {
         let weights = vec![1; self.map().sets.len()];
-        Some(match order {
+        match order {
             Order::Add => ResizeAction::AddSets { bricks: vec![self.added.clone()], weights },
             Order::Rebalance => ResizeAction::Start { leaving: BTreeSet::new(), weights },
             Order::Drain(set) => ResizeAction::Start { leaving: BTreeSet::from([SetId(set)]), weights },
-            Order::Stop if self.turns < 90 => return None,
-            Order::Stop => ResizeAction::Stop,
             Order::Commit(set) => ResizeAction::Commit { leaving: BTreeSet::from([SetId(set)]) },
-        })
+        }
     }
 
     /// What `elastic::driver` does: one job for each set, which ends with its step or its process.

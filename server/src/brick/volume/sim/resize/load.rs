@@ -1,11 +1,11 @@
 //! Programs that use a volume while it is resized, and know what they must find. They go on naming objects by the homes
 //! that these had at the start, until a reply says otherwise.
 
+use crate::brick::sim::rng::Rng;
 use crate::brick::volume::Stop;
 use crate::brick::volume::sim::client::name;
 use crate::brick::volume::sim::cluster::{Back, Call, CallId, Cluster};
 use crate::brick::volume::sim::oracle;
-use crate::brick::volume::sim::rng::Rng;
 use crate::brick::volume::sim::stage::{link, make, rename, rmdir, unlink};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making, ObjectRef, WriteFlags};

@@ -1,15 +1,13 @@
-//! Simulates add-brick, rebalance and remove-brick under load. The real cluster commands, steps, workers and handovers
-//! run on model bricks, while nodes die or lose power: once at every call of a file system, and at random.
-//!
-//! `BRICKFS_SIM_SEED=S` replays one random history, and `BRICKFS_SIM_SEEDS=N` runs the first N.
+//! Runs add-brick, rebalance and remove-brick under load, and kills each node or cuts its power at every store call in
+//! turn. Random histories with replicas and stripes are in `brick::sim`.
 
 mod control;
 mod load;
 
 use super::cluster::Cluster;
-use super::rng::Rng;
+use super::oracle;
 use super::shape::Shape;
-use super::{env_number, oracle};
+use crate::brick::sim::rng::Rng;
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::errno::Errno;
@@ -17,8 +15,6 @@ use brickfs_common::ids::SetId;
 use control::{Control, Order};
 use load::Load;
 
-/// Random histories of a normal test run.
-const SEEDS: u64 = 60;
 const TURNS_MAX: usize = 400_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +29,6 @@ enum Faults {
     None,
     /// One, when this node makes the call of its file system after so many.
     At(usize, u64, Fault),
-    Random(Fault),
 }
 
 struct History {
@@ -49,7 +44,7 @@ struct History {
 impl History {
     /// The volume starts with all sets of `node_of` but the last, which the first order adds.
     fn new(seed: u64, (node_of, shares_device): (&[usize], bool), orders: &[Order], faults: Faults) -> History {
-        let loses_power = matches!(faults, Faults::At(_, _, Fault::PowerLoss) | Faults::Random(Fault::PowerLoss));
+        let loses_power = matches!(faults, Faults::At(_, _, Fault::PowerLoss));
         let shape =
             Shape { seed, node_of: node_of.to_vec(), shares_device, root_home: SetId(0), keeps_history: loses_power };
         let control = Control::new(node_of, orders);
@@ -61,10 +56,8 @@ impl History {
 
     /// Returns what was found wrong.
     fn run(&mut self) -> Vec<String> {
-        match self.faults {
-            Faults::At(node, calls, _) => self.cluster.nodes[node].process.die_after(calls),
-            Faults::Random(_) => self.cluster.shared.lock().loses_one_in = self.rng.pick(&[0, 0, 300]),
-            Faults::None => {}
+        if let Faults::At(node, calls, _) = self.faults {
+            self.cluster.nodes[node].process.die_after(calls);
         }
         let mut turns = 0..TURNS_MAX;
         while !self.control.is_done() || !self.load.is_idle() {
@@ -91,16 +84,13 @@ impl History {
             0..=2 if !self.cluster.is_up(node) => self.cluster.start_node(node),
             3 => self.cluster.tick(node),
             4..=13 => self.control.turn(&mut self.cluster, node),
-            14 if matches!(self.faults, Faults::Random(_)) && self.deaths < 6 && self.rng.is_one_in(6) => {
-                self.cluster.nodes[node].process.die_after(self.rng.below(30) as u64);
-            }
             _ => drop(self.cluster.step()),
         }
         self.load.turn(&mut self.cluster, &mut self.rng, !self.control.is_done());
         let died: Vec<usize> = (0..was_up.len()).filter(|node| was_up[*node] && !self.cluster.is_up(*node)).collect();
         for node in died {
             self.deaths += 1;
-            if let Faults::At(_, _, Fault::PowerLoss) | Faults::Random(Fault::PowerLoss) = self.faults {
+            if let Faults::At(_, _, Fault::PowerLoss) = self.faults {
                 self.cluster.lose_power(node);
             }
         }
@@ -108,7 +98,6 @@ impl History {
 
     /// All nodes come back, and everything that was begun ends.
     fn calm_down(&mut self) {
-        self.cluster.shared.lock().loses_one_in = 0;
         for _ in 0..8 {
             for node in 0..self.cluster.nodes.len() {
                 self.cluster.nodes[node].process.live();
@@ -166,27 +155,6 @@ fn a_removal_survives_a_crash_at_every_step() {
 #[test]
 fn a_removal_survives_a_power_loss_at_every_step() {
     fault_every_call(SHRINK, Fault::PowerLoss);
-}
-
-fn random_history(seed: u64) -> History {
-    let mut rng = Rng::new(seed);
-    let node_of = rng.pick(&[&[0, 1, 2][..], &[0, 0, 0], &[0, 1, 0, 1], &[0, 1, 2, 0]]);
-    let leaving = rng.below(node_of.len()) as u16;
-    let orders = match rng.below(3) {
-        0 => vec![Order::Add, Order::Rebalance, Order::Drain(leaving), Order::Commit(leaving)],
-        1 => vec![Order::Add, Order::Drain(leaving), Order::Stop, Order::Rebalance],
-        _ => vec![Order::Add, Order::Drain(0), Order::Commit(0), Order::Drain(1), Order::Commit(1)],
-    };
-    let faults = rng.pick(&[Faults::None, Faults::Random(Fault::Kill), Faults::Random(Fault::PowerLoss)]);
-    History::new(seed, (node_of, rng.is_one_in(2)), &orders, faults)
-}
-
-#[test]
-fn volumes_grow_and_shrink_under_load_and_random_faults() {
-    let one = env_number("BRICKFS_SIM_SEED").map(|seed| seed..seed + 1);
-    for seed in one.unwrap_or(0..env_number("BRICKFS_SIM_SEEDS").unwrap_or(SEEDS)) {
-        assert_sound(random_history(seed), &format!("replay with BRICKFS_SIM_SEED={seed}"));
-    }
 }
 
 #[test]

@@ -4,8 +4,8 @@ use super::brick::Brick;
 use super::history::{Held, History, OTHER, acl};
 use crate::brick::effect::{Claim, Commitment, CopyOf, Item, Old, Rest, Step};
 use crate::brick::meta::Position;
+use crate::brick::sim::rng::Rng;
 use crate::brick::store::BrickStore as _;
-use crate::brick::volume::sim::rng::Rng;
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
 

@@ -3,9 +3,9 @@
 use super::brick::{Brick, SET};
 use crate::brick::effect::{Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
 use crate::brick::meta::Position;
+use crate::brick::sim::rng::Rng;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{ACCESS_ACL, DEFAULT_ACL};
-use crate::brick::volume::sim::rng::Rng;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{Gfid, SetId, TxId};
 

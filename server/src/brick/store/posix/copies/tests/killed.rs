@@ -3,7 +3,7 @@
 
 use super::brick::Brick;
 use super::{Apart, heal_once};
-use crate::brick::volume::sim::rng::Rng;
+use crate::brick::sim::rng::Rng;
 use brickfs_common::replicate::key::Key;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,0 +1,38 @@
+//! Deliberate bugs in the server's replication code, which tests switch on to show that the simulator finds them.
+
+use std::cell::Cell;
+
+/// One deliberate bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mistake {
+    /// The primary replies before the backups have the effect (R1).
+    RepliesEarly,
+    /// A backup does not keep the result of a request (R6).
+    BackupDropsResult,
+    /// A backup logs a write and drops its data.
+    BackupDropsData,
+    /// A new primary ignores the committed transactions that its brick has records of.
+    SkipsTransactions,
+    /// A replica confirms an fsync without syncing the file.
+    SkipsSync,
+}
+
+thread_local! {
+    /// A simulation runs on one thread, so other tests are not affected.
+    static PLANTED: Cell<Option<Mistake>> = const { Cell::new(None) };
+}
+
+impl Mistake {
+    /// Whether the server is to make this mistake.
+    pub fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+
+    /// Runs `work` with this mistake in the server.
+    pub(super) fn during<R>(self, work: impl FnOnce() -> R) -> R {
+        PLANTED.set(Some(self));
+        let result = work();
+        PLANTED.set(None);
+        result
+    }
+}

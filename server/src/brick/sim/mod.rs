@@ -1,0 +1,78 @@
+//! The deterministic simulator of a whole volume. Clients send their calls to the real server code, which runs on model
+//! bricks in one thread and in virtual time. A seed decides the volume's shape, the workload, every delay and every fault.
+//!
+//! ```text
+//! workload ─▶ client ─▶ network ─▶ server: real sessions, requests, replication, recovery, moves ─▶ model store
+//!                          ▲          ▲ maps     │ membership requests
+//!             faults ──────┘          └─ manager ◀┘  real cluster commands, without Raft
+//! ```
+//!
+//! A history has three phases. The programs set up their files. They work while faults happen and the volume is resized.
+//! Then the faults end, everything must come to rest, and the oracle inspects the volume and its bricks.
+//! `docs/internals/simulator.md` lists what is checked and what is not modelled.
+
+mod client;
+mod cluster;
+mod faults;
+mod manager;
+pub mod mistakes;
+mod network;
+pub mod oracle;
+mod process;
+pub mod rng;
+mod scenario;
+mod server;
+mod tests;
+mod workload;
+
+use client::Client;
+use cluster::{Cluster, Report};
+use scenario::Scenario;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use workload::Workload;
+
+/// The virtual time in which a history has to end.
+const HISTORY_MAX: Duration = Duration::from_secs(400);
+
+/// Plays the history of a seed.
+fn run(seed: u64) -> Report {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let cluster = Cluster::new(Scenario::of(seed));
+        let clients: Vec<Client> = (0..Scenario::CLIENTS).map(|index| Client::new(&cluster, index)).collect();
+        let renewals = futures::future::join_all(clients.iter().map(Client::renew_forever));
+        let history = futures::future::select(Box::pin(play(&cluster, &clients)), renewals);
+        if timeout(HISTORY_MAX, history).await.is_err() {
+            let calls: Vec<String> = clients.iter().flat_map(Client::unanswered).collect();
+            let (unrest, map) = (oracle::unrest(&cluster), cluster.manager.map().1);
+            cluster
+                .fail(format!("the volume does not come to rest: {unrest:?}\nunanswered: {calls:#?}\n{:?}", map.sets));
+        }
+        cluster.end()
+    })
+}
+
+async fn play(cluster: &Arc<Cluster>, clients: &[Client]) {
+    cluster.nodes.iter().for_each(|node| node.start(cluster));
+    tokio::spawn(manager::watch_nodes(cluster.clone()));
+    let Some(workload) = Workload::set_up(cluster, clients).await else { return };
+    futures::join!(workload.run(), faults::inject(cluster), manager::resize(cluster));
+    come_to_rest(cluster).await;
+    workload.check().await;
+    let tree = oracle::tree::walk(cluster, &clients[0]).await;
+    workload.check_names(&tree);
+    // Lookups may have removed stale claims.
+    come_to_rest(cluster).await;
+    oracle::check_bricks(cluster, tree);
+}
+
+async fn come_to_rest(cluster: &Cluster) {
+    // Twice in a row, because the last changes are not visible on the bricks while they are under way.
+    let mut quiet = 0;
+    while quiet < 2 {
+        sleep(Duration::from_millis(600)).await;
+        quiet = if oracle::unrest(cluster).is_none() { quiet + 1 } else { 0 };
+    }
+}

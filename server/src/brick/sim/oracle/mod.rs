@@ -1,0 +1,77 @@
+//! The checks at the end of a history. The programs in `workload` check their own results while it runs.
+
+pub mod bricks;
+pub mod tree;
+
+use super::cluster::{Cluster, lock};
+use super::process::node_index;
+use crate::brick::store::model::disk::{Disks, Fs};
+use brickfs_common::attr::Kind;
+use brickfs_common::ids::{Gfid, SetId};
+use std::collections::BTreeSet;
+use tree::Tree;
+
+/// Why the volume is not at rest yet, if it is not.
+pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
+    let (version, map) = cluster.manager.map();
+    if let Some(node) = cluster.nodes.iter().find(|node| lock(&node.map).0 != version) {
+        return Some(format!("node {} has an old map", node.index));
+    }
+    for set in map.live_sets() {
+        if !set.is_whole() {
+            return Some(format!("set {} is not whole", set.id));
+        }
+        for node in set.members.iter().map(|member| node_index(member.node)) {
+            let mut disks = cluster.nodes[node].disks.lock();
+            let brick = disks.brick(set.id);
+            // A backup's own record of a pending scan matters only if it becomes the primary.
+            let is_primary = set.member(set.primary).is_some_and(|primary| node_index(primary.node) == node);
+            if brick.lost_power || brick.is_unseen && is_primary {
+                return Some(format!("set {} has not recovered from a power loss on node {node}", set.id));
+            }
+            if let Some(leftovers) = bricks::leftovers(&map, disks.fs(set.id)) {
+                return Some(format!("set {} has on node {node}: {leftovers}", set.id));
+            }
+        }
+    }
+    (!map.awaited_sets().is_empty()).then(|| format!("the resizing is not finished: {:?}", map.awaited_sets()))
+}
+
+/// Checks that the replicas of each set are equal, undamaged, and hold exactly the objects of the tree.
+pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree) {
+    let (map, mut findings) = (cluster.manager.map().1, Vec::new());
+    let mut disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
+    for set in map.live_sets() {
+        let nodes: Vec<usize> = set.members.iter().map(|member| node_index(member.node)).collect();
+        let first = describe(&disks[nodes[0]], set.id);
+        for node in nodes {
+            let differences: Vec<_> = describe(&disks[node], set.id).symmetric_difference(&first).cloned().collect();
+            if !differences.is_empty() {
+                findings.push(format!("the replicas of set {} differ on node {node}: {differences:#?}", set.id));
+            }
+            let damage = disks[node].brick(set.id).damage.iter();
+            findings.extend(damage.map(|line| format!("damage in set {} on node {node}: {line}", set.id)));
+        }
+    }
+    let bricks: Vec<(SetId, &Fs)> =
+        map.live_sets().map(|set| (set.id, disks[node_index(set.members[0].node)].fs(set.id))).collect();
+    tree.stranded = bricks::stranded(&bricks, &tree, |set| cluster.manager.may_lose(set));
+    bricks::check(&map, &bricks, &tree, &mut findings);
+    findings.into_iter().for_each(|finding| cluster.fail(finding));
+}
+
+/// One line for each thing that replicas must agree on. They may differ in mtimes and in the paths of directory copies.
+fn describe(disks: &Disks, set: SetId) -> BTreeSet<String> {
+    let fs = disks.fs(set);
+    let is_reachable = |gfid: &Gfid| *gfid == Gfid::ROOT || fs.has_file(gfid) || fs.dir_handles.contains_key(gfid);
+    let objects = fs.inodes.iter().filter(|(gfid, _)| is_reachable(gfid)).map(|(gfid, inode)| {
+        let content = disks.content(set, inode.number).filter(|_| inode.meta.kind == Kind::File);
+        let bytes: Vec<_> = content.iter().flat_map(|it| &it.bytes).filter(|(_, byte)| **byte != 0).collect();
+        let attributes = (inode.perm, inode.uid, inode.gid, inode.size, &inode.xattrs, fs.orphans.contains(gfid));
+        format!("{:?} {attributes:?} {bytes:?}", inode.meta)
+    });
+    let names =
+        bricks::native_names(set, fs).map(|((dir, name), gfid)| format!("{dir}/{}: {gfid}", name.escape_ascii()));
+    let claims = fs.claims.iter().map(|((dir, name), claim)| format!("{dir}/{}: {claim:?}", name.escape_ascii()));
+    objects.chain(names).chain(claims).collect()
+}

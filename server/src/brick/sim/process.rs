@@ -1,0 +1,189 @@
+//! The nodes and their processes. A process is a group of tasks that pause and die together. A node's disks and its copy
+//! of the cluster state outlive its processes.
+
+use super::cluster::{Clock, Cluster, Event, lock};
+use super::manager::{VersionedMap, brick_path};
+use super::network::Host;
+use super::scenario::Scenario;
+use super::server::{self, Server};
+use crate::brick::format::DOT_DIR;
+use crate::brick::store::model::disk::{self, Inode, SharedDisks};
+use brickfs_common::ids::{NodeId, SetId};
+use futures::FutureExt as _;
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
+use tokio::task::AbortHandle;
+
+pub fn node_id(index: usize) -> NodeId {
+    NodeId([index as u8 + 1; 16])
+}
+
+pub fn node_index(id: NodeId) -> usize {
+    usize::from(id.0[0]) - 1
+}
+
+/// One machine.
+pub struct Node {
+    pub index: usize,
+    pub disks: SharedDisks,
+    /// The newest map that the node has stored.
+    pub map: Mutex<VersionedMap>,
+    pub has_slow_disk: AtomicBool,
+    process: Mutex<Option<Arc<Process>>>,
+}
+
+impl Node {
+    pub fn new(index: usize, scenario: &Scenario, clock: &Arc<Clock>, map: VersionedMap) -> Node {
+        let (shared, clock) = (SharedDisks::default(), clock.clone());
+        let mut disks = shared.lock();
+        (disks.gfids_chosen, disks.is_striped) = ((index as u64) << 32, scenario.stripe > 1);
+        // Over the seeds, a power loss can bring back the state after any call.
+        (disks.keeps_history, disks.skipped_states) = (scenario.loses_power(), 4 + scenario.seed % 5);
+        disks.segment_records = scenario.segment_records;
+        disks.clock = Some(Box::new(move || clock.now()));
+        drop(disks);
+        Node { index, disks: shared, map: Mutex::new(map), has_slow_disk: false.into(), process: Mutex::default() }
+    }
+
+    /// Prepares this node's brick of a set.
+    pub fn format(&self, cluster: &Cluster, set: usize) {
+        let device = self.index * 100 + if cluster.scenario.shares_device { 0 } else { set };
+        let (id, root_home) = (SetId(set as u16), cluster.manager.map().1.root_home);
+        self.disks.lock().add(id, device as u64, Inode::root(id, root_home));
+        std::fs::create_dir_all(brick_path(cluster.directory.path(), self.index, set).join(DOT_DIR)).unwrap();
+    }
+
+    /// The process, if one is running.
+    pub fn process(&self) -> Option<Arc<Process>> {
+        lock(&self.process).clone()
+    }
+
+    /// Starts a process unless one is running.
+    pub fn start(&self, cluster: &Arc<Cluster>) {
+        if self.process().is_none() {
+            tracing::info!("node {} starts", self.index);
+            let (calls, server, takes_power_along, tasks) = Default::default();
+            let (cluster, node) = (cluster.clone(), self.index);
+            let process = Arc::new(Process { cluster, node, calls, server, takes_power_along, tasks });
+            *lock(&self.process) = Some(process.clone());
+            process.spawn(server::run(process.clone()));
+        }
+    }
+
+    /// SIGKILL.
+    pub fn kill(&self) {
+        let Some(process) = lock(&self.process).take() else { return };
+        tracing::info!("node {} dies", self.index);
+        process.calls.die_after(0);
+        process.calls.call().ok();
+        let (tasks, server) = (std::mem::take(&mut *lock(&process.tasks)), lock(&process.server).take());
+        tasks.all.iter().for_each(AbortHandle::abort);
+        drop(server);
+    }
+
+    /// Kills the process, and takes unsynced changes from the disks.
+    pub fn lose_power(&self, cluster: &Cluster) {
+        self.kill();
+        tracing::info!("node {} loses power", self.index);
+        let mut disks = self.disks.lock();
+        // The extremes are the common cases on real disks.
+        let choose = |count: usize| [0, count - 1, cluster.below(count), cluster.below(count)][cluster.below(4)];
+        disks.devices().into_iter().for_each(|device| disks.lose_power(device, choose));
+        cluster.count(Event::PowerLoss, 1);
+        cluster.manager.note_power_loss(self.index);
+    }
+}
+
+#[derive(Default)]
+struct Tasks {
+    all: Vec<AbortHandle>,
+    /// While the process is paused, the tasks that would run.
+    paused: Option<Vec<Waker>>,
+}
+
+/// One run of `brickd`.
+pub struct Process {
+    pub cluster: Arc<Cluster>,
+    pub node: usize,
+    /// Counts the store calls down to the process's death.
+    pub calls: Arc<disk::Process>,
+    /// Set once the bricks are open.
+    pub server: Mutex<Option<Server>>,
+    /// The node loses power when this process dies at a store call.
+    pub takes_power_along: AtomicBool,
+    tasks: Mutex<Tasks>,
+}
+
+impl Process {
+    pub fn host(&self) -> Host {
+        Host::Node(self.node)
+    }
+
+    pub fn machine(&self) -> &Node {
+        &self.cluster.nodes[self.node]
+    }
+
+    pub fn is_alive(&self) -> bool {
+        !self.calls.is_dead()
+    }
+
+    pub fn is_paused(&self) -> bool {
+        lock(&self.tasks).paused.is_some()
+    }
+
+    pub fn server(&self) -> Option<Server> {
+        lock(&self.server).clone()
+    }
+
+    /// SIGSTOP.
+    pub fn pause(&self) {
+        lock(&self.tasks).paused.get_or_insert_default();
+    }
+
+    /// SIGCONT.
+    pub fn resume(&self) {
+        let paused = lock(&self.tasks).paused.take();
+        paused.into_iter().flatten().for_each(Waker::wake);
+    }
+
+    /// Runs a task for as long as the process lives. A panic is a finding.
+    pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        if !self.is_alive() {
+            return;
+        }
+        let (me, mut task) = (self.clone(), Box::pin(AssertUnwindSafe(task).catch_unwind()));
+        let handle = tokio::spawn(poll_fn(move |context| {
+            if let Some(paused) = &mut lock(&me.tasks).paused {
+                paused.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            let _span = tracing::info_span!("node", n = me.node).entered();
+            let polled = task.as_mut().poll(context);
+            if let Poll::Ready(Err(panic)) = &polled {
+                let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+                me.cluster.fail(format!("node {} panics: {text:?}", me.node));
+            }
+            if !me.is_alive() {
+                me.die_at_store_call();
+            }
+            polled.map(drop)
+        }));
+        let all = &mut lock(&self.tasks).all;
+        if all.len() == all.capacity() {
+            all.retain(|task| !task.is_finished());
+            all.reserve(all.len() + 32);
+        }
+        all.push(handle.abort_handle());
+    }
+
+    fn die_at_store_call(&self) {
+        self.cluster.count(Event::KillAtStoreCall, 1);
+        match self.takes_power_along.load(Ordering::Relaxed) {
+            true => self.machine().lose_power(&self.cluster),
+            false => self.machine().kill(),
+        }
+    }
+}

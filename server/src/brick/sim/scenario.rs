@@ -1,0 +1,86 @@
+//! The shape of a volume and the kinds of faults in one history, drawn from its seed.
+
+use super::rng::Rng;
+
+/// A kind of fault.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fault {
+    /// A process dies, at once or at one of its next store calls.
+    Kill,
+    /// The same, and the node's disks lose their unsynced changes.
+    PowerLoss,
+    /// All nodes lose power at the same moment.
+    Blackout,
+    /// A node is cut off from the others, perhaps together with a client, or one link fails in one or both directions.
+    Partition,
+    /// Messages are lost, delayed for long, or duplicated.
+    BadNetwork,
+    /// A process stops for a while.
+    Pause,
+    /// A node's flushes take seconds.
+    SlowDisk,
+    /// The manager moves the primary of a healthy set.
+    Switchover,
+}
+
+/// What the operator does during the history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resizing {
+    None,
+    /// Adds a set, or a stripe group, and rebalances.
+    Grow,
+    /// Adds one, and removes the first, which is the home of the root directory.
+    Replace,
+}
+
+/// See the file's header.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    pub seed: u64,
+    pub nodes: usize,
+    pub replicas: usize,
+    /// The sets at the start.
+    pub sets: usize,
+    /// The sets in a stripe group; 1 without stripes.
+    pub stripe: usize,
+    pub resizing: Resizing,
+    pub faults: Vec<Fault>,
+    /// Whether the bricks of a node are on one file system.
+    pub shares_device: bool,
+    /// Small segments make the effect log rotate.
+    pub segment_records: Option<usize>,
+}
+
+impl Scenario {
+    pub const CLIENTS: usize = 2;
+
+    pub fn of(seed: u64) -> Scenario {
+        use Fault::{BadNetwork, Blackout, Kill, Partition, Pause, PowerLoss, SlowDisk, Switchover};
+        let mut rng = Rng::new(seed);
+        let (replicas, stripe) = (rng.pick(&[1, 2, 2, 2, 3, 3]), rng.pick(&[1, 1, 2]));
+        // Each history has only some kinds of faults, so that the rare ones are not drowned by the others.
+        let mut faults = vec![Kill, PowerLoss, Blackout, Partition, BadNetwork, Pause, SlowDisk, Switchover];
+        faults.retain(|fault| rng.is_one_in(if *fault == Blackout { 4 } else { 2 }));
+        faults.push(rng.pick(&[Kill, Kill, Partition]));
+        Scenario {
+            seed,
+            nodes: rng.pick(&[1, 2, 3, 3, 4]).max(replicas),
+            replicas,
+            sets: if stripe > 1 { stripe } else { rng.pick(&[1, 2, 2, 3, 3]) },
+            stripe,
+            resizing: rng.pick(&[Resizing::None, Resizing::None, Resizing::Grow, Resizing::Replace]),
+            faults,
+            shares_device: rng.is_one_in(2),
+            segment_records: rng.pick(&[None, None, Some(100)]),
+        }
+    }
+
+    pub fn loses_power(&self) -> bool {
+        self.faults.iter().any(|fault| matches!(fault, Fault::PowerLoss | Fault::Blackout))
+    }
+
+    /// The nodes of a set's replicas.
+    pub fn nodes_of(&self, set: usize) -> impl Iterator<Item = usize> {
+        (set..set + self.replicas).map(|node| node % self.nodes)
+    }
+}

@@ -1,0 +1,245 @@
+//! The adapter between the simulator and the server's code. It does what `host` does in `brickd`: it opens the volume, gives
+//! it its surroundings, calls its periodic work, and passes on handshakes, calls and messages.
+
+use super::cluster::lock;
+use super::manager::{self, VersionedMap};
+use super::network;
+use super::process::{Process, node_id, node_index};
+use crate::brick::effect::Effect;
+use crate::brick::open::{Machine, open_volume};
+use crate::brick::replica::MemberMessage;
+use crate::brick::replica::index::StoredIndex;
+use crate::brick::store::BrickStore;
+use crate::brick::store::model::ModelStore;
+use crate::brick::store::model::index::ModelTable;
+use crate::brick::volume::pipeline::{self, Outcome, Request};
+use crate::brick::volume::recovery::{pending_scan, transactions};
+use crate::brick::volume::sessions::handshake;
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, rebalance, replication, stripes, upkeep};
+use crate::brick::world::Ways;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
+use brickfs_common::ids::{ClientId, NodeId, SetId};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a set waits for the answer of another.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The open volume of a process.
+#[derive(Clone)]
+pub struct Server {
+    volume: Volume,
+    ways: Ways,
+}
+
+/// The surroundings of a process's volume.
+struct Simulated(Arc<Process>);
+
+impl Simulated {
+    fn ways(self: &Arc<Self>) -> Ways {
+        let [asker, teller, member, resizer] = [(); 4].map(|()| self.0.clone());
+        Ways {
+            ask: Arc::new(move |node, _, set, call| ask_set(&asker, node, set, call)),
+            tell: Arc::new(move |node, message| tell_replica(&teller, node, message)),
+            manager: Arc::new(move |ask| manager::ask_for_change(&member, ask)),
+            resize: Arc::new(move |_, action| Box::pin(manager::ask_for_resize(resizer.clone(), action))),
+            notes: self.0.cluster.directory.path().join(format!("node{}/notes", self.0.node)),
+            machine: self.clone(),
+        }
+    }
+}
+
+/// The process on a node that a message would reach. What a dead process still sends reaches nobody.
+fn receiver(from: &Process, node: NodeId) -> Option<Arc<Process>> {
+    from.cluster.nodes[node_index(node)].process().filter(|_| from.is_alive())
+}
+
+fn ask_set(from: &Process, node: NodeId, set: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+    let Some(to) = receiver(from, node) else { return Box::pin(std::future::ready(Err(Errno::EHOSTDOWN))) };
+    let process = to.clone();
+    let reply = network::ask(from.host(), &to, async move {
+        let volume = process.server().ok_or(Errno::EHOSTDOWN)?.volume;
+        let shown = tracing::enabled!(tracing::Level::DEBUG).then(|| format!("{call:?}"));
+        let reply = match call {
+            PeerCall::Stripe(call) => stripes::pieces::serve(&volume, set, *call).await,
+            call => volume.serve_peer(set, call).await,
+        };
+        tracing::debug!("set {set} answers {}: {reply:?}", shown.unwrap_or_default());
+        reply
+    });
+    Box::pin(async move { timeout(PEER_TIMEOUT, reply).await.ok().flatten().unwrap_or(Err(Errno::EHOSTDOWN)) })
+}
+
+fn tell_replica(sender: &Process, node: NodeId, message: MemberMessage) {
+    let (Some(process), MemberMessage { set, from, to, message, .. }) = (receiver(sender, node), message) else {
+        return;
+    };
+    let duplicate = network::strikes(&sender.cluster, 50).then(|| message.clone());
+    for message in duplicate.into_iter().chain([message]) {
+        let receiver = process.clone();
+        network::tell(sender.host(), &process, async move {
+            tracing::trace!("set {set} from {from}: {message:?}");
+            receiver
+                .server()
+                .inspect(|server| replication::driver::on_member_message(&server.volume, set, from, to, message));
+        });
+    }
+}
+
+/// The time that a disk takes.
+fn disk_time(process: &Process) -> Duration {
+    process.cluster.up_to(if process.machine().has_slow_disk.load(Ordering::Relaxed) { 7_000 } else { 8 })
+}
+
+impl World for Simulated {
+    fn now(&self) -> Timestamp {
+        self.0.cluster.clock.now()
+    }
+
+    fn random_id(&self) -> [u8; 16] {
+        let mut rng = self.0.cluster.rng();
+        (u128::from(rng.next()) << 64 | u128::from(rng.next())).to_be_bytes()
+    }
+
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+        let map = lock(&self.0.machine().map).1.clone();
+        match map.sets.get(usize::from(to.0)).and_then(|set| set.member(set.primary)) {
+            Some(primary) => ask_set(&self.0, primary.node, to, call),
+            None => Box::pin(std::future::ready(Err(Errno::EIO))),
+        }
+    }
+
+    fn spawn(&self, task: BoxFuture<()>) {
+        self.0.spawn(task);
+    }
+
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        let delay = disk_time(&self.0);
+        self.0.spawn(async move {
+            sleep(delay).await;
+            work();
+        });
+    }
+}
+
+impl Machine for Simulated {
+    fn now(&self) -> Timestamp {
+        self.0.cluster.clock.now()
+    }
+
+    /// The nodes' clocks run at rates that differ by up to 3%.
+    fn uptime_ms(&self) -> u64 {
+        1_000_000 + self.0.cluster.clock.elapsed().as_millis() as u64 * (99 + self.0.node as u64) / 100
+    }
+
+    fn open_store(
+        &self,
+        _: &VolumeMap,
+        set: &SetMap,
+        member: &MemberMap,
+    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
+        let (disks, keeps_dirs) = (self.0.machine().disks.clone(), self.0.cluster.is_one_in(2));
+        let mut store = ModelStore::open(set.id, disks, self.0.calls.clone(), keeps_dirs);
+        store.path = member.path.clone().into();
+        let log = store.log_records();
+        Ok((Box::new(store), log))
+    }
+
+    fn open_index(&self, set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
+        let table = ModelTable::open(set, self.0.machine().disks.clone(), self.0.calls.clone());
+        Ok(StoredIndex::in_table(Box::new(table), dot_dir.to_owned()))
+    }
+}
+
+/// The life of a process: it opens the volume by the map that its node has stored, and keeps it running.
+pub async fn run(process: Arc<Process>) {
+    let (world, node) = (Arc::new(Simulated(process.clone())), node_id(process.node));
+    let (ways, (version, map)) = (world.ways(), lock(&process.machine().map).clone());
+    let volume = open_volume(version, VolumeMap::clone(&map), node, &ways, world).await;
+    pending_scan::mend_beside(&volume);
+    if !process.is_alive() {
+        return;
+    }
+    let server = Server { volume, ways };
+    *lock(&process.server) = Some(server.clone());
+    every(&process, 100, async |Server { volume, ways }| {
+        upkeep::tick_replicas(&volume);
+        rebalance::driver::tick(&volume, &ways.resize);
+    });
+    every(&process, 1_000, move |Server { volume, ways }| async move {
+        upkeep::tick_clients(&volume);
+        upkeep::open_bricks(&volume, node, &ways, true);
+    });
+    every(&process, 1_000, async |server| transactions::pass_barriers(&server.volume).await);
+    every(&process, 1_000, async |server| transactions::settle_unfinished(&server.volume).await);
+    every(&process, 1_000, async |server| stripes::reaper::run(&server.volume).await);
+    every(&process, 5_000, async |server| upkeep::flush(&server.volume));
+    // Raft repeats what a node has missed.
+    loop {
+        sleep(process.cluster.up_to(600)).await;
+        if process.cluster.network.connects(process.host(), network::Host::Manager) {
+            take_map(&process, process.cluster.manager.map());
+        }
+    }
+}
+
+fn every<F: Future<Output = ()> + Send>(
+    process: &Arc<Process>,
+    period_ms: usize,
+    work: impl Fn(Server) -> F + Send + 'static,
+) {
+    let me = process.clone();
+    process.spawn(async move {
+        sleep(me.cluster.up_to(period_ms)).await;
+        while let Some(server) = me.server() {
+            work(server).await;
+            sleep(Duration::from_millis(period_ms as u64)).await;
+        }
+    });
+}
+
+/// A map has reached a node.
+pub fn take_map(process: &Process, (version, map): VersionedMap) {
+    let Some(Server { volume, .. }) = process.server().filter(|_| version > lock(&process.machine().map).0) else {
+        return;
+    };
+    *lock(&process.machine().map) = (version, map.clone());
+    upkeep::update_map(&volume, node_id(process.node), version, VolumeMap::clone(&map));
+}
+
+/// The server's side of a client's session.
+#[derive(Clone)]
+pub struct Session {
+    process: Arc<Process>,
+    volume: Volume,
+    client: ClientId,
+    number: u64,
+}
+
+impl Session {
+    /// Answers a handshake. `None` if the node refuses it.
+    pub async fn begin(process: Arc<Process>, hello: Hello) -> Option<Session> {
+        let volume = process.server()?.volume;
+        handshake::accept(&volume, node_id(process.node), &hello, None).ok()?;
+        Some(Session { process, volume, client: hello.client, number: hello.session })
+    }
+
+    /// Answers a call. `None` if the session is over.
+    pub async fn call(self, header: CallHeader, fop: Fop) -> Option<FopReply> {
+        match pipeline::call(Request::new(self.volume, self.client, self.number, &header, fop)) {
+            Outcome::Reply(reply) => Some(reply),
+            Outcome::Waiting(reply) => Some(reply.await),
+            Outcome::Later(work) => {
+                sleep(disk_time(&self.process)).await;
+                Some(work().await)
+            }
+            Outcome::SessionOver => None,
+        }
+    }
+}

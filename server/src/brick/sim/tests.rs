@@ -1,0 +1,125 @@
+//! The simulator's tests.
+//!
+//! `BRICKFS_SIM_SEEDS=N` runs N seeds, from `BRICKFS_SIM_FIRST` on. `BRICKFS_SIM_SEED=S` replays one, and prints its history.
+
+use super::cluster::{Event, Report, lock};
+use super::mistakes::Mistake;
+use super::run;
+use super::scenario::Scenario;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Mutex, OnceLock};
+use tokio::time::Instant;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
+
+/// The seeds of an ordinary test run.
+const SEEDS: u64 = 300;
+
+fn env_number(key: &str) -> Option<u64> {
+    std::env::var(key).ok()?.parse().ok()
+}
+
+fn describe(seed: u64, report: &Report) -> String {
+    let replay = format!("BRICKFS_SIM_SEED={seed} cargo test -p brickfs-server --lib every_seed -- --nocapture");
+    format!("{:?}\n{}\nreplay: {replay}\n", Scenario::of(seed), report.findings.join("\n"))
+}
+
+/// Stamps log lines with the virtual time.
+struct VirtualTime(OnceLock<Instant>);
+
+impl FormatTime for VirtualTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        write!(writer, "{:.3}", self.0.get_or_init(Instant::now).elapsed().as_secs_f64())
+    }
+}
+
+/// Runs a seed, and prints what the servers, the clients and the faults do.
+fn replay(seed: u64) -> Report {
+    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).with_timer(VirtualTime(OnceLock::new()));
+    let log = log.with_target(false).with_ansi(false).with_writer(std::io::stderr).finish();
+    tracing::subscriber::with_default(log, || run(seed))
+}
+
+/// Runs seeds on `BRICKFS_SIM_THREADS` threads, and prints each failure at once.
+fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Report> {
+    let (seeds, reports) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
+    let next = || lock(&seeds).next();
+    let work = || {
+        while let Some(seed) = next() {
+            let report = run(seed);
+            if !report.findings.is_empty() {
+                eprintln!("{}", describe(seed, &report));
+            }
+            lock(&reports).insert(seed, report);
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..env_number("BRICKFS_SIM_THREADS").unwrap_or(1)).for_each(|_| drop(scope.spawn(work)))
+    });
+    reports.into_inner().unwrap()
+}
+
+#[test] // N1-N5, R1-R6, R9, R10
+fn every_seed_keeps_the_promises() {
+    if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
+        let report = replay(seed);
+        return assert!(report.findings.is_empty(), "{}", describe(seed, &report));
+    }
+    let (first, count) =
+        (env_number("BRICKFS_SIM_FIRST").unwrap_or(0), env_number("BRICKFS_SIM_SEEDS").unwrap_or(SEEDS));
+    let (mut failed, mut histories_with) = (Vec::new(), BTreeMap::<Event, u64>::new());
+    for (seed, report) in run_all(first..first + count) {
+        for (event, times) in report.events {
+            *histories_with.entry(event).or_default() += u64::from(times > 0);
+        }
+        failed.extend((!report.findings.is_empty()).then_some(seed));
+    }
+    eprintln!("of {count} histories, so many had each event: {histories_with:?}");
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    for event in Event::ALL {
+        let histories = histories_with.get(&event).copied().unwrap_or(0);
+        assert!(histories >= count / 50, "only {histories} of {count} histories had the event {event:?}");
+    }
+}
+
+#[test]
+fn a_seed_always_gives_the_same_history() {
+    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(20) {
+        assert_eq!(run(seed), run(seed), "{:?}", Scenario::of(seed));
+    }
+}
+
+/// Requires a seed that passes without the mistake to end in a finding that contains `symptom`.
+fn assert_found(mistake: Mistake, symptom: &str) {
+    let shows = |seed: &u64| mistake.during(|| run(*seed)).findings.iter().any(|finding| finding.contains(symptom));
+    let seed = (0..SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).find(shows);
+    let seed = seed.unwrap_or_else(|| panic!("no seed shows {mistake:?} as '{symptom}'"));
+    eprintln!("seed {seed} shows {mistake:?}");
+    assert_eq!(run(seed).findings, Vec::<String>::new(), "seed {seed} fails without the mistake too");
+}
+
+#[test]
+fn a_reply_before_the_backups_have_the_effect_is_found() {
+    assert_found(Mistake::RepliesEarly, "acknowledged data is lost");
+}
+
+#[test]
+fn a_backup_that_drops_results_is_found() {
+    assert_found(Mistake::BackupDropsResult, "did not run exactly once");
+}
+
+#[test]
+fn a_backup_that_drops_data_is_found() {
+    assert_found(Mistake::BackupDropsData, "differ on node");
+}
+
+#[test]
+fn a_new_primary_that_ignores_transactions_is_found() {
+    assert_found(Mistake::SkipsTransactions, "does not come to rest");
+}
+
+#[test]
+fn an_fsync_that_syncs_nothing_is_found() {
+    assert_found(Mistake::SkipsSync, "synced data is lost");
+}

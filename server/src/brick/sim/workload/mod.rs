@@ -1,0 +1,151 @@
+//! The programs that use the volume. Each knows what it may find, and reports anything else.
+//!
+//! | module | programs | promise |
+//! |---|---|---|
+//! | `registers` | overwrite, truncate, sync and read single bytes | reads are linearizable; synced data survives everything |
+//! | `appends` | append records to a shared file | a request runs exactly once |
+//! | `private_names` | create, rename and remove names that nobody else uses | each result is predictable; synced names survive |
+//! | `shared_names` | race for a few names with every name operation | N1 to N5 |
+
+mod appends;
+mod file;
+mod private_names;
+mod registers;
+mod shared_names;
+
+use super::client::{Answered, Client};
+use super::cluster::Cluster;
+use super::faults::PHASE_MS;
+use super::oracle::tree::Tree;
+use appends::Appends;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Fop, Making, ObjectRef, RenameFlags};
+use brickfs_common::ids::Gfid;
+use brickfs_common::name::Name;
+use futures::FutureExt as _;
+use futures::StreamExt as _;
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use private_names::{Creator, Renamer};
+use registers::Registers;
+use shared_names::SharedNames;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Programs start operations for this long, which covers the failovers and heals after the last fault.
+const WORK_TIME: Duration = Duration::from_millis(PHASE_MS as u64 + 4_000);
+
+const NEW_FILE: Making = Making::File { open: false, exclusive: true, truncate: false };
+
+pub fn name(text: &str) -> Name {
+    Name::new(text.as_bytes().to_vec()).unwrap()
+}
+
+fn make(parent: ObjectRef, text: &str, making: Making) -> Fop {
+    Fop::Make { parent, name: name(text), making, perm: 0o755, umask: 0 }
+}
+
+fn rename((parent, old): (ObjectRef, &str), (new_parent, new): (ObjectRef, &str), flags: RenameFlags) -> Fop {
+    Fop::Rename { parent, name: name(old), new_parent, new_name: name(new), flags }
+}
+
+fn fsync(object: ObjectRef) -> Fop {
+    Fop::Fsync { object, data_only: false }
+}
+
+/// The object that a reply is about. ESTALE if a repeated request finds it gone.
+fn object_of(answered: Answered) -> Result<ObjectRef, Errno> {
+    answered.reply.attr.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }).ok_or(Errno::ESTALE)
+}
+
+/// All programs of a history.
+pub struct Workload<'a> {
+    cluster: &'a Cluster,
+    clients: &'a [Client],
+    registers: [Registers<'a>; 2],
+    appends: Appends<'a>,
+    renamer: Renamer<'a>,
+    creator: Creator<'a>,
+    shared_names: SharedNames<'a>,
+}
+
+impl<'a> Workload<'a> {
+    /// Creates the programs' files and syncs them.
+    pub async fn set_up(cluster: &'a Cluster, clients: &'a [Client]) -> Option<Workload<'a>> {
+        let (client, root) = (&clients[0], ObjectRef { gfid: Gfid::ROOT, home: cluster.manager.map().1.root_home });
+        let create = async |parent, text, making| object_of(client.call(make(parent, text, making)).await?);
+        let workload = async {
+            let outer = create(root, "outer", Making::Directory).await?;
+            let dirs = [root, outer, create(outer, "inner", Making::Directory).await?];
+            let (first, second) = (create(root, "roaming0", NEW_FILE).await?, create(outer, "data", NEW_FILE).await?);
+            let workload = Workload {
+                cluster,
+                clients,
+                registers: [first, second].map(|file| Registers::new(cluster, file)),
+                appends: Appends::set_up(cluster, client, create(dirs[2], "log", NEW_FILE).await?).await?,
+                renamer: Renamer::new(cluster, dirs, first),
+                creator: Creator::new(cluster, dirs),
+                shared_names: SharedNames::set_up(cluster, client, root).await?,
+            };
+            client.call(fsync(root)).await.map(|_| workload)
+        };
+        workload.await.inspect_err(|errno| cluster.fail(format!("the setup fails: {errno}"))).ok()
+    }
+
+    /// Runs the programs until each has finished its last operation.
+    pub async fn run(&self) {
+        let (end, [one, other]) = (Instant::now() + WORK_TIME, self.clients) else { unreachable!("two clients") };
+        let [first, second] = &self.registers;
+        let programs = [
+            self.repeat(end, || first.change(one)),
+            self.repeat(end, || first.read(other)),
+            self.repeat(end, || second.change(other)),
+            self.repeat(end, || second.read(one)),
+            self.repeat(end, || self.appends.append(one)),
+            self.repeat(end, || self.appends.append(other)),
+            self.repeat(end, || self.renamer.rename(other)),
+            self.repeat(end, || self.creator.create(one)),
+            self.repeat(end, || self.shared_names.change(one)),
+            self.repeat(end, || self.shared_names.change(other)),
+        ];
+        programs.into_iter().collect::<FuturesUnordered<_>>().count().await;
+    }
+
+    /// Repeats an operation in bursts. The bursts of all programs begin together, so that their operations overlap.
+    fn repeat<'b, F>(&'b self, end: Instant, operation: impl Fn() -> F + 'b) -> LocalBoxFuture<'b, ()>
+    where
+        F: Future<Output = Result<(), String>> + 'b,
+    {
+        const BURSTS_MS: u64 = 500;
+        let program = async move {
+            while Instant::now() < end {
+                if let Err(finding) = operation().await {
+                    return self.cluster.fail(finding);
+                }
+                if self.cluster.is_one_in(2) {
+                    let since_burst = self.cluster.clock.elapsed().as_millis() as u64 % BURSTS_MS;
+                    sleep(Duration::from_millis(BURSTS_MS - since_burst) + self.cluster.up_to(10)).await;
+                }
+            }
+        };
+        program.boxed_local()
+    }
+
+    /// Reads everything back, once the volume is at rest.
+    pub async fn check(&self) {
+        let client = &self.clients[0];
+        let results = [
+            self.registers[0].read_all(client).await,
+            self.registers[1].read_all(client).await,
+            self.appends.check(client).await,
+            self.creator.check(client).await,
+        ];
+        results.into_iter().filter_map(Result::err).for_each(|finding| self.cluster.fail(finding));
+    }
+
+    /// Checks that the programs' files have the names that they were given.
+    pub fn check_names(&self, tree: &Tree) {
+        let results = [self.renamer.check(tree), self.shared_names.check(tree)];
+        results.into_iter().filter_map(Result::err).for_each(|finding| self.cluster.fail(finding));
+    }
+}
