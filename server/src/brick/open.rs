@@ -259,7 +259,9 @@ pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) 
         notes.push((time, reading.last(), Note::LostPower(flushed)));
     } else if let Some(last) = reading.last_applied().cloned() {
         // The process may have died while it was applied.
-        let stands = store.redo(&last).unwrap_or_else(|error| {
+        // An older effect is at the end of the log only because a rotation has carried it over.
+        let redone = if last.position > reading.turned { redo_on_replica(store, &last) } else { store.redo(&last) };
+        let stands = redone.unwrap_or_else(|error| {
             tracing::warn!(brick = %store.path().display(), "the last effect before the restart needs healing: {error}");
             false
         });
@@ -270,6 +272,29 @@ pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) 
         }
     }
     Ending { notes, cut_write }
+}
+
+/// Completes the last effect of a replica. False if it did not happen.
+///
+/// `BrickStore::redo` skips the steps that a lone brick may lose, because the transaction or the operation is repeated. But a
+/// replica reports the effect as applied, so nobody repeats it there. All these steps are idempotent.
+fn redo_on_replica(store: &mut dyn BrickStore, effect: &Effect) -> Result<bool, Errno> {
+    let needs_judging = |step: &Step| match step {
+        Step::Make { .. } | Step::Write { .. } => true,
+        Step::Handover(handover) => !handover.is_redone(),
+        step => step.changed_object().is_some(),
+    };
+    let is_skipped = |step: &Step| match step {
+        Step::Finish { parts, .. } => *parts > 0,
+        Step::Prepare { .. } | Step::Release { .. } | Step::Flushed { .. } | Step::Forget { .. } => true,
+        step => matches!(step, Step::DropClaim { .. } | Step::Follow { .. } | Step::Inherit { .. }),
+    };
+    let is_judged = effect.steps.iter().any(needs_judging);
+    if is_judged && !store.redo(effect)? {
+        return Ok(false);
+    }
+    let mut steps = effect.steps.iter().filter(|step| !is_judged || is_skipped(step));
+    steps.try_for_each(|step| store.apply(step, &effect.stamp())).map(|()| true)
 }
 
 /// Opens the brick of a set of several members.

@@ -123,3 +123,17 @@ fn a_new_primary_that_ignores_transactions_is_found() {
 fn an_fsync_that_syncs_nothing_is_found() {
     assert_found(Mistake::SkipsSync, "synced data is lost");
 }
+
+fn assert_passes(seeds: &[u64]) {
+    for seed in seeds {
+        let report = run(*seed);
+        assert!(report.findings.is_empty(), "{}", describe(*seed, &report));
+    }
+}
+
+// Seeds that have found bugs. A change of the simulator or of the server's messages gives them other histories.
+
+#[test] // PROTOCOL 20
+fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
+    assert_passes(&[3, 111, 685, 1002, 1806]);
+}
