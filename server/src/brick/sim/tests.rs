@@ -137,3 +137,8 @@ fn assert_passes(seeds: &[u64]) {
 fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
     assert_passes(&[3, 111, 685, 1002, 1806]);
 }
+
+#[test] // PROTOCOL 19
+fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
+    assert_passes(&[371, 1149, 1907]);
+}

@@ -184,6 +184,11 @@ fn perform_on_keys(state: &mut State, set: SetId, action: Action) -> Result<(), 
         Action::TakeOut { stream, from, position, keys } => {
             engine.note(position, Note::Healed(keys.clone()))?;
             engine.note_position(position);
+            if engine.replica.as_ref().is_some_and(|replica| replica.is_to_be_made_good()) {
+                // Some of these names are dirty only because the scan after a power loss has found them. After another
+                // power loss the scan would not find them, so the record has to be on the disk before they go.
+                engine.store.log_flusher()()?;
+            }
             if let Err(error) = engine.store.take_out(&keys) {
                 engine.note_heal_failure(format!("cannot remove stale names during a heal: {error}"));
                 engine.refuse((stream, from), position, error);
