@@ -142,3 +142,8 @@ fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
 fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
     assert_passes(&[371, 1149, 1907]);
 }
+
+#[test]
+fn a_striped_file_does_not_move_during_a_truncation() {
+    assert_passes(&[770]);
+}

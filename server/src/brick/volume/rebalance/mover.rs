@@ -15,6 +15,7 @@ use super::{Site, ask, departure, flush, live_sets, steps};
 use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
 use crate::brick::handover::{Arrival, Image, Role};
 use crate::brick::set::{Committed, SetEngine, Stage};
+use crate::brick::stripe_record::IS_RESIZING;
 use crate::brick::transit::{Dirty, Leaving, Withheld};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
@@ -58,7 +59,7 @@ pub struct Candidate {
 pub enum Refused {
     #[error("it was removed meanwhile")]
     Gone,
-    #[error("it was being renamed or linked, or a mount that has it open does not reach the destination")]
+    #[error("it was being renamed, linked or truncated, or a mount that has it open does not reach the destination")]
     Busy,
     #[error("it is written faster than it can be copied")]
     WrittenTooFast,
@@ -225,6 +226,11 @@ impl<'a> Handover<'a> {
         let (gfid, mut state) = (self.what.gfid, site.volume.lock());
         let engine = source(&mut state, site.set)?;
         check_names(engine, self.what)?;
+        if engine.store.meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0) {
+            // The truncation's result stays on this set, which would answer its retry before all parts are truncated.
+            engine.store.note_if_resizing(gfid);
+            return Err(Refused::Busy);
+        }
         let image = steps::image_of(engine, &gfid)?;
         if image.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > RECORD_BYTES_MAX {
             return Err(Refused::TooLarge);
