@@ -147,3 +147,8 @@ fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
 fn a_striped_file_does_not_move_during_a_truncation() {
     assert_passes(&[770]);
 }
+
+#[test]
+fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
+    assert_passes(&[213]);
+}

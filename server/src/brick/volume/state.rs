@@ -229,6 +229,10 @@ impl State {
         if let Err(error) = engine.store.turn_log(&kept) {
             tracing::error!(%set, "cannot rotate the effect log: {error}");
         }
+        if engine.store.log_is_full() {
+            // Logging anything now would only try to rotate it again, without end.
+            return;
+        }
         if engine.replica.is_some()
             && let Some(flush) = engine.store.log_head_flusher()
         {
