@@ -333,7 +333,7 @@ mod tests {
             index.store_all_again();
             stored.store(&index.take_unstored()).unwrap();
             assert_eq!(stored.load(at(9)), index);
-            stored.tree.insert(key, &value).unwrap();
+            stored.tree.insert(key, value).unwrap();
             let mut empty = stored.load(at(9));
             assert_eq!(empty, ChangeIndex::starting_at(at(9)), "{key:?}");
             assert!(empty.take_unstored().is_all);

@@ -46,7 +46,7 @@ async fn tell_all_touches(volume: &Volume) {
 pub async fn settle_unfinished(volume: &Volume) {
     let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
     for set in sets {
-        if let Err(error) = departure::resume(Site { volume: volume, set }).await {
+        if let Err(error) = departure::resume(Site { volume, set }).await {
             tracing::info!(%set, "moves that were interrupted cannot be completed yet: {error}");
         }
     }
