@@ -1,10 +1,11 @@
 //! What programs see of striped files, on one mount and between two.
 
-use crate::striped::{BLOCK, Striped, must_contain, pattern};
+use crate::striped::{BLOCK, PATIENCE, Striped, must_contain, pattern};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::close::close;
+use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::Nodes;
@@ -273,6 +274,12 @@ fn requests_for_small_files(case: &Case, name: &str, stripe: &str) -> anyhow::Re
         seek(&file, SeekFrom::Hole(0))?;
         fs::remove_file(&path)?;
     }
+    // Releases are sent in the background, and an unmount would drop the last one.
+    eventually_ok("all files are released", PATIENCE, || {
+        let released = volume.nodes.log(1).matches("request op=Release").count();
+        ensure!(released >= 10, "{released} releases");
+        Ok(())
+    })?;
     mount.unmount()?;
     let mut counts = BTreeMap::new();
     for line in volume.nodes.log(1).lines() {
