@@ -15,13 +15,25 @@ use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 const DISK_MIB: u64 = 64;
 const WITHIN: Duration = Duration::from_secs(30);
 
 fn mount(nodes: &Nodes, node: usize, volume: &str, point: &Path) -> anyhow::Result<Mount> {
-    Mount::start(&nodes.socket(node), &format!("{}:/{volume}", name_of(node)), point, &["-o", "strict"])
+    Mount::start(&nodes.socket(node), &format!("{}:/{volume}", name_of(node)), point, &["-o", "strict,timeout=300"])
+}
+
+/// Writes a file from another process. While this process has a file of a hung volume open, it cannot start a program.
+fn begin_write(path: &Path) -> anyhow::Result<Child> {
+    Command::new("sh").args(["-c", "echo late >>\"$1\"", "sh"]).arg(path).spawn().at(path)
+}
+
+fn end_write(mut writer: Child, path: &Path) -> anyhow::Result<()> {
+    ensure!(writer.wait()?.success(), "the write that waited for the disk has failed");
+    ensure!(fs::read_to_string(path).at(path)? == "late\n");
+    Ok(())
 }
 
 fn wait_blocked(nodes: &Nodes, node: usize) -> anyhow::Result<()> {
@@ -64,20 +76,18 @@ fn another_volume_on_the_node_goes_on_while_a_disk_is_frozen() {
         nodes.make_volume_over(1, "hung", 1, std::slice::from_ref(&brick))?;
         nodes.make_volume_over(1, "well", 1, &[dir.join("brick-well")])?;
         let (hung, well) = (mount(&nodes, 1, "hung", &dir.join("m1"))?, mount(&nodes, 1, "well", &dir.join("m2"))?);
-        let (blocked, others) = (Workers::start(hung.path(), 2), Workers::start(well.path(), 2));
+        let (others, late) = (Workers::start(well.path(), 2), hung.path().join("late"));
         let run = (|| {
-            blocked.go_on(5)?;
             let frozen = disk.freeze()?;
+            let writer = begin_write(&late)?;
             wait_blocked(&nodes, 1)?;
             others.go_on(50).context("the volume on the other disk")?;
             wait_not_responding(&nodes, 1, "hung", &brick)?;
             administer_beside_a_hung_volume(&nodes, &dir)?;
             drop(frozen);
-            blocked.go_on(5)
+            end_write(writer, &late)
         })();
-        let (blocked, others) = (blocked.end(run), others.end(Ok(())));
-        all_is_there(hung.path(), &blocked?)?;
-        all_is_there(well.path(), &others?)?;
+        all_is_there(well.path(), &others.end(run)?)?;
         eventually_ok("the volume is healthy again", WITHIN, || {
             ensure!(nodes.json(1, &["volume", "status", "hung"])?["healthy"] == true);
             Ok(())
