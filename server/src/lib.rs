@@ -101,6 +101,10 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
     let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, scheduler);
     opened.node.peers.deliver_to(&host);
     let manager = Manager::start(&opened, host.clone(), config.role, opened.node.addresses.clone());
+    if config.poll {
+        let activity = activity.clone();
+        scheduler.spawn_poller(async move { polling::poll(&activity).await });
+    }
     // This thread only accepts connections and waits for signals, so no disk can keep it from stopping.
     let result = scheduler.handle().block_on(serve(config, &opened, manager.clone(), host, activity));
     // Connections end before volumes do, so that a mount sees a lost server and waits for the next one.
@@ -199,10 +203,6 @@ async fn serve(
 ) -> anyhow::Result<End> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    if config.poll {
-        let activity = activity.clone();
-        tokio::spawn(async move { polling::poll(&activity).await });
-    }
     let node = opened.node.clone();
     tokio::spawn(node.peers.clone().beat());
     metrics::start(config.metrics, &manager).await?;

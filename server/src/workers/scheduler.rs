@@ -122,6 +122,20 @@ impl Scheduler {
         Lane::new(self.blocking.clone(), self.handle.clone(), threads_max)
     }
 
+    /// Spawns a busy-polling task on the loop. After a turn it waits one round, because it must not give the CPU away
+    /// before the turn's replies are sent. It never waits twice in a row, so busy workers do not starve it.
+    pub fn spawn_poller(self: &Arc<Self>, poller: impl Future<Output = ()> + Send + 'static) {
+        let (this, mut poller, mut seen, mut has_waited) = (self.clone(), Box::pin(poller), 0, false);
+        self.handle.spawn(std::future::poll_fn(move |cx| {
+            let turns = lock(&this.state).turns;
+            has_waited = std::mem::replace(&mut seen, turns) != turns && !has_waited;
+            if has_waited && std::pin::pin!(tokio::task::yield_now()).poll(cx).is_pending() {
+                return Poll::Pending;
+            }
+            poller.as_mut().poll(cx)
+        }));
+    }
+
     fn has_ready(&self) -> bool {
         !lock(&self.state).ready.is_empty()
     }
