@@ -1,3 +1,5 @@
+//! Workers and lanes on a real event loop.
+
 use super::*;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
