@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,7 @@ from pathlib import Path
 WORKERS = 2
 DIRECTORIES = 20
 BODY = b"x" * 4096
-LARGE_FILE_CASES = ["seq_write", "seq_read", "par_write", "par_read"]
+LARGE_FILE_CASES = ["seq_write", "seq_write_stat", "seq_read", "par_write", "par_read"]
 RANDOM_CASES = ["rand_read_4k_q1", "rand_read_4k_q16", "rand_write_4k_q1", "rand_write_4k_q16"]
 # Each of these needs the files that the previous one leaves, so they always run together.
 SMALL_FILE_CASES = ["create", "stat_cold", "ls_l_cold", "stat_warm", "read_cold", "append", "rename", "unlink"]
@@ -79,12 +80,38 @@ def time_shell(command: str, argument: Path) -> float:
     return time.monotonic() - start
 
 
+def write_beside_stat(bench: Bench, options: str) -> None:
+    """Run a writer while one thread calls stat. Each name is new, so no kernel cache can answer."""
+    stop = threading.Event()
+    directory = bench.root / "probed"
+
+    def stat_loop() -> float:
+        start, count = time.monotonic(), 0
+        while not stop.is_set():
+            with contextlib.suppress(FileNotFoundError):
+                os.stat(f"{directory}/missing-{count}")
+            count += 1
+        return count / (time.monotonic() - start)
+
+    directory.mkdir()
+    bench.drop_caches()  # A client may know that a directory it has just created is empty.
+    with ThreadPoolExecutor(1) as pool:
+        rate = pool.submit(stat_loop)
+        try:
+            bench.fio("seq_write_stat", "MB/s", options)
+        finally:
+            stop.set()
+        bench.report("stat_beside_write", rate.result(), "calls/s")
+
+
 def large_files(bench: Bench) -> None:
     mib = int(512 * bench.scale)
     one_file = f"--size={mib}M --filename=big"
     four_files = f"--bs=1M --size={mib // 4}M --numjobs=4 --thread --group_reporting"
     if bench.wants("seq_write", "seq_read", "rand_read_4k_q1", "rand_read_4k_q16"):
         bench.fio("seq_write", "MB/s", f"--rw=write --bs=1M --end_fsync=1 {one_file}")
+    if bench.wants("seq_write_stat"):
+        write_beside_stat(bench, f"--rw=write --bs=1M --end_fsync=1 --size={mib}M --unlink=1")
     if bench.wants("seq_read"):
         bench.drop_caches()
         bench.fio("seq_read", "MB/s", f"--rw=read --bs=1M {one_file}")
