@@ -16,6 +16,7 @@
 
 use super::healing::first_piece;
 use super::key::{Key, KeySet, TO_END};
+use super::stream::HEALS_MAX;
 
 /// Bytes of one piece of data.
 pub const PIECE_BYTES: u64 = 256 << 10;
@@ -89,8 +90,8 @@ impl HealPlan {
     /// Data of a file that is there: they need neither names nor other files.
     fn next_data(&self, is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
         let is_there = |key: &Key| !matches!(key, Key::Data { gfid, .. } if self.dirty.has_object(gfid));
-        let mut data = self.dirty.data().take(LOOKED_AT_MAX).map(to_read);
-        data.find(|key| is_there(key) && !is_busy(&first_piece(key))).map(HealStep::Copy)
+        let mut data = self.dirty.data().take(LOOKED_AT_MAX).filter(is_there).flat_map(to_read);
+        data.find(|key| !is_busy(&first_piece(key))).map(HealStep::Copy)
     }
 
     /// A step is done; of data it may have been less than was asked for. Data that are named with an object are those that
@@ -107,12 +108,19 @@ impl HealPlan {
     }
 }
 
-/// What is asked for of a range: a piece, or of the end of a file as much as there is. The member is told how far it goes.
-fn to_read(key: Key) -> Key {
-    match key {
+/// The parts of a range that may be healed at the same time: its first pieces, so that a large range does not cost a round
+/// trip for each. An open-ended range is read as one, because only the read finds the end of the file.
+fn to_read(key: Key) -> impl Iterator<Item = Key> {
+    let rest = |key: &Key| match *key {
+        Key::Data { gfid, start, end } if end != TO_END && end.saturating_sub(start) > PIECE_BYTES => {
+            Some(Key::Data { gfid, start: start + PIECE_BYTES, end })
+        }
+        _ => None,
+    };
+    std::iter::successors(Some(key), rest).take(HEALS_MAX).map(|key| match key {
         Key::Data { end: TO_END, .. } => key,
         key => first_piece(&key),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -178,6 +186,21 @@ mod tests {
         let busy = |key: &Key| matches!(key, Key::Object { .. } | Key::Entry { .. });
         assert_eq!(plan.next(busy), Some(HealStep::Copy(data(B))));
         assert_eq!(plan.next(|key| busy(key) || *key == data(B)), None);
+    }
+
+    #[test]
+    fn several_pieces_of_one_range_are_in_flight_and_may_finish_in_any_order() {
+        let mut plan = HealPlan::default();
+        let pieces = |from, to| Key::Data { gfid: A, start: from * PIECE_BYTES, end: to * PIECE_BYTES };
+        plan.add(&[pieces(0, 100)]);
+        let mut in_flight: Vec<HealStep> = Vec::new();
+        while let Some(step) = plan.next(|key| in_flight.iter().any(|step| step.keys()[0].overlaps(key))) {
+            in_flight.push(step);
+        }
+        assert_eq!(in_flight, (0..HEALS_MAX as u64).map(|at| HealStep::Copy(pieces(at, at + 1))).collect::<Vec<_>>());
+        plan.done(&in_flight[2], in_flight[2].keys());
+        assert_eq!(plan.dirty().data().collect::<Vec<_>>(), [pieces(0, 2), pieces(3, 100)]);
+        assert_eq!(steps(&mut plan).len(), 99);
     }
 
     #[test]
