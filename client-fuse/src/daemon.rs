@@ -4,6 +4,7 @@ use crate::adapter::Mount;
 use crate::cli::MountPlan;
 use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order};
 use crate::kernel_mount::{MountPoint, change_flags};
+use crate::readahead;
 use crate::shifts::Shifts;
 use crate::{logging, reach};
 use anyhow::{Context as _, bail};
@@ -11,7 +12,6 @@ use brickfs_client::open_files;
 use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::name::Name;
-use brickfs_common::stripes::Stripes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -22,10 +22,6 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-/// Readahead of the kernel: two of these are asked for ahead of a reader, and small requests wait behind them.
-const READAHEAD_KIB: u32 = 1024;
-/// In a striped volume it covers one block of each set, up to this, so that one reader keeps all sets busy.
-const STRIPED_READAHEAD_KIB_MAX: u64 = 16 << 10;
 /// What a background mount writes when it is up.
 const UP: &[u8] = b"up";
 
@@ -152,7 +148,7 @@ fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::Back
     let session = point.mount(filesystem, &source, &plan.kernel)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
     let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);
-    raise_readahead(&point, volume.map().stripes);
+    raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
     let session = session.spawn().context("cannot start the FUSE session")?;
     invalidate_as_asked(fs.clone(), session.notifier(), device)?;
     drop_passed_pages(fs.clone(), session.notifier())?;
@@ -260,9 +256,7 @@ fn find_root(volume: &Volume, subdirectory: &[String]) -> anyhow::Result<ObjectR
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.
-fn raise_readahead(point: &MountPoint, stripes: Option<Stripes>) {
-    let round_kib = stripes.map_or(0, |stripes| (u64::from(stripes.count) * stripes.block_bytes) >> 10);
-    let kib = round_kib.clamp(READAHEAD_KIB.into(), STRIPED_READAHEAD_KIB_MAX);
+fn raise_readahead(point: &MountPoint, kib: u64) {
     let raise = || -> anyhow::Result<()> {
         let (major, minor) = point.device()?;
         let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");

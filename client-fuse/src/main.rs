@@ -13,6 +13,7 @@ mod mount_options;
 mod mount_table;
 mod namespace;
 mod reach;
+mod readahead;
 mod shifts;
 mod tables;
 

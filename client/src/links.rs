@@ -23,7 +23,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// How often the space is asked for anew where sets moved meanwhile.
@@ -255,6 +255,16 @@ impl Links {
     /// See `Volume::is_crowded`. Other sessions say nothing: only bulk makes one forget its last small call.
     pub fn is_crowded(&self, set: SetId) -> bool {
         self.at(self.client.told.lead(set).place).shared.is_crowded()
+    }
+
+    /// The measured part of the write window of a set's session.
+    pub fn path_bytes(&self, set: SetId) -> usize {
+        self.at(self.client.told.lead(set).place).shared.path_bytes()
+    }
+
+    /// See `Volume::round_trip`.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.options.is_remote().then(|| self.at(0).shared.handshake_time())
     }
 
     /// See `Volume::is_near`.

@@ -10,22 +10,26 @@
 //! ```text
 //!  push ──▶ small calls ─────────────────────────────▶ stream      what is sent again after a loss of the
 //!       └─▶ bulk, and what follows it on its objects ──▶ stream      session goes first, in the old order
-//!             while less than BULK_BYTES are unanswered; one after SMALL_MAX small calls at the latest
+//!             while the window has room; one after SMALL_MAX small calls at the latest
 //! ```
+//!
+//! The window has two parts. `PathWindow` measures what the network holds, so that throughput does not depend on the
+//! round-trip time. The fixed part waits in queues in front of small calls, and only that part shrinks for them.
 //!
 //! Who adds a call does not wake the stream where nobody drives the session (`driving`): a wake-up from
 //! outside the runtime is a system call there, and one more that takes it in. The driver wakes it from
 //! within.
 
 use crate::write_behind::CROWDED_PIECE_BYTES;
+use brickfs_common::path_window::PathWindow;
 use brickfs_proto::convert::fops::is_bulk;
 use brickfs_proto::v1::Call;
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
-/// Bytes of bulk on their way at once: enough to keep all sides busy, also where each piece goes on to another member (more
-/// is not faster), and all that a small call may find in front of it.
+/// The fixed part of the window: enough to keep the client, the primary and its backups busy on a short path.
 const BULK_BYTES: usize = 2 << 20;
 /// The same while there are small calls, too: a fifth slower for whom the stream is not enough.
 const BULK_BYTES_CROWDED: usize = CROWDED_PIECE_BYTES;
@@ -55,9 +59,12 @@ struct Bulk {
     calls: VecDeque<Call>,
     /// How many of them concern each object, by gfid.
     objects: HashMap<Bytes, u32>,
-    /// Bytes of what is sent and not answered, by request.
-    in_flight: HashMap<u64, usize>,
+    /// Size and time of sending of the unanswered writes, by request.
+    in_flight: HashMap<u64, (usize, Instant)>,
     in_flight_bytes: usize,
+    path: PathWindow,
+    /// When the session's first write was sent: the origin of the times in `path`.
+    origin: Option<Instant>,
     /// So many pieces from now on there may be small calls beside.
     crowded: u32,
 }
@@ -91,23 +98,27 @@ impl Bulk {
 
     /// Whether the first one may go.
     fn may_go(&self) -> bool {
-        let limit = if self.crowded > 0 { BULK_BYTES_CROWDED } else { BULK_BYTES };
+        let limit = self.path.bytes() + if self.crowded > 0 { BULK_BYTES_CROWDED } else { BULK_BYTES };
         let fits = |call: &Call| !is_bulk(call) || self.in_flight_bytes + call.data.len() <= limit;
         self.calls.front().is_some_and(|call| self.in_flight.is_empty() || fits(call))
     }
 
-    fn sent(&mut self, call: &Call) {
+    fn sent(&mut self, call: &Call, now: Instant) {
         if is_bulk(call) {
             self.crowded = self.crowded.saturating_sub(1);
             self.in_flight_bytes += call.data.len();
-            self.in_flight.insert(call.request, call.data.len());
+            self.in_flight.insert(call.request, (call.data.len(), now));
+            self.origin.get_or_insert(now);
         }
     }
 
-    fn answered(&mut self, request: u64) -> bool {
-        let bytes = self.in_flight.remove(&request);
-        self.in_flight_bytes -= bytes.unwrap_or(0);
-        bytes.is_some()
+    fn answered(&mut self, request: u64, is_ok: bool, now: Instant) -> bool {
+        let Some((bytes, sent)) = self.in_flight.remove(&request) else { return false };
+        self.in_flight_bytes -= bytes;
+        if let Some(origin) = self.origin.filter(|_| is_ok) {
+            self.path.acknowledged(bytes, sent.duration_since(origin), now.duration_since(origin));
+        }
+        true
     }
 }
 
@@ -147,6 +158,11 @@ impl Outgoing {
         self.bulk.crowded > 0
     }
 
+    /// The measured part of the window, in bytes.
+    pub fn path_bytes(&self) -> usize {
+        self.bulk.path.bytes()
+    }
+
     /// Calls that the stream has not taken.
     pub fn len(&self) -> usize {
         self.again.len() + self.small.len() + self.bulk.calls.len()
@@ -183,8 +199,8 @@ impl Outgoing {
     }
 
     /// A call was answered; gives whom to wake, with no lock held, if bulk has room now.
-    pub fn answered(&mut self, request: u64) -> Option<Waker> {
-        if self.bulk.answered(request) && self.bulk.may_go() { self.take_waker() } else { None }
+    pub fn answered(&mut self, request: u64, is_ok: bool, now: Instant) -> Option<Waker> {
+        if self.bulk.answered(request, is_ok, now) && self.bulk.may_go() { self.take_waker() } else { None }
     }
 
     /// Who waits for calls, to be woken when no lock is held.
@@ -193,11 +209,11 @@ impl Outgoing {
     }
 
     /// The next call for the stream of a session; `None` once that is lost or another is the newest.
-    pub fn poll_next(&mut self, session: u64, cx: &mut Context<'_>) -> Poll<Option<Call>> {
+    pub fn poll_next(&mut self, session: u64, now: Instant, cx: &mut Context<'_>) -> Poll<Option<Call>> {
         if session != self.session {
             return Poll::Ready(None);
         }
-        if let Some(call) = self.take(session) {
+        if let Some(call) = self.take(session, now) {
             return Poll::Ready(Some(call));
         }
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -207,9 +223,9 @@ impl Outgoing {
     }
 
     /// The same if there is one, for who is not to be woken.
-    pub fn take(&mut self, session: u64) -> Option<Call> {
+    pub fn take(&mut self, session: u64, now: Instant) -> Option<Call> {
         let call = if session == self.session { self.take_next()? } else { return None };
-        self.bulk.sent(&call);
+        self.bulk.sent(&call, now);
         Some(call)
     }
 
@@ -236,13 +252,17 @@ mod tests {
     use super::*;
     use brickfs_common::fop::PIECE_BYTES;
     use brickfs_proto::v1::Op;
+    use std::sync::LazyLock;
+    use std::time::Duration;
+
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
     fn call(request: u64) -> Call {
         Call { request, ..Call::default() }
     }
 
     fn taken(outgoing: &mut Outgoing, session: u64) -> Poll<Option<u64>> {
-        let polled = outgoing.poll_next(session, &mut Context::from_waker(Waker::noop()));
+        let polled = outgoing.poll_next(session, *START, &mut Context::from_waker(Waker::noop()));
         polled.map(|call| call.map(|call| call.request))
     }
 
@@ -318,17 +338,47 @@ mod tests {
         assert_eq!(all_taken(&mut outgoing), [5, 1], "one piece at a time");
         outgoing.push(about(7, 10));
         assert_eq!(all_taken(&mut outgoing), [7]);
-        assert!(outgoing.answered(5).is_none() && outgoing.answered(1).is_some());
+        assert!(outgoing.answered(5, true, *START).is_none() && outgoing.answered(1, true, *START).is_some());
         assert_eq!(all_taken(&mut outgoing), [2]);
-        outgoing.answered(2);
+        outgoing.answered(2, true, *START);
         assert_eq!(all_taken(&mut outgoing), [3, 4, 6], "in order on their object");
         outgoing.push(about(8, 7));
         outgoing.push(write(9, 7));
         assert_eq!(all_taken(&mut outgoing), [8], "nothing of it waits any more");
         assert_eq!(outgoing.len(), 1);
-        outgoing.answered(3);
+        outgoing.answered(3, true, *START);
         assert_eq!(all_taken(&mut outgoing), [9]);
         assert!(outgoing.bulk.objects.is_empty());
+    }
+
+    /// Bytes in flight in each of ten round trips of a writer beside small calls, on a path of unlimited bandwidth.
+    fn bytes_in_flight(round_trip: Duration, is_ok: bool) -> Vec<usize> {
+        let mut outgoing = opened();
+        let piece = Call { data: vec![0; CROWDED_PIECE_BYTES].into(), ..write(0, 7) };
+        (1..=1000).for_each(|request| outgoing.push(Call { request, ..piece.clone() }));
+        let round = |number: u32| {
+            let (now, small) = (*START + round_trip * number, 2000 + u64::from(number));
+            outgoing.push(about(small, 8));
+            let calls: Vec<Call> = std::iter::from_fn(|| outgoing.take(1, now)).collect();
+            assert_eq!(calls[0].request, small, "it overtakes the writes that wait");
+            for call in &calls {
+                outgoing.answered(call.request, is_ok, now + round_trip);
+            }
+            calls.iter().map(|call| call.data.len()).sum()
+        };
+        (0..10).map(round).collect()
+    }
+
+    #[test]
+    fn writes_fill_a_long_path_beside_small_calls() {
+        let bytes = bytes_in_flight(Duration::from_millis(20), true);
+        assert!(bytes[4] >= BULK_BYTES, "{bytes:?}");
+    }
+
+    #[test]
+    fn a_small_call_finds_one_piece_ahead_on_a_short_path_or_while_writes_are_refused() {
+        assert_eq!(bytes_in_flight(Duration::from_micros(100), true), [CROWDED_PIECE_BYTES; 10]);
+        assert_eq!(bytes_in_flight(Duration::from_millis(20), false), [CROWDED_PIECE_BYTES; 10]);
     }
 
     #[test]

@@ -72,6 +72,8 @@ struct State {
     last_sent: Option<Instant>,
     /// When the last greeting was sent.
     greeted: Option<Instant>,
+    /// How long the answer to it took.
+    handshake_time: Duration,
     /// When the newest call was sent that has succeeded: the lease runs from then on at least. An error does not say so: a
     /// node that leads no more, or whose set takes no changes, refuses before it looks at the lease.
     confirmed: Option<Instant>,
@@ -210,6 +212,16 @@ impl Shared {
     /// Whether small calls share the stream with bulk.
     pub(crate) fn is_crowded(&self) -> bool {
         self.lock().outgoing.is_crowded()
+    }
+
+    /// See `Outgoing::path_bytes`.
+    pub(crate) fn path_bytes(&self) -> usize {
+        self.lock().outgoing.path_bytes()
+    }
+
+    /// How long the node took to answer the last session handshake.
+    pub(crate) fn handshake_time(&self) -> Duration {
+        self.lock().handshake_time
     }
 
     /// The call that `take` takes to be sent. Its data may lie in memory that the node has lent, or are to come there.

@@ -212,6 +212,19 @@ impl Volume {
         self.links.is_crowded(set)
     }
 
+    /// Bytes of writes to a file on this set that the network holds: the measured bandwidth-delay product, with headroom.
+    /// For a striped volume, the paths to the other sets of the group are assumed to be like this one.
+    pub fn path_bytes(&self, set: SetId) -> usize {
+        let stripes = self.striper.as_ref().and_then(|_| self.map().stripes);
+        self.links.path_bytes(set) * stripes.map_or(1, |stripes| usize::from(stripes.count))
+    }
+
+    /// An upper bound of the round-trip time to the node that the client connected to first, taken from the session
+    /// handshake. `None` if that node is reached through its Unix socket.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.links.round_trip()
+    }
+
     /// Whether a set's calls go by a ring and no further: a message costs so little that nothing should wait to share one.
     pub fn is_near(&self, set: SetId) -> bool {
         self.links.is_near(set)

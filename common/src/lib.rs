@@ -18,6 +18,7 @@ pub mod layout;
 pub mod locks;
 pub mod membership;
 pub mod name;
+pub mod path_window;
 pub mod replicate;
 #[cfg(test)]
 mod sim;

@@ -17,6 +17,8 @@ pub trait Backend: Send + Sync {
     fn drive(&self);
     /// Whether small operations share a set's session with bulk: large writes are sent in smaller pieces then.
     fn is_crowded(&self, set: SetId) -> bool;
+    /// See `Volume::path_bytes`.
+    fn path_bytes(&self, set: SetId) -> usize;
     /// See `Volume::is_near`.
     fn is_near(&self, set: SetId) -> bool;
     /// How often calls went out a second time (`Volume::asked_again`).
@@ -56,6 +58,10 @@ impl Backend for Volume {
 
     fn is_crowded(&self, set: SetId) -> bool {
         Volume::is_crowded(self, set)
+    }
+
+    fn path_bytes(&self, set: SetId) -> usize {
+        Volume::path_bytes(self, set)
     }
 
     fn is_near(&self, set: SetId) -> bool {

@@ -157,6 +157,7 @@ impl Fs {
         let data = Bytes::copy_from_slice(write.data);
         let is_large = data.len() > CROWDED_PIECE_BYTES;
         let is_split = is_large && self.backend.is_crowded(file.object.home);
+        let path_bytes = self.backend.path_bytes(file.object.home);
         let now = Instant::now();
         let answered = match is_through {
             true => Answered::Done,
@@ -183,7 +184,7 @@ impl Fs {
             answer: done,
         };
         let (ino, end) = (write.ino, write.offset.saturating_add(write.data.len() as u64));
-        let actions = writes.push(write, now);
+        let actions = writes.push_on_path(write, path_bytes, now);
         drop(writes);
         // Not before: reads wait for it from here on, and a drop until then may bring an old page back.
         self.pages.change(file.object.gfid, file.is_cached());

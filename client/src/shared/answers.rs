@@ -9,6 +9,7 @@ use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1::Op;
 use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
 
 impl Shared {
     /// Hands a reply to who waits for it.
@@ -20,7 +21,8 @@ impl Shared {
         if state.is_to_greet {
             return; // what was asked is asked again, at the primary of its set
         }
-        let waker = state.outgoing.answered(reply.request);
+        let is_done = reply.result.is_ok() && reply.go_to.is_none();
+        let waker = state.outgoing.answered(reply.request, is_done, Instant::now());
         if let Some(borrowed) = &mut state.borrowed {
             borrowed.give_back(reply.request);
         }

@@ -94,6 +94,7 @@ impl Shared {
             state.borrowed = borrowed;
             state.lease = Duration::from_millis(u64::from(welcome.lease_ms));
             state.confirmed = state.greeted;
+            state.handshake_time = state.greeted.map_or(Duration::ZERO, |greeted| greeted.elapsed());
             state.are_files_void = false;
         }
         self.lose_locks(welcome.locks_lost);

@@ -70,7 +70,8 @@ impl Shared {
     /// Sends calls by the ring, up to the first one that has to take the stream.
     pub(crate) fn send_by_ring(&self, rings: &Rings) {
         while rings.lock().declined.is_none()
-            && let Poll::Ready(Some(call)) = self.next_call(|outgoing| Poll::Ready(outgoing.take(rings.session)))
+            && let Poll::Ready(Some(call)) =
+                self.next_call(|outgoing| Poll::Ready(outgoing.take(rings.session, Instant::now())))
         {
             let mut ends = rings.lock();
             if !ends.calls.offer(&call) {
@@ -85,7 +86,7 @@ impl Shared {
         if let Some(call) = rings.as_ref().and_then(|rings| rings.lock().declined.take()) {
             return Poll::Ready(Some(call));
         }
-        while let Some(call) = ready!(self.next_call(|outgoing| outgoing.poll_next(session, cx))) {
+        while let Some(call) = ready!(self.next_call(|outgoing| outgoing.poll_next(session, Instant::now(), cx))) {
             if !rings.as_ref().is_some_and(|rings| rings.lock().calls.offer(&call)) {
                 return Poll::Ready(Some(call));
             }

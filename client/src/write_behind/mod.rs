@@ -37,8 +37,9 @@ use queue::Queue;
 use std::collections::HashMap;
 use std::time::Instant;
 
-/// Bytes, and writes, of one inode that may be queued or in flight while further ones are answered at once. Twice what is
-/// on its way (`outgoing`): more only waits here, in memory that is cold by the time it is sent.
+/// Bytes, and writes, of one inode that may be queued or in flight while further ones are answered at once. Twice the fixed
+/// part of the session's window (`outgoing`): more only waits here, in memory that is cold by the time it is sent.
+/// `WriteQueues::push_on_path` adds the measured part.
 pub const WINDOW_BYTES: usize = 4 << 20;
 /// See `WINDOW_BYTES`.
 pub const WINDOW_WRITES: usize = 1024;
@@ -209,6 +210,11 @@ impl<A> Default for WriteQueues<A> {
 impl<A> WriteQueues<A> {
     /// Takes a write. `now` is when it came.
     pub fn push(&mut self, write: Write<A>, now: Instant) -> Vec<Action<A>> {
+        self.push_on_path(write, 0, now)
+    }
+
+    /// Takes a write, and widens its inode's window by the bytes that the network holds (`Volume::path_bytes`).
+    pub fn push_on_path(&mut self, write: Write<A>, path_bytes: usize, now: Instant) -> Vec<Action<A>> {
         self.next_number += 1;
         let size = write.data.len();
         let ino = write.ino;
@@ -216,6 +222,7 @@ impl<A> WriteQueues<A> {
         let plugs = write.answered == Answered::Plugged && self.total_bytes + size <= TOTAL_BYTES;
         let mut actions = if plugs && self.plugged == Some(ino) { Vec::new() } else { self.unplug() };
         let queue = self.queues.entry(ino).or_insert_with(|| Queue::new(ino));
+        queue.path_bytes = path_bytes;
         if plugs && queue.is_empty() {
             (queue.is_plugged, self.plugged) = (true, Some(ino));
         }

@@ -46,6 +46,10 @@ impl Backend for Link {
         false
     }
 
+    fn path_bytes(&self, _set: SetId) -> usize {
+        0
+    }
+
     fn is_crowded(&self, _set: SetId) -> bool {
         false
     }

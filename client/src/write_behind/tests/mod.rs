@@ -184,6 +184,19 @@ fn beyond_the_window_answers_are_withheld_until_there_is_room() {
 }
 
 #[test]
+fn a_long_path_widens_the_window_up_to_the_bound_of_all_inodes() {
+    let answered_bytes = |path_bytes: usize| {
+        let (mut queues, size) = (WriteQueues::default(), WINDOW_BYTES / 4);
+        let is_answered = |index: &usize| {
+            let actions = queues.push_on_path(write(1, (index * size) as u64, size, "w"), path_bytes, Instant::now());
+            actions.iter().any(|action| matches!(action, Action::Answer(..)))
+        };
+        (0..1000).take_while(is_answered).count() * size
+    };
+    assert_eq!([0, 8 << 20, usize::MAX].map(answered_bytes), [WINDOW_BYTES, WINDOW_BYTES + (8 << 20), TOTAL_BYTES]);
+}
+
+#[test]
 fn all_inodes_together_have_a_bound() {
     let mut queues = WriteQueues::default();
     let mut answered = 0;
