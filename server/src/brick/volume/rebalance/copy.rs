@@ -6,10 +6,14 @@ use super::mover::{Pace, Refused};
 use super::{Site, ask};
 use crate::brick::handover::PieceReader;
 use brickfs_common::errno::Errno;
+use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use futures::{StreamExt as _, stream};
+use brickfs_common::path_window::PathWindow;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::time::Duration;
 
-/// Pieces of one file that are on their way at once.
+/// Pieces of one file in flight on a short path. A longer path adds what `PathWindow` measures.
 const PIECES_AT_ONCE: usize = 8;
 /// How often a piece is sent before the copy is given up.
 const ATTEMPTS_MAX: usize = 8;
@@ -117,17 +121,23 @@ impl DataCopy {
             ranges.extend(piece.as_ref().ok().filter(|piece| piece.end < end).map(|piece| (piece.end, end)));
             Some(piece)
         });
-        let sends = pieces.map(move |piece| async move {
-            let piece = piece?;
+        let mut sends = pieces.map(move |piece| async move {
+            let (piece, sent) = (piece?, now(site)?);
             let bytes = piece.data_bytes();
             if replaces || bytes > 0 {
                 let edit = if replaces { Edit::Replace(piece) } else { Edit::Fill(piece) };
                 this.deliver(site, edit).await?;
             }
-            Ok::<u64, Errno>(bytes)
+            Ok::<_, Errno>((bytes, sent))
         });
-        let mut sent = stream::iter(sends).buffer_unordered(PIECES_AT_ONCE);
-        while let Some(bytes) = sent.next().await.transpose()? {
+        let (mut in_flight, mut path) = (FuturesUnordered::new(), PathWindow::default());
+        loop {
+            let room = (PIECES_AT_ONCE + path.bytes() / PIECE_BYTES).saturating_sub(in_flight.len());
+            in_flight.extend(sends.by_ref().take(room));
+            let Some((bytes, sent)) = in_flight.next().await.transpose()? else { break };
+            if bytes > 0 {
+                path.acknowledged(bytes as usize, sent, now(site)?);
+            }
             unflushed += bytes;
             if unflushed >= FLUSH_BYTES {
                 super::flush(site.volume, this.to).await?;
@@ -139,8 +149,13 @@ impl DataCopy {
                 return Err(Refused::Stopped);
             }
         }
-        drop(sent);
+        drop((in_flight, sends));
         self.unflushed = unflushed;
         Ok(())
     }
+}
+
+/// The volume's clock, as the time since 1970.
+fn now(site: Site<'_>) -> Result<Duration, Errno> {
+    site.with(|_, now| Ok(Duration::new(now.sec.unsigned_abs(), now.nsec)))
 }
