@@ -206,7 +206,13 @@ impl StoredIndex {
     /// Notes that nothing before `floor` is known any more. On the disk when this returns.
     pub fn keep_floor(&self, floor: Position) -> anyhow::Result<()> {
         let raise = || -> anyhow::Result<()> {
-            let Some(about) = self.about()? else { return Ok(()) }; // it knows nothing anyhow
+            // An index that was never stored needs the floor too, or a restart would rebuild it from the whole log.
+            let about = match self.about()? {
+                Some(about) => about,
+                None => {
+                    self.tree.clear().map(|()| About { floor: Position::default(), fed_to: Position::default() })?
+                }
+            };
             if about.floor < floor {
                 let raised = About { floor, fed_to: about.fed_to.max(floor) };
                 self.tree.insert(ABOUT, &raised.encode())?;
@@ -283,7 +289,7 @@ mod tests {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let mut stored = StoredIndex::open(dir.path()).unwrap();
         stored.keep_floor(at(3)).unwrap();
-        assert_eq!(stored.load(at(9)).floor(), at(9), "it knows nothing");
+        assert_eq!(stored.load(at(0)).floor(), at(3), "also before the index is first stored");
         let mut index = ChangeIndex::starting_at(at(0));
         index.note(at(1), &[entry(1)]);
         index.note(at(8), &[entry(8)]);
