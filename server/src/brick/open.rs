@@ -136,7 +136,7 @@ pub(super) fn now() -> Timestamp {
 pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, world: Arc<dyn World>) -> Volume {
     let mut last = Vec::new();
     let (mut results, mut lost) = (Vec::new(), Vec::new());
-    let is_elsewhere = |set: &SetMap| set.member_on(node).is_none();
+    let is_elsewhere = |set: &SetMap| set.member_on(node).is_none() || !world.serves(set.id);
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
         Ok((mut engine, mut effects)) => {
             if engine.replica.is_none() {

@@ -50,17 +50,18 @@ fn is_wiped(engine: &mut SetEngine) -> bool {
 
 /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.
 pub fn close_former(volume: &Volume, map: &VolumeMap, node: NodeId) {
+    let named = |set: &SetMap| named(set, node).filter(|_| volume.world().serves(set.id));
     let mut state = volume.lock();
     let mut closed = Vec::new();
     for set in &map.sets[state.sets.len().min(map.sets.len())..] {
-        state.sets.push(named(set, node).map_or(Slot::Elsewhere, |_| Slot::Failed(TO_OPEN.to_owned())));
+        state.sets.push(named(set).map_or(Slot::Elsewhere, |_| Slot::Failed(TO_OPEN.to_owned())));
     }
     for set in map.sets.iter().filter(|set| set.members.len() != 1) {
         let known = state.map.sets.get(usize::from(set.id.0));
         // Since a restore: now it is known who is in sync.
         let has_waited = set.recalled.is_none() && known.is_some_and(|known| known.recalled.is_some());
         let Some(slot) = state.sets.get_mut(usize::from(set.id.0)) else { continue };
-        let wanted = named(set, node);
+        let wanted = named(set);
         let next = match (&*slot, wanted) {
             (Slot::Open(_), Some(_)) if opened(slot) == wanted => continue,
             (Slot::Elsewhere, None) => continue,

@@ -23,6 +23,9 @@ pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
 /// Proposes a step of a layout change or a run. The future is true if it was applied.
 pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> BoxFuture<bool> + Send + Sync>;
 
+/// See `World::serves`.
+pub type Serves = Box<dyn Fn(SetId) -> bool + Send + Sync>;
+
 /// The ways from the bricks of this node to others.
 #[derive(Clone)]
 pub struct Ways {
@@ -46,6 +49,7 @@ pub struct ThisNode {
     /// The node of who leads each set.
     nodes: Mutex<Vec<Option<NodeId>>>,
     ask: AskNode,
+    serves: Serves,
     worker: Arc<Worker>,
     blocking: Lane,
 }
@@ -57,9 +61,9 @@ fn nodes_of(map: &VolumeMap) -> Vec<Option<NodeId>> {
 
 impl ThisNode {
     /// The world of a volume with this map. Its tasks run on `worker`, and its blocking work on `blocking`.
-    pub fn new(map: &VolumeMap, ways: &Ways, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
+    pub fn new(map: &VolumeMap, ways: &Ways, serves: Serves, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
         let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
-        Arc::new(ThisNode { volume: map.id, nodes, ask, worker, blocking })
+        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking })
     }
 
     /// The same for a volume without a host, on an event loop that all tests share.
@@ -67,7 +71,7 @@ impl ThisNode {
     pub fn detached(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
         use crate::workers::EventLoop;
         static SHARED: std::sync::LazyLock<EventLoop> = std::sync::LazyLock::new(|| EventLoop::start(None).unwrap());
-        ThisNode::new(map, ways, Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4))
+        ThisNode::new(map, ways, Box::new(|_| true), Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4))
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
@@ -91,6 +95,10 @@ impl World for ThisNode {
             Some(node) => (self.ask)(node, self.volume, to, call),
             None => Box::pin(std::future::ready(Err(Errno::EIO))),
         }
+    }
+
+    fn serves(&self, set: SetId) -> bool {
+        (self.serves)(set)
     }
 
     fn follow(&self, map: &VolumeMap) {

@@ -73,7 +73,7 @@ impl Bricks {
                 Step::Update(map) => self.host.update_map(state.applied, map),
                 Step::Start(map) => {
                     followed.starts.insert(map.id, state.applied);
-                    self.host.start_volume(state.applied, map);
+                    self.host.start_volume(state.applied, map, state.nodes.len() == 2);
                 }
             }
         }

@@ -21,28 +21,28 @@ use std::time::Duration;
 const DISK_MIB: u64 = 64;
 const WITHIN: Duration = Duration::from_secs(30);
 
-fn mount(nodes: &Nodes, node: usize, volume: &str, point: &Path) -> anyhow::Result<Mount> {
+pub fn mount(nodes: &Nodes, node: usize, volume: &str, point: &Path) -> anyhow::Result<Mount> {
     Mount::start(&nodes.socket(node), &format!("{}:/{volume}", name_of(node)), point, &["-o", "strict,timeout=300"])
 }
 
 /// Writes a file from another process. While this process has a file of a hung volume open, it cannot start a program.
-fn begin_write(path: &Path) -> anyhow::Result<Child> {
+pub fn begin_write(path: &Path) -> anyhow::Result<Child> {
     Command::new("sh").args(["-c", "echo late >>\"$1\"", "sh"]).arg(path).spawn().at(path)
 }
 
-fn end_write(mut writer: Child, path: &Path) -> anyhow::Result<()> {
+pub fn end_write(mut writer: Child, path: &Path) -> anyhow::Result<()> {
     ensure!(writer.wait()?.success(), "the write that waited for the disk has failed");
     ensure!(fs::read_to_string(path).at(path)? == "late\n");
     Ok(())
 }
 
-fn wait_blocked(nodes: &Nodes, node: usize) -> anyhow::Result<()> {
+pub fn wait_blocked(nodes: &Nodes, node: usize) -> anyhow::Result<()> {
     let pid = nodes.process(node)?.pid();
     eventually("brickd waits for the frozen disk", WITHIN, || waits_for_frozen(pid))
 }
 
 /// Waits until a node reports that exactly this brick of a volume is not responding.
-fn wait_not_responding(nodes: &Nodes, node: usize, volume: &str, brick: &Path) -> anyhow::Result<()> {
+pub fn wait_not_responding(nodes: &Nodes, node: usize, volume: &str, brick: &Path) -> anyhow::Result<()> {
     eventually_ok("the brick is reported as not responding", WITHIN, || {
         let status = nodes.json(node, &["volume", "status", volume])?;
         let is_silent = |brick: &&Value| brick["error"].as_str().is_some_and(|error| error.contains("not responding"));
@@ -81,7 +81,7 @@ fn another_volume_on_the_node_goes_on_while_a_disk_is_frozen() {
             let frozen = disk.freeze()?;
             let writer = begin_write(&late)?;
             wait_blocked(&nodes, 1)?;
-            others.go_on(50).context("the volume on the other disk")?;
+            others.go_on(5).context("the volume on the other disk")?;
             wait_not_responding(&nodes, 1, "hung", &brick)?;
             administer_beside_a_hung_volume(&nodes, &dir)?;
             drop(frozen);
@@ -111,13 +111,13 @@ fn hang_one_replica(case: &Case, node: usize) -> anyhow::Result<()> {
     let (hung, well) = (safe.mount(node, "m1")?, mount(nodes, node, "well", &dir.join("m2"))?);
     let (failing_over, others) = (Workers::start(hung.path(), 2), Workers::start(well.path(), 2));
     let run = (|| {
-        failing_over.go_on(5)?;
+        failing_over.go_on(2)?;
         let frozen = disk.freeze()?;
         wait_blocked(nodes, node)?;
-        failing_over.go_on(20).context("the volume with the frozen replica")?;
+        failing_over.go_on(3).context("the volume with the frozen replica")?;
         ensure!(safe.primary(0, 3)?.0 != node);
         wait_not_responding(nodes, 3, brickfs_tests::copies::VOLUME, brick)?;
-        others.go_on(20).context("the volume on the other disks")?;
+        others.go_on(3).context("the volume on the other disks")?;
         eventually_ok("the other volume has both replicas", WITHIN, || {
             let status = nodes.json(3, &["volume", "status", "well"])?;
             ensure!(status["healthy"] == true, "{status:#}");

@@ -16,6 +16,7 @@ mod restored_backups;
 mod rollbacks;
 mod rolling_upgrades;
 mod round_trips;
+mod several_disks;
 mod small_files;
 mod syncs;
 mod two_nodes;

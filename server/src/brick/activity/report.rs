@@ -25,7 +25,8 @@ impl Holdings {
     /// What a view needs of them. This waits for the volume's lock.
     pub fn of(volume: &Volume, view: View) -> Holdings {
         let state = volume.lock();
-        let locks = if matches!(view, View::Locks) { state.locks.list(LOCKS_MAX + 1) } else { Vec::new() };
+        let locks =
+            if matches!(view, View::Locks) { state.locks.with(|locks| locks.list(LOCKS_MAX + 1)) } else { Vec::new() };
         let files = |client: &Client| client.opens.keys().filter(|gfid| !state.map.is_part(**gfid)).count() as u64;
         Holdings { locks, open_files: state.clients.by_id.iter().map(|(id, client)| (*id, files(client))).collect() }
     }

@@ -1,27 +1,32 @@
 //! The volumes that this node serves.
 //!
 //! ```text
-//! Host ── one for each started volume ──▶ Served ── one for each disk ──▶ Shard: a `Volume`, its worker and its threads
+//! Host ── one for each started volume ──▶ Served ── one for each file system ──▶ Shard: a `Volume`, its worker and its threads
 //! ```
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `served` | opens a volume, brings its shards to each new map, and closes it |
+//! | `placement` | decides which sets belong to which shard |
+//! | `leases` | keeps a client's lease in the shards that get none of its calls |
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
 //! | `periodic` | a shard's timers |
 //! | `stalls` | detects a shard that hangs, and gives its sets away |
 //! | `queries`, `mounts` | what the manager asks about bricks and mounts |
 //!
-//! No lock of these modules is held during I/O or while a `Volume` is locked, so a disk that hangs blocks only the
+//! No lock of these modules is held during I/O or while waiting for a `Volume`, so a disk that hangs blocks only the
 //! threads of its shard. `Host::table` is locked before `Served::life`.
 
+mod leases;
 pub mod mounts;
 mod periodic;
+mod placement;
 mod queries;
 mod served;
 mod shard;
 mod stalls;
 
+pub use leases::Heard;
 pub use served::Served;
 pub use shard::{ANSWER_TIMEOUT, Shard};
 
@@ -105,11 +110,11 @@ impl Host {
     }
 
     /// Begins to open and recover this node's bricks of a volume. `applied` is the number of commands in the cluster
-    /// state that the map comes from.
-    pub fn start_volume(&self, applied: u64, map: VolumeMap) {
+    /// state that the map comes from, and `is_pair` says that it has two nodes.
+    pub fn start_volume(&self, applied: u64, map: VolumeMap, is_pair: bool) {
         let mut table = lock(&self.table);
         table.closing.retain(|served| !served.is_closed());
-        let served = Served::start(&self.context, applied, map, table.closing.clone());
+        let served = Served::start(&self.context, (applied, map), is_pair, table.closing.clone());
         table.started.insert(served.id, served);
     }
 
@@ -175,6 +180,9 @@ impl Host {
         match (named.next(), named.next()) {
             (Some(served), None) => Ok(served.clone()),
             (Some(_), Some(_)) => Err("this node serves several volumes: name one, as in HOST:/VOLUME".into()),
+            (None, _) if table.started.values().any(|it| !it.is_open() && it.map().name == hello.volume) => {
+                Err(format!("volume '{}' is still being opened on this node", hello.volume))
+            }
             (None, _) if hello.volume.is_empty() => Err("this node serves no volume".into()),
             (None, _) => Err(format!("volume '{}' does not exist here or is not started", hello.volume)),
         }

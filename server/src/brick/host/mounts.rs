@@ -62,8 +62,11 @@ impl Host {
 
     /// Stops renewing a mount's lease. A restart of this node forgets that.
     pub fn begin_eviction(&self, id: VolumeId, mount: ClientId) -> anyhow::Result<()> {
-        let mut is_known = false;
-        for marked in self.with_mounts(id)?.ask_all(move |volume| mark_evicted(volume, mount)) {
+        let (served, mut is_known) = (self.with_mounts(id)?, false);
+        if served.shards().iter().any(|shard| shard.health.is_stalled()) {
+            bail!(NOT_RESPONDING);
+        }
+        for marked in served.ask_all(move |volume| mark_evicted(volume, mount)) {
             is_known |= marked.context(NOT_RESPONDING)??;
         }
         if is_known {

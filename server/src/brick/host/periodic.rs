@@ -32,7 +32,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |served, shard, count| {
-        upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count % RETRY_TICKS == 0);
+        upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS));
     });
     shard.worker.spawn(Box::pin(drive_resizes(served.clone(), shard.clone())));
 }
@@ -98,6 +98,7 @@ async fn drive_resizes(served: Arc<Served>, shard: Arc<Shard>) {
 }
 
 fn tick_clients(served: &Served, shard: &Shard) {
+    served.leases.renew_in(&shard.volume);
     upkeep::tick_clients(&shard.volume);
     let state = shard.volume.lock();
     served.activity.forget_ended(|id| state.clients.has_lease(id));

@@ -7,6 +7,8 @@
 //!                                                                          └────────────────────┘
 //! ```
 
+use super::leases::Leases;
+use super::placement::Placement;
 use super::shard::Shard;
 use super::{Context, lock, periodic, queries, stalls};
 use crate::brick::activity::Activity;
@@ -14,6 +16,8 @@ use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::upkeep;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{SetId, VolumeId};
+use futures::executor::block_on;
+use futures::future::join_all;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -31,7 +35,11 @@ pub struct Served {
     pub id: VolumeId,
     /// Its counters.
     pub activity: Arc<Activity>,
+    /// When its clients were last heard, if it has several shards.
+    pub leases: Leases,
     pub(super) context: Arc<Context>,
+    /// Set before the bricks are opened.
+    placement: OnceLock<Arc<Placement>>,
     /// Set when the bricks are open. Never empty.
     shards: OnceLock<Vec<Arc<Shard>>>,
     life: Mutex<Life>,
@@ -81,8 +89,8 @@ impl Served {
     /// Begins to open a volume once the volumes in `closing` have let go of their bricks.
     pub(super) fn start(
         context: &Arc<Context>,
-        applied: u64,
-        map: VolumeMap,
+        (applied, map): (u64, VolumeMap),
+        is_pair: bool,
         closing: Vec<Arc<Served>>,
     ) -> Arc<Served> {
         let (id, activity, wanted) = (map.id, Activity::new(&map), Version { applied, map: Arc::new(map) });
@@ -92,6 +100,8 @@ impl Served {
             id,
             activity,
             context: context.clone(),
+            leases: Leases::default(),
+            placement: OnceLock::new(),
             shards: OnceLock::new(),
             life: Mutex::new(life),
             progress: Condvar::new(),
@@ -105,7 +115,8 @@ impl Served {
                     std::thread::sleep(CHECK_EVERY);
                 }
             }
-            if !served.is_stopped() && catch_unwind(AssertUnwindSafe(|| served.open())).is_err() {
+            if !served.is_stopped() && !matches!(catch_unwind(AssertUnwindSafe(|| served.open(is_pair))), Ok(Some(())))
+            {
                 tracing::error!(volume = %served.map().name, "cannot open the volume: stop it and start it again");
             }
             let mut life = lock(&served.life);
@@ -121,9 +132,21 @@ impl Served {
         self.context.scheduler.lane(1).spawn(Box::new(move || step(&served)));
     }
 
-    fn open(self: &Arc<Self>) {
+    /// Opens all shards at once. `None` if that panics.
+    fn open(self: &Arc<Self>, is_pair: bool) -> Option<()> {
         let Version { applied, map } = lock(&self.life).wanted.clone();
-        let shards = vec![Shard::open(self, applied, &map)];
+        let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, self.context.node, is_pair)));
+        let lane = self.context.scheduler.lane(placement.count());
+        let open = |index| {
+            let (served, placement, map) = (self.clone(), placement.clone(), map.clone());
+            lane.run(move || Shard::open(&served, (placement, index), applied, &map))
+        };
+        let shards: Vec<_> = block_on(join_all((0..placement.count()).map(open))).into_iter().flatten().collect();
+        if shards.len() < placement.count() {
+            shards.iter().for_each(|shard| upkeep::stop(&shard.volume));
+            return None;
+        }
+        shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         let mut life = lock(&self.life);
         life.followers = vec![Follower { applied, busy_since: None, is_closed: false }; shards.len()];
@@ -133,6 +156,7 @@ impl Served {
             periodic::start(self, shard);
             self.context.scheduler.handle().spawn(stalls::watch(self.clone(), index));
         }
+        Some(())
     }
 
     pub(super) fn update(self: &Arc<Self>, applied: u64, map: VolumeMap) {
@@ -251,8 +275,8 @@ impl Served {
     }
 
     /// The index of the shard that answers for a set.
-    pub fn index_of(&self, _set: SetId) -> usize {
-        0
+    pub fn index_of(&self, set: SetId) -> usize {
+        self.placement.get().map_or(0, |placement| placement.index_of(set))
     }
 
     /// That shard.

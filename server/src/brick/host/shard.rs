@@ -2,20 +2,22 @@
 //! worker, in the order of arrival. Nothing here waits for the volume's lock on the caller's thread.
 
 use super::Served;
+use super::placement::Placement;
 use super::stalls::{self, Health};
 use crate::brick::open::open_volume;
 use crate::brick::replica::MemberMessage;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::driver;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, stripes};
-use crate::brick::world::{ThisNode, Ways};
+use crate::brick::world::{AskNode, ThisNode, Ways};
 use crate::workers::{Lane, Worker};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{NodeId, SetId, VolumeId};
 use futures::executor::block_on;
+use std::collections::HashMap;
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
@@ -34,6 +36,9 @@ const WAITING_MAX: usize = 16_384;
 /// Threads for the cold reads and flushes of clients, and how many of those may wait or run.
 const FILE_THREADS: usize = 4;
 const FILE_JOBS_MAX: usize = 4_096;
+/// How many of them one session may have, and all sessions of a remote client together.
+const SESSION_JOBS_MAX: usize = 1_024;
+const REMOTE_JOBS_MAX: usize = 64;
 /// Threads for the volume's own blocking work. Some of it waits for other nodes.
 const BACKGROUND_THREADS: usize = 256;
 /// Threads for the manager's questions.
@@ -59,16 +64,41 @@ pub struct Shard {
     waiting: Arc<Semaphore>,
     deciding: Arc<Semaphore>,
     file_jobs: Arc<Semaphore>,
+    /// The shares of `file_jobs` of the remote clients that have sessions or jobs.
+    remote_shares: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
+}
+
+/// The way from a shard to other sets. Those of the node's other shards are called like those of another node, and are
+/// away until the whole volume is open.
+fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
+    let (own_node, remote, served) = (served.context.node, served.context.ways.ask.clone(), Arc::downgrade(served));
+    Arc::new(move |node: NodeId, volume: VolumeId, set: SetId, call: PeerCall| {
+        if node != own_node {
+            return remote(node, volume, set, call);
+        }
+        match served.upgrade().filter(|served| served.is_open() && served.index_of(set) != index) {
+            // The call's data is counted in the caller's shard.
+            Some(served) => served.shard_of(set).serve_peer(set, call, 0),
+            None => Box::pin(ready(Err(Errno::EHOSTDOWN))),
+        }
+    })
 }
 
 impl Shard {
     /// Opens and recovers the bricks. This waits for disks.
-    pub(super) fn open(served: &Arc<Served>, applied: u64, map: &VolumeMap) -> Arc<Shard> {
+    pub(super) fn open(
+        served: &Arc<Served>,
+        (placement, index): (Arc<Placement>, usize),
+        applied: u64,
+        map: &VolumeMap,
+    ) -> Arc<Shard> {
         let (context, health) = (&served.context, Arc::new(Health::default()));
         let (worker, background) = (Worker::new(&context.scheduler), context.scheduler.lane(BACKGROUND_THREADS));
-        let ways = Ways { manager: stalls::unless_deaf(&context.ways.manager, &health), ..context.ways.clone() };
-        let world = ThisNode::new(map, &ways, worker.clone(), background.clone());
-        let volume = futures::executor::block_on(open_volume(applied, map.clone(), context.node, &ways, world));
+        let manager = stalls::unless_deaf(&context.ways.manager, &health);
+        let ways = Ways { ask: ask_from(served, index), manager, ..context.ways.clone() };
+        let serves = Box::new(move |set| placement.index_of(set) == index);
+        let world = ThisNode::new(map, &ways, serves, worker.clone(), background.clone());
+        let volume = block_on(open_volume(applied, map.clone(), context.node, &ways, world));
         pending_scan::mend_beside(&volume);
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {
@@ -84,6 +114,7 @@ impl Shard {
             waiting: limit(WAITING_MAX),
             deciding: limit(WAITING_MAX),
             file_jobs: limit(FILE_JOBS_MAX),
+            remote_shares: Mutex::default(),
         })
     }
 
@@ -171,6 +202,14 @@ impl Shard {
         }
         let _place = take_place()?;
         timeout(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Errno::EHOSTDOWN))
+    }
+
+    /// The places that a new session's file jobs have to take first. `owner` is its remote client.
+    pub fn share_of_file_jobs(&self, owner: Option<NodeId>) -> Arc<Semaphore> {
+        let Some(owner) = owner else { return Arc::new(Semaphore::new(SESSION_JOBS_MAX)) };
+        let mut shares = super::lock(&self.remote_shares);
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        shares.entry(owner).or_insert_with(|| Arc::new(Semaphore::new(REMOTE_JOBS_MAX))).clone()
     }
 
     /// Queues a client's read or flush that may wait for the disk. Waits while too many others are queued.

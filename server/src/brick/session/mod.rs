@@ -217,8 +217,8 @@ impl FopsService {
                 Ok(ClientMessage::Call(mut header, mut fop)) => {
                     let admit = replies.access.as_ref().map(|access| access.admit(&mut header, &mut fop));
                     let admitted = admit.unwrap_or(Ok(false)).inspect_err(|_| refused());
-                    let reply_to = ReplyTo { replies: replies.clone(), room };
-                    routes.push(queue::Request { header, fop, admitted, reply_to }, bytes).await;
+                    let reply_to = ReplyTo::new(replies, room);
+                    routes.push(queue::Request { header, fop, admitted, reply_to }, bytes).await?;
                     continue;
                 }
                 Ok(ClientMessage::Hello(_)) => FopReply::failed(0, Errno::EPROTO),

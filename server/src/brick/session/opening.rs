@@ -2,7 +2,7 @@
 
 use super::FopsService;
 use super::queue::Ender;
-use super::routes::Routes;
+use super::routes::{NOT_RESPONDING, Routes};
 use crate::brick::host::Served;
 use crate::brick::visitors::Visitor;
 use crate::brick::volume::namespace::lookup;
@@ -18,7 +18,6 @@ use tokio::time::timeout;
 
 /// How long a handshake waits for a brick. A client waits 10 s, so it gets to hear the reason.
 const BRICK_TIMEOUT: Duration = Duration::from_secs(8);
-const NOT_RESPONDING: &str = "a brick of the volume is not responding on this node, possibly because its disk hangs";
 
 /// A session that has begun.
 pub(super) struct Opened {

@@ -7,11 +7,13 @@ use crate::brick::host::{Served, Shard};
 use crate::brick::volume::BoxFuture;
 use crate::brick::volume::pipeline::Outcome;
 use crate::brick::volume::pipeline::Stop;
+use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
+use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};
+use brickfs_common::ids::NodeId;
 use brickfs_proto::convert::fops::ServerMessage;
 use futures::executor::block_on;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -23,9 +25,6 @@ const QUEUE_BYTES: usize = 4 << 20;
 const CALL_MIN_BYTES: usize = 16 << 10;
 /// After this long, the other sessions and the replicas' messages have their turn.
 const TIME_SLICE: Duration = Duration::from_micros(500);
-/// Reads and flushes of one session that wait for the shard's threads or run. A remote client gets fewer.
-const FILE_JOBS_MAX: usize = 1_024;
-const REMOTE_FILE_JOBS_MAX: usize = 64;
 
 /// Ends a session with an error, after which its client repeats the handshake and resends its calls in order.
 #[derive(Clone)]
@@ -49,14 +48,66 @@ pub(super) struct Request {
 
 /// Where the reply to a call goes.
 pub(super) struct ReplyTo {
-    pub replies: Arc<Replies>,
-    pub room: Room,
+    replies: Arc<Replies>,
+    room: Room,
+    /// If several shards answer the call: what they have said so far, or `None` once the client has been answered.
+    parts: Option<Arc<Mutex<Option<Parts>>>>,
+}
+
+/// How the replies of several shards become one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Combine {
+    /// The first one counts.
+    First,
+    /// Their free space is added up, unless one fails.
+    Sum,
+}
+
+struct Parts {
+    left: usize,
+    space: StatFs,
+    room: Room,
 }
 
 impl ReplyTo {
-    async fn send(self, reply: FopReply) {
-        self.replies.send(ServerMessage::Reply(reply), self.room).await.ok();
+    pub fn new(replies: &Arc<Replies>, room: Room) -> ReplyTo {
+        ReplyTo { replies: replies.clone(), room, parts: None }
     }
+
+    /// One for each of `count` shards.
+    pub fn split(self, count: usize, combine: Combine) -> Vec<ReplyTo> {
+        let left = if combine == Combine::Sum { count } else { 1 };
+        let parts = Arc::new(Mutex::new(Some(Parts { left, space: StatFs::default(), room: self.room })));
+        (0..count).map(|_| ReplyTo { parts: Some(parts.clone()), ..ReplyTo::new(&self.replies, None) }).collect()
+    }
+
+    async fn send(self, reply: FopReply) {
+        let whole = match self.parts {
+            None => Some((reply, self.room)),
+            Some(parts) => add_part(&mut parts.lock().unwrap_or_else(PoisonError::into_inner), reply),
+        };
+        if let Some((reply, room)) = whole {
+            self.replies.send(ServerMessage::Reply(reply), room).await.ok();
+        }
+    }
+}
+
+/// Returns the reply for the client if this part completes it.
+fn add_part(pending: &mut Option<Parts>, mut reply: FopReply) -> Option<(FopReply, Room)> {
+    let parts = pending.as_mut()?;
+    if let Ok(Answer::Space(space)) = &mut reply.result {
+        let sum = |of: fn(&StatFs) -> u64| of(&parts.space).saturating_add(of(space));
+        *space = StatFs {
+            total_bytes: sum(|it| it.total_bytes),
+            free_bytes: sum(|it| it.free_bytes),
+            available_bytes: sum(|it| it.available_bytes),
+            total_inodes: sum(|it| it.total_inodes),
+            free_inodes: sum(|it| it.free_inodes),
+        };
+        parts.space = *space;
+    }
+    parts.left -= 1;
+    pending.take_if(|parts| parts.left == 0 || reply.result.is_err()).map(|parts| (reply, parts.room))
 }
 
 /// The event loop's end of a queue.
@@ -69,6 +120,8 @@ pub(super) struct Queue {
 /// The worker's end.
 struct Runner {
     caller: Caller,
+    served: Arc<Served>,
+    index: usize,
     shard: Arc<Shard>,
     /// Never closed.
     file_jobs: Arc<Semaphore>,
@@ -77,17 +130,19 @@ struct Runner {
 
 impl Queue {
     /// Starts the task for a session whose handshake the shard has answered. It ends after the last queued call.
-    pub fn start(served: &Arc<Served>, index: usize, hello: &Hello, is_remote: bool, ender: Ender) -> Queue {
+    pub fn start(served: &Arc<Served>, index: usize, hello: &Hello, owner: Option<NodeId>, ender: Ender) -> Queue {
         let (shard, (calls, mut queued)) = (&served.shards()[index], mpsc::unbounded_channel());
         let queue = Queue { calls, room: Arc::new(Semaphore::new(QUEUE_BYTES)) };
         let runner = Arc::new(Runner {
             caller: Caller::new(&shard.volume, &served.activity, hello),
+            served: served.clone(),
+            index,
             shard: shard.clone(),
-            file_jobs: Arc::new(Semaphore::new(if is_remote { REMOTE_FILE_JOBS_MAX } else { FILE_JOBS_MAX })),
+            file_jobs: shard.share_of_file_jobs(owner),
             ender,
         });
         shard.worker.spawn(Box::pin(async move {
-            let mut worked = Duration::ZERO;
+            let (_end, mut worked) = (EndOnDrop(runner.ender.clone()), Duration::ZERO);
             while let Some(call) = queued.recv().await {
                 let ((request, room), began) = (*call, Instant::now());
                 runner.run(request).await;
@@ -111,10 +166,12 @@ impl Queue {
     }
 }
 
-impl Drop for Runner {
-    /// A session that is still open has lost calls, to a panic or because its queue was closed.
+/// Ends the session with its queue's task. If the session is still open then, calls have been dropped or have panicked.
+struct EndOnDrop(Ender);
+
+impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.ender.end("requests were dropped: reconnect");
+        self.0.end("requests were dropped: reconnect");
     }
 }
 
@@ -128,6 +185,7 @@ impl Runner {
                 refusal = self.caller.place(&mut header, &fop);
             }
         }
+        let has_stored_open = fop.opens() && fop.is_mutation();
         let outcome = match refusal {
             Some(refusal) => self.caller.refuse(&header, fop, refusal),
             None if admitted == Ok(true) => {
@@ -137,19 +195,36 @@ impl Runner {
                 let polled = judged.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 let Poll::Ready(outcome) = polled else {
                     let this = self.clone();
-                    return self.shard.worker.spawn(Box::pin(async move { this.answer(judged.await, reply_to).await }));
+                    return self
+                        .shard
+                        .worker
+                        .spawn(Box::pin(async move { this.answer(judged.await, reply_to, has_stored_open).await }));
                 };
                 outcome
             }
             None => self.caller.call(&header, fop),
         };
-        self.answer(outcome, reply_to).await;
+        self.answer(outcome, reply_to, has_stored_open).await;
     }
 
-    async fn answer(&self, outcome: Outcome, reply_to: ReplyTo) {
+    /// Sends a reply. A retry of an open that `has_stored_open` is counted here even if the file has moved to another
+    /// shard. The client cannot notice that within one node, so it is made to announce its open files again.
+    async fn send(&self, reply: FopReply, reply_to: ReplyTo, has_stored_open: bool) {
+        let home = reply.attr.as_ref().filter(|_| has_stored_open && reply.result.is_ok()).map(|attr| attr.home);
+        reply_to.send(reply).await;
+        if home.is_some_and(|home| self.served.index_of(home) != self.index) {
+            self.ender.end("an open file has moved: reconnect");
+        }
+    }
+
+    async fn answer(self: &Arc<Self>, outcome: Outcome, reply_to: ReplyTo, has_stored_open: bool) {
         match outcome {
-            Outcome::Reply(reply) => reply_to.send(reply).await,
-            Outcome::Waiting(reply) => self.shard.worker.spawn(Box::pin(async { reply_to.send(reply.await).await })),
+            Outcome::Reply(reply) => self.send(reply, reply_to, has_stored_open).await,
+            Outcome::Waiting(reply) => {
+                let this = self.clone();
+                let send = async move { this.send(reply.await, reply_to, has_stored_open).await };
+                self.shard.worker.spawn(Box::pin(send));
+            }
             Outcome::Later(work) => {
                 let place = self.file_jobs.clone().acquire_owned().await;
                 let job = move || {

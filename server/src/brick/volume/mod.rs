@@ -109,7 +109,7 @@ impl Volume {
         Volume { shared: self.shared.clone(), is_without_lease: false }
     }
 
-    fn world(&self) -> &dyn World {
+    pub(super) fn world(&self) -> &dyn World {
         &*self.shared.world
     }
 

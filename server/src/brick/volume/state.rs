@@ -11,7 +11,7 @@ use super::pipeline::running::RunningRequests;
 use super::rebalance::overflow::Overflow;
 use super::recovery::scan_schedule::ScanSchedule;
 use super::sessions::clients::{Clients, epoch_of};
-use super::sessions::lock_table::LockTable;
+use super::sessions::node_locks::NodeLocks;
 use crate::brick::effect::{Effect, Outcome, Step};
 use crate::brick::replica::Replica;
 use crate::brick::set::{Asker, SetEngine};
@@ -47,7 +47,7 @@ pub struct State {
     /// The clients.
     pub clients: Clients,
     /// Their locks.
-    pub locks: LockTable,
+    pub locks: NodeLocks,
     /// It is served no more: its sessions fail.
     pub is_stopped: bool,
     /// When the next recovery scan starts.
@@ -86,7 +86,7 @@ impl State {
             applied: 0,
             sets,
             clients: Clients::new(),
-            locks: LockTable::default(),
+            locks: NodeLocks::default(),
             is_stopped: false,
             scans: ScanSchedule::default(),
             world,

@@ -66,7 +66,7 @@ pub fn stop(volume: &Volume) {
     let mut state = volume.lock();
     state.is_stopped = true;
     state.clients.by_id.clear();
-    state.locks.clear();
+    state.locks.with(|locks| locks.clear());
     for engine in state.bricks().filter(|engine| engine.failed.is_none()) {
         engine.store.note_clean();
     }
@@ -94,7 +94,7 @@ fn forget_ended(state: &mut State) {
             }
         }
         // After its record: were it the other way round, a restart in between would believe its greeting.
-        state.locks.end_client(id);
+        state.locks.with(|locks| locks.end_client(id));
     }
     state.clients.ended.clear();
     locks::look_at_grace(state);

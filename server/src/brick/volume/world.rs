@@ -34,6 +34,11 @@ pub trait World: Send + Sync + 'static {
     fn rest(&self, time: Duration) -> BoxFuture<()> {
         Box::pin(tokio::time::sleep(time))
     }
+    /// Whether this node's brick of a set is served by this `Volume`. If not, it is asked through `send`, like a brick
+    /// of another node. The answer for a set never changes.
+    fn serves(&self, _set: SetId) -> bool {
+        true
+    }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}
 }

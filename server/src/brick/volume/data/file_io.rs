@@ -96,7 +96,7 @@ pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
     if is_open {
         let is_last = state.clients.count_open(asker.client, object.gfid, object.home, -1);
         if !state.clients.by_id[&asker.client].opens.contains_key(&object.gfid) {
-            state.locks.end_file(asker.client, object.gfid);
+            state.locks.with(|locks| locks.end_file(asker.client, object.gfid));
         }
         if is_last {
             orphans::delete_if_orphan(state, object);

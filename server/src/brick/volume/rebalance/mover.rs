@@ -239,7 +239,7 @@ impl<'a> Handover<'a> {
         leaving.ok_or(Refused::Unavailable)?.is_sealed = true;
         self.holders = state.clients.holders_of(&gfid);
         // A lock that is granted here from now on would not be known at the destination.
-        state.locks.turn_away(gfid);
+        state.locks.with(|locks| locks.turn_away(gfid));
         Ok(image)
     }
 

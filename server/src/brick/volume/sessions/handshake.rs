@@ -95,7 +95,7 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>) {
     client.seen(hello.lowest_unanswered);
     let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
     let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
-    state.locks.announce(hello.client, &locks);
+    state.locks.with(|table| table.announce(hello.client, &locks));
     state.clients.note_handshake(hello);
     holders::note_announced(state, hello.client, &hello.open_objects);
     stripes::reaper::note_announced(state, &hello.open_objects);

@@ -87,7 +87,7 @@ impl LockTable {
             if !waits {
                 return Asked::Now(Err(Errno::EAGAIN));
             }
-            if self.is_deadlock(gfid, &wanted) {
+            if self.is_deadlock(std::slice::from_ref(self), gfid, &wanted) {
                 return Asked::Now(Err(Errno::EDEADLK));
             }
         }
@@ -268,26 +268,35 @@ impl LockTable {
         }
     }
 
-    /// Whether those in the way of a lock wait, perhaps over others, for its owner. Owners of one client on one
-    /// volume: a circle through another volume is not seen, as on NFS.
-    fn is_deadlock(&self, gfid: Gfid, wanted: &Wanted) -> bool {
-        let in_way = |gfid: &Gfid, wanted: &Wanted| -> Vec<LockOwner> {
-            self.files.get(gfid).map_or(Vec::new(), |file| file.conflicts(wanted).map(|(owner, _)| owner).collect())
-        };
+    fn blockers(&self, gfid: &Gfid, wanted: &Wanted) -> impl Iterator<Item = LockOwner> {
+        self.files.get(gfid).into_iter().flat_map(|file| file.conflicts(wanted)).map(|(owner, _)| owner)
+    }
+
+    /// The owners for which an owner waits in this table.
+    fn awaited_by(&self, owner: LockOwner) -> Vec<LockOwner> {
+        let files: HashSet<&Gfid> = self.waiting_on.get(&owner).into_iter().flatten().collect();
+        let mut awaited = Vec::new();
+        for on in files {
+            let waiting = self.files.get(on).into_iter().flat_map(|file| &file.waiting);
+            waiting.filter(|it| it.wanted.owner == owner).for_each(|it| awaited.extend(self.blockers(on, &it.wanted)));
+        }
+        awaited
+    }
+
+    /// Whether the owners in the way of a lock of this table wait, perhaps through others, for its owner. Only waits in
+    /// `tables` are seen, so a cycle through another node or volume is not.
+    pub(super) fn is_deadlock(&self, tables: &[LockTable], gfid: Gfid, wanted: &Wanted) -> bool {
+        if self.is_grace {
+            return false;
+        }
         let mut seen = HashSet::new();
-        let mut to_look_at = in_way(&gfid, wanted);
+        let mut to_look_at: Vec<LockOwner> = self.blockers(&gfid, wanted).collect();
         while let Some(owner) = to_look_at.pop() {
             if owner == wanted.owner {
                 return true;
             }
-            if !seen.insert(owner) {
-                continue;
-            }
-            let files: HashSet<&Gfid> = self.waiting_on.get(&owner).into_iter().flatten().collect();
-            for on in files {
-                let Some(file) = self.files.get(on) else { continue };
-                let of_owner = file.waiting.iter().filter(|waiting| waiting.wanted.owner == owner);
-                of_owner.for_each(|waiting| to_look_at.extend(in_way(on, &waiting.wanted)));
+            if seen.insert(owner) {
+                to_look_at.extend(tables.iter().flat_map(|table| table.awaited_by(owner)));
             }
         }
         false

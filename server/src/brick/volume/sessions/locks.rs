@@ -37,11 +37,11 @@ pub fn run_locks(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Outcome> {
         }
         Fop::TestLock { object, owner, range, kind } => {
             let wanted = Wanted { owner: LockOwner { client, number: owner }, range, kind, pid: 0 };
-            let in_the_way = volume.lock().locks.in_the_way(&object.gfid, &wanted);
+            let in_the_way = volume.lock().locks.with(|locks| locks.in_the_way(&object.gfid, &wanted));
             FopReply { result: Ok(Answer::InTheWay(in_the_way)), ..done(request) }
         }
         Fop::CancelLock { object, request: cancelled } => {
-            volume.lock().locks.cancel(object.gfid, client, cancelled);
+            volume.lock().locks.with(|locks| locks.cancel(object.gfid, client, cancelled));
             done(request)
         }
         _ => return None,
@@ -72,7 +72,7 @@ fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
     }
     state.clients.note_lock_request(owner.client, object.home);
     let Some(kind) = kind else {
-        return Asked::Now(state.locks.unlock(object.gfid, owner, range));
+        return Asked::Now(state.locks.with(|locks| locks.unlock(object.gfid, owner, range)));
     };
     state.locks.ask(object.gfid, request, Wanted { owner, range, kind, pid }, waits)
 }
@@ -91,7 +91,7 @@ fn locked(state: &mut State, client: ClientId, request: u64, object: ObjectRef, 
 /// Whether clients may still announce locks that they had before the start. Those whose time is over are first
 /// forgotten on the bricks.
 pub fn look_at_grace(state: &mut State) {
-    state.locks.set_grace(state.clients.is_lock_grace() || !state.clients.ended.is_empty());
+    state.locks.with(|locks| locks.set_grace(state.clients.is_lock_grace() || !state.clients.ended.is_empty()));
     // What is removed meanwhile may be open and is kept; it is looked at again after that.
     state.are_orphans_swept &= !state.clients.is_grace();
 }

@@ -5,7 +5,7 @@
 //! | `handshake` | starts a session |
 //! | `clients` | leases, open files and stored results |
 //! | `contacts` | when each mount was last heard |
-//! | `locks`, `lock_table`, `lock_grace` | file locks, and their reclaim after a failover |
+//! | `locks`, `lock_table`, `node_locks`, `lock_grace` | file locks, and their reclaim after a failover |
 //! | `orphans` | deletes unlinked files once no client has them open |
 
 pub mod clients;
@@ -14,4 +14,5 @@ pub mod handshake;
 pub mod lock_grace;
 pub mod lock_table;
 pub mod locks;
+pub mod node_locks;
 pub mod orphans;
