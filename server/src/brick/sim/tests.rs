@@ -152,3 +152,8 @@ fn a_striped_file_does_not_move_during_a_truncation() {
 fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
     assert_passes(&[213]);
 }
+
+#[test] // PROTOCOL 17
+fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
+    assert_passes(&[156]);
+}

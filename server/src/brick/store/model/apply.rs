@@ -212,7 +212,7 @@ impl ModelStore {
             }
             Rest::Gone => self.call(|fs| {
                 if fs.handles.remove(&id) {
-                    fs.drop_if_unlinked(&id);
+                    fs.give_up(&id);
                 }
                 Ok(())
             }),

@@ -24,7 +24,7 @@ pub struct Inode {
     /// The birth time and the ctime that the kernel keeps, unlike those in `meta`.
     pub born: Timestamp,
     pub changed: Timestamp,
-    /// A heal has removed the handle, so the last name takes the file along.
+    /// The handle was removed on purpose, so the last name takes the file along.
     pub is_gone: bool,
 }
 
@@ -173,5 +173,11 @@ impl Fs {
         if self.links(gfid) == 0 {
             self.inodes.remove(gfid);
         }
+    }
+
+    /// The same after its handle was removed. If a stale name is left, the file goes with that name.
+    pub fn give_up(&mut self, gfid: &Gfid) {
+        self.inodes.entry(*gfid).and_modify(|inode| inode.is_gone = true);
+        self.drop_if_unlinked(gfid);
     }
 }

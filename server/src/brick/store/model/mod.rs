@@ -464,10 +464,11 @@ impl BrickStore for ModelStore {
     }
 
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.striped_orphans.remove(gfid);
         let gfid = *gfid;
         self.call(|fs| {
             if fs.orphans.remove(&gfid) {
-                fs.drop_if_unlinked(&gfid);
+                fs.give_up(&gfid);
             }
             Ok(())
         })

@@ -3,7 +3,7 @@
 //! system's journal frees what a crash leaves.
 
 use rustix::fs::{AtFlags, Mode, OFlags};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::LazyLock;
 use std::sync::mpsc::{self, SyncSender};
 
@@ -33,6 +33,11 @@ pub fn unlink_last(dir: &OwnedFd, path: &str) -> rustix::io::Result<()> {
 /// Answers what keeps the inode, if it takes `large_bytes` or more.
 fn unlink_and_hold(dir: &OwnedFd, path: &str, large_bytes: u64) -> rustix::io::Result<Option<OwnedFd>> {
     let stat = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
+    if stat.is_ok_and(|stat| stat.st_nlink > 1) {
+        // A replica that is being healed still has a stale name of the file. The file must go with that name.
+        let full = super::proc_path(dir.as_fd(), path.as_bytes());
+        rustix::fs::lsetxattr(full, super::copies::GONE_XATTR, b"1", rustix::fs::XattrFlags::empty()).ok();
+    }
     let hold = || rustix::fs::openat(dir, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok();
     let held = stat.is_ok_and(|stat| stat.st_blocks as u64 * 512 >= large_bytes).then(hold).flatten();
     rustix::fs::unlinkat(dir, path, AtFlags::empty())?;

@@ -48,7 +48,7 @@ pub const PIECE_MAX_BYTES: usize = 1 << 20;
 /// Version of the form; a member that gets another one refuses.
 const VERSION: u8 = 1;
 /// On a file whose handle went because it is gone elsewhere: its last name takes it along.
-const GONE_XATTR: &str = "trusted.brickfs.gone";
+pub(super) const GONE_XATTR: &str = "trusted.brickfs.gone";
 /// The capabilities of a file while its data are healed: the kernel drops them with each write.
 const KEPT_CAPABILITY: &str = "trusted.brickfs.capability";
 
