@@ -211,8 +211,8 @@ fn a_mount_that_cannot_be_says_so_in_one_line_and_ends_with_32() {
         let line = brickfs(&cluster, &["localhost:/stopped"], &point)?.refused(32)?;
         ensure!(line.contains("stopped"), "{line}");
         ensure!(kernel_mounts::find(&point).is_none(), "something is mounted");
-        ensure!(find_processes("brickfs", &dir).is_empty(), "a process is left");
-        Ok(())
+        // The background process reports its failure before it exits.
+        eventually("no process is left", Duration::from_secs(30), || find_processes("brickfs", &dir).is_empty())
     });
 }
 
