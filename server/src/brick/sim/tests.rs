@@ -143,6 +143,11 @@ fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
     assert_passes(&[371, 1149, 1907]);
 }
 
+#[test] // PROTOCOL 19
+fn a_blackout_leaves_no_forgotten_transaction_on_a_backup() {
+    assert_passes(&[1272]);
+}
+
 #[test]
 fn a_striped_file_does_not_move_during_a_truncation() {
     assert_passes(&[770]);

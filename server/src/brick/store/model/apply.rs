@@ -1,6 +1,7 @@
 //! Applying the steps of an effect to objects and names, call by call as `posix::apply` does.
 
 use super::disk::{Inode, Spot};
+use super::files;
 use super::fs::DEFAULT_ACL;
 use super::{LIMBO, ModelStore};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
@@ -45,7 +46,7 @@ impl ModelStore {
             Step::Xattr { gfid, name, value } => self.set_xattr(Gfid(*gfid), name, value.as_deref(), at),
             Step::Write { .. } => Ok(()), // Its data comes with the call.
             Step::Fallocate { gfid, mode, offset, length } => {
-                self.file(&Gfid(*gfid))?.allocate(Allocation::of(*mode)?, *offset, offset + length)
+                files::open(self, &Gfid(*gfid))?.allocate(Allocation::of(*mode)?, *offset, offset + length)
             }
             Step::DropClaim { .. } | Step::Prepare { .. } | Step::Finish { .. } => self.apply_transaction(step, at),
             Step::Release { .. } | Step::Commit { .. } | Step::Flushed { .. } | Step::Forget { .. } => {
@@ -430,7 +431,7 @@ impl ModelStore {
     fn set_attr(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
         let Step::SetAttr { gfid, perm, uid, gid, size, mtime, .. } = *step else { return Err(Errno::EIO) };
         let gfid = Gfid(gfid);
-        size.map_or(Ok(()), |size| self.file(&gfid)?.truncate(size))?;
+        size.map_or(Ok(()), |size| files::open(self, &gfid)?.truncate(size))?;
         self.rewrite(&gfid, |inode| {
             (inode.uid, inode.gid) = (uid.unwrap_or(inode.uid), gid.unwrap_or(inode.gid));
             (inode.perm, inode.mtime) = (perm.unwrap_or(inode.perm), mtime.unwrap_or(inode.mtime));

@@ -15,14 +15,12 @@ use xxhash_rust::xxh3::xxh3_64;
 /// On the root directory, so that healing copies it.
 const LOSS_XATTR: &[u8] = b"trusted.brickfs.loss";
 
-impl ModelStore {
-    /// Writes a record file and syncs it, which commits the journal. Does nothing in a dead process.
-    fn record(&self, change: impl FnOnce(&mut Brick)) {
-        if self.process.call().is_ok() {
-            let mut disks = self.disks.lock();
-            change(disks.brick(self.set));
-            disks.sync(self.set, &[]);
-        }
+/// Writes a record file and syncs it, which commits the journal. Does nothing in a dead process.
+fn record(store: &ModelStore, change: impl FnOnce(&mut Brick)) {
+    if store.process.call().is_ok() {
+        let mut disks = store.disks.lock();
+        change(disks.brick(store.set));
+        disks.sync(store.set, &[]);
     }
 }
 
@@ -73,7 +71,7 @@ impl BrickCondition for ModelStore {
 
     fn note_mended(&mut self) {
         self.lost_power = false;
-        self.record(|brick| brick.lost_power = false);
+        record(self, |brick| brick.lost_power = false);
     }
 
     fn is_unseen(&self) -> bool {
@@ -81,7 +79,7 @@ impl BrickCondition for ModelStore {
     }
 
     fn note_unseen(&mut self, is_unseen: bool) {
-        self.record(|brick| brick.is_unseen = is_unseen);
+        record(self, |brick| brick.is_unseen = is_unseen);
     }
 
     fn note_clean(&mut self) {

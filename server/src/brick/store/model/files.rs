@@ -110,18 +110,16 @@ impl DataFile for ModelFile {
     }
 }
 
-impl ModelStore {
-    /// Opens an inode. ESTALE if the brick does not have the object.
-    pub(super) fn file(&mut self, gfid: &Gfid) -> Result<ModelFile, Errno> {
-        self.meta(gfid)?;
-        let number = self.fs(|fs| fs.inodes[gfid].number);
-        Ok(ModelFile { disks: self.disks.clone(), process: self.process.clone(), set: self.set, gfid: *gfid, number })
-    }
+/// Opens an inode. ESTALE if the brick does not have the object.
+pub(super) fn open(store: &mut ModelStore, gfid: &Gfid) -> Result<ModelFile, Errno> {
+    store.meta(gfid)?;
+    let number = store.fs(|fs| fs.inodes[gfid].number);
+    Ok(ModelFile { disks: store.disks.clone(), process: store.process.clone(), set: store.set, gfid: *gfid, number })
 }
 
 impl FileStore for ModelStore {
     fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
-        Ok(Arc::new(self.file(gfid)?))
+        Ok(Arc::new(open(self, gfid)?))
     }
 
     fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
@@ -134,7 +132,7 @@ impl FileStore for ModelStore {
 
     /// Like a file system that does not report holes.
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno> {
-        match (whence, self.file(gfid)?.size()?) {
+        match (whence, open(self, gfid)?.size()?) {
             (libc::SEEK_DATA | libc::SEEK_HOLE, size) if offset >= size => Err(Errno::ENXIO),
             (libc::SEEK_HOLE, size) => Ok(size),
             _ => Ok(offset),
@@ -142,8 +140,8 @@ impl FileStore for ModelStore {
     }
 
     fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
-        let data = self.file(source.0)?.read(source.1, length as usize)?;
-        self.file(target.0)?.write(target.1, &data).map_err(|short| short.error)?;
+        let data = open(self, source.0)?.read(source.1, length as usize)?;
+        open(self, target.0)?.write(target.1, &data).map_err(|short| short.error)?;
         Ok(data.len() as u64)
     }
 
@@ -160,7 +158,7 @@ impl FileStore for ModelStore {
     }
 
     fn syncer(&mut self, objects: &[Gfid]) -> Flush {
-        let numbers: Result<Vec<u64>, Errno> = objects.iter().map(|gfid| Ok(self.file(gfid)?.number)).collect();
+        let numbers: Result<Vec<u64>, Errno> = objects.iter().map(|gfid| Ok(open(self, gfid)?.number)).collect();
         let Ok(numbers) = numbers else { return self.flusher() };
         let (disks, process, set) = (self.disks.clone(), self.process.clone(), self.set);
         Box::new(move || {

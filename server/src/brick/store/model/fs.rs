@@ -76,9 +76,8 @@ pub struct Fs {
     pub commits: BTreeMap<TxId, (Commitment, bool)>,
     pub parked: BTreeMap<(TxId, usize), Gfid>,
     pub clients: BTreeSet<ClientId>,
-    /// The kernel's ctimes of claims and of transaction records.
+    /// The kernel's ctimes of claims.
     pub claims_changed: BTreeMap<Spot, Timestamp>,
-    pub records_changed: BTreeMap<TxId, Timestamp>,
     /// The time of the call in progress.
     pub(super) now: Timestamp,
     inodes_created: u64,
@@ -97,13 +96,6 @@ impl Fs {
         if let Some(inode) = self.inodes.get_mut(gfid) {
             inode.changed = self.now;
         }
-    }
-
-    /// Updates the ctime of a transaction's records.
-    pub fn touch_records(&mut self, tx: &TxId) {
-        let Fs { records_changed, pending, commits, .. } = self;
-        records_changed.retain(|tx, _| commits.contains_key(tx) || pending.keys().any(|(other, _)| other == tx));
-        records_changed.insert(*tx, self.now);
     }
 
     /// Adds a name, or replaces what it leads to.

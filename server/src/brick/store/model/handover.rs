@@ -2,6 +2,7 @@
 
 use super::ModelStore;
 use super::disk::Inode;
+use super::files;
 use super::heal::extents;
 use crate::brick::effect::{Place, Rest, Stamp};
 use crate::brick::handover::{HandoverStep, Image, Piece, PieceReader};
@@ -91,7 +92,7 @@ impl ModelStore {
     }
 
     pub(super) fn piece_reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
-        let file = self.file(gfid)?;
+        let file = files::open(self, gfid)?;
         Ok(Box::new(move |start, end| {
             let mut bytes: Vec<(u64, u8)> =
                 file.content(|it| it.bytes.range(start..end).take(PIECE_BYTES + 1).map(|(a, b)| (*a, *b)).collect());

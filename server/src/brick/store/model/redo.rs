@@ -2,6 +2,7 @@
 
 use super::ModelStore;
 use super::content::PAGE_BYTES;
+use super::files;
 use crate::brick::effect::{Effect, Item, Place, Stamp, Step};
 use crate::brick::meta::Meta;
 use crate::brick::store::BrickStore as _;
@@ -91,7 +92,7 @@ impl ModelStore {
     pub(super) fn is_left(&mut self, step: &Step, at: &Stamp) -> Result<bool, Errno> {
         match step {
             Step::Write { gfid, offset, length, append: true } => {
-                Ok(self.file(&Gfid(*gfid))?.size()? >= offset + u64::from(*length))
+                Ok(files::open(self, &Gfid(*gfid))?.size()? >= offset + u64::from(*length))
             }
             Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!self.is_before(&Gfid(*gfid), at)?),
             _ => Ok(true),
@@ -107,7 +108,7 @@ impl ModelStore {
         if !self.is_before(&Gfid(gfid), at)? {
             return Ok(true);
         }
-        let file = self.file(&Gfid(gfid))?;
+        let file = files::open(self, &Gfid(gfid))?;
         let (size, end) = (file.size()?, offset + u64::from(length));
         if size > end && !self.lost_power {
             let from = offset.max(end.saturating_sub(1) / PAGE_BYTES * PAGE_BYTES);

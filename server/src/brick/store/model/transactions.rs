@@ -25,7 +25,6 @@ impl ModelStore {
             },
             Step::Prepare { tx, part, coordinator, items } => self.call(|fs| {
                 fs.pending.insert((*tx, *part), (*coordinator, items.clone(), at.position));
-                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Finish { tx, is_committed, items, rests, parts, is_parked } => {
@@ -47,12 +46,10 @@ impl ModelStore {
             }
             Step::Commit { tx, commitment } => self.call(|fs| {
                 fs.commits.insert(*tx, (commitment.clone(), false));
-                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Flushed { tx } => self.call(|fs| {
                 fs.commits.entry(*tx).and_modify(|(_, is_flushed)| *is_flushed = true);
-                fs.touch_records(tx);
                 Ok(())
             }),
             Step::Forget { tx } => self.call(|fs| {
@@ -66,7 +63,6 @@ impl ModelStore {
     fn mark_finished(&mut self, tx: &TxId) -> Result<(), Errno> {
         self.call(|fs| {
             fs.finished.insert(*tx);
-            fs.touch_records(tx);
             Ok(())
         })
     }

@@ -11,6 +11,7 @@ use crate::brick::effect::Claim;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{DataFile as _, OpenFile};
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
+use crate::brick::store::model::files;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::read_check::FileSeen;
@@ -43,52 +44,50 @@ pub(super) fn extents(bytes: &[(u64, u8)]) -> impl Iterator<Item = (u64, Vec<u8>
     bytes.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| (run[0].0, run.iter().map(|(_, byte)| *byte).collect()))
 }
 
-impl ModelStore {
-    fn is_regular_file(&mut self, gfid: &Gfid) -> bool {
-        self.meta(gfid).is_ok_and(|meta| meta.kind == Kind::File)
-    }
+fn is_regular_file(store: &mut ModelStore, gfid: &Gfid) -> bool {
+    store.meta(gfid).is_ok_and(|meta| meta.kind == Kind::File)
+}
 
-    /// Returns where the piece ends, and its state.
-    fn read_data(&mut self, gfid: &Gfid, start: u64, end: u64) -> Result<(u64, State), Errno> {
-        if !self.is_regular_file(gfid) {
-            return Ok((end, State::Data(None)));
-        }
-        let file = self.file(gfid)?;
-        let mut bytes: Vec<(u64, u8)> = file
-            .content(|content| content.bytes.range(start..end).take(PIECE_BYTES + 1).map(|(a, b)| (*a, *b)).collect());
-        let next = (bytes.len() > PIECE_BYTES).then(|| bytes.pop()).flatten();
-        Ok((next.map_or(end, |(at, _)| at), State::Data(Some((file.mtime()?, bytes)))))
+/// Returns where the piece ends, and its state.
+fn read_data(store: &mut ModelStore, gfid: &Gfid, start: u64, end: u64) -> Result<(u64, State), Errno> {
+    if !is_regular_file(store, gfid) {
+        return Ok((end, State::Data(None)));
     }
+    let file = files::open(store, gfid)?;
+    let mut bytes: Vec<(u64, u8)> =
+        file.content(|content| content.bytes.range(start..end).take(PIECE_BYTES + 1).map(|(a, b)| (*a, *b)).collect());
+    let next = (bytes.len() > PIECE_BYTES).then(|| bytes.pop()).flatten();
+    Ok((next.map_or(end, |(at, _)| at), State::Data(Some((file.mtime()?, bytes)))))
+}
 
-    fn take_data(
-        &mut self,
-        gfid: &Gfid,
-        range: (u64, u64),
-        mtime: Timestamp,
-        bytes: &[(u64, u8)],
-    ) -> Result<(), Errno> {
-        if !self.is_regular_file(gfid) {
-            return self.refuse(format!("file {gfid} has data on the primary but is missing here"));
-        }
-        let file = self.file(gfid)?;
-        let punch = |start, end| match file.content(|content| content.bytes.range(start..end).next().is_some()) {
-            true => file.change(Change::Punch(start, end)),
-            false => Ok(()),
-        };
-        let mut at = range.0;
-        for (offset, data) in extents(bytes) {
-            punch(at, offset)?;
-            file.write(offset, &data).map_err(|short| short.error)?;
-            at = offset + data.len() as u64;
-        }
-        punch(at, range.1)?;
-        file.set_mtime(mtime)
+fn take_data(
+    store: &mut ModelStore,
+    gfid: &Gfid,
+    range: (u64, u64),
+    mtime: Timestamp,
+    bytes: &[(u64, u8)],
+) -> Result<(), Errno> {
+    if !is_regular_file(store, gfid) {
+        return refuse(store, format!("file {gfid} has data on the primary but is missing here"));
     }
+    let file = files::open(store, gfid)?;
+    let punch = |start, end| match file.content(|content| content.bytes.range(start..end).next().is_some()) {
+        true => file.change(Change::Punch(start, end)),
+        false => Ok(()),
+    };
+    let mut at = range.0;
+    for (offset, data) in extents(bytes) {
+        punch(at, offset)?;
+        file.write(offset, &data).map_err(|short| short.error)?;
+        at = offset + data.len() as u64;
+    }
+    punch(at, range.1)?;
+    file.set_mtime(mtime)
+}
 
-    fn refuse(&mut self, damage: String) -> Result<(), Errno> {
-        self.report_damage(damage);
-        Err(Errno::EIO)
-    }
+fn refuse(store: &mut ModelStore, damage: String) -> Result<(), Errno> {
+    store.report_damage(damage);
+    Err(Errno::EIO)
 }
 
 impl HealStore for ModelStore {
@@ -105,7 +104,7 @@ impl HealStore for ModelStore {
                 (key.clone(), State::Object(object, tx.or(has_claims.then(TxState::default))))
             }
             Key::Data { gfid, start, end } => {
-                let (end, state) = self.read_data(gfid, *start, *end)?;
+                let (end, state) = read_data(self, gfid, *start, *end)?;
                 (Key::Data { gfid: *gfid, start: *start, end }, state)
             }
         };
@@ -125,7 +124,7 @@ impl HealStore for ModelStore {
                 self.take_tx(gfid, tx.unwrap_or_default())
             }
             (Key::Data { gfid, start, end }, State::Data(data)) => {
-                data.map_or(Ok(()), |(mtime, bytes)| self.take_data(gfid, (*start, *end), mtime, &bytes))
+                data.map_or(Ok(()), |(mtime, bytes)| take_data(self, gfid, (*start, *end), mtime, &bytes))
             }
             _ => Err(Errno::EPROTO),
         }
@@ -145,11 +144,11 @@ impl HealStore for ModelStore {
 
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
         matches!(decode(content), Ok(State::Object(Some(object), _)) if object.image.size > 0)
-            && !self.file(gfid).is_ok_and(|file| file.content(|content| !content.bytes.is_empty()))
+            && !files::open(self, gfid).is_ok_and(|file| file.content(|content| !content.bytes.is_empty()))
     }
 
     fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno> {
-        Ok(Scan { keys: self.changed_since(time)?, is_cut: false })
+        Ok(Scan { keys: scan::changed_since(self, time)?, is_cut: false })
     }
 
     fn dir_to_list(&mut self, _gfid: &Gfid) -> Result<OpenDir, Errno> {

@@ -42,7 +42,7 @@ impl ModelStore {
         match (object, self.has_any_dir(parent)?) {
             (None, false) => Ok(()),
             (None, true) => self.take_out_physical(&spot),
-            (Some((gfid, _)), false) => self.refuse(format!("the directory of {gfid} is missing")),
+            (Some((gfid, _)), false) => super::refuse(self, format!("the directory of {gfid} is missing")),
             (Some((gfid, Kind::Directory)), true) => self.put_dir_name(&gfid, &spot),
             (Some((gfid, _)), true) => self.put_file_name(gfid, spot),
         }
@@ -50,7 +50,7 @@ impl ModelStore {
 
     fn put_file_name(&mut self, gfid: Gfid, spot: Spot) -> Result<(), Errno> {
         if !self.fs(|fs| fs.has_file(&gfid)) {
-            return self.refuse(format!("file {gfid} is missing and cannot get a name"));
+            return super::refuse(self, format!("file {gfid} is missing and cannot get a name"));
         }
         if self.fs(|fs| fs.entries.get(&spot) == Some(&gfid)) {
             return Ok(());
@@ -67,14 +67,14 @@ impl ModelStore {
             return self.put_dir_handle(gfid, &spot.0, &spot.1);
         }
         if !self.has_dir(gfid)? {
-            return self.refuse(format!("directory {gfid} is missing and cannot get a name"));
+            return super::refuse(self, format!("directory {gfid} is missing and cannot get a name"));
         }
         self.take_out_physical(spot)?;
         self.dir_to_limbo(gfid)?;
         if self.put_dir_at(gfid, spot)? || (self.clear_way(gfid, &spot.0)? && self.put_dir_at(gfid, spot)?) {
             return Ok(());
         }
-        self.refuse(format!("another object has the name of directory {gfid}"))
+        super::refuse(self, format!("another object has the name of directory {gfid}"))
     }
 
     /// Creates a directory if it is missing, and puts it in its place unless something is in the way.

@@ -6,6 +6,7 @@ use crate::brick::meta::{Meta, Position};
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::disk::{Fs, Inode, Spot};
+use crate::brick::store::model::files;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -102,7 +103,7 @@ impl ModelStore {
     pub(in crate::brick::store::model) fn settle_attributes(&mut self, meta: Meta, image: &Image) -> Result<(), Errno> {
         let gfid = meta.gfid;
         if meta.kind == Kind::File && self.inode(&gfid)?.size != image.size {
-            self.file(&gfid)?.truncate(image.size)?;
+            files::open(self, &gfid)?.truncate(image.size)?;
         }
         self.change_inode(&gfid, |inode| {
             (inode.perm, inode.uid, inode.gid) = (image.perm, image.uid, image.gid);
@@ -147,7 +148,6 @@ impl ModelStore {
             fs.finished.extend(wanted.is_finished.then_some(tx));
             fs.commits.remove(&tx);
             fs.commits.extend(wanted.commit.map(|commit| (tx, commit)));
-            fs.touch_records(&tx);
             Ok(())
         })
     }

@@ -17,27 +17,24 @@ fn all_data(gfid: Gfid) -> Key {
     Key::Data { gfid, start: 0, end: TO_END }
 }
 
-impl ModelStore {
-    /// The keys of everything whose ctime is `time` or later, as `posix::copies::walk` finds them.
-    pub(super) fn changed_since(&mut self, time: Timestamp) -> Result<Vec<Key>, Errno> {
-        let (fs, mut keys) = (self.fs(Clone::clone), Vec::new());
-        for gfid in [Gfid::ROOT].into_iter().chain(fs.dir_handles.keys().copied()) {
-            if !self.has_any_dir(&gfid)? {
-                keys.push(Key::Object { gfid });
-            } else if fs.inodes[&gfid].changed >= time {
-                keys.push(Key::Object { gfid });
-                keys.extend(fs.names(&gfid).map(|name| Key::Entry { parent: gfid, name: name.clone() }));
-            }
+/// The keys of everything whose ctime is `time` or later, as `posix::copies::walk` finds them.
+pub(super) fn changed_since(store: &mut ModelStore, time: Timestamp) -> Result<Vec<Key>, Errno> {
+    let (fs, mut keys) = (store.fs(Clone::clone), Vec::new());
+    for gfid in [Gfid::ROOT].into_iter().chain(fs.dir_handles.keys().copied()) {
+        if !store.has_any_dir(&gfid)? {
+            keys.push(Key::Object { gfid });
+        } else if fs.inodes[&gfid].changed >= time {
+            keys.push(Key::Object { gfid });
+            keys.extend(fs.names(&gfid).map(|name| Key::Entry { parent: gfid, name: name.clone() }));
         }
-        let files = fs.handles.iter().chain(&fs.orphans).filter(|gfid| fs.inodes[gfid].changed >= time);
-        keys.extend(files.flat_map(|gfid| [Key::Object { gfid: *gfid }, all_data(*gfid)]));
-        let claims = fs.claims_changed.iter().filter(|(_, changed)| **changed >= time);
-        keys.extend(claims.map(|((parent, name), _)| Key::Entry { parent: *parent, name: name.clone() }));
-        let records: BTreeSet<_> = fs.pending.keys().map(|(tx, _)| tx).chain(fs.commits.keys()).collect();
-        let records = records.into_iter().filter(|tx| fs.records_changed.get(tx).is_some_and(|at| *at >= time));
-        keys.extend(records.map(|tx| Key::Object { gfid: Gfid(tx.0) }));
-        Ok(keys)
     }
+    let files = fs.handles.iter().chain(&fs.orphans).filter(|gfid| fs.inodes[gfid].changed >= time);
+    keys.extend(files.flat_map(|gfid| [Key::Object { gfid: *gfid }, all_data(*gfid)]));
+    let claims = fs.claims_changed.iter().filter(|(_, changed)| **changed >= time);
+    keys.extend(claims.map(|((parent, name), _)| Key::Entry { parent: *parent, name: name.clone() }));
+    let records: BTreeSet<_> = fs.pending.keys().map(|(tx, _)| tx).chain(fs.commits.keys()).collect();
+    keys.extend(records.into_iter().map(|tx| Key::Object { gfid: Gfid(tx.0) }));
+    Ok(keys)
 }
 
 /// Lists a model brick without its store.

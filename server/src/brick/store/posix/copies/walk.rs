@@ -84,7 +84,7 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
         walk_file(store, gfid, since, each)?;
     }
     walk_claims(store, since, each)?;
-    walk_transactions(store, since, each)
+    walk_transactions(store, each)
 }
 
 fn walk_file(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
@@ -127,13 +127,13 @@ fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Ke
     Ok(())
 }
 
-fn walk_transactions(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+/// Every record counts, however old. A power loss can erase its deletion here and from all logs, while another replica
+/// keeps the deletion.
+fn walk_transactions(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     let mut ids: Vec<TxId> = Vec::new();
     for dir in store.tx_records.dirs() {
         each_name(dir.as_fd(), &mut |name| {
-            if lstat(dir, name).is_ok_and(|stat| is_since(&stat, since)) {
-                ids.extend(id_of(name).map(|id| TxId(id.0)));
-            }
+            ids.extend(id_of(name).map(|id| TxId(id.0)));
             Ok(())
         })?;
     }
