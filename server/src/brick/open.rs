@@ -339,7 +339,11 @@ fn open_member(
         engine.note_at(time, position, note).map_err(open_error)?;
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
-    let scanned = find_doubtful(&mut *engine.store, &reading, older.is_some()).map_err(open_error)?;
+    let mut scanned = find_doubtful(&mut *engine.store, &reading, older.is_some()).map_err(open_error)?;
+    if reading.lost_at.is_some() {
+        let key = pending_scan::record_before_heal(&mut engine, now);
+        scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
+    }
     let stored = ways.machine.open_index(set.id, &dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
     let mut journal = reading.journal(stored.load(reading.turned), scanned, older_since);

@@ -162,3 +162,13 @@ fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
 fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
     assert_passes(&[156]);
 }
+
+#[test] // PROTOCOL 28
+fn a_home_that_lost_power_gets_the_subdirectory_counts_again() {
+    assert_passes(&[1696]);
+}
+
+#[test] // PROTOCOL 8
+fn the_recovery_scan_runs_although_the_primary_died_between_the_heal_and_its_lease() {
+    assert_passes(&[1559]);
+}

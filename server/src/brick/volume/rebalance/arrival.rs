@@ -227,7 +227,7 @@ pub(super) fn restore_parents(
     Ok(steps)
 }
 
-/// Moves change the counts of subdirectories without any program's doing, so no fsync has made the home's total durable.
+/// Queues a new report of this set's subdirectory count, which the directory's home may have lost with the power.
 pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Errno> {
     site.with(|engine, _| {
         if engine.store.has_dir(dir)? {

@@ -1,6 +1,7 @@
 //! After all replicas of a set lose power, the primary runs a recovery scan (PROTOCOL 8, 19). Every replica stores a "scan
-//! pending" record, in the form of a transaction that is never decided, so a new primary resumes the scan. Until that
-//! record is replicated, a mark on the primary's brick stands for it.
+//! pending" record, in the form of a transaction that is never decided, so a new primary resumes the scan. A replica
+//! writes the record when it opens after a power loss, and the heal then spreads or removes it. After `reset-set`, a mark on
+//! the primary's brick stands for the record until that is replicated.
 
 use super::scan;
 use super::scan::Mended;
@@ -8,9 +9,11 @@ use crate::brick::effect::Step;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::{Volume, replication};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{SetId, TxId};
+use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::replicate::key::Key;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -34,6 +37,21 @@ pub fn is_to_be_looked_through(engine: &SetEngine) -> bool {
         // Also one that will lead once it has a lease: `volume status` shows it.
         Some(replica) => replica.is_primary() && is_unseen(engine),
     }
+}
+
+/// Writes the record on a replica that has lost power, and returns its key, which the heal must cover.
+///
+/// If the heal's source kept its power, the heal removes the record. If this replica is the source, the others get the
+/// record before they count as healed. An effect would come too late: a primary heals without a lease, and may die before
+/// it gets one.
+pub fn record_before_heal(engine: &mut SetEngine, now: Timestamp) -> Key {
+    let step = Step::Prepare { tx: UNSEEN, part: 0, coordinator: engine.id, items: Vec::new() };
+    let stamp = engine.next_stamp(now);
+    // A full brick must still open. `record_unseen` tries again if this replica becomes the primary.
+    if let Err(error) = engine.store.apply(&step, &stamp) {
+        tracing::warn!(set = %engine.id, "cannot record that a recovery scan is pending: {error}");
+    }
+    Key::Object { gfid: Gfid(UNSEEN.0) }
 }
 
 /// Lets all members know. EHOSTDOWN: not now.

@@ -20,6 +20,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -466,11 +467,8 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
         let touch = PeerCall::Touch { dir: dir.gfid, set, touch: TouchedAt::NEVER, subdirs: Some(count) };
         volume.tell(set, dir.home, touch).await?;
     }
-    if dir.home == set && volume.lock().map.has_moves() {
-        let others: Vec<SetId> = volume.lock().set_ids().filter(|other| *other != set).collect();
-        for other in others {
-            volume.peer(other, PeerCall::Elastic(Box::new(Call::Recount { dir: dir.gfid }))).await?;
-        }
+    if dir.home == set {
+        ask_for_counts(volume, dir).await?;
     }
     for (other, told) in spread {
         if told > 0
@@ -483,6 +481,21 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
         }
     }
     Ok(mended)
+}
+
+/// Asks the other sets to report their subdirectory counts again. The home acknowledges a report before it is durable,
+/// and a set that kept its power would not repeat it (PROTOCOL 28).
+async fn ask_for_counts(volume: &Volume, dir: ObjectRef) -> Result<(), Errno> {
+    let others: Vec<SetId> = volume.lock().set_ids().filter(|other| *other != dir.home).collect();
+    let ask = |other| volume.peer(other, PeerCall::Elastic(Box::new(Call::Recount { dir: dir.gfid })));
+    for answer in join_all(others.into_iter().map(ask)).await {
+        match answer {
+            // A node with peer protocol 1 cannot be asked, and must not keep the scan from finishing.
+            Ok(_) | Err(Errno::EOPNOTSUPP) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Takes away a name that leads nowhere, with what has no other one; `None` if that cannot be now.
