@@ -12,6 +12,7 @@
 
 use super::catch_up::{HealStep, PIECE_BYTES};
 use super::key::{Key, overlap};
+use crate::ids::Gfid;
 
 /// A heal that is under way.
 #[derive(Clone, Debug)]
@@ -31,6 +32,15 @@ impl Healing {
     pub fn new(step: HealStep) -> Healing {
         let held = step.keys().iter().map(first_piece).collect();
         Healing { step, held, sure_to: u64::MAX, sent_ms: None }
+    }
+
+    /// Also locks the directory whose name this heal brings. An effect that removes or moves a directory does not have
+    /// the old name among its keys. Without the lock it could overtake the heal, which would then give the name back.
+    pub fn lock_directory(&mut self, gfid: Gfid) {
+        let key = Key::Object { gfid };
+        if !self.held.contains(&key) {
+            self.held.push(key);
+        }
     }
 
     /// Whether it locks one of these keys.
@@ -100,7 +110,6 @@ pub fn first_piece(key: &Key) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Gfid;
     use crate::replicate::key::TO_END;
 
     const F: Gfid = Gfid([1; 16]);
@@ -115,6 +124,17 @@ mod tests {
         assert!(healing.locks(&[data(PIECE_BYTES - 1, PIECE_BYTES)]) && healing.locks(&[Key::Object { gfid: F }]));
         assert!(!healing.locks(&[data(PIECE_BYTES, TO_END), Key::Touch { gfid: F }]));
         assert_eq!(healing.healed(&[data(0, TO_END)]), [data(0, TO_END)]);
+    }
+
+    #[test] // PROTOCOL 17
+    fn a_directory_cannot_be_removed_while_its_name_is_healed() {
+        let name = Key::Entry { parent: Gfid::ROOT, name: b"d".to_vec() };
+        let removal = [Key::Object { gfid: F }, data(0, TO_END)];
+        let mut healing = Healing::new(HealStep::Copy(name.clone()));
+        assert!(!healing.locks(&removal));
+        healing.lock_directory(F);
+        assert!(healing.locks(&removal));
+        assert_eq!(healing.step.keys(), [name], "the directory itself is not healed");
     }
 
     #[test] // PROTOCOL 17

@@ -461,6 +461,15 @@ impl Member {
         answer(&mut self.base, from, stream, ToPrimary::Healed { position, keys });
     }
 
+    /// Reports that the name which `Action::Heal` has read is that of a directory. See `Healing::lock_directory`.
+    pub fn heal_names_directory(&mut self, to: BrickId, stream: Stream, position: Position, directory: Gfid) {
+        let member = self.primary.as_mut().and_then(|primary| primary.streams.get_mut(&to));
+        let member = member.filter(|member| member.id == stream);
+        if let Some(heal) = member.and_then(|member| member.heals.get_mut(&position)) {
+            heal.lock_directory(directory);
+        }
+    }
+
     /// What `Action::Heal` asked for cannot be read here: the key is free, and tried again later. Until then that member is
     /// not equal, and the set goes on.
     pub fn heal_failed(&mut self, now_ms: u64, to: BrickId, stream: Stream, position: Position) {

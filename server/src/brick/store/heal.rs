@@ -35,6 +35,8 @@ pub trait HealStore {
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
     /// Whether a state says that the object does not exist.
     fn says_gone(&self, content: &[u8]) -> bool;
+    /// The directory that the state of a name refers to, if any.
+    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid>;
     /// Whether a state is that of a non-empty file of which this store has no data.
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool;
     /// The keys of everything that changed at `time` or later.

@@ -33,6 +33,10 @@ impl HealStore for PosixStore {
         copies::is_gone(content)
     }
 
+    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid> {
+        copies::directory_named_in(content)
+    }
+
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
         copies::lacks_data(self, gfid, content)
     }

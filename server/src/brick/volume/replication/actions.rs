@@ -216,8 +216,13 @@ fn perform_on_keys(state: &mut State, set: SetId, action: Action) -> Result<(), 
                     return Ok(());
                 }
             };
+            let is_name = matches!(key, Key::Entry { .. });
+            let directory = is_name.then(|| engine.store.directory_named_in(&content)).flatten();
             if let Some(replica) = &mut engine.replica {
                 replica.compares.healed_bytes += content.len() as u64;
+                if let Some(directory) = directory {
+                    replica.member.heal_names_directory(to, stream, position, directory);
+                }
             }
             engine.tell(to, Message::ToMember(stream, ToMember::Heal { position, key, content }));
         }

@@ -142,6 +142,13 @@ impl HealStore for ModelStore {
         matches!(decode(content), Ok(State::Object(None, _)))
     }
 
+    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid> {
+        match decode(content) {
+            Ok(State::Entry(Some((gfid, Kind::Directory)), _)) => Some(gfid),
+            _ => None,
+        }
+    }
+
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {
         matches!(decode(content), Ok(State::Object(Some(object), _)) if object.image.size > 0)
             && !files::open(self, gfid).is_ok_and(|file| file.content(|content| !content.bytes.is_empty()))

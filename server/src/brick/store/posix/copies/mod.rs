@@ -33,6 +33,7 @@ pub mod walk;
 mod tests;
 
 use super::PosixStore;
+use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
@@ -99,6 +100,14 @@ pub fn read_key(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(
 /// Whether a content says that there is no such object.
 pub fn is_gone(content: &[u8]) -> bool {
     matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
+}
+
+/// The directory that the state of a name refers to, if any.
+pub fn directory_named_in(content: &[u8]) -> Option<Gfid> {
+    match Content::decode(content) {
+        Ok(Content::Entry(EntryState { object: Some((gfid, Kind::Directory)), .. })) => Some(Gfid(gfid)),
+        _ => None,
+    }
 }
 
 /// Whether a content is that of a file with a size, of which not one byte is here.
