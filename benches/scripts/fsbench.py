@@ -37,6 +37,7 @@ class Bench:
     label: str
     remount: str | None
     scale: float
+    tree: Path
     cases: list[str]
     results: dict[str, dict[str, float | str]] = field(default_factory=dict)
 
@@ -73,10 +74,10 @@ def time_workers(work: Callable[[int], None]) -> float:
     return time.monotonic() - start
 
 
-def time_shell(command: str, argument: Path) -> float:
-    """Seconds that a shell command takes; `$1` is `argument`."""
+def time_shell(command: str, *arguments: Path) -> float:
+    """Seconds that a shell command takes, which finds the arguments in `$1` and so on."""
     start = time.monotonic()
-    subprocess.run(["sh", "-c", command, "sh", argument], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(["sh", "-c", command, "sh", *arguments], check=True, stdout=subprocess.DEVNULL)
     return time.monotonic() - start
 
 
@@ -201,17 +202,17 @@ def empty_directories(bench: Bench) -> None:
 
 
 def source_tree(bench: Bench) -> None:
-    count = sum(len(files) for _, _, files in os.walk("/usr/include"))
+    count = sum(len(files) for _, _, files in os.walk(bench.tree))
 
     def measure(case: str, command: str) -> None:
-        bench.report(case, count / time_shell(command, bench.root), "files/s")
+        bench.report(case, count / time_shell(command, bench.root / "tree", bench.tree), "files/s")
 
-    measure("untar", 'tar -C /usr -cf - include | tar -C "$1" -xf -')
+    measure("untar", 'mkdir "$1" && tar -C "$2" -cf - . | tar -C "$1" -xf -')
     bench.drop_caches()
-    measure("grep_r_cold", 'grep -r zzzz-not-there "$1/include"; test $? = 1')
+    measure("grep_r_cold", 'grep -r zzzz-not-there "$1"; test $? = 1')
     bench.drop_caches()
-    measure("du_cold", 'du -s "$1/include"')
-    measure("rm_rf", 'rm -rf "$1/include"')
+    measure("du_cold", 'du -s "$1"')
+    measure("rm_rf", 'rm -rf "$1"')
 
 
 def main() -> None:
@@ -221,12 +222,15 @@ def main() -> None:
     parser.add_argument("--remount", help="shell command that unmounts the file system and mounts it again")
     parser.add_argument("--scale", type=float, default=1.0, help="1.0 means a 512 MiB file and 2,000 small files")
     parser.add_argument("--only", help=f"comma-separated cases: {', '.join(CASES)}")
+    parser.add_argument("--tree", type=Path, default="/usr/include", help="source tree for the 'tree' cases")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
     args = parser.parse_args()
     cases = args.only.split(",") if args.only else CASES
     if unknown := set(cases) - set(CASES):
         sys.exit(f"unknown case {', '.join(sorted(unknown))}: choose from {', '.join(CASES)}")
-    bench = Bench(args.dir.absolute() / "fsbench", args.label, args.remount, args.scale, cases)
+    if "tree" in cases and not args.tree.is_dir():
+        sys.exit(f"{args.tree} is not a directory: give another --tree")
+    bench = Bench(args.dir.absolute() / "fsbench", args.label, args.remount, args.scale, args.tree.absolute(), cases)
     output = args.json.absolute() if args.json else None
 
     os.chdir("/")  # A working directory inside the mount would block the remount.

@@ -50,15 +50,17 @@ def add_common_arguments(parser: argparse.ArgumentParser, rounds: int, scale: fl
     parser.add_argument("--rounds", type=int, default=rounds, help="runs of each system; medians are reported")
     parser.add_argument("--scale", type=float, default=scale, help="workload size, see fsbench.py")
     parser.add_argument("--only", help="comma-separated cases, see fsbench.py")
+    parser.add_argument("--tree", type=plain_path, default="/usr/include", help="source tree for the 'tree' cases")
     parser.add_argument("--bin", type=plain_path, default="target/release", help="directory of the BrickFS programs")
     parser.add_argument("--work", type=plain_path, default=work, help="directory for bricks and server state")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
 
 
-def run_fsbench(label: str, mount: Path, remount: str, scale: float, only: str | None) -> Rates:
-    """Run fsbench.py on a mounted file system."""
+def run_fsbench(label: str, mount: Path, remount: str, args: argparse.Namespace) -> Rates:
+    """Run fsbench.py on a mounted file system, with the workload that the common arguments select."""
     with tempfile.NamedTemporaryFile("r", suffix=".json") as out:
-        command = [sys.executable, str(HERE / "fsbench.py"), str(mount), "--label", label, "--scale", str(scale)]
-        command += ["--remount", remount, "--json", out.name, *(["--only", only] if only else [])]
+        command = [sys.executable, str(HERE / "fsbench.py"), str(mount), "--label", label, "--scale", str(args.scale)]
+        command += ["--tree", str(args.tree), "--remount", remount, "--json", out.name]
+        command += ["--only", args.only] if args.only else []
         subprocess.run(command, check=True)
         return {case: result["value"] for case, result in json.load(out)["results"].items()}

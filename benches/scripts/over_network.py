@@ -205,13 +205,13 @@ def brickfs(lab: Lab) -> str:
 SYSTEMS: dict[str, Callable[[Lab], str]] = {start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs)}
 
 
-def measure(lab: Lab, system: str, scale: float, only: str | None) -> Rates:
+def measure(lab: Lab, system: str, args: argparse.Namespace) -> Rates:
     with network(lab):
         ping = sh(f"{on(lab.client)} ping -q -c 50 -i 0.01 {ip(1)}").stdout
         print(f"{system}: round trip {ping.rpartition(' = ')[2].split('/')[1]} ms", flush=True)
         mount = SYSTEMS[system](lab)
         eventually(mount)
-        return run_fsbench(system, MOUNT, f"umount {MOUNT}; {mount}", scale, only)
+        return run_fsbench(system, MOUNT, f"umount {MOUNT}; {mount}", args)
 
 
 def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, Rates]:
@@ -245,7 +245,7 @@ def main() -> None:
         require(program, package)
 
     lab = Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin)
-    rounds = [{system: measure(lab, system, args.scale, args.only) for system in systems} for _ in range(args.rounds)]
+    rounds = [{system: measure(lab, system, args) for system in systems} for _ in range(args.rounds)]
     shape = f"{args.servers} servers, replica {args.replica}, stripe {args.stripe}"
     print(f"\n{shape}, {args.rtt_us} us added, medians of {args.rounds}")
     rows = summarise(systems, rounds)

@@ -109,9 +109,9 @@ def main() -> None:
     with glusterd():
         for _ in range(args.rounds):
             with gluster_volume(shape, args.work / "gluster") as remount:
-                gluster.append(run_fsbench("gluster", GLUSTER_MOUNT, remount, args.scale, args.only))
+                gluster.append(run_fsbench("gluster", GLUSTER_MOUNT, remount, args))
             with brickfs_volume(shape, args.work / "brickfs", args.bin) as remount:
-                brickfs.append(run_fsbench("brickfs", BRICKFS_MOUNT, remount, args.scale, args.only))
+                brickfs.append(run_fsbench("brickfs", BRICKFS_MOUNT, remount, args))
 
     print(f"\n{args.type}: case, GlusterFS, BrickFS, ratio (medians of {args.rounds})")
     rows = {}
