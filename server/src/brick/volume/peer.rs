@@ -74,6 +74,13 @@ impl Volume {
             // The set was added, and this node has not heard of it yet.
             return Err(Errno::EHOSTDOWN);
         }
+        if let PeerCall::Prepare { coordinator, .. } | PeerCall::LockRenames { coordinator, .. } = &call
+            && *coordinator == to
+        {
+            // The caller is a former primary of this set. Only the coordinator itself releases its own set's locks, so
+            // these would be held forever.
+            return Err(Errno::EHOSTDOWN);
+        }
         if let PeerCall::Finish { tx, is_committed: true, .. } = &call
             && let Some(done) = self.lock().set(to)?.finished_before(tx)
         {

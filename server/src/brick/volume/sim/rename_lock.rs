@@ -7,7 +7,8 @@ use crate::brick::effect::Item;
 use crate::brick::volume::PeerCall;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{SetId, TxId};
+use futures::executor::block_on;
 
 /// A directory on each of two sets, neither the root's, and two renames that move each into the other: the first has the
 /// lock, has looked where it goes, and is about to commit when the lock's holder dies; the second one comes after that.
@@ -90,4 +91,16 @@ fn a_directory_that_an_exchange_moves_is_not_taken_to_be_where_it_was() {
     assert_eq!(stage.errno(moves), Some(Errno::EINVAL), "{} goes below itself", name(above_name));
     assert!(stage.look_up(root, above_name).is_ok_and(|attr| attr.gfid == above.gfid));
     stage.finish("25, an exchange");
+}
+
+#[test] // PROTOCOL 7
+fn a_former_primary_cannot_take_locks_on_its_own_set() {
+    let stage = Stage::new(&[0, 1], false);
+    let (volume, set, tx) = (stage.cluster.nodes[0].volume.clone().unwrap(), SetId(0), TxId([7; 16]));
+    let items = vec![Item::Close { gfid: [9; 16] }];
+    let prepare = PeerCall::Prepare { tx, coordinator: set, items, is_patient: false };
+    for call in [prepare, PeerCall::LockRenames { tx, coordinator: set }] {
+        assert_eq!(block_on(volume.serve_peer(set, call)).err(), Some(Errno::EHOSTDOWN));
+    }
+    assert!(block_on(volume.serve_peer(set, PeerCall::LockRenames { tx, coordinator: SetId(1) })).is_ok());
 }
