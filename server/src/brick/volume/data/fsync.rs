@@ -59,7 +59,9 @@ pub fn write_through_again(volume: &Volume, request: u64, object: ObjectRef, res
     let mut state = volume.lock();
     match plan_flush(&mut state, object) {
         // The file has moved, which flushed it. A redirect would run the write a second time.
-        Err(Errno::ESTALE) if state.map.has_moves() => Outcome::Later(Box::new(|| Box::pin(reply))),
+        Err(error) if (error == Errno::ESTALE && state.map.elastic.is_some()) || state.map.is_retired(object.home) => {
+            Outcome::Later(Box::new(|| Box::pin(reply)))
+        }
         plan => flush_then(volume, plan, true, reply),
     }
 }
