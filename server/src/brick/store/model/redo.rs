@@ -156,7 +156,7 @@ impl ModelStore {
     fn is_made(&mut self, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
         match self.meta(gfid) {
             Ok(meta) if meta.position > at.position || meta.kind == Kind::Directory => Ok(true),
-            Ok(_) => Ok(self.link_count(gfid)? > 0),
+            Ok(_) => Ok(self.is_orphan(gfid) || self.link_count(gfid)? > 0),
             Err(Errno::ESTALE | Errno::EIO) => Ok(false),
             Err(error) => Err(error),
         }

@@ -137,7 +137,8 @@ fn is_empty_copy(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
 fn is_made(store: &mut PosixStore, gfid: &Gfid, at: &Stamp) -> Result<bool, Errno> {
     match store.meta(gfid) {
         Ok(meta) if meta.position > at.position || meta.kind == Kind::Directory => Ok(true),
-        Ok(_) => Ok(store.link_count(gfid)? > 0),
+        // An orphan has had its name, and lost it to an effect whose record a power loss has taken.
+        Ok(_) => Ok(store.is_orphan(gfid) || store.link_count(gfid)? > 0),
         Err(Errno::ESTALE) => Ok(false),
         // The record is written before the name: without one there is no name either.
         Err(Errno::EIO) => Ok(false),
