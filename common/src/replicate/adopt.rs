@@ -200,6 +200,8 @@ impl Primary {
             if let Some(differing) = self.differing.get(&brick).filter(|_| !is_in_sync) {
                 stream.plan.add(&differing.iter().collect::<Vec<_>>());
             }
+            stream.plan.lost_removals.on_replica = report.lost_power;
+            stream.plan.lost_removals.on_primary = base.journal.lost_power();
             stream.needs_results = plan.needs_results;
             stream.reported_mark = report.mark;
             let is_full = plan.is_full || (!is_in_sync && report.mark < base.lost_to);

@@ -73,8 +73,8 @@ impl Question {
 /// What a heal is answered with that was taken over before: the answer that was lost may have said that data are missing.
 fn healed_again(base: &Base, position: Position, key: Key) -> Vec<Key> {
     match (&key, base.journal.keys_at(position)) {
-        (Key::Object { .. }, Some(said)) => said.to_vec(),
-        (&Key::Object { gfid }, None) => vec![key, Key::Data { gfid, start: 0, end: TO_END }],
+        (Key::Object { .. } | Key::Touch { .. }, Some(said)) => said.to_vec(),
+        (&Key::Object { gfid } | &Key::Touch { gfid }, None) => vec![key, Key::Data { gfid, start: 0, end: TO_END }],
         _ => vec![key],
     }
 }
@@ -132,6 +132,7 @@ impl Backup {
                 base.out.push(Action::TakeOver { stream, from, position, key, content });
             }
             ToMember::TakeOut { position, keys } if base.journal.has(position) => {
+                let keys = base.journal.keys_at(position).map_or(keys, <[Key]>::to_vec);
                 answer(base, from, stream, ToPrimary::Healed { position, keys });
             }
             ToMember::TakeOut { position, keys } => {

@@ -16,7 +16,10 @@
 
 use super::healing::first_piece;
 use super::key::{Key, KeySet, TO_END};
+use super::lost_removals::LostRemovals;
 use super::stream::HEALS_MAX;
+use crate::attr::Kind;
+use crate::ids::Gfid;
 
 /// Bytes of one piece of data.
 pub const PIECE_BYTES: u64 = 256 << 10;
@@ -50,6 +53,8 @@ pub struct HealPlan {
     dirty: KeySet,
     /// Names that still stand where they may be wrong.
     standing: KeySet,
+    /// What follows from a power loss on either side.
+    pub lost_removals: LostRemovals,
 }
 
 impl HealPlan {
@@ -61,6 +66,24 @@ impl HealPlan {
             }
             self.dirty.insert(key);
         }
+    }
+
+    /// Makes names dirty that one side has listed, unless they have been healed already.
+    pub fn add_names<'a>(&mut self, names: impl IntoIterator<Item = &'a Key>) {
+        let new: Vec<&Key> = names.into_iter().filter(|name| !self.lost_removals.was_healed(name)).collect();
+        self.add(new);
+    }
+
+    /// Whether the heal of a directory's `Data` key has to make the primary's names in it dirty.
+    pub fn needs_own_names(&self) -> bool {
+        self.lost_removals.on_replica
+    }
+
+    /// Whether the heal of an object has to ask the replica for its names in it. `kind` is `None` if the primary does not
+    /// have the object.
+    pub fn needs_replicas_names(&self, gfid: Gfid, kind: Option<Kind>) -> bool {
+        let has_changed = || self.dirty.has_data(&gfid);
+        self.lost_removals.on_primary && kind.is_none_or(|kind| kind == Kind::Directory && has_changed())
     }
 
     /// What is dirty.
@@ -97,13 +120,39 @@ impl HealPlan {
     /// A step is done; of data it may have been less than was asked for. Data that are named with an object are those that
     /// the member lacks: it had to make the file anew, and may have lost more than what changed (R7).
     pub fn done(&mut self, step: &HealStep, healed: &[Key]) {
-        match step {
-            HealStep::TakeOut(names) => names.iter().for_each(|key| self.standing.remove(key)),
-            HealStep::Copy(object @ Key::Object { .. }) => {
+        match (step, healed) {
+            (HealStep::TakeOut(names), _) => {
+                names.iter().for_each(|key| self.standing.remove(key));
+                self.add_replicas_objects(healed);
+            }
+            (HealStep::Copy(object @ Key::Object { .. }), _) => {
+                self.add_replicas_objects(healed);
                 self.dirty.remove(object);
                 self.add(healed.iter().filter(|key| matches!(key, Key::Data { .. })));
+                if self.lost_removals.on_primary {
+                    self.add_names(healed.iter().filter(|key| matches!(key, Key::Entry { .. })));
+                }
             }
-            HealStep::Copy(_) => healed.iter().for_each(|key| self.dirty.remove(key)),
+            (HealStep::Copy(Key::Entry { .. }), [missing @ Key::Object { gfid }]) => {
+                self.lost_removals.note_request(*gfid);
+                self.add([missing]);
+            }
+            (HealStep::Copy(key), _) => {
+                healed.iter().for_each(|key| self.dirty.remove(key));
+                if matches!(key, Key::Entry { .. }) {
+                    self.lost_removals.note_healed(key);
+                }
+            }
+        }
+        if self.dirty.is_empty() {
+            self.lost_removals = LostRemovals::default();
+        }
+    }
+
+    /// Makes the objects dirty that have lost a name on the replica, if the primary may have deleted them without a record.
+    fn add_replicas_objects(&mut self, answered: &[Key]) {
+        if self.lost_removals.on_primary {
+            self.add(answered.iter().filter(|key| matches!(key, Key::Object { .. })));
         }
     }
 }
@@ -126,7 +175,6 @@ fn to_read(key: Key) -> impl Iterator<Item = Key> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Gfid;
 
     const ROOT: Gfid = Gfid::ROOT;
     const A: Gfid = Gfid([0xa; 16]);
@@ -201,6 +249,34 @@ mod tests {
         plan.done(&in_flight[2], in_flight[2].keys());
         assert_eq!(plan.dirty().data().collect::<Vec<_>>(), [pieces(0, 2), pieces(3, 100)]);
         assert_eq!(steps(&mut plan).len(), 99);
+    }
+
+    #[test] // PROTOCOL 19
+    fn a_name_waits_for_the_object_that_the_replica_lacks() {
+        let (mut plan, name, object) = (HealPlan::default(), entry(ROOT, "a"), Key::Object { gfid: A });
+        plan.add([&name]);
+        plan.done(&HealStep::TakeOut(vec![name.clone()]), &[]);
+        for _ in 0..=HEALS_MAX {
+            assert!(!plan.lost_removals.is_requested_in_vain(&A));
+            plan.done(&HealStep::Copy(name.clone()), std::slice::from_ref(&object));
+        }
+        assert!(plan.lost_removals.is_requested_in_vain(&A));
+        assert_eq!(steps(&mut plan), [object, name].map(HealStep::Copy));
+    }
+
+    #[test] // PROTOCOL 19
+    fn the_replicas_names_and_objects_count_only_if_the_primary_lost_power() {
+        for on_primary in [false, true] {
+            let (mut plan, directory) = (HealPlan::default(), Key::Object { gfid: A });
+            plan.lost_removals.on_primary = on_primary;
+            plan.add(&[directory.clone(), Key::Data { gfid: A, start: 0, end: TO_END }]);
+            assert_eq!(plan.needs_replicas_names(A, Some(Kind::Directory)), on_primary);
+            assert!(!plan.needs_replicas_names(B, Some(Kind::Directory)), "an unchanged directory is not listed");
+            plan.done(&HealStep::Copy(directory), &[Key::Touch { gfid: A }, entry(A, "extra")]);
+            assert_eq!(plan.dirty().overlaps(&entry(A, "extra")), on_primary);
+            plan.done(&HealStep::TakeOut(vec![entry(A, "extra")]), &[entry(A, "extra"), Key::Object { gfid: B }]);
+            assert_eq!(plan.dirty().has_object(&B), on_primary);
+        }
     }
 
     #[test]

@@ -144,6 +144,11 @@ impl KeySet {
         }
     }
 
+    /// Whether any of an object's data is among these.
+    pub fn has_data(&self, gfid: &Gfid) -> bool {
+        self.data.contains_key(gfid)
+    }
+
     /// Whether any of the keys overlaps one of these.
     pub fn overlaps_any(&self, keys: &[Key]) -> bool {
         !self.is_empty() && keys.iter().any(|key| self.overlaps(key))

@@ -24,7 +24,7 @@ use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
 use super::rollback::{Rollback, claimed_end, compare_positions, has_skipped};
 use super::space::{DiskReport, FreeSpace, FsLimits, Growth};
-use super::stream::Stage;
+use super::stream::{MemberStream, Stage};
 use crate::cluster::map::SetMap;
 use crate::ids::{BrickId, Gfid};
 use crate::membership::lease::Lease;
@@ -461,20 +461,15 @@ impl Member {
         answer(&mut self.base, from, stream, ToPrimary::Healed { position, keys });
     }
 
-    /// Reports that the name which `Action::Heal` has read is that of a directory. See `Healing::lock_directory`.
-    pub fn heal_names_directory(&mut self, to: BrickId, stream: Stream, position: Position, directory: Gfid) {
-        let member = self.primary.as_mut().and_then(|primary| primary.streams.get_mut(&to));
-        let member = member.filter(|member| member.id == stream);
-        if let Some(heal) = member.and_then(|member| member.heals.get_mut(&position)) {
-            heal.lock_directory(directory);
-        }
+    /// The primary's state of a stream that is still current, which `Action::Heal` updates with what it has read.
+    pub fn stream_to(&mut self, to: BrickId, stream: Stream) -> Option<&mut MemberStream> {
+        self.primary.as_mut()?.streams.get_mut(&to).filter(|member| member.id == stream)
     }
 
     /// What `Action::Heal` asked for cannot be read here: the key is free, and tried again later. Until then that member is
     /// not equal, and the set goes on.
     pub fn heal_failed(&mut self, now_ms: u64, to: BrickId, stream: Stream, position: Position) {
-        let streams = self.primary.as_mut().map(|primary| &mut primary.streams);
-        if let Some(member) = streams.and_then(|streams| streams.get_mut(&to)).filter(|member| member.id == stream) {
+        if let Some(member) = self.stream_to(to, stream) {
             member.heal_failed(position, now_ms);
             self.base.out.push(Action::Unlocked);
         }

@@ -21,6 +21,7 @@ pub mod healing;
 pub mod journal;
 pub mod key;
 mod late_flushes;
+pub mod lost_removals;
 pub mod member;
 pub mod message;
 mod noted;

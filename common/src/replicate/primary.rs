@@ -287,7 +287,7 @@ impl Primary {
                 }
             }
             ToPrimary::Healed { position, keys } => {
-                if stream.healed(position, &keys) {
+                if stream.healed(position, &keys, now_ms) {
                     base.out.push(Action::Unlocked);
                 }
             }

@@ -95,6 +95,11 @@ fn timestamp(nanos: i64) -> Timestamp {
 }
 
 impl Meta {
+    /// Whether this is the blank record of a directory that a heal has created before its state arrived.
+    pub fn is_placeholder(&self) -> bool {
+        self.btime == Timestamp::default() && self.kind == Kind::Directory && self.gfid != Gfid::ROOT
+    }
+
     /// The bytes of the record.
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.spread.len() <= SPREAD_MAX, "a volume has at most {SPREAD_MAX} sets");

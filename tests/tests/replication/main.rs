@@ -21,3 +21,4 @@ mod small_files;
 mod syncs;
 mod two_nodes;
 mod unequal_disks;
+mod unlogged_removals;

@@ -133,42 +133,12 @@ fn assert_passes(seeds: &[u64]) {
 
 // Seeds that have found bugs. A change of the simulator or of the server's messages gives them other histories.
 
-#[test] // PROTOCOL 20
-fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
-    assert_passes(&[3, 111, 685, 1002, 1806]);
-}
-
-#[test] // PROTOCOL 19
-fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
-    assert_passes(&[371, 1149, 1907]);
-}
-
-#[test] // PROTOCOL 19
-fn a_blackout_leaves_no_forgotten_transaction_on_a_backup() {
-    assert_passes(&[1272]);
-}
-
-#[test]
-fn a_striped_file_does_not_move_during_a_truncation() {
-    assert_passes(&[770]);
-}
-
-#[test]
-fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
-    assert_passes(&[213]);
-}
-
-#[test] // PROTOCOL 17
-fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
-    assert_passes(&[156]);
-}
-
-#[test] // PROTOCOL 28
-fn a_home_that_lost_power_gets_the_subdirectory_counts_again() {
-    assert_passes(&[1696]);
-}
-
 #[test] // PROTOCOL 8
-fn the_recovery_scan_runs_although_the_primary_died_between_the_heal_and_its_lease() {
-    assert_passes(&[1559]);
+fn a_removed_directory_is_restored_although_its_parent_is_gone() {
+    assert_passes(&[7089, 8771]);
+}
+
+#[test] // R6
+fn a_repeated_synchronous_write_is_answered_after_its_set_was_removed() {
+    assert_passes(&[2708]);
 }

@@ -35,8 +35,10 @@ pub trait HealStore {
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
     /// Whether a state says that the object does not exist.
     fn says_gone(&self, content: &[u8]) -> bool;
-    /// The directory that the state of a name refers to, if any.
-    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid>;
+    /// The object that the state of an object describes, or that the state of a name refers to.
+    fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)>;
+    /// Whether an object is missing, or is only the placeholder that a heal has created as the parent of a directory.
+    fn lacks_object(&mut self, gfid: &Gfid) -> bool;
     /// Whether a state is that of a non-empty file of which this store has no data.
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool;
     /// The keys of everything that changed at `time` or later.

@@ -1,6 +1,7 @@
 //! Compares one brick of each set with the tree that clients see.
 
 use super::tree::Tree;
+use crate::brick::meta::Meta;
 use crate::brick::sim::workload::name;
 use crate::brick::store::model::LIMBO;
 use crate::brick::store::model::disk::{Fs, Spot};
@@ -41,6 +42,18 @@ pub fn stranded(bricks: &[(SetId, &Fs)], tree: &Tree, may_lose: impl Fn(SetId) -
         }
     }
     found
+}
+
+/// The subdirectories that a home still counts for a set which has lost its whole copy of the directory with the power. That
+/// set's scan cannot report the loss, and the home runs no scan (`docs/limits.md`).
+pub fn lost_subdirs(bricks: &[(SetId, &Fs)], may_lose: impl Fn(SetId) -> bool) -> BTreeMap<Gfid, u32> {
+    let has_lost = |set: SetId, dir: &Gfid| {
+        may_lose(set) && bricks.iter().any(|(other, fs)| *other == set && !fs.inodes.contains_key(dir))
+    };
+    let metas = bricks.iter().flat_map(|(set, fs)| fs.inodes.values().map(move |inode| (*set, &inode.meta)));
+    let at_home = metas.filter(|(set, meta)| meta.home == *set).map(|(_, meta)| meta);
+    let lost = |meta: &Meta| meta.spread.iter().filter(|(set, _)| has_lost(*set, &meta.gfid)).map(|it| it.1).sum();
+    at_home.map(|meta| (meta.gfid, lost(meta))).collect()
 }
 
 /// Checks that every object has a name (N3), that a name is on one set (N5), and that claims lie where they belong.

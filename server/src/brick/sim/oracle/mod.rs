@@ -56,6 +56,7 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree) {
     let bricks: Vec<(SetId, &Fs)> =
         map.live_sets().map(|set| (set.id, disks[node_index(set.members[0].node)].fs(set.id))).collect();
     tree.stranded = bricks::stranded(&bricks, &tree, |set| cluster.manager.may_lose(set));
+    tree.lost_subdirs = bricks::lost_subdirs(&bricks, |set| cluster.manager.may_lose(set));
     bricks::check(&map, &bricks, &tree, &mut findings);
     findings.into_iter().for_each(|finding| cluster.fail(finding));
 }

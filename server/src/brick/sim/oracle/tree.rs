@@ -18,6 +18,8 @@ pub struct Tree {
     pub subdirs: BTreeMap<Gfid, u32>,
     /// Objects that are allowed to have no name.
     pub stranded: BTreeSet<Gfid>,
+    /// For each directory, the lost subdirectories that its link count is allowed to include.
+    pub lost_subdirs: BTreeMap<Gfid, u32>,
 }
 
 impl Tree {
@@ -31,8 +33,9 @@ impl Tree {
         for (gfid, attr) in &self.attrs {
             let names = self.names.get(gfid).map_or(&[][..], Vec::as_slice);
             let subdirs = self.subdirs.get(gfid).copied().unwrap_or(0);
+            let lost = self.lost_subdirs.get(gfid).copied().unwrap_or(0);
             let is_right = match attr.kind {
-                Kind::Directory => attr.nlink == 2 + subdirs && names.len() == 1,
+                Kind::Directory => attr.nlink == 2 + subdirs + lost && names.len() == 1,
                 _ => attr.nlink as usize == names.len(),
             };
             if !is_right {

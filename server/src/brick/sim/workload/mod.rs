@@ -5,10 +5,12 @@
 //! | `registers` | overwrite, truncate, sync and read single bytes | reads are linearizable; synced data survives everything |
 //! | `appends` | append records to a shared file | a request runs exactly once |
 //! | `private_names` | create, rename and remove names that nobody else uses | each result is predictable; synced names survive |
+//! | `old_trees` | remove trees that have long been synced | replicas agree on a removal that no log has kept |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
 
 mod appends;
 mod file;
+mod old_trees;
 mod private_names;
 mod registers;
 mod shared_names;
@@ -26,6 +28,7 @@ use futures::FutureExt as _;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
+use old_trees::Pruner;
 use private_names::{Creator, Renamer};
 use registers::Registers;
 use shared_names::SharedNames;
@@ -66,6 +69,7 @@ pub struct Workload<'a> {
     appends: Appends<'a>,
     renamer: Renamer<'a>,
     creator: Creator<'a>,
+    pruner: Pruner<'a>,
     shared_names: SharedNames<'a>,
 }
 
@@ -85,6 +89,7 @@ impl<'a> Workload<'a> {
                 appends: Appends::set_up(cluster, client, create(dirs[2], "log", NEW_FILE).await?).await?,
                 renamer: Renamer::new(cluster, dirs, first),
                 creator: Creator::new(cluster, dirs),
+                pruner: Pruner::set_up(cluster, client, root).await?,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
             client.call(fsync(root)).await.map(|_| workload)
@@ -105,6 +110,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.appends.append(other)),
             self.repeat(end, || self.renamer.rename(other)),
             self.repeat(end, || self.creator.create(one)),
+            self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),
         ];

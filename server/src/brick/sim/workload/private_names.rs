@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 const PATHS: [&str; 3] = ["", "/outer", "/outer/inner"];
 
 /// Whether an error is what a program gets after a power loss has undone its earlier changes.
-fn is_from_loss(cluster: &Cluster, errno: Errno) -> bool {
+pub fn is_from_loss(cluster: &Cluster, errno: Errno) -> bool {
     cluster.manager.any_may_lose() && matches!(errno, Errno::ENOENT | Errno::ESTALE | Errno::EEXIST | Errno::ENOTEMPTY)
 }
 

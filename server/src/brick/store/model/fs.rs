@@ -78,6 +78,8 @@ pub struct Fs {
     pub clients: BTreeSet<ClientId>,
     /// The kernel's ctimes of claims.
     pub claims_changed: BTreeMap<Spot, Timestamp>,
+    /// The kernel's ctimes of the directories that hold the claims of each parent.
+    pub claim_dirs_changed: BTreeMap<Gfid, Timestamp>,
     /// The time of the call in progress.
     pub(super) now: Timestamp,
     inodes_created: u64,

@@ -199,7 +199,7 @@ impl ModelStore {
             }
             Item::Move { .. } | Item::Handover { .. } => Ok(()),
             Item::Close { gfid } => {
-                let Some((parent, name)) = self.dir_place(&Gfid(*gfid))? else { return Ok(()) };
+                let Some((parent, name)) = self.place_to_restore(&Gfid(*gfid))? else { return Ok(()) };
                 if parent != LIMBO {
                     self.dir(&parent)?;
                     self.free_name(&Place { parent: parent.0, name: name.clone() }, Some(Gfid(*gfid)))?;
@@ -209,6 +209,18 @@ impl ModelStore {
                 Ok(())
             }
         }
+    }
+
+    /// As in the POSIX store.
+    fn place_to_restore(&mut self, gfid: &Gfid) -> Result<Option<Spot>, Errno> {
+        let Some((parent, name)) = self.dir_place(gfid)? else { return Ok(None) };
+        let has_parent = parent == LIMBO || self.parked_dirs.contains(&parent) || self.has_dir(&parent)?;
+        if has_parent || !self.parked_dirs.contains(gfid) {
+            return Ok(Some((parent, name)));
+        }
+        let name = gfid.hex().into_bytes();
+        self.put_dir_handle(gfid, &LIMBO, &name)?;
+        Ok(Some((LIMBO, name)))
     }
 
     fn give_back(&mut self, how: &Finishing<'_>, index: usize, gfid: Gfid, place: &Place) -> Result<(), Errno> {
@@ -275,6 +287,7 @@ impl ModelStore {
         self.call(|fs| {
             fs.claims.insert((place.parent(), place.name.clone()), *claim);
             fs.claims_changed.insert((place.parent(), place.name.clone()), fs.now);
+            fs.claim_dirs_changed.insert(place.parent(), fs.now);
             Ok(())
         })
     }
@@ -282,7 +295,9 @@ impl ModelStore {
     pub(super) fn drop_claim(&mut self, place: &Place) -> Result<(), Errno> {
         self.call(|fs| {
             let spot = (place.parent(), place.name.clone());
-            fs.claims.remove(&spot);
+            if fs.claims.remove(&spot).is_some() {
+                fs.claim_dirs_changed.insert(spot.0, fs.now);
+            }
             fs.claims_changed.remove(&spot);
             Ok(())
         })

@@ -33,8 +33,12 @@ impl HealStore for PosixStore {
         copies::is_gone(content)
     }
 
-    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid> {
-        copies::directory_named_in(content)
+    fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)> {
+        copies::object_in(content)
+    }
+
+    fn lacks_object(&mut self, gfid: &Gfid) -> bool {
+        copies::lacks_object(self, gfid)
     }
 
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {

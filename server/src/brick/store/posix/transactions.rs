@@ -161,7 +161,7 @@ impl PosixStore {
             }
             Item::Move { .. } | Item::Handover { .. } => Ok(()),
             Item::Close { gfid } => {
-                let Some((parent, name)) = self.dir_place(&Gfid(*gfid))? else { return Ok(()) };
+                let Some((parent, name)) = self.place_to_restore(&Gfid(*gfid))? else { return Ok(()) };
                 if parent != limbo_gfid() {
                     self.free_name(&Place { parent: parent.0, name: name.clone() }, Some(Gfid(*gfid)))?;
                 }
@@ -175,6 +175,19 @@ impl PosixStore {
                 Ok(())
             }
         }
+    }
+
+    /// Where a parked directory is restored: to its old place, or to the limbo if a later removal of its parent has
+    /// survived the power loss that undid its own.
+    fn place_to_restore(&mut self, gfid: &Gfid) -> Result<Option<(Gfid, Vec<u8>)>, Errno> {
+        let Some((parent, name)) = self.dir_place(gfid)? else { return Ok(None) };
+        let has_parent = parent == limbo_gfid() || self.parked_dirs.contains(&parent) || self.has_dir(&parent)?;
+        if has_parent || !self.parked_dirs.contains(gfid) {
+            return Ok(Some((parent, name)));
+        }
+        let name = gfid.hex().into_bytes();
+        self.put_dir_handle(gfid, &limbo_gfid(), &name)?;
+        Ok(Some((limbo_gfid(), name)))
     }
 
     fn give_back(&mut self, how: &Finishing<'_>, index: usize, gfid: Gfid, place: &Place) -> Result<(), Errno> {

@@ -205,6 +205,11 @@ impl SetEngine {
         }
     }
 
+    /// The home of a directory is to be sent this set's count of subdirectories, without a time.
+    pub fn note_recount(&mut self, dir: Gfid) {
+        self.touches.entry(dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
+    }
+
     /// The steps by which a participant of a transaction updates subdirectory counts. The directories keep their times:
     /// the coordinator has set these before its reply, and a participant may finish much later.
     pub fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Errno> {

@@ -9,6 +9,7 @@ use crate::brick::volume::namespace::directories::touched;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::replicate::key::Key;
 use std::collections::BTreeMap;
 
 /// Void effects that one record names: 240 KiB at most, half of what a record may have.
@@ -38,6 +39,16 @@ pub fn untold(effects: &[Effect]) -> impl Iterator<Item = &Effect> {
         }
     }
     last.into_values()
+}
+
+/// The directories that a heal has changed. It may have brought a subdirectory count which the former primary could not
+/// send to the directory's home, and whose effect this log lacks.
+pub fn healed_directories(records: &[Effect]) -> impl Iterator<Item = Gfid> + '_ {
+    let healed = records.iter().flat_map(|record| match record.steps.first() {
+        Some(Step::Note(Note::Healed(keys))) => &keys[..],
+        _ => &[],
+    });
+    healed.filter_map(|key| if let Key::Touch { gfid } = key { Some(*gfid) } else { None })
 }
 
 /// Where the order of a set goes on. A power loss may have cut the log below positions that objects carry:

@@ -1,6 +1,7 @@
 //! Performs the actions of a replica's state machine on the brick and in the volume's tables, in order. Each change is
 //! logged before it is made.
 
+use super::heal::{self, Heal};
 use super::read_check;
 use crate::brick::effect::{Effect, Note, Step};
 use crate::brick::replica::overwrites::overwritten;
@@ -9,14 +10,13 @@ use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
-use crate::brick::store::BrickStore;
 use crate::brick::volume::State;
 use crate::brick::volume::data::writeback;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
-use brickfs_common::replicate::key::{Key, TO_END};
-use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
+use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::replicate::space::FreeSpace;
 use bytes::Bytes;
@@ -27,28 +27,12 @@ use tokio::time::Instant;
 
 /// Files, or effects, that one record of the log names.
 const NAMED_AT_ONCE: usize = 8_192;
-/// Most bytes of data that are healed at once.
-const HEAL_BYTES_MAX: usize = 1 << 20;
 
 /// Results on their way to a member that may lack them: records without steps. The clients that hold a lease follow; older
 /// releases neither send nor read them.
 fn encode_results(results: &[Effect], leased: &[ClientId]) -> Result<Bytes, Errno> {
     let leased: Vec<[u8; 16]> = leased.iter().map(|client| client.0).collect();
     postcard::to_allocvec(&(results, leased)).map(Bytes::from).map_err(|_| Errno::EPROTO)
-}
-
-/// What the heal of a key changes, and what the primary is answered (`HealPlan::done`).
-fn keys_of_heal(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
-    let alone = vec![key.clone()];
-    let (Key::Object { gfid } | Key::Touch { gfid }) = key else { return (alone.clone(), alone) };
-    let with_data = vec![key.clone(), Key::Data { gfid: *gfid, start: 0, end: TO_END }];
-    if store.lacks_data(gfid, content) {
-        (with_data.clone(), with_data)
-    } else if store.says_gone(content) {
-        (with_data, alone)
-    } else {
-        (alone.clone(), alone)
-    }
 }
 
 /// See `SetEngine::tell_cut_write`. What cannot be told now is told with one of the next events.
@@ -167,65 +151,13 @@ fn perform_on_keys(state: &mut State, set: SetId, action: Action) -> Result<(), 
         Action::TakeOver { ref key, .. } if engine.is_in_sync() && !engine.may_write_over(from_ref(key)) => {
             engine.replica.as_mut().into_iter().for_each(|replica| replica.delay(action.clone()));
         }
-        Action::TakeOver { stream, from, position, key, content } => {
-            let (changed, answered) = keys_of_heal(&mut *engine.store, &key, &content);
-            engine.note(position, Note::Healed(changed))?;
-            engine.note_position(position);
-            if let Err(error) = engine.store.take_over(&key, &content) {
-                engine.note_heal_failure(format!("cannot apply healed data on this replica: {error} ({key:?})"));
-                engine.refuse((stream, from), position, error);
-                return Ok(());
-            }
-            engine.applied += 1;
-            if let Some(replica) = &mut engine.replica {
-                replica.member.healed((stream, from), position, answered);
-            }
+        Action::TakeOver { stream, from: peer, position, key, content } => {
+            heal::take_over(engine, Heal { peer, stream, position }, &key, &content)?;
         }
-        Action::TakeOut { stream, from, position, keys } => {
-            engine.note(position, Note::Healed(keys.clone()))?;
-            engine.note_position(position);
-            if engine.replica.as_ref().is_some_and(|replica| replica.is_to_be_made_good()) {
-                // Some of these names are dirty only because the scan after a power loss has found them. After another
-                // power loss the scan would not find them, so the record has to be on the disk before they go.
-                engine.store.log_flusher()()?;
-            }
-            if let Err(error) = engine.store.take_out(&keys) {
-                engine.note_heal_failure(format!("cannot remove stale names during a heal: {error}"));
-                engine.refuse((stream, from), position, error);
-                return Ok(());
-            }
-            engine.applied += 1;
-            if let Some(replica) = &mut engine.replica {
-                replica.member.healed((stream, from), position, keys);
-            }
+        Action::TakeOut { stream, from: peer, position, keys } => {
+            heal::take_out(engine, Heal { peer, stream, position }, &keys)?;
         }
-        Action::Heal { to, stream, position, key } => {
-            let read = engine.store.read_key(&key, HEAL_BYTES_MAX);
-            let (key, content) = match if engine.store.is_wiped() { Err(Errno::EIO) } else { read } {
-                Ok(read) => read,
-                // Another member may have it; alone, this one tries again later, and the other is not whole until then.
-                Err(error) => {
-                    engine.note_heal_failure(format!(
-                        "cannot read the data that another replica needs: {error} ({key:?})"
-                    ));
-                    engine.disk_failed("a read", error);
-                    if let Some(replica) = &mut engine.replica {
-                        let now_ms = replica.now_ms();
-                        replica.member.heal_failed(now_ms, to, stream, position);
-                    }
-                    return Ok(());
-                }
-            };
-            let is_name = matches!(key, Key::Entry { .. });
-            let directory = is_name.then(|| engine.store.directory_named_in(&content)).flatten();
-            if let Some(replica) = &mut engine.replica {
-                replica.compares.healed_bytes += content.len() as u64;
-                if let Some(directory) = directory {
-                    replica.member.heal_names_directory(to, stream, position, directory);
-                }
-            }
-            engine.tell(to, Message::ToMember(stream, ToMember::Heal { position, key, content }));
-        }
+        Action::Heal { to: peer, stream, position, key } => heal::send(engine, Heal { peer, stream, position }, &key),
         _ => {}
     }
     Ok(())
@@ -328,16 +260,6 @@ impl SetEngine {
 
     fn tell(&mut self, to: BrickId, message: Message) {
         self.replica.as_mut().into_iter().for_each(|replica| replica.tell(to, message.clone()));
-    }
-
-    fn note_heal_failure(&mut self, what: String) {
-        self.replica.as_mut().into_iter().for_each(|replica| replica.note_heal_failure(what.clone()));
-    }
-
-    /// A heal cannot be done here: this member leaves again, and comes back after a pause (R8).
-    fn refuse(&mut self, (stream, to): (Stream, BrickId), position: Position, error: Errno) {
-        let outcome = MemberOutcome::Refused(error);
-        self.tell(to, Message::ToPrimary(stream, ToPrimary::Answered { position, outcome, free: None }));
     }
 
     /// Effects that are adopted cannot wait: with the first one that writes over an old file the log names the files of all

@@ -19,7 +19,7 @@ use crate::brick::volume::data::disks;
 use crate::brick::volume::data::remote_flush::expect_unflushed;
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::namespace::listing::Snapshots;
-use crate::brick::volume::recovery::replay::untold;
+use crate::brick::volume::recovery::replay::{healed_directories, untold};
 use crate::brick::volume::recovery::{pending_scan, transactions};
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::{Slot, State, Volume};
@@ -299,6 +299,7 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     // Others may not have heard what the former primary was about to tell them.
     let Some(engine) = state.replicated(set) else { return };
     let mut records = engine.store.log_records();
+    healed_directories(&records).for_each(|dir| engine.note_recount(dir));
     records.retain(|record| !matches!(record.steps.first(), Some(Step::Note(_))));
     records.iter().for_each(|effect| inheritance::note_untold_of(engine, effect));
     let last = untold(&records).map(|effect| (set, effect.clone())).collect();
@@ -320,5 +321,3 @@ fn close_as_older_copy(state: &mut State, set: SetId) -> Option<Slot> {
     state.clients.forget_results(set, None);
     Some(std::mem::replace(state.sets.get_mut(usize::from(set.0))?, Slot::Failed(reason)))
 }
-
-impl State {}

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `driver` | feeds messages, maps and time to a replica, and starts its term as primary |
 //! | `actions` | performs what a replica asks for: apply, heal, forget |
+//! | `heal` | reads a key for another replica, and takes one over |
 //! | `flush`, `overwrites` | barriers, syncs, and the log records that precede an overwrite |
 //! | `key_listing`, `compare`, `read_check` | compare replicas for a heal, for `volume heal` and before a read |
 //! | `leaseless_reads` | reads while the only voter is unreachable |
@@ -12,6 +13,7 @@ pub mod actions;
 pub mod compare;
 pub mod driver;
 pub mod flush;
+mod heal;
 pub mod key_listing;
 pub mod leaseless_reads;
 pub mod overwrites;

@@ -8,6 +8,7 @@ mod scan;
 use super::ModelStore;
 use super::content::Change;
 use crate::brick::effect::Claim;
+use crate::brick::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{DataFile as _, OpenFile};
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
@@ -142,11 +143,16 @@ impl HealStore for ModelStore {
         matches!(decode(content), Ok(State::Object(None, _)))
     }
 
-    fn directory_named_in(&self, content: &[u8]) -> Option<Gfid> {
-        match decode(content) {
-            Ok(State::Entry(Some((gfid, Kind::Directory)), _)) => Some(gfid),
-            _ => None,
+    fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)> {
+        match decode(content).ok()? {
+            State::Entry(object, _) => object,
+            State::Object(object, _) => Meta::decode(&object?.image.record).ok().map(|meta| (meta.gfid, meta.kind)),
+            State::Data(_) => None,
         }
+    }
+
+    fn lacks_object(&mut self, gfid: &Gfid) -> bool {
+        self.reach(gfid).is_ok_and(|here| here.is_none_or(|inode| inode.meta.is_placeholder()))
     }
 
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {

@@ -35,7 +35,7 @@ pub struct TxState {
 
 impl ModelStore {
     /// The inode of an object, also of a parked directory.
-    fn reach(&mut self, gfid: &Gfid) -> Result<Option<Inode>, Errno> {
+    pub(super) fn reach(&mut self, gfid: &Gfid) -> Result<Option<Inode>, Errno> {
         let is_here = self.fs(|fs| fs.has_file(gfid)) || self.has_any_dir(gfid)?;
         Ok(self.inode(gfid).ok().filter(|_| is_here))
     }

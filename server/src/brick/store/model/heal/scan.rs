@@ -24,7 +24,7 @@ pub(super) fn changed_since(store: &mut ModelStore, time: Timestamp) -> Result<V
         if !store.has_any_dir(&gfid)? {
             keys.push(Key::Object { gfid });
         } else if fs.inodes[&gfid].changed >= time {
-            keys.push(Key::Object { gfid });
+            keys.extend([Key::Object { gfid }, all_data(gfid)]);
             keys.extend(fs.names(&gfid).map(|name| Key::Entry { parent: gfid, name: name.clone() }));
         }
     }
@@ -32,6 +32,8 @@ pub(super) fn changed_since(store: &mut ModelStore, time: Timestamp) -> Result<V
     keys.extend(files.flat_map(|gfid| [Key::Object { gfid: *gfid }, all_data(*gfid)]));
     let claims = fs.claims_changed.iter().filter(|(_, changed)| **changed >= time);
     keys.extend(claims.map(|((parent, name), _)| Key::Entry { parent: *parent, name: name.clone() }));
+    let parents = fs.claim_dirs_changed.iter().filter(|(_, changed)| **changed >= time);
+    keys.extend(parents.flat_map(|(gfid, _)| [Key::Object { gfid: *gfid }, all_data(*gfid)]));
     let records: BTreeSet<_> = fs.pending.keys().map(|(tx, _)| tx).chain(fs.commits.keys()).collect();
     keys.extend(records.into_iter().map(|tx| Key::Object { gfid: Gfid(tx.0) }));
     Ok(keys)

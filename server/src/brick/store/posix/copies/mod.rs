@@ -33,6 +33,7 @@ pub mod walk;
 mod tests;
 
 use super::PosixStore;
+use crate::brick::meta::Meta;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -102,12 +103,18 @@ pub fn is_gone(content: &[u8]) -> bool {
     matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
 }
 
-/// The directory that the state of a name refers to, if any.
-pub fn directory_named_in(content: &[u8]) -> Option<Gfid> {
-    match Content::decode(content) {
-        Ok(Content::Entry(EntryState { object: Some((gfid, Kind::Directory)), .. })) => Some(Gfid(gfid)),
-        _ => None,
+/// See `HealStore::object_in`.
+pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
+    match Content::decode(content).ok()? {
+        Content::Entry(entry) => entry.object.map(|(gfid, kind)| (Gfid(gfid), kind)),
+        Content::Object(content) => Meta::decode(&content.object?.record).ok().map(|meta| (meta.gfid, meta.kind)),
+        Content::Data(_) => None,
     }
+}
+
+/// See `HealStore::lacks_object`.
+pub fn lacks_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
+    object::record_here(store, gfid).is_ok_and(|here| here.is_none_or(|(meta, _)| meta.is_placeholder()))
 }
 
 /// Whether a content is that of a file with a size, of which not one byte is here.

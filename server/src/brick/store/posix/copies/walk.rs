@@ -59,8 +59,8 @@ pub fn list_keys(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<()
     Ok(())
 }
 
-/// The keys of what has a ctime of `time` or later: of files the object and all data, of directories the object and
-/// all entries. What was lost with its name is in the log, here or with another member.
+/// The keys of everything with a ctime of `time` or later: the object, its `Data` key and, for a directory, its entries.
+/// The `Data` key of a directory makes the heal look for the names that were removed from it.
 pub fn scan_changed_since(store: &mut PosixStore, time: Timestamp) -> Result<Scan, Errno> {
     let mut scan = Scan::default();
     walk(store, time, &mut |key| match scan.keys.len() < SCANNED_MAX {
@@ -106,6 +106,7 @@ fn walk_dir(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn
         return Ok(());
     }
     each(Key::Object { gfid });
+    each(all_data(gfid));
     each_name(dir.as_fd(), &mut |name| {
         if gfid != Gfid::ROOT || name != RESERVED_ROOT_NAME {
             each(Key::Entry { parent: gfid, name: name.to_vec() });
@@ -117,6 +118,10 @@ fn walk_dir(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn
 fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     for parent in store.claim_parents()? {
         let dir = open_dir(store.claims.dir().as_fd(), parent.hex().as_bytes())?;
+        if is_since(&rustix::fs::fstat(&dir).map_err(errno)?, since) {
+            each(Key::Object { gfid: parent });
+            each(all_data(parent));
+        }
         each_name(dir.as_fd(), &mut |name| {
             if lstat(&dir, name).is_ok_and(|stat| is_since(&stat, since)) {
                 each(Key::Entry { parent, name: name.to_vec() });

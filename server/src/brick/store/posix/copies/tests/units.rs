@@ -226,7 +226,9 @@ fn a_scan_finds_what_changed_since_a_time() {
     let all = [entry(Gfid::ROOT, "d"), entry(D, "f"), object(Gfid::ROOT), object(D), object(F), data(0, TO_END)];
     let mut all = all.to_vec();
     all.sort_unstable();
-    assert_eq!(scan(&mut brick, 0), all);
+    let mut changed = [all.clone(), vec![walk::all_data(Gfid::ROOT), walk::all_data(D)]].concat();
+    changed.sort_unstable();
+    assert_eq!(scan(&mut brick, 0), changed);
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec;
     assert_eq!(scan(&mut brick, now + 1000), []);
     let mut listed = Vec::new();
@@ -358,4 +360,15 @@ fn contents_keep_their_golden_bytes() {
         assert_eq!(Content::decode(&content.encode().unwrap()), Ok(content));
     }
     assert_eq!(Content::decode(&Bytes::from_static(&[1, 9])), Err(Errno::EPROTO));
+}
+
+#[test] // PROTOCOL 20
+fn a_create_is_not_redone_for_a_file_that_has_become_an_orphan() {
+    let mut brick = brick();
+    // A power loss stops an unlink before it marks the file, and erases its log record.
+    let at = effect(1, Vec::new()).stamp();
+    brick.store.apply(&Step::Unlink { gfid: F.0, place: place(D, "f"), rest: Rest::Orphan }, &at).unwrap();
+    assert_eq!(brick.store.redo(&effect(1, vec![make(place(D, "f"), F, Kind::File)])), Ok(true));
+    assert_eq!(brick.store.entry(&D, b"f"), Ok(None));
+    assert!(brick.store.is_orphan(&F));
 }

@@ -1,0 +1,206 @@
+//! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
+//! `common::replicate::lost_removals` explains the additional keys that they exchange after a power loss.
+
+use crate::brick::effect::Note;
+use crate::brick::set::SetEngine;
+use crate::brick::store::BrickStore;
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::replicate::message::{MemberOutcome, Message, Stream, ToMember, ToPrimary};
+use brickfs_common::replicate::position::Position;
+use brickfs_common::replicate::stream::MemberStream;
+use bytes::Bytes;
+
+/// Most bytes of data that are healed at once.
+const HEAL_BYTES_MAX: usize = 1 << 20;
+/// Most names of one directory in a replica's answer. Even the longest fit into one frame.
+const ANSWERED_NAMES_MAX: usize = 1 << 19;
+
+/// One step of a heal.
+#[derive(Clone, Copy)]
+pub struct Heal {
+    /// The brick at the other end.
+    pub peer: BrickId,
+    pub stream: Stream,
+    pub position: Position,
+}
+
+fn all_data(gfid: Gfid) -> Key {
+    Key::Data { gfid, start: 0, end: TO_END }
+}
+
+/// The names and claims that this brick has in a directory.
+fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<Key>, Errno> {
+    let names = store.scan_names(&parent)?.into_iter().chain(store.claimed_names(&parent)?);
+    Ok(names.map(|name| Key::Entry { parent, name }).collect())
+}
+
+/// The objects that bear these names here. A damaged name is left out, because the heal replaces it anyway.
+fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
+    let object_at = |key: &Key| match key {
+        Key::Entry { parent, name } => store.entry(parent, name).ok()?.map(|meta| Key::Object { gfid: meta.gfid }),
+        _ => None,
+    };
+    names.iter().filter_map(object_at).collect()
+}
+
+fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
+    engine.replica.as_mut()?.member.stream_to(heal.peer, heal.stream)
+}
+
+fn has_lost_power(engine: &SetEngine) -> bool {
+    engine.replica.as_ref().is_some_and(|replica| replica.is_to_be_made_good())
+}
+
+/// On the primary: sends the state of a key.
+pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
+    let Heal { peer, stream, position } = heal;
+    match read(engine, heal, key) {
+        Ok((key, content)) => {
+            if let Some(replica) = &mut engine.replica {
+                replica.compares.healed_bytes += content.len() as u64;
+                replica.tell(peer, Message::ToMember(stream, ToMember::Heal { position, key, content }));
+            }
+        }
+        // Another member may have it; alone, this one tries again later, and the other is not whole until then.
+        Err(error) => {
+            note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
+            engine.disk_failed("a read", error);
+            if let Some(replica) = &mut engine.replica {
+                let now_ms = replica.now_ms();
+                replica.member.heal_failed(now_ms, peer, stream, position);
+            }
+        }
+    }
+}
+
+/// The key and the state to send. It also tells the plan what the state implies.
+fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
+    let read = engine.store.read_key(key, HEAL_BYTES_MAX);
+    let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
+    let subject = || engine.store.object_in(&content);
+    match key {
+        Key::Entry { .. } => {
+            if let Some((directory, Kind::Directory)) = subject()
+                && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
+            {
+                healing.lock_directory(directory);
+            }
+        }
+        Key::Object { gfid } => {
+            let kind = subject().map(|(_, kind)| kind);
+            if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
+                return Ok((Key::Touch { gfid }, content));
+            }
+        }
+        Key::Data { gfid, .. } if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_own_names()) => {
+            let names = names_in(&mut *engine.store, gfid)?;
+            stream_of(engine, heal).into_iter().for_each(|stream| stream.plan.add_names(&names));
+        }
+        Key::Data { .. } | Key::Touch { .. } => {}
+    }
+    Ok((key, content))
+}
+
+/// On the replica: makes a key equal to the primary's state.
+pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) -> Result<(), Errno> {
+    let Heal { peer, stream, position } = heal;
+    if matches!(key, Key::Entry { .. })
+        && has_lost_power(engine)
+        && let Some((gfid, _)) = engine.store.object_in(content)
+        && engine.store.lacks_object(&gfid)
+    {
+        // Nothing is logged, so a repeated message gets the same answer and the name does not count as healed.
+        answer(engine, heal, ToPrimary::Healed { position, keys: vec![Key::Object { gfid }] });
+        return Ok(());
+    }
+    let (changed, mut answered) = keys_of_heal(engine, key, content);
+    engine.note(position, Note::Healed(changed))?;
+    engine.note_position(position);
+    let taken = requested_names(&mut *engine.store, key, content).and_then(|names| {
+        answered.extend(names);
+        engine.store.take_over(key, content)
+    });
+    if let Err(error) = taken {
+        refuse(engine, heal, error, format!("cannot apply healed data on this replica: {error} ({key:?})"));
+        return Ok(());
+    }
+    engine.applied += 1;
+    if let Some(replica) = &mut engine.replica {
+        replica.member.healed((stream, peer), position, answered);
+    }
+    Ok(())
+}
+
+/// The keys that the heal of a key changes, and those that the primary is answered (`HealPlan::done`).
+fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
+    let (mut changed, mut answered) = (vec![key.clone()], vec![key.clone()]);
+    let (&Key::Object { gfid } | &Key::Touch { gfid }) = key else { return (changed, answered) };
+    let is_directory = matches!(engine.store.object_in(content), Some((_, Kind::Directory)));
+    let lacks_contents = match is_directory {
+        true => has_lost_power(engine) && engine.store.lacks_object(&gfid),
+        false => engine.store.lacks_data(&gfid, content),
+    };
+    changed.extend((lacks_contents || engine.store.says_gone(content)).then(|| all_data(gfid)));
+    answered.extend(lacks_contents.then(|| all_data(gfid)));
+    // It marks the record as that of a directory, for `replay::healed_directories`.
+    changed.extend(is_directory.then_some(Key::Touch { gfid }));
+    (changed, answered)
+}
+
+/// What a heal with a `Touch` key asks for: this replica's names in the directory. If the heal removes the directory, the
+/// names go with it, so their objects are reported too.
+fn requested_names(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> Result<Vec<Key>, Errno> {
+    let Key::Touch { gfid } = key else { return Ok(Vec::new()) };
+    let mut keys = names_in(store, *gfid)?;
+    keys.truncate(ANSWERED_NAMES_MAX);
+    if store.says_gone(content) {
+        let objects = objects_at(store, &keys);
+        keys.extend(objects);
+    }
+    Ok(keys)
+}
+
+/// On the replica: removes names before others are put in their place.
+pub fn take_out(engine: &mut SetEngine, heal: Heal, names: &[Key]) -> Result<(), Errno> {
+    let Heal { peer, stream, position } = heal;
+    let objects = if has_lost_power(engine) { objects_at(&mut *engine.store, names) } else { Vec::new() };
+    let keys = [names, &objects].concat();
+    engine.note(position, Note::Healed(keys.clone()))?;
+    engine.note_position(position);
+    if has_lost_power(engine) {
+        // Some of these names are dirty only because the scan after a power loss has found them. After another
+        // power loss the scan would not find them, so the record has to be on the disk before they go.
+        engine.store.log_flusher()()?;
+    }
+    if let Err(error) = engine.store.take_out(names) {
+        refuse(engine, heal, error, format!("cannot remove stale names during a heal: {error}"));
+        return Ok(());
+    }
+    engine.applied += 1;
+    if let Some(replica) = &mut engine.replica {
+        replica.member.healed((stream, peer), position, keys);
+    }
+    Ok(())
+}
+
+fn answer(engine: &mut SetEngine, heal: Heal, message: ToPrimary) {
+    if let Some(replica) = &mut engine.replica {
+        replica.tell(heal.peer, Message::ToPrimary(heal.stream, message));
+    }
+}
+
+fn note_failure(engine: &mut SetEngine, what: String) {
+    if let Some(replica) = &mut engine.replica {
+        replica.note_heal_failure(what);
+    }
+}
+
+/// A heal cannot be done here: this member leaves again, and comes back after a pause (R8).
+fn refuse(engine: &mut SetEngine, heal: Heal, error: Errno, what: String) {
+    note_failure(engine, what);
+    let outcome = MemberOutcome::Refused(error);
+    answer(engine, heal, ToPrimary::Answered { position: heal.position, outcome, free: None });
+}
