@@ -287,7 +287,7 @@ impl Primary {
                 }
             }
             ToPrimary::Healed { position, keys } => {
-                if stream.healed(position, &keys, now_ms) {
+                if stream.healed(position, &keys) {
                     base.out.push(Action::Unlocked);
                 }
             }

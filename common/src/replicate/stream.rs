@@ -270,15 +270,10 @@ impl MemberStream {
     }
 
     /// It has taken over what was sent of a heal. False: there is no such heal.
-    pub fn healed(&mut self, position: Position, keys: &[Key], now_ms: u64) -> bool {
+    pub fn healed(&mut self, position: Position, keys: &[Key]) -> bool {
         let Some(heal) = self.heals.remove(&position) else { return false };
         self.plan.done(&heal.step, &heal.healed(keys));
         self.steps_done += 1;
-        if let (HealStep::Copy(name @ Key::Entry { .. }), [Key::Object { gfid }]) = (&heal.step, keys)
-            && self.plan.lost_removals.is_requested_in_vain(gfid)
-        {
-            self.unreadable.push((name.clone(), now_ms + UNREADABLE_MS));
-        }
         true
     }
 
