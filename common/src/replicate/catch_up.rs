@@ -68,10 +68,9 @@ impl HealPlan {
         }
     }
 
-    /// Makes names dirty that one side has listed, unless they have been healed already.
-    pub fn add_names<'a>(&mut self, names: impl IntoIterator<Item = &'a Key>) {
-        let new: Vec<&Key> = names.into_iter().filter(|name| !self.lost_removals.was_healed(name)).collect();
-        self.add(new);
+    /// Whether a name that one side has listed is neither dirty nor healed already.
+    pub fn is_new(&self, name: &Key) -> bool {
+        matches!(name, Key::Entry { .. }) && !self.dirty.overlaps(name) && !self.lost_removals.was_healed(name)
     }
 
     /// Whether the heal of a directory's `Data` key has to make the primary's names in it dirty.
@@ -130,13 +129,11 @@ impl HealPlan {
                 self.dirty.remove(object);
                 self.add(healed.iter().filter(|key| matches!(key, Key::Data { .. })));
                 if self.lost_removals.on_primary {
-                    self.add_names(healed.iter().filter(|key| matches!(key, Key::Entry { .. })));
+                    let names: Vec<&Key> = healed.iter().filter(|key| self.is_new(key)).collect();
+                    self.add(names);
                 }
             }
-            (HealStep::Copy(Key::Entry { .. }), [missing @ Key::Object { gfid }]) => {
-                self.lost_removals.note_request(*gfid);
-                self.add([missing]);
-            }
+            (HealStep::Copy(Key::Entry { .. }), [missing @ Key::Object { .. }]) => self.add([missing]),
             (HealStep::Copy(key), _) => {
                 healed.iter().for_each(|key| self.dirty.remove(key));
                 if matches!(key, Key::Entry { .. }) {
@@ -256,11 +253,7 @@ mod tests {
         let (mut plan, name, object) = (HealPlan::default(), entry(ROOT, "a"), Key::Object { gfid: A });
         plan.add([&name]);
         plan.done(&HealStep::TakeOut(vec![name.clone()]), &[]);
-        for _ in 0..=HEALS_MAX {
-            assert!(!plan.lost_removals.is_requested_in_vain(&A));
-            plan.done(&HealStep::Copy(name.clone()), std::slice::from_ref(&object));
-        }
-        assert!(plan.lost_removals.is_requested_in_vain(&A));
+        plan.done(&HealStep::Copy(name.clone()), std::slice::from_ref(&object));
         assert_eq!(steps(&mut plan), [object, name].map(HealStep::Copy));
     }
 

@@ -25,13 +25,15 @@ pub struct Healing {
     sure_to: u64,
     /// When it was sent last; `None`: it waits for effects on the same keys.
     pub sent_ms: Option<u64>,
+    /// The primary has listed the directory for this heal, which a resend need not repeat.
+    pub has_listed: bool,
 }
 
 impl Healing {
     /// A heal that begins: its keys are locked.
     pub fn new(step: HealStep) -> Healing {
         let held = step.keys().iter().map(first_piece).collect();
-        Healing { step, held, sure_to: u64::MAX, sent_ms: None }
+        Healing { step, held, sure_to: u64::MAX, sent_ms: None, has_listed: false }
     }
 
     /// Also locks the directory whose name this heal brings. An effect that removes or moves a directory does not have

@@ -13,7 +13,8 @@
 //! ... and its object          the replica answers the removal of names with their objects ──▶ deleted, if gone
 //! ```
 //!
-//! The last two rows apply only if the primary has lost power too. The first release ignores all these additions.
+//! The last two rows apply only if the primary has lost power too. A primary of the first release discovers nothing, and
+//! answers a request for an object by sending the name again. `ObjectRequests` ends that loop.
 
 use super::key::{Key, KeySet};
 use super::stream::HEALS_MAX;
@@ -29,14 +30,17 @@ pub struct LostRemovals {
     pub on_primary: bool,
     /// Names that need no second heal when their directory is listed.
     healed_names: KeySet,
-    /// How often the replica has asked for each object.
-    requests: BTreeMap<Gfid, usize>,
 }
 
 impl LostRemovals {
+    /// Whether either side has lost power.
+    pub fn are_possible(&self) -> bool {
+        self.on_replica || self.on_primary
+    }
+
     /// Records that a name has been healed.
     pub fn note_healed(&mut self, name: &Key) {
-        if self.on_replica || self.on_primary {
+        if self.are_possible() {
             self.healed_names.insert(name);
         }
     }
@@ -45,15 +49,39 @@ impl LostRemovals {
     pub fn was_healed(&self, name: &Key) -> bool {
         self.healed_names.overlaps(name)
     }
+}
 
-    /// Records that the replica needs an object before it can take a name.
-    pub fn note_request(&mut self, object: Gfid) {
-        *self.requests.entry(object).or_default() += 1;
+/// How often a replica asks for one object. Several hard links can be in flight together, and each may be sent again.
+const REQUESTS_MAX: usize = 4 * HEALS_MAX;
+/// Objects whose requests are counted. A heal works through its names in order, so older counts no longer matter.
+const COUNTED_MAX: usize = 4_096;
+
+/// A replica's count of its requests for missing objects, which keeps it from asking forever.
+#[derive(Debug, Default)]
+pub struct ObjectRequests(BTreeMap<Gfid, usize>);
+
+impl ObjectRequests {
+    /// Counts a request. False if the replica has asked in vain, and has to try the name without the object.
+    pub fn may_ask(&mut self, object: Gfid) -> bool {
+        if self.0.len() >= COUNTED_MAX {
+            self.0.clear();
+        }
+        let count = self.0.entry(object).or_default();
+        *count = (*count + 1) % (REQUESTS_MAX + 1);
+        *count != 0
     }
+}
 
-    /// Whether the replica keeps asking for an object, which means that the primary has only its name. Several hard links
-    /// can be in flight together, and each may ask once.
-    pub fn is_requested_in_vain(&self, object: &Gfid) -> bool {
-        self.requests.get(object).is_some_and(|count| *count > HEALS_MAX)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_stops_asking_for_an_object_and_asks_again_in_its_next_heal() {
+        let (mut requests, object) = (ObjectRequests::default(), Gfid([1; 16]));
+        assert!((0..REQUESTS_MAX).all(|_| requests.may_ask(object)));
+        assert!(requests.may_ask(Gfid([2; 16])), "each object has its own count");
+        assert!(!requests.may_ask(object));
+        assert!(requests.may_ask(object));
     }
 }

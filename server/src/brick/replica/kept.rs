@@ -5,7 +5,7 @@ use super::index::StoredIndex;
 use super::payload::decode_payload;
 use super::{Replica, lock};
 use crate::brick::effect::{Effect, Note, Outcome, Step};
-use crate::brick::log::SEGMENT_BYTES;
+use crate::brick::log::{RECORD_MAX_BYTES, SEGMENT_BYTES};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::replicate::change_index::Unstored;
 use brickfs_common::replicate::message::Did;
@@ -49,7 +49,9 @@ impl Replica {
             });
         }
         let bytes = |record: &Effect| postcard::to_allocvec(record).map_or(0, |bytes| bytes.len());
-        if is_cut || kept.iter().map(bytes).sum::<usize>() > KEPT_BYTES_MAX {
+        // The answer to a heal can list more names than one record holds.
+        let omitted = kept.extract_if(.., |record| bytes(record) as u64 > RECORD_MAX_BYTES).count();
+        if is_cut || omitted > 0 || kept.iter().map(bytes).sum::<usize>() > KEPT_BYTES_MAX {
             kept.insert(0, record(turned, Note::Cut));
         }
         kept

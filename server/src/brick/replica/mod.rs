@@ -39,6 +39,7 @@ use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::replicate::base::Admission;
 use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::lost_removals::ObjectRequests;
 use brickfs_common::replicate::member::Member;
 use brickfs_common::replicate::message::{Action, Message, Ordered, ReplyId, Request, Stream};
 use brickfs_common::replicate::position::Position;
@@ -108,6 +109,8 @@ pub struct Replica {
     pub is_unlocked: bool,
     /// Calls that wait for their turn.
     pub turns: Turns,
+    /// The objects that this replica has asked for during a heal.
+    pub object_requests: ObjectRequests,
     /// Effects above the mark, for who lacks them.
     recent: BTreeMap<Position, Arc<Ordered>>,
     queue: VecDeque<Action>,
@@ -241,6 +244,7 @@ impl Replica {
             blocked: Blocked::default(),
             is_unlocked: false,
             turns: Turns::default(),
+            object_requests: ObjectRequests::default(),
             recent,
             queue: VecDeque::new(),
             aside: VecDeque::new(),

@@ -37,6 +37,8 @@ pub trait HealStore {
     fn says_gone(&self, content: &[u8]) -> bool;
     /// The object that the state of an object describes, or that the state of a name refers to.
     fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)>;
+    /// The object that bears a name. Unlike `BrickStore::entry`, it caches, repairs and reports nothing.
+    fn peek_name(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno>;
     /// Whether an object is missing, or is only the placeholder that a heal has created as the parent of a directory.
     fn lacks_object(&mut self, gfid: &Gfid) -> bool;
     /// Whether a state is that of a non-empty file of which this store has no data.

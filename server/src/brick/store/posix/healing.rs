@@ -37,6 +37,10 @@ impl HealStore for PosixStore {
         copies::object_in(content)
     }
 
+    fn peek_name(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno> {
+        copies::peek_name(self, parent, name)
+    }
+
     fn lacks_object(&mut self, gfid: &Gfid) -> bool {
         copies::lacks_object(self, gfid)
     }

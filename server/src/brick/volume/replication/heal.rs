@@ -40,7 +40,7 @@ fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<Key>, Errno>
 /// The objects that bear these names here. A damaged name is left out, because the heal replaces it anyway.
 fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
     let object_at = |key: &Key| match key {
-        Key::Entry { parent, name } => store.entry(parent, name).ok()?.map(|meta| Key::Object { gfid: meta.gfid }),
+        Key::Entry { parent, name } => store.peek_name(parent, name).ok()?.map(|gfid| Key::Object { gfid }),
         _ => None,
     };
     names.iter().filter_map(object_at).collect()
@@ -80,28 +80,47 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
 fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
     let read = engine.store.read_key(key, HEAL_BYTES_MAX);
     let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
-    let subject = || engine.store.object_in(&content);
-    match key {
-        Key::Entry { .. } => {
-            if let Some((directory, Kind::Directory)) = subject()
-                && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
-            {
-                healing.lock_directory(directory);
+    match &key {
+        Key::Entry { parent, name } => match engine.store.object_in(&content) {
+            Some((directory, Kind::Directory)) => {
+                let healing = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position));
+                healing.into_iter().for_each(|healing| healing.lock_directory(directory));
             }
-        }
-        Key::Object { gfid } => {
-            let kind = subject().map(|(_, kind)| kind);
+            // The replica may ask for the file, and the recovery scan restores lost handles only after the heal.
+            Some((file, _)) => {
+                let is_after_loss = stream_of(engine, heal).is_some_and(|it| it.plan.lost_removals.are_possible());
+                if is_after_loss && engine.store.lacks_object(&file) {
+                    engine.store.heal_file_handle(&file, parent, name)?;
+                }
+            }
+            None => {}
+        },
+        &Key::Object { gfid } => {
+            let kind = engine.store.object_in(&content).map(|(_, kind)| kind);
             if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
                 return Ok((Key::Touch { gfid }, content));
             }
         }
-        Key::Data { gfid, .. } if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_own_names()) => {
-            let names = names_in(&mut *engine.store, gfid)?;
-            stream_of(engine, heal).into_iter().for_each(|stream| stream.plan.add_names(&names));
-        }
-        Key::Data { .. } | Key::Touch { .. } => {}
+        Key::Data { gfid, .. } => add_own_names(engine, heal, *gfid)?,
+        Key::Touch { .. } => {}
     }
     Ok((key, content))
+}
+
+/// Makes the primary's names in a directory dirty, if the replica may lack some. A file has no names in it.
+fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<(), Errno> {
+    let SetEngine { store, replica: Some(replica), .. } = engine else { return Ok(()) };
+    let stream = replica.member.stream_to(heal.peer, heal.stream).filter(|stream| stream.plan.needs_own_names());
+    let Some(MemberStream { plan, heals, .. }) = stream else { return Ok(()) };
+    let Some(healing) = heals.get_mut(&heal.position).filter(|healing| !healing.has_listed) else { return Ok(()) };
+    let mut names = names_in(&mut **store, directory)?;
+    // A file that another program has put on the brick cannot be healed, and an attempt would count as a disk failure.
+    let mut is_foreign =
+        |key: &Key| matches!(key, Key::Entry { parent, name } if store.peek_name(parent, name) == Err(Errno::EPROTO));
+    names.retain(|name| plan.is_new(name) && !is_foreign(name));
+    plan.add(&names);
+    healing.has_listed = true;
+    Ok(())
 }
 
 /// On the replica: makes a key equal to the primary's state.
@@ -111,6 +130,7 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
         && has_lost_power(engine)
         && let Some((gfid, _)) = engine.store.object_in(content)
         && engine.store.lacks_object(&gfid)
+        && engine.replica.as_mut().is_some_and(|replica| replica.object_requests.may_ask(gfid))
     {
         // Nothing is logged, so a repeated message gets the same answer and the name does not count as healed.
         answer(engine, heal, ToPrimary::Healed { position, keys: vec![Key::Object { gfid }] });
@@ -146,7 +166,9 @@ fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>,
     changed.extend((lacks_contents || engine.store.says_gone(content)).then(|| all_data(gfid)));
     answered.extend(lacks_contents.then(|| all_data(gfid)));
     // It marks the record as that of a directory, for `replay::healed_directories`.
-    changed.extend(is_directory.then_some(Key::Touch { gfid }));
+    for keys in [&mut changed, &mut answered] {
+        keys.extend(is_directory.then_some(Key::Touch { gfid }));
+    }
     (changed, answered)
 }
 

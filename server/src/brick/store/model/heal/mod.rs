@@ -151,6 +151,10 @@ impl HealStore for ModelStore {
         }
     }
 
+    fn peek_name(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno> {
+        Ok(self.fs(|fs| fs.entries.get(&(*parent, name.to_vec())).copied()))
+    }
+
     fn lacks_object(&mut self, gfid: &Gfid) -> bool {
         self.reach(gfid).is_ok_and(|here| here.is_none_or(|inode| inode.meta.is_placeholder()))
     }

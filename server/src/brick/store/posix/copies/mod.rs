@@ -32,7 +32,7 @@ pub mod walk;
 #[cfg(test)]
 mod tests;
 
-use super::PosixStore;
+use super::{PosixStore, ReadError, proc_path};
 use crate::brick::meta::Meta;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -44,6 +44,7 @@ use data::DataState;
 use entry::EntryState;
 use object::ObjectContent;
 use serde::{Deserialize, Serialize};
+use std::os::fd::AsFd as _;
 
 /// Most bytes of data in one piece.
 pub const PIECE_MAX_BYTES: usize = 1 << 20;
@@ -109,6 +110,17 @@ pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
         Content::Entry(entry) => entry.object.map(|(gfid, kind)| (Gfid(gfid), kind)),
         Content::Object(content) => Meta::decode(&content.object?.record).ok().map(|meta| (meta.gfid, meta.kind)),
         Content::Data(_) => None,
+    }
+}
+
+/// See `HealStore::peek_name`.
+pub fn peek_name(store: &mut PosixStore, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno> {
+    check_place(parent, name)?;
+    let Some(dir) = place::any_dir(store, parent)? else { return Ok(None) };
+    match store.read_meta_at(&proc_path(dir.as_fd(), name)) {
+        Ok(meta) => Ok(meta.map(|meta| meta.gfid)),
+        Err(ReadError::Errno(error)) => Err(error),
+        Err(ReadError::Damaged(_)) => Err(Errno::EPROTO),
     }
 }
 
