@@ -263,6 +263,23 @@ impl Manager {
         self.give::<()>(vec![(node, order)])?.pop().context("a node has not answered")?
     }
 
+    /// Those of `nodes` that cannot be reached now. A silent node delays the answer by one probe timeout.
+    pub(super) fn unreachable_among(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) -> anyhow::Result<BTreeSet<NodeId>> {
+        self.block_on(self.node.peers.clone().unreachable_among(nodes.into_iter().collect()))
+    }
+
+    /// Refuses new bricks on a node that cannot be reached.
+    pub(super) fn check_reachable(&self, placed: &[(NodeId, BrickPath)]) -> anyhow::Result<()> {
+        let away = self.unreachable_among(placed.iter().map(|(node, _)| *node))?;
+        if let Some((_, brick)) = placed.iter().find(|(node, _)| away.contains(node)) {
+            bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
+        }
+        Ok(())
+    }
+
     /// Has each node check the new bricks that volume `name` is to get on it. Changes nothing.
     pub(super) fn check_sites(
         &self,

@@ -79,9 +79,7 @@ fn check_new_replicas(
     let (state, volume) = (manager.state()?, manager.volume(order.name)?);
     let each = check_addition(&volume, order.replica, order.bricks.len())?;
     let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
-    if let Some((_, brick)) = placed.iter().find(|(node, _)| manager.node.peers.is_known_away(*node)) {
-        bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
-    }
+    manager.check_reachable(&placed)?;
     let sites = manager.check_sites(&state, order.name, force, &placed)?;
     let new = |site: &Site| NewBrick {
         brick: BrickId(rand::random()),
@@ -132,7 +130,8 @@ fn check_served(manager: &Manager, volume: &VolumeState, staying: &[&MemberMap])
 }
 
 fn check_stopped(manager: &Manager, volume: &VolumeState, staying: &[&MemberMap], applied: u64) -> anyhow::Result<()> {
-    if let Some(member) = staying.iter().find(|member| manager.node.peers.is_known_away(member.node)) {
+    let away = manager.unreachable_among(staying.iter().map(|member| member.node))?;
+    if let Some(member) = staying.iter().find(|member| away.contains(&member.node)) {
         bail!("brick {} would stay, but its node cannot be reached: start brickd on it and try again", shown(member));
     }
     let nodes: BTreeSet<NodeId> = staying.iter().map(|member| member.node).collect();

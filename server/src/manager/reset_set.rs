@@ -28,7 +28,7 @@ pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> a
     let state = manager.state()?;
     let command = plan_reset(&state, order)?;
     let from = parse_brick(order.from)?;
-    if state.node_by_name(&from.node).is_some_and(|node| manager.node.peers.is_known_away(node)) {
+    if !manager.unreachable_among(state.node_by_name(&from.node))?.is_empty() {
         bail!(
             "the node of {from} does not answer, and the other bricks would be emptied: start it, or choose \
              another brick"

@@ -1,7 +1,7 @@
 //! What add-brick, rebalance and remove-brick refuse: each with one line, and without changing anything.
 
 use crate::pool::{PATIENCE, Pool, make_files, with};
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
@@ -89,6 +89,24 @@ fn a_dead_set_or_a_dead_new_node_is_refused() {
         pool.nodes.start(2)?;
         pool.nodes.wait_healthy()?;
         pool.add_set().map(drop)
+    });
+}
+
+/// Nodes probe each other twice a second, so most rounds run before a periodic probe has seen the restarted node.
+#[test]
+fn a_node_that_has_just_restarted_is_not_refused() {
+    case(&[Need::Root], |case| {
+        let mut pool = Pool::start(case, 3, 1, 3)?;
+        for round in 0..4 {
+            pool.nodes.kill(2)?;
+            eventually_ok("node-2 is missed and its sets have failed over", PATIENCE, || {
+                ensure!(pool.nodes.status(1)?["healthy"] == false, "the cluster is healthy");
+                pool.volume("rebalance", &["plan"])?.ok()
+            })?;
+            pool.nodes.start(2)?;
+            pool.add_set().with_context(|| format!("round {round}"))?;
+        }
+        Ok(())
     });
 }
 

@@ -7,8 +7,9 @@ use crate::manager::ticks::every;
 use brickfs_common::ids::NodeId;
 use brickfs_common::versions::Versions;
 use brickfs_proto::v1::LookRequest;
+use futures::future::join_all;
 use serde::Deserialize;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{AbortHandle, JoinSet};
@@ -62,6 +63,15 @@ impl Peers {
             asked.spawn(async move { peers.look(node).await });
         }
         asked.join_all().await.into_iter().flatten().map(|look| (look.node, look)).collect()
+    }
+
+    /// Those of `nodes` that failed their last probe and fail a new one. The last probe may predate a node's restart.
+    pub async fn unreachable_among(self: Arc<Self>, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let mut away: BTreeSet<NodeId> = nodes.into_iter().filter(|node| self.is_known_away(*node)).collect();
+        for look in join_all(away.iter().map(|node| self.look(*node))).await.into_iter().flatten() {
+            away.remove(&look.node);
+        }
+        away
     }
 
     /// The last answers of the nodes that are reachable.

@@ -86,9 +86,7 @@ fn check_add(
     check_replica(&volume, order.replica)?;
     check_addition(&volume, order.bricks.len())?;
     let placed = place_bricks(state, volume.replica, order.bricks)?;
-    if let Some((_, brick)) = placed.iter().find(|(node, _)| manager.node.peers.is_known_away(*node)) {
-        bail!("brick {brick}: node '{}' cannot be reached: start brickd on it and try again", brick.node);
-    }
+    manager.check_reachable(&placed)?;
     let sites = manager.check_sites(state, order.name, order.force, &placed)?;
     let disks = checks::check_sets_ready(manager, &volume)?;
     let disk =

@@ -18,7 +18,8 @@ use std::path::Path;
 fn disks(manager: &Manager, volume: &VolumeState) -> anyhow::Result<Disks> {
     let order = BrickOrder::Disks { volume: volume.map.id, applied: manager.state()?.applied };
     let nodes: BTreeSet<NodeId> = volume.members().map(|member| member.node).collect();
-    let asked = nodes.into_iter().filter(|node| !manager.node.peers.is_known_away(*node));
+    let away = manager.unreachable_among(nodes.iter().copied())?;
+    let asked = nodes.into_iter().filter(|node| !away.contains(node));
     let answers = manager.give::<Vec<(BrickId, Disk)>>(asked.map(|node| (node, order.clone())).collect())?;
     Ok(answers.into_iter().flatten().flatten().collect())
 }
