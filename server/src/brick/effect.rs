@@ -227,7 +227,7 @@ pub enum Note {
     Dropped,
     /// At the position of this record these keys were taken over from the primary.
     Healed(Vec<Key>),
-    /// These effects did not happen; `None`: all above the mark.
+    /// These effects did not happen. `None` starts a heal: it voids all effects above the mark, and every earlier result.
     Void(Option<Vec<Position>>),
     /// Everything up to here every member in sync has applied, this one too.
     Mark(Position),

@@ -42,6 +42,9 @@ pub struct LogReading {
     /// Some up to here are gone that were above the mark.
     cut: Position,
     records: Vec<Record>,
+    /// How many of the records precede the start of the last heal. The heal may have undone their effects, even acked ones
+    /// after a power loss on all replicas, so only the results that it copies count.
+    before_heal: usize,
     /// Results of former effects that clients may ask for.
     results: Vec<Effect>,
     /// The last record of the log is that of an effect.
@@ -80,7 +83,9 @@ impl LogReading {
                 }
                 Note::Void(None) => {
                     self.results.clear();
-                    let mark = self.mark;
+                    self.before_heal = self.records.len();
+                    // After a power loss the replica's mark is its last barrier, which can be below the log's.
+                    let mark = self.mark.min(position);
                     let above = self.records.iter_mut().filter(|record| record.position > mark);
                     above.for_each(|record| record.did = Did::Void);
                 }
@@ -167,7 +172,8 @@ impl LogReading {
 
     /// The effects that count, with their results, and those above the mark with their keys.
     pub fn effects(&self) -> impl Iterator<Item = (&Effect, &[Key])> {
-        let counts = self.records.iter().filter(|record| matches!(record.did, Did::Applied | Did::Dropped));
+        let since_heal = &self.records[self.before_heal..];
+        let counts = since_heal.iter().filter(|record| matches!(record.did, Did::Applied | Did::Dropped));
         counts.filter_map(|record| Some((record.effect.as_ref()?, record.keys.as_slice())))
     }
 
@@ -342,6 +348,16 @@ mod tests {
     fn answered(reading: &LogReading) -> Vec<u64> {
         let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
         results.map(|effect| effect.position.seq).collect()
+    }
+
+    #[test] // R6, PROTOCOL 19
+    fn a_restart_does_not_revive_the_results_that_a_heal_has_dropped() {
+        let copied = Effect { steps: Vec::new(), ..touch(1) };
+        let acked = [touch(1), write(2, false), note(2, Note::Flushed(at(2))), touch(3), note(3, Note::Mark(at(3)))];
+        let healed = [note(3, Note::LostPower(at(2))), note(2, Note::Void(None)), copied, touch(4)];
+        let reading = LogReading::of([acked.to_vec(), healed.to_vec()].concat());
+        assert_eq!(answered(&reading), [1, 4]);
+        assert_eq!(deeds(&reading), [(3, Did::Void), (4, Did::Applied)]);
     }
 
     /// 1 is on the disk. The log was turned behind 6: its head has what was in doubt of the half that went, and results.

@@ -142,3 +142,8 @@ fn a_removed_directory_is_restored_although_its_parent_is_gone() {
 fn a_repeated_synchronous_write_is_answered_after_its_set_was_removed() {
     assert_passes(&[2708]);
 }
+
+#[test] // R6
+fn a_write_that_a_heal_has_undone_runs_again_after_a_restart() {
+    assert_passes(&[11262]);
+}
