@@ -107,8 +107,8 @@ impl HandoverStep {
         }
     }
 
-    /// Whether a restart applies the step again if it was the last in the log. Staging is not repeated, because its
-    /// handover was aborted by the restart.
+    /// Whether the restart of a lone brick applies the step again if it was the last in the log. Staging is not repeated,
+    /// because its handover was aborted by the restart.
     pub fn is_redone(&self) -> bool {
         !matches!(self, HandoverStep::Stage { .. } | HandoverStep::Settle { .. })
     }

@@ -278,12 +278,12 @@ pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) 
 ///
 /// `BrickStore::redo` skips the steps that a lone brick may lose, because the transaction or the operation is repeated. But a
 /// replica reports the effect as applied, so nobody repeats it there. All these steps are idempotent.
+///
+/// A handover step is never voided: the replica may have acknowledged it. A later primary would then send it again after
+/// its successors, and staging a file again empties it.
 fn redo_on_replica(store: &mut dyn BrickStore, effect: &Effect) -> Result<bool, Errno> {
-    let needs_judging = |step: &Step| match step {
-        Step::Make { .. } | Step::Write { .. } => true,
-        Step::Handover(handover) => !handover.is_redone(),
-        step => step.changed_object().is_some(),
-    };
+    let needs_judging =
+        |step: &Step| matches!(step, Step::Make { .. } | Step::Write { .. }) || step.changed_object().is_some();
     let is_skipped = |step: &Step| match step {
         Step::Finish { parts, .. } => *parts > 0,
         Step::Prepare { .. } | Step::Release { .. } | Step::Flushed { .. } | Step::Forget { .. } => true,

@@ -147,3 +147,8 @@ fn a_repeated_synchronous_write_is_answered_after_its_set_was_removed() {
 fn a_write_that_a_heal_has_undone_runs_again_after_a_restart() {
     assert_passes(&[11262]);
 }
+
+#[test] // PROTOCOL 3
+fn a_restarted_backup_does_not_stage_a_file_twice() {
+    assert_passes(&[13514]);
+}
