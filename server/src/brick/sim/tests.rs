@@ -152,3 +152,8 @@ fn a_write_that_a_heal_has_undone_runs_again_after_a_restart() {
 fn a_restarted_backup_does_not_stage_a_file_twice() {
     assert_passes(&[13514]);
 }
+
+#[test] // PROTOCOL 19
+fn a_heal_that_parks_a_directory_deletes_its_former_contents() {
+    assert_passes(&[14354]);
+}

@@ -35,6 +35,8 @@ pub trait HealStore {
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
     /// Whether a state says that the object does not exist.
     fn says_gone(&self, content: &[u8]) -> bool;
+    /// Whether a state says that a transaction has removed the object and keeps it for an undo.
+    fn says_parked(&self, content: &[u8]) -> bool;
     /// The object that the state of an object describes, or that the state of a name refers to.
     fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)>;
     /// The object that bears a name. Unlike `BrickStore::entry`, it caches, repairs and reports nothing.

@@ -33,6 +33,10 @@ impl HealStore for PosixStore {
         copies::is_gone(content)
     }
 
+    fn says_parked(&self, content: &[u8]) -> bool {
+        copies::is_parked(content)
+    }
+
     fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)> {
         copies::object_in(content)
     }

@@ -172,13 +172,13 @@ fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>,
     (changed, answered)
 }
 
-/// What a heal with a `Touch` key asks for: this replica's names in the directory. If the heal removes the directory, the
-/// names go with it, so their objects are reported too.
+/// What a heal with a `Touch` key asks for: this replica's names in the directory. If the heal removes or parks the
+/// directory, the names go with it, so their objects are reported too.
 fn requested_names(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> Result<Vec<Key>, Errno> {
     let Key::Touch { gfid } = key else { return Ok(Vec::new()) };
     let mut keys = names_in(store, *gfid)?;
     keys.truncate(ANSWERED_NAMES_MAX);
-    if store.says_gone(content) {
+    if store.says_gone(content) || store.says_parked(content) {
         let objects = objects_at(store, &keys);
         keys.extend(objects);
     }

@@ -143,6 +143,10 @@ impl HealStore for ModelStore {
         matches!(decode(content), Ok(State::Object(None, _)))
     }
 
+    fn says_parked(&self, content: &[u8]) -> bool {
+        matches!(decode(content), Ok(State::Object(Some(object), _)) if !object.parked.is_empty())
+    }
+
     fn object_in(&self, content: &[u8]) -> Option<(Gfid, Kind)> {
         match decode(content).ok()? {
             State::Entry(object, _) => object,

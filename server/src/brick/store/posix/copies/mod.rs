@@ -104,6 +104,12 @@ pub fn is_gone(content: &[u8]) -> bool {
     matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
 }
 
+/// See `HealStore::says_parked`.
+pub fn is_parked(content: &[u8]) -> bool {
+    let Ok(Content::Object(content)) = Content::decode(content) else { return false };
+    content.object.is_some_and(|object| !object.parked.is_empty())
+}
+
 /// See `HealStore::object_in`.
 pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
     match Content::decode(content).ok()? {
