@@ -157,3 +157,8 @@ fn a_restarted_backup_does_not_stage_a_file_twice() {
 fn a_heal_that_parks_a_directory_deletes_its_former_contents() {
     assert_passes(&[14354]);
 }
+
+#[test]
+fn a_part_is_found_before_every_node_knows_that_a_removal_has_started() {
+    assert_passes(&[12553]);
+}

@@ -227,10 +227,10 @@ fn loss_of(volume: &Volume, set: SetId) -> u64 {
 
 /// Encodes the result for the client. If an object is missing because it has moved, the reply says where it is now.
 fn reply(request: &Request, progress: Progress) -> Outcome {
-    let number = request.number();
+    let (number, object) = (request.number(), request.fop.objects()[0]);
     let outcome = progress.map(move |ran| to_reply(number, ran));
     let reply = match outcome {
-        Outcome::Reply(reply) if locate::needs_explaining(&request.volume, &reply) => Box::pin(async { reply }),
+        Outcome::Reply(reply) if locate::needs_explaining(&request.volume, object, &reply) => Box::pin(async { reply }),
         Outcome::Waiting(reply) => reply,
         outcome => return outcome,
     };
@@ -238,7 +238,7 @@ fn reply(request: &Request, progress: Progress) -> Outcome {
         (request.volume.for_background(), Address::of(request.client, &request.header, &request.fop));
     Outcome::Waiting(Box::pin(async move {
         match reply.await {
-            reply if locate::needs_explaining(&volume, &reply) => {
+            reply if locate::needs_explaining(&volume, object, &reply) => {
                 Box::pin(locate::explain(&volume, address, reply)).await
             }
             reply => reply,

@@ -71,8 +71,12 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Er
 }
 
 /// Whether `explain` can have another answer than this one.
-pub fn needs_explaining(volume: &Volume, reply: &FopReply) -> bool {
-    reply.result == Err(Errno::ESTALE) && volume.lock().map.has_moves()
+///
+/// A missing part is always searched for. Its file's home may have created it on another group because a removal has
+/// started, before this node has the map that says so.
+pub fn needs_explaining(volume: &Volume, object: Option<ObjectRef>, reply: &FopReply) -> bool {
+    let may_be_elsewhere = |map: &VolumeMap| map.has_moves() || object.is_some_and(|object| map.is_part(object.gfid));
+    reply.result == Err(Errno::ESTALE) && may_be_elsewhere(&volume.lock().map)
 }
 
 /// The reply to a call that failed with ESTALE: where to send it, or that its object is really gone.

@@ -18,8 +18,9 @@ use brickfs_common::fop::{CallHeader, Fop};
 /// Admission as the session has it, then the operation.
 pub async fn serve_client(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     let (address, request) = (Address::of(call.client, header, &call.fop), call.request);
+    let object = call.fop.objects()[0];
     match run(volume, header, call).await {
-        Err(Stop::Failed(errno)) if locate::needs_explaining(volume, &FopReply::failed(request, errno)) => {
+        Err(Stop::Failed(errno)) if locate::needs_explaining(volume, object, &FopReply::failed(request, errno)) => {
             Ok(locate::explain(volume, address, FopReply::failed(request, errno)).await)
         }
         ran => ran,
