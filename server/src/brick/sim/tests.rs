@@ -162,3 +162,8 @@ fn a_heal_that_parks_a_directory_deletes_its_former_contents() {
 fn a_part_is_found_before_every_node_knows_that_a_removal_has_started() {
     assert_passes(&[12553]);
 }
+
+#[test] // PROTOCOL 6
+fn a_sweep_leaves_no_claim_in_a_directory_that_is_removed_meanwhile() {
+    assert_passes(&[10257, 10673]);
+}

@@ -81,6 +81,24 @@ pub(super) async fn install(
     Err(Errno::EHOSTDOWN)
 }
 
+/// Removes a claim from the owner if its home denies it. The owner keeps it if any of its names has changed meanwhile.
+pub(super) async fn withdraw(
+    volume: &Volume,
+    owner: SetId,
+    (parent, name): (Gfid, &Name),
+    claim: Claim,
+) -> Result<(), Errno> {
+    let place = Place::new(parent, name);
+    let look = volume.peer(owner, PeerCall::Look { place: place.clone() }).await?;
+    let PeerReply::Name { old, name_changes } = look else { return Err(Errno::EPROTO) };
+    if old == Old::Claim(claim)
+        && let Seen::Absent(_) = lookup::confirm(volume, parent, name, claim, name_changes).await?
+    {
+        volume.tell(claim.home, owner, PeerCall::DropClaim { place, gfid: Gfid(claim.gfid), name_changes }).await?;
+    }
+    Ok(())
+}
+
 pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Errno> {
     let look = outbox::settled(&mut site.volume.lock(), site.set)?.look_below(&place.parent(), &place.name)?;
     Ok(Reply::Name(old_of(look)))

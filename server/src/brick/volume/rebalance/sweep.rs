@@ -51,14 +51,16 @@ pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     if flush_all().await? == lives { Ok(()) } else { Err(Errno::EHOSTDOWN) }
 }
 
-/// One message is enough in the usual case, where the owner knows nothing of the name. If the object has just lost the
-/// name, the claim is harmless, because the home denies it.
+/// One message is enough in the usual case, where the owner knows nothing of the name. If the object has lost the
+/// name meanwhile, the claim is harmless, because the home denies it. It is withdrawn all the same: the directory may be
+/// gone too, and then nothing else would remove it.
 async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Errno> {
     let Moved { owner, parent, name, claim } = moved;
     if site.with(|engine, _| Ok(engine.held.object_holder(&Gfid(claim.gfid)).is_none()))? {
         let reclaim = PeerCall::Reclaim { place: Place::new(parent, &name), old: Old::Absent, claim };
         if let PeerReply::Done = site.volume.peer(owner, reclaim).await? {
-            return Ok(());
+            let has_name = site.with(|engine, _| engine.store.bears(&Gfid(claim.gfid), &parent, name.as_bytes()))?;
+            return if has_name { Ok(()) } else { owner::withdraw(site.volume, owner, (parent, &name), claim).await };
         }
     }
     owner::install(site.volume, owner, (parent, &name), claim).await
