@@ -403,7 +403,7 @@ mod tests {
         let lost = [note(7, Note::LostPower(at(1))), note(1, Note::Void(None))];
         let result = Effect { steps: Vec::new(), ..touch(4) };
         let log = [log_with_writes(), lost.to_vec(), vec![result, write(6, true)]].concat();
-        assert_eq!(answered(&LogReading::of(log)), [4, 1, 6]);
+        assert_eq!(answered(&LogReading::of(log)), [4, 6], "the primary has not copied the result of 1");
     }
 
     #[test] // PROTOCOL 19
