@@ -167,3 +167,8 @@ fn a_part_is_found_before_every_node_knows_that_a_removal_has_started() {
 fn a_sweep_leaves_no_claim_in_a_directory_that_is_removed_meanwhile() {
     assert_passes(&[10257, 10673]);
 }
+
+#[test] // R7
+fn a_rotated_log_does_not_look_like_an_older_copy_after_a_power_loss() {
+    assert_passes(&[26298]);
+}
