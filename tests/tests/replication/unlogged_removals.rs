@@ -30,10 +30,11 @@ fn start(case: &Case) -> anyhow::Result<(Copies, [LoopFs; 2])> {
     for tree in TREES {
         let path = mount.path().join(file_of(tree));
         path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, tree)).at(&path)?;
+        File::open(&path).and_then(|file| file.sync_all()).at(&path)?;
     }
-    // The scan after a power loss also covers the two seconds before the last barrier.
+    // The scan after a power loss also covers the two seconds before the last barrier, and barriers are 5 s apart.
     let written = Instant::now();
-    while written.elapsed() < Duration::from_millis(3_100) {
+    while written.elapsed() < Duration::from_millis(8_100) {
         let path = mount.path().join("recent");
         fs::write(&path, "").and_then(|()| File::open(mount.path())?.sync_all()).at(&path)?;
     }
