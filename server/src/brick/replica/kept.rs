@@ -26,7 +26,7 @@ impl Replica {
         // What the index is made of goes (PROTOCOL 1).
         self.store_index();
         let (journal, turned) = (self.member.journal(), std::mem::replace(&mut self.turned_at, last));
-        // The newest barrier: the node will record it, and takes a brick whose log names an earlier one for an older copy.
+        // Keep the newest barrier. The node records it too, and treats a brick whose log lacks it as an older copy.
         let (mark, flushed) = (journal.mark(), self.flushed_for_sure());
         let barrier = record_at(self.flushed_at, flushed, Note::Flushed(flushed));
         // What is written over goes before the barrier since which that is.

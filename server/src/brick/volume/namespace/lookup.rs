@@ -105,7 +105,8 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
     }
 }
 
-async fn see_elsewhere(volume: &Volume, set: SetId, parent: Gfid, name: &Name) -> Result<(Old, u64), Errno> {
+/// Asks a set what it stores under a name, and for its count of name changes.
+pub async fn see_elsewhere(volume: &Volume, set: SetId, parent: Gfid, name: &Name) -> Result<(Old, u64), Errno> {
     match volume.peer(set, PeerCall::Look { place: Place::new(parent, name) }).await? {
         PeerReply::Name { old, name_changes } => Ok((old, name_changes)),
         _ => Err(Errno::EPROTO),

@@ -60,9 +60,7 @@ pub(super) async fn install(
     let is_true =
         async |claim| Ok::<_, Errno>(matches!(lookup::confirm(volume, parent, name, claim, 0).await?, Seen::Found(_)));
     for _ in 0..ATTEMPTS_MAX {
-        let PeerReply::Name { old, .. } = volume.peer(owner, PeerCall::Look { place: place.clone() }).await? else {
-            return Err(Errno::EPROTO);
-        };
+        let (old, _) = lookup::see_elsewhere(volume, owner, parent, name).await?;
         match old {
             Old::Native(..) => return Ok(()),
             Old::Claim(known) if known == claim || is_true(known).await? => return Ok(()),
@@ -89,8 +87,7 @@ pub(super) async fn withdraw(
     claim: Claim,
 ) -> Result<(), Errno> {
     let place = Place::new(parent, name);
-    let look = volume.peer(owner, PeerCall::Look { place: place.clone() }).await?;
-    let PeerReply::Name { old, name_changes } = look else { return Err(Errno::EPROTO) };
+    let (old, name_changes) = lookup::see_elsewhere(volume, owner, parent, name).await?;
     if old == Old::Claim(claim)
         && let Seen::Absent(_) = lookup::confirm(volume, parent, name, claim, name_changes).await?
     {
