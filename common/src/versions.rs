@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Between nodes.
-pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 2 };
+pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 3 };
 /// Between `brickctl` and `brickd`.
 pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: ADMIN_VERSION };
 /// Between a mount and `brickd`.
 pub const MOUNT_VERSIONS: Versions = Versions { min: 1, max: PROTOCOL_VERSION };
+/// From this cluster version on, every node understands the steps, payloads and calls that release 0.3.0 adds.
+pub const CLUSTER_VERSION_0_3: u32 = 7;
 
 /// A range of protocol versions, including both ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,6 +54,7 @@ impl Versions {
     pub fn cluster_version(self) -> u32 {
         match self.max {
             1 => 5,
+            2 => 6,
             _ => CLUSTER_VERSION,
         }
     }

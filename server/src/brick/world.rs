@@ -11,6 +11,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{NodeId, SetId, VolumeId};
 use futures::executor::block_on;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ pub struct Ways {
     pub notes: PathBuf,
     /// To its clocks and disks.
     pub machine: Arc<dyn Machine>,
+    /// See `World::cluster_version`.
+    pub cluster_version: Arc<AtomicU32>,
 }
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
@@ -52,6 +55,7 @@ pub struct ThisNode {
     serves: Serves,
     worker: Arc<Worker>,
     blocking: Lane,
+    cluster_version: Arc<AtomicU32>,
 }
 
 /// The node of the primary of each set.
@@ -63,7 +67,8 @@ impl ThisNode {
     /// The world of a volume with this map. Its tasks run on `worker`, and its blocking work on `blocking`.
     pub fn new(map: &VolumeMap, ways: &Ways, serves: Serves, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
         let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
-        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking })
+        let cluster_version = ways.cluster_version.clone();
+        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking, cluster_version })
     }
 
     /// The same for a volume without a host, on an event loop that all tests share.
@@ -99,6 +104,10 @@ impl World for ThisNode {
 
     fn serves(&self, set: SetId) -> bool {
         (self.serves)(set)
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.cluster_version.load(Ordering::Relaxed)
     }
 
     fn follow(&self, map: &VolumeMap) {

@@ -66,6 +66,7 @@ impl Bricks {
         if is_known || !followed.is_on {
             return;
         }
+        self.host.note_cluster_version(state.cluster_version);
         let nothing = ClusterState { volumes: BTreeMap::new(), ..state.clone() };
         for step in plan_steps(followed.state.as_ref().unwrap_or(&nothing), state) {
             match step {

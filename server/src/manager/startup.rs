@@ -307,6 +307,7 @@ impl Opened {
             resize: self.ask_resize(),
             notes: self.node.state_dir.join("bricks"),
             machine: Arc::new(LocalMachine),
+            cluster_version: Arc::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Three nodes change their peer protocol version one at a time while programs write to a replicated volume.
 //!
 //! By default the older build is this one with `--max-protocol 1`: it offers only version 1, sends none of the messages of
-//! version 2 and reports any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of
+//! later versions and reports any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of
 //! an earlier release. For that, set `BRICKFS_PREVIOUS_RELEASE` to a directory with its `brickd` and `brickfs`.
 
 use anyhow::{Context as _, ensure};
@@ -156,22 +156,22 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
     case(MOUNT, |case| {
         let volume = under_load(case, |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [2, 1, 1], OLDER_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 2));
+            wait_for_versions(&volume.nodes, [3, 1, 1], OLDER_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 3));
             eventually_ok("the status names the older nodes", PATIENCE, || {
                 let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
-                ensure!(text.contains(" 1-2") && text.contains("2 is not yet available on node-2, node-3\n"), "{text}");
+                ensure!(text.contains(" 1-3") && text.contains("3 is not yet available on node-2, node-3\n"), "{text}");
                 Ok(())
             })?;
 
             load.restart_as(volume, 2, Build::Current)?;
-            wait_for_versions(&volume.nodes, [2, 2, 1], OLDER_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 2));
+            wait_for_versions(&volume.nodes, [3, 3, 1], OLDER_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 3));
             let refusal = create_striped_volume(volume)?.refused(1)?;
             ensure!(refusal.contains("cluster version"), "{refusal}");
 
             load.restart_as(volume, 3, Build::Current)?;
-            wait_for_versions(&volume.nodes, [2, 2, 2], CLUSTER_VERSION)
+            wait_for_versions(&volume.nodes, [3, 3, 3], CLUSTER_VERSION)
         })?;
         create_striped_volume(&volume)?.ok().map(drop)
     });
@@ -182,7 +182,7 @@ fn an_upgraded_node_is_rolled_back_under_load() {
     case(MOUNT, |case| {
         let volume = under_load(case, |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [2, 1, 1], OLDER_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [3, 1, 1], OLDER_CLUSTER_VERSION)?;
             load.restart_as(volume, 1, Build::Older)
         })?;
         eventually_ok("the cluster records the rollback", PATIENCE, || {

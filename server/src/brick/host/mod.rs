@@ -160,6 +160,11 @@ impl Host {
         }
     }
 
+    /// Takes over the version of a cluster state, before its maps.
+    pub fn note_cluster_version(&self, version: u32) {
+        self.context.ways.cluster_version.store(version, Ordering::Relaxed);
+    }
+
     /// Says whether this is one of two nodes, and the other one has the only vote and is silent (PROTOCOL 24).
     pub fn note_voter_lost(&self, is_lost: bool) {
         self.context.is_voter_lost.store(is_lost, Ordering::Relaxed);

@@ -51,6 +51,7 @@ impl Simulated {
             resize: Arc::new(move |_, action| Box::pin(manager::ask_for_resize(resizer.clone(), action))),
             notes: self.0.cluster.directory.path().join(format!("node{}/notes", self.0.node)),
             machine: self.clone(),
+            cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
         }
     }
 }

@@ -69,6 +69,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         resize: Arc::new(|_, _| Box::pin(std::future::ready(false))),
         machine: Arc::new(open::LocalMachine),
         notes: notes.to_owned(),
+        cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
     }
 }
 

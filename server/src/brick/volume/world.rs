@@ -3,6 +3,7 @@
 use super::{PeerCall, PeerReply};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::state::CLUSTER_VERSION;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use std::future::Future;
@@ -38,6 +39,10 @@ pub trait World: Send + Sync + 'static {
     /// of another node. The answer for a set never changes.
     fn serves(&self, _set: SetId) -> bool {
         true
+    }
+    /// The cluster version, as far as this node knows. It never falls, and other nodes may learn of a rise later.
+    fn cluster_version(&self) -> u32 {
+        CLUSTER_VERSION
     }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}
