@@ -147,10 +147,9 @@ fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::Back
     let filesystem = Mount::new(fs.clone(), shifts.clone(), plan);
     let session = point.mount(filesystem, &source, &plan.kernel)?;
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
-    let device = File::from(session.as_fd().try_clone_to_owned().context("cannot keep /dev/fuse")?);
     raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
     let session = session.spawn().context("cannot start the FUSE session")?;
-    invalidate_as_asked(fs.clone(), session.notifier(), device)?;
+    invalidate_as_asked(fs.clone(), session.notifier())?;
     drop_passed_pages(fs.clone(), session.notifier())?;
     invalidate_moved_dirs(&fs, session.notifier())?;
     obey_signals(signals, point.clone(), &fs)?;
@@ -163,12 +162,16 @@ fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::Back
 }
 
 /// Tells the kernel what `fs::invalidations` asks for, on a thread of its own.
-fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier, device: File) -> anyhow::Result<()> {
+fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
     let run = move || {
         while let Some((ino, wanted)) = fs.invalidations.next() {
             for (parent, name) in fs.invalidations.names_of(ino) {
-                // An error says that it has forgotten the name by itself.
-                let _ = (&device).write(&expiry_of(parent, &name));
+                let (parent, name) = (fuser::INodeNo(parent), OsStr::from_bytes(name.as_ref()));
+                // Before Linux 6.2 a name can only be dropped, which also detaches what is mounted on it. Any other error
+                // means that the kernel has already forgotten the name.
+                if notifier.expire_entry(parent, name).is_err_and(|error| error.raw_os_error() == Some(libc::ENOTSUP)) {
+                    notifier.inval_entry(parent, name).ok();
+                }
             }
             drop_pages(&notifier, ino, if wanted.has_pages { ALL_PAGES } else { NO_PAGES });
             if wanted.has_pages {
@@ -191,20 +194,6 @@ fn invalidate_moved_dirs(fs: &Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Res
         notifier.inval_entry(fuser::INodeNo(parent), OsStr::from_bytes(name)).ok();
     };
     fs.invalidate_moved_dirs(invalidate).context("cannot start a cache invalidation thread")
-}
-
-/// The message that has the kernel look a name up again (linux/fuse.h). fuser's lacks the flag, without which the name is thrown
-/// away, and with it what is mounted on it; Linux knows it from 6.2 on.
-fn expiry_of(parent: u64, name: &[u8]) -> Vec<u8> {
-    const FUSE_NOTIFY_INVAL_ENTRY: i32 = 3;
-    const FUSE_EXPIRE_ONLY: u32 = 1;
-    /// `fuse_out_header`: length, code and 0 for no request.
-    const HEADER_BYTES: usize = 16;
-    let name_length = name.len() as u32;
-    let body =
-        [&parent.to_ne_bytes()[..], &name_length.to_ne_bytes(), &FUSE_EXPIRE_ONLY.to_ne_bytes(), name, &[0]].concat();
-    let length = (HEADER_BYTES + body.len()) as u32;
-    [&length.to_ne_bytes()[..], &FUSE_NOTIFY_INVAL_ENTRY.to_ne_bytes(), &0u64.to_ne_bytes(), &body].concat()
 }
 
 /// Drops the pages that writes pass (`fs::pages`), on a thread of its own too. The thread ends with the process.

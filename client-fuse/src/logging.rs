@@ -11,9 +11,6 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// journald and syslog daemons both listen here.
 const SYSLOG_SOCKET: &str = "/dev/log";
-/// fuser answers FUSE_INTERRUPT on a descriptor that need not be the one of the request. The kernel then returns ENOENT, which is
-/// harmless.
-const ALWAYS_OFF: &str = "fuser::reply=off";
 
 /// Starts logging. `log-level` takes precedence over the environment variable `BRICKFS_LOG`.
 pub fn start(plan: &MountPlan, is_background: bool) -> anyhow::Result<()> {
@@ -22,8 +19,7 @@ pub fn start(plan: &MountPlan, is_background: bool) -> anyhow::Result<()> {
         (None, Ok(filter)) => brickfs_client::log_filter::normalize(&filter).context("BRICKFS_LOG")?,
         (None, Err(_)) => "info".to_owned(),
     };
-    let filter =
-        EnvFilter::try_new(format!("{ALWAYS_OFF},{filter}")).with_context(|| format!("bad log filter '{filter}'"))?;
+    let filter = EnvFilter::try_new(&filter).with_context(|| format!("bad log filter '{filter}'"))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
     match &plan.log_file {
         Some(path) => {

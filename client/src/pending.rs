@@ -240,6 +240,12 @@ impl PendingTable {
         self.take_where(|pending| pending.since <= before && pids.contains(&pending.pid))
     }
 
+    /// Like `take_of`, but only the waits for a lock.
+    pub fn take_lock_waits_of(&mut self, pids: &[u32], before: Instant) -> Vec<PendingCall> {
+        let is_wait = |pending: &PendingCall| pending.lock.as_ref().is_some_and(|call| call.waits);
+        self.take_where(|pending| is_wait(pending) && pending.since <= before && pids.contains(&pending.pid))
+    }
+
     /// Takes all calls.
     pub fn take_all(&mut self) -> Vec<PendingCall> {
         let (calls, waiting) = (std::mem::take(&mut self.calls), std::mem::take(&mut self.waiting));

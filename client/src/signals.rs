@@ -1,8 +1,10 @@
-//! Whether a thread that waits for an answer has a signal to act on.
+//! Decides whether a signal ends a thread's wait for the servers.
 //!
-//! fuser 0.18 answers FUSE_INTERRUPT with ENOSYS, after which the kernel never sends one again and lets a
-//! waiting process sleep through every signal. So whoever holds a request for long looks here, in /proc,
-//! and answers EINTR. The thread then acts on its signal as after any interrupted system call.
+//! A request that is given up may still be applied, and programs repeat a call that fails with EINTR. So only a fatal
+//! signal ends a file operation, as on NFS. Any signal ends a wait for a lock, because that request can be cancelled.
+//!
+//! Fatal signals are read from /proc. FUSE_INTERRUPT does not name its signal, comes only for the first one, and does not
+//! come for the files that a killed process closes.
 
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
@@ -21,31 +23,46 @@ const fn bit(signal: u32) -> u64 {
     1 << (signal - 1)
 }
 
-/// The threads that are in a `Killable` call.
-static KILLABLE: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+const SIGKILL: u64 = bit(9);
 
-/// While this exists, only a signal that ends the thread interrupts its waiting. Programs do not expect EINTR from fsync:
-/// PostgreSQL treats it as lost data.
-pub struct Killable(u32);
+/// The threads that have an `InterruptedLockWait`.
+static LOCK_WAITS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// Has no effect: every call except a wait for a lock is killable. It remains for existing callers.
+pub struct Killable(());
 
 impl Killable {
-    /// Marks the thread's current call.
-    pub fn new(tid: u32) -> Killable {
-        KILLABLE.lock().unwrap_or_else(PoisonError::into_inner).push(tid);
-        Killable(tid)
+    /// Does nothing.
+    pub fn new(_tid: u32) -> Killable {
+        Killable(())
     }
 }
 
-impl Drop for Killable {
+/// While this exists, a thread's wait for a lock ends with EINTR. Drop it before the thread gets its answer.
+pub struct InterruptedLockWait(u32);
+
+impl InterruptedLockWait {
+    /// Records that the thread has received a signal.
+    pub fn new(tid: u32) -> InterruptedLockWait {
+        LOCK_WAITS.lock().unwrap_or_else(PoisonError::into_inner).push(tid);
+        InterruptedLockWait(tid)
+    }
+
+    pub(crate) fn threads() -> Vec<u32> {
+        LOCK_WAITS.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for InterruptedLockWait {
     fn drop(&mut self) {
-        let mut threads = KILLABLE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = LOCK_WAITS.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(index) = threads.iter().position(|tid| *tid == self.0) {
             threads.swap_remove(index);
         }
     }
 }
 
-/// Whether the thread should stop waiting: it has a signal that it would act on, or it is being ended by
+/// Whether the thread should stop waiting: it has a fatal signal, or it is being ended by
 /// one and waits in the closing of its files.
 ///
 /// A program that is being replaced by another (execve) closes its files under a lock that the kernel takes to read `stat`,
@@ -61,9 +78,7 @@ pub fn is_interrupted(tid: u32) -> bool {
         file.map_err(io::Error::from).and_then(|file| io::read_to_string(File::from(file))).unwrap_or_default()
     };
     let status = read("status");
-    let is_killable = KILLABLE.lock().unwrap_or_else(PoisonError::into_inner).contains(&tid);
-    let has_signal = if is_killable { has_fatal_signal(&status) } else { has_deliverable_signal(&status) };
-    has_signal || (!has_memory(&status) && is_dying_of_signal(&read("stat")))
+    has_fatal_signal(&status) || (!has_memory(&status) && is_dying_of_signal(&read("stat")))
 }
 
 /// Reads `/proc/TID/status`.
@@ -71,19 +86,9 @@ fn has_memory(status: &str) -> bool {
     status.is_empty() || status.lines().any(|line| line.starts_with("VmSize:"))
 }
 
-/// Reads `/proc/TID/status`.
-fn has_deliverable_signal(status: &str) -> bool {
-    deliverable_signals(status).0 != 0
-}
-
 /// Reads `/proc/TID/status`: a signal is pending that has no handler and ends the process.
 fn has_fatal_signal(status: &str) -> bool {
-    let (deliverable, caught) = deliverable_signals(status);
-    deliverable & !caught != 0
-}
-
-/// The pending signals that the thread would act on, and the signals that it has handlers for.
-fn deliverable_signals(status: &str) -> (u64, u64) {
+    let mut is_traced = false;
     let [mut pending, mut blocked, mut ignored, mut caught] = [0u64; 4];
     for line in status.lines() {
         let Some((key, value)) = line.split_once(':') else { continue };
@@ -93,11 +98,13 @@ fn deliverable_signals(status: &str) -> (u64, u64) {
             "SigBlk" => blocked = mask(),
             "SigIgn" => ignored = mask(),
             "SigCgt" => caught = mask(),
+            "TracerPid" => is_traced = value.trim() != "0",
             _ => {}
         }
     }
-    let acted_on = caught | !(IGNORED_BY_DEFAULT | STOPPING_BY_DEFAULT);
-    (pending & !blocked & !ignored & acted_on, caught)
+    // A debugger may discard any other signal, and the program would then see EINTR.
+    let fatal = if is_traced { SIGKILL } else { !(IGNORED_BY_DEFAULT | STOPPING_BY_DEFAULT) };
+    pending & fatal & !(blocked | ignored | caught) != 0
 }
 
 /// Reads `/proc/TID/stat`: the thread has taken its deadly signal and is on its way out. A program that
@@ -122,16 +129,17 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_counts_if_the_thread_would_act_on_it() {
+    fn a_signal_counts_if_it_ends_the_process() {
         let (int, kill, chld, tstp) = (bit(2), bit(9), bit(17), bit(20));
-        assert!(!has_deliverable_signal(&status(0, 0, 0, 0, 0)));
-        assert!(has_deliverable_signal(&status(kill, 0, 0, 0, 0)));
-        assert!(has_deliverable_signal(&status(0, int, 0, 0, 0)));
-        assert!(!has_deliverable_signal(&status(0, int, int, 0, 0)), "blocked");
-        assert!(!has_deliverable_signal(&status(int, 0, 0, int, 0)), "ignored");
-        assert!(!has_deliverable_signal(&status(chld | tstp, 0, 0, 0, 0)), "nothing happens, or a stop");
-        assert!(has_deliverable_signal(&status(chld, 0, 0, 0, chld)), "caught");
-        assert!(!has_deliverable_signal(""), "the thread is gone");
+        assert!(!has_fatal_signal(&status(0, 0, 0, 0, 0)));
+        assert!(has_fatal_signal(&status(kill, 0, 0, 0, 0)));
+        assert!(has_fatal_signal(&status(0, int, 0, 0, 0)));
+        assert!(!has_fatal_signal(&status(0, int, int, 0, 0)), "blocked");
+        assert!(!has_fatal_signal(&status(int, 0, 0, int, 0)), "ignored");
+        assert!(!has_fatal_signal(&status(chld | tstp, 0, 0, 0, 0)), "nothing happens, or a stop");
+        let traced = |signal| status(signal, 0, 0, 0, 0) + "TracerPid:\t7\n";
+        assert!(!has_fatal_signal(&traced(int)) && has_fatal_signal(&traced(kill)));
+        assert!(!has_fatal_signal(""), "the thread is gone");
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub struct Caller {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// The thread that waits: a signal to it ends its waiting with EINTR. 0 if none does.
+    /// The thread that waits: a fatal signal to it ends its waiting with EINTR. 0 if none does.
     pub pid: u32,
 }
 

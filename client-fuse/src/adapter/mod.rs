@@ -1,6 +1,7 @@
 //! The FUSE adapter: decodes, calls the file system, replies. fuser's types stop here.
 
 mod convert;
+mod lock_waits;
 mod replies;
 mod short_offsets;
 
@@ -15,10 +16,12 @@ use brickfs_common::locks::{LockKind, LockRange};
 use bytes::Bytes;
 use convert::{fuse_errno, set_time};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    RequestId, TimeOrNow,
 };
+use lock_waits::LockWaits;
 use short_offsets::ShortOffsets;
 use std::ffi::OsStr;
 use std::io;
@@ -46,6 +49,7 @@ pub struct Mount {
     maps_direct_files: bool,
     /// With `enable-ino32`.
     short_offsets: Option<ShortOffsets>,
+    lock_waits: LockWaits,
 }
 
 impl Mount {
@@ -55,7 +59,15 @@ impl Mount {
             fs.use_32_bit_inodes();
         }
         let short_offsets = plan.ino32.then(ShortOffsets::default);
-        Mount { fs, shifts, async_dio: plan.async_dio, idmap: plan.idmap, maps_direct_files: false, short_offsets }
+        Mount {
+            fs,
+            shifts,
+            async_dio: plan.async_dio,
+            idmap: plan.idmap,
+            maps_direct_files: false,
+            short_offsets,
+            lock_waits: LockWaits::default(),
+        }
     }
 
     fn list(&self, req: &Request, fh: FileHandle, (offset, plus): (u64, bool), reply: Box<dyn Listing>) {
@@ -93,13 +105,18 @@ impl Drop for Attended<'_> {
 }
 
 fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid(), gid: request.gid(), pid: request.pid() }
+    Caller { uid: request.uid().unwrap_or(UNKNOWN_ID), gid: request.gid().unwrap_or(UNKNOWN_ID), pid: request.pid() }
+}
+
+/// The caller of a request that creates an object.
+fn creator(request: &Request, owner: Owner) -> Caller {
+    Caller { uid: owner.uid, gid: owner.gid, pid: request.pid() }
 }
 
 /// The caller of a request that BrickFS grants to root alone in some cases. If the kernel names no caller (`Mount::idmap`),
 /// its own permission check has to suffice. Other requests keep the unknown UID, so that they always clear setuid bits.
 fn checked_caller(request: &Request) -> Caller {
-    Caller { uid: if request.uid() == UNKNOWN_ID { 0 } else { request.uid() }, ..caller(request) }
+    Caller { uid: request.uid().unwrap_or(0), ..caller(request) }
 }
 
 fn at(directory: INodeNo, name: &OsStr) -> (u64, &[u8]) {
@@ -159,10 +176,20 @@ impl Filesystem for Mount {
         self.fs().look_up(caller(req), parent.0, name.as_bytes(), replies::entry(reply));
     }
 
-    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        self.fs.forget(ino.0, nlookup);
-        // fuser calls this for each inode of a batch, of which the rest must not wait.
+    fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), fuser::Errno> {
+        self.lock_waits.interrupt(request_id);
+        // This thread may have left the sessions to read the interrupt.
         self.shifts.serve_sessions();
+        Ok(())
+    }
+
+    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
+        self.fs().forget(ino.0, nlookup);
+    }
+
+    fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
+        let fs = self.fs();
+        nodes.iter().for_each(|node| fs.forget(node.ino().0, node.nlookup()));
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -185,6 +212,7 @@ impl Filesystem for Mount {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let fs = self.fs();
@@ -198,7 +226,7 @@ impl Filesystem for Mount {
             size,
             atime: atime.map(set_time),
             mtime: mtime.map(set_time),
-            kill_suidgid: size.is_some() && req.uid() != 0,
+            kill_suidgid: size.is_some() && kill_suid_gid,
         };
         fs.set_attr(checked_caller(req), ino.0, set, replies::attr(reply));
     }
@@ -207,19 +235,38 @@ impl Filesystem for Mount {
         self.fs().read_link(caller(req), ino.0, replies::data(reply));
     }
 
-    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let fs = self.fs();
         let making = match Kind::from_mode(mode) {
             Some(Kind::File) => Making::File { open: false, exclusive: true, truncate: false },
             Some(kind) => Making::Record(kind, rdev),
             None => return reply.error(fuse_errno(Errno::EINVAL)),
         };
-        fs.make(caller(req), at(parent, name), (making, mode & 0o7777, umask), replies::entry(reply));
+        fs.make(creator(req, owner), at(parent, name), (making, mode & 0o7777, umask), replies::entry(reply));
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let making = (Making::Directory, mode & 0o7777, umask);
-        self.fs().make(caller(req), at(parent, name), making, replies::entry(reply));
+        self.fs().make(creator(req, owner), at(parent, name), making, replies::entry(reply));
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -230,9 +277,14 @@ impl Filesystem for Mount {
         self.fs().rmdir(caller(req), parent.0, name.as_bytes(), replies::empty(reply));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let target = Bytes::copy_from_slice(target.as_os_str().as_bytes());
-        self.fs().make(caller(req), at(parent, name), (Making::Symlink(target), 0o777, 0), replies::entry(reply));
+        self.fs().make(
+            creator(req, owner),
+            at(parent, name),
+            (Making::Symlink(target), 0o777, 0),
+            replies::entry(reply),
+        );
     }
 
     fn rename(
@@ -243,13 +295,15 @@ impl Filesystem for Mount {
         newparent: INodeNo,
         newname: &OsStr,
         flags: fuser::RenameFlags,
+        whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let fs = self.fs();
         match RenameFlags::from_bits(flags.bits()) {
             Ok(flags) => {
                 let (old, new) = (at(parent, name), at(newparent, newname));
-                fs.rename(caller(req), old, new, flags, replies::empty(reply));
+                let caller = whiteout_owner.map_or_else(|| caller(req), |owner| creator(req, owner));
+                fs.rename(caller, old, new, flags, replies::empty(reply));
             }
             Err(errno) => reply.error(fuse_errno(errno)),
         }
@@ -259,7 +313,7 @@ impl Filesystem for Mount {
         self.fs().link(caller(req), ino.0, at(newparent, newname), replies::entry(reply));
     }
 
-    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         self.fs().open(caller(req), ino.0, flags.0, replies::opened(reply, self.maps_direct_files));
     }
 
@@ -271,11 +325,13 @@ impl Filesystem for Mount {
         mode: u32,
         umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
         let (parent, name) = at(parent, name);
         let creating = Creating { parent, name, perm: mode & 0o7777, umask, flags };
-        self.fs().create(caller(req), creating, replies::created(reply, self.maps_direct_files));
+        self.fs().create(creator(req, owner), creating, replies::created(reply, self.maps_direct_files));
     }
 
     fn read(
@@ -352,7 +408,28 @@ impl Filesystem for Mount {
     ) {
         let fs = self.fs();
         match locking((ino, fh, lock_owner), (start, end), typ, pid, sleep) {
-            Ok(locking) => fs.set_lock(caller(req), locking, replies::empty(reply)),
+            Ok(locking) => {
+                let (caller, done) = self.lock_waits.track(req, &locking, replies::empty(reply));
+                fs.set_lock(caller, locking, done);
+            }
+            Err(errno) => reply.error(fuse_errno(errno)),
+        }
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let fs = self.fs();
+        match locking((ino, fh, lock_owner), (0, LockRange::END), typ, pid, sleep) {
+            Ok(locking) => fs.flock(caller(req), locking, self.lock_waits.track(req, &locking, replies::empty(reply))),
             Err(errno) => reply.error(fuse_errno(errno)),
         }
     }

@@ -146,7 +146,8 @@ impl Fs {
         if !write.is_writeback && self.backend.is_read_without_lease() {
             return done(Err(Errno::EROFS));
         }
-        let caller = if write.is_writeback { Caller { pid: caller.pid, ..file.opener } } else { caller };
+        // Dirty pages belong to every process that maps them, so killing the one that writes them back must not drop them.
+        let caller = if write.is_writeback { file.opener } else { caller };
         let done = match file.is_cached() {
             true if write.is_append => self.dropping_pages(write.ino, done),
             false if !write.is_writeback => pages::passing_pages(self, &write, file, done),

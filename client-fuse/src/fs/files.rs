@@ -4,7 +4,6 @@ use super::{Fs, Opened, Reply, Told, contents, dir_sync, lock, losses, pages};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
-use brickfs_client::signals::Killable;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::attr::SetAttr;
@@ -260,7 +259,6 @@ impl Fs {
     /// a second time meanwhile, it is asked for again when all writes are done.
     pub fn fsync(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), data_only: bool, done: Reply<()>) {
         let Some(file) = lock(&self.files).get(handle) else { return done(Err(Errno::EBADF)) };
-        let done = killable(caller, done);
         let newest = lock(&self.writes).newest();
         let (fop, asked_again) = (Fop::Fsync { object: file.object, data_only }, self.backend.asked_again());
         self.behind_writes(ino, caller.pid, move |fs, waited| {
@@ -288,7 +286,6 @@ impl Fs {
 
     /// Makes the names of a directory durable. The kernel lets nobody change them here meanwhile.
     pub fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool, done: Reply<()>) {
-        let done = killable(caller, done);
         let object = match self.object(ino) {
             Ok(object) => object,
             Err(errno) => return done(Err(errno)),
@@ -298,13 +295,4 @@ impl Fs {
             Err(errno) => done(Err(errno)),
         });
     }
-}
-
-/// Until `done` runs, only a fatal signal interrupts the caller.
-pub(super) fn killable(caller: Caller, done: Reply<()>) -> Reply<()> {
-    let mark = Killable::new(caller.pid);
-    Box::new(move |result| {
-        drop(mark);
-        done(result);
-    })
 }

@@ -112,6 +112,23 @@ impl Fs {
         });
     }
 
+    /// flock(2). Linux gives up a shared lock before it waits for the exclusive one, so two upgrades cannot deadlock.
+    pub fn flock(self: &Arc<Self>, caller: Caller, locking: Locking, done: Reply<()>) {
+        let fs = self.clone();
+        let then = move |result: Result<(), Errno>| {
+            if result != Err(Errno::EDEADLK) {
+                return done(result);
+            }
+            let unlocking = fs.clone();
+            let wait = move |unlocked: Result<(), Errno>| match unlocked {
+                Ok(()) => fs.set_lock(caller, locking, done),
+                Err(errno) => done(Err(errno)),
+            };
+            unlocking.set_lock(caller, Locking { kind: None, waits: false, ..locking }, Box::new(wait));
+        };
+        self.set_lock(caller, locking, Box::new(then));
+    }
+
     fn ask_for_lock(
         self: &Arc<Self>,
         caller: Caller,

@@ -428,7 +428,7 @@ impl Fs {
     }
 
     /// Called several times a second: sends what is deferred, minds the lease, ends holds and the waiting of threads that have a
-    /// signal to act on.
+    /// fatal signal.
     pub fn tick(self: &Arc<Self>, now: Instant) {
         self.send_deferred();
         self.mind_lease(now);

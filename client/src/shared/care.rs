@@ -87,8 +87,7 @@ impl Shared {
         answer_all(late, Errno::ETIMEDOUT);
     }
 
-    /// Gives up the calls whose threads have a signal to act on. Such a call may have run, or run later:
-    /// who is interrupted does not know, as after any interrupted system call.
+    /// Gives up the calls that a signal ends (see `signals`). Such a call may have run, or run later.
     fn interrupt(&self, now: Instant) {
         let Some(before) = now.checked_sub(PATIENCE) else { return };
         let waiting: Vec<u32> = self.lock().pending.waiting_pids(before).into_iter().collect();
@@ -98,12 +97,14 @@ impl Shared {
         let turn = self.ticks.fetch_add(1, Ordering::Relaxed) as usize * LOOKS_MAX % waiting.len();
         let looked_at = waiting.iter().cycle().skip(turn).take(waiting.len().min(LOOKS_MAX));
         let interrupted: Vec<u32> = looked_at.copied().filter(|pid| signals::is_interrupted(*pid)).collect();
-        if interrupted.is_empty() {
+        let lock_waits = signals::InterruptedLockWait::threads();
+        if interrupted.is_empty() && lock_waits.is_empty() {
             return;
         }
         let taken = {
             let mut state = self.lock();
-            let taken = state.pending.take_of(&interrupted, before);
+            let mut taken = state.pending.take_of(&interrupted, before);
+            taken.extend(state.pending.take_lock_waits_of(&lock_waits, before));
             self.abandon(state, &taken);
             taken
         };

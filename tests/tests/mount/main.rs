@@ -17,3 +17,4 @@ mod resource_limits;
 mod rings;
 mod server_startup;
 mod shared_trees;
+mod signals;

@@ -395,3 +395,15 @@ fn the_locks_of_a_mount_end_with_its_lease_and_one_that_comes_back_says_so() {
         other.unmount()
     });
 }
+
+#[test]
+fn two_flock_upgrades_do_not_deadlock() {
+    case(MOUNT, |case| {
+        let (_cluster, _other, ours, theirs) = two_mounts(case)?;
+        [&ours, &theirs].into_iter().try_for_each(|file| rustix::fs::flock(file, FlockOperation::LockShared))?;
+        let upgrade = |file: File| rustix::fs::flock(file, FlockOperation::LockExclusive);
+        let first = std::thread::spawn(move || upgrade(ours));
+        upgrade(theirs)?;
+        Ok(first.join().map_err(|_| anyhow::anyhow!("the thread panicked"))??)
+    });
+}

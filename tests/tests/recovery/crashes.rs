@@ -285,10 +285,10 @@ fn a_program_that_is_started_beside_an_open_file_does_not_hang_the_mount() {
 }
 
 fn start_waiting(words: &[&str], dir: &Path) -> anyhow::Result<Child> {
-    // The working directory would be a lookup of its own, in this process: the shell goes there. What runs in the
-    // background of a script ignores SIGINT, and so would its children.
-    let line = format!("cd {} && exec {}", dir.display(), words.join(" "));
-    let words = ["--default-signal=INT", "sh", "-c", &line];
+    // Changing the directory in this process would be a lookup of its own. A shell cannot do it either: it handles SIGINT,
+    // which is then not fatal. What runs in the background of a script ignores SIGINT, and so would its children.
+    let chdir = format!("--chdir={}", dir.display());
+    let words = [&["--default-signal=INT", chdir.as_str()], words].concat();
     let child = Command::new("env").args(words).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let waits = || sleeping_in(child.id()).contains("request_wait") || sleeping_in(child.id()).contains("fuse");
     eventually("the command waits for the file system", Duration::from_secs(10), waits)?;
