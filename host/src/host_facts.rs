@@ -22,6 +22,12 @@ pub fn kernel_release() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
+/// Whether a kernel release such as `6.1.0-13-amd64` is older than `(major, minor)`.
+pub fn is_older(release: &str, than: (u32, u32)) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < than)
+}
+
 /// Inspects the state directory and, if the cluster state is known, the bricks of the given node.
 pub fn gather(state_dir: &Path, node: Option<(&ClusterState, NodeId)>) -> HostFacts {
     let mut started = Vec::new();

@@ -26,3 +26,14 @@ pub fn start_writeback(file: &impl AsFd) {
     // SAFETY: the call takes numbers alone.
     unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
+
+/// Writes a file's dirty pages, waits for them, and returns any write-back error since the descriptor's last sync. It makes
+/// nothing durable, and costs no I/O on a clean file.
+pub fn finish_writeback(file: &impl AsFd) -> Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes no pointers.
+    match unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, flags) } {
+        0 => Ok(()),
+        _ => Err(Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO)),
+    }
+}

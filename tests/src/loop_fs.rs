@@ -36,7 +36,8 @@ impl LoopFs {
         LoopFs::make_in(self.point.join(format!("{name}.img")), dir.join(name), kind, size_mib)
     }
 
-    fn make_in(image: PathBuf, point: PathBuf, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
+    /// The same with its image and its mount point at these paths.
+    pub fn make_in(image: PathBuf, point: PathBuf, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
         File::create(&image).and_then(|file| file.set_len(size_mib << 20)).at(&image)?;
         let mut mkfs = match kind {
             Kind::Ext4 | Kind::Ext4Blocks => Command::new("mkfs.ext4"),

@@ -2,9 +2,9 @@
 
 use super::findings::{Check, Findings};
 use super::network::{self, CLOCK_FIX, Target};
-use super::{THIS_MACHINE, certificates, machine};
+use super::{THIS_MACHINE, certificates};
 use brickfs_client::away::Away;
-use brickfs_client::host_facts::kernel_release;
+use brickfs_client::host_facts::{is_older, kernel_release};
 use brickfs_client::security::installed::{Installed, dir_of, load};
 use brickfs_client::security::role::Role;
 use brickfs_client::volume::{self, ConnectError, ConnectOptions, Volume};
@@ -102,7 +102,7 @@ fn check_kernel(findings: &mut Findings) {
         let fix = "run 'modprobe fuse'; in a container, pass the device through";
         about.problem(format!("cannot open /dev/fuse: {error}"), fix);
     }
-    if machine::is_older(&release, (6, 6)) {
+    if is_older(&release, (6, 6)) {
         about.warning(
             format!("mounts on Linux {release} have the restrictions listed under 'Kernel' in docs/install.md"),
             "boot Linux 6.6 or later if they affect your programs",

@@ -2,6 +2,7 @@
 
 use super::findings::{About, Check, Findings};
 use crate::output::size;
+use brickfs_client::host_facts::is_older;
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
 
 /// Below this, `brickd` is about to use up its reserve.
@@ -26,12 +27,6 @@ pub fn check(findings: &mut Findings, node: &str, facts: &HostFacts) {
             "make sure that it reaches a majority of the voters; its log says why the renewal fails",
         );
     }
-}
-
-/// Whether a kernel release such as `6.1.0-13-amd64` is older than `(major, minor)`.
-pub fn is_older(release: &str, than: (u32, u32)) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < than)
 }
 
 fn check_kernel(about: &mut About<'_>, release: &str) {

@@ -30,6 +30,7 @@ use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
+use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};
@@ -71,7 +72,7 @@ pub fn convert(store: &mut PosixStore, set: &SetMap, me: BrickId, log: Vec<Effec
     let counted = if was_member { recover_member(store, log) } else { recover_alone(store, set, log)? };
     let mut records = records_to_keep(store, &counted);
     records.extend(closing_records(last, is_member));
-    rustix::fs::syncfs(&*store.root_fd()).context("cannot flush the brick")?;
+    store.flusher()().context("cannot flush the brick")?;
     replace_log(&dot_dir, &records, is_member)
         .with_context(|| format!("cannot convert the effect log in {} (it needs 8 MiB free)", dot_dir.display()))?;
     let (log, records) = EffectLog::open(&dot_dir.join(LOG))?;
@@ -208,9 +209,11 @@ pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: 
     let path = Path::new(&member.path);
     let dot_dir = path.join(DOT_DIR);
     find_brick(map, set, member, now())?;
+    let disk_error = DiskError::recover(member, notes)?;
     let (log, records) = EffectLog::open(&dot_dir.join(LOG))?;
     let was_member = is_member_log(&dot_dir, &records)?;
-    let mut store = PosixStore::open(path, set.id, log).map_err(|error| cannot_open(path, error))?;
+    let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(|error| cannot_open(path, error))?;
+    store.flusher()().context("cannot flush the brick")?;
     store.note_clean();
     let has_only_new_peers = set.members.iter().all(|it| it.brick == member.brick || set.added.contains(&it.brick));
     if !was_member && has_only_new_peers {

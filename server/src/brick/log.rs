@@ -100,15 +100,21 @@ impl EffectLog {
 
     /// Work that flushes what the log begins with since it was turned; may sleep. The next turn waits for it, and after an
     /// error nothing more is written.
-    pub fn head_flusher(&mut self) -> Result<impl FnOnce() + Send + 'static, Errno> {
+    pub fn head_flusher(&mut self) -> Result<impl FnOnce() -> Result<(), Errno> + Send + use<>, Errno> {
         let (file, is_flushed) = (self.file()?, Arc::new(AtomicBool::new(false)));
         self.is_head_flushed = is_flushed.clone();
         let has_failed = self.has_failed.clone();
         Ok(move || {
-            let is_error = rustix::fs::fdatasync(file).is_err();
-            has_failed.fetch_or(is_error, Ordering::Release);
-            is_flushed.store(!is_error, Ordering::Release);
+            let synced = file.sync_data();
+            has_failed.fetch_or(synced.is_err(), Ordering::Release);
+            is_flushed.store(synced.is_ok(), Ordering::Release);
+            Ok(synced?)
         })
+    }
+
+    /// Whether a sync of the log's head has failed.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
     }
 
     /// The segment that is written now.
@@ -130,7 +136,7 @@ impl EffectLog {
             self.has_failed.fetch_or(synced.is_err(), Ordering::Release);
             synced?;
         }
-        if self.has_failed.load(Ordering::Acquire) {
+        if self.has_failed() {
             return Err(Errno::EIO);
         }
         let next = 1 - self.current;
@@ -157,7 +163,7 @@ impl EffectLog {
 
     /// Writes one record. It survives the death of this process from here on.
     pub fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
-        if self.has_failed.load(Ordering::Acquire) {
+        if self.has_failed() {
             return Err(Errno::EIO);
         }
         let mut buffer = std::mem::take(&mut self.buffer);

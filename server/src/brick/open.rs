@@ -24,6 +24,7 @@ use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
+use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay;
@@ -45,7 +46,7 @@ use brickfs_common::replicate::member::{Member as ReplicaMember, Start};
 use brickfs_common::replicate::message::{Message, Ordered, Request};
 use brickfs_common::volume_spec::lease_ms;
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The scan for changes after a power loss begins this long before the last barrier.
@@ -69,7 +70,10 @@ pub trait Machine: Send + Sync {
 }
 
 /// The real clocks, and bricks on local file systems.
-pub struct LocalMachine;
+pub struct LocalMachine {
+    /// See `Ways::notes`.
+    pub notes: PathBuf,
+}
 
 impl Machine for LocalMachine {
     fn now(&self) -> Timestamp {
@@ -91,9 +95,10 @@ impl Machine for LocalMachine {
         find_brick(map, set, member, now())?;
         check_copy(path)?;
         crate::brick::format::note_layout(path, map)?;
+        let disk_error = DiskError::recover(member, &self.notes)?;
         let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
         let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
-        let mut store = PosixStore::open(path, set.id, log).map_err(open_error)?;
+        let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(open_error)?;
         let effects = convert(&mut store, set, member.brick, effects)?;
         Ok((Box::new(store), effects))
     }

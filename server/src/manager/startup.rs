@@ -300,13 +300,14 @@ impl Opened {
         let peers = &self.node.peers;
         let ask = peers.ask_sets(runtime.clone(), activity.clone());
         let tell = peers.tell_members(runtime.clone(), activity.clone());
+        let notes = self.node.state_dir.join("bricks");
         Ways {
             ask,
             tell,
             manager: self.ask_manager(),
             resize: self.ask_resize(),
-            notes: self.node.state_dir.join("bricks"),
-            machine: Arc::new(LocalMachine),
+            machine: Arc::new(LocalMachine { notes: notes.clone() }),
+            notes,
             cluster_version: Arc::default(),
         }
     }

@@ -3,6 +3,7 @@
 mod copied_bricks;
 mod crashes;
 mod damaged_bricks;
+mod disk_errors;
 mod node_power_loss;
 mod power_loss;
 mod renames;

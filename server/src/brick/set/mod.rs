@@ -307,6 +307,7 @@ impl SetEngine {
     /// The disk of this brick has failed what others can do: the member leaves its set, and what it was asked is asked of
     /// the next one (R8). Gives what is to be answered: where nobody can take over, the error itself.
     pub fn disk_failed(&mut self, what: &str, error: Errno) -> Errno {
+        self.check_lone_disk(error);
         let Some(replica) = self.replica.as_mut().filter(|replica| error.is_of_disk() && replica.has_successor())
         else {
             return error;
@@ -314,6 +315,18 @@ impl SetEngine {
         replica.member.fail();
         self.fail(what, error);
         Errno::EHOSTDOWN
+    }
+
+    /// Tests the disk of a brick without replicas after an error. A file system that has shut down refuses every change,
+    /// so no flush would follow that could notice it.
+    pub fn check_lone_disk(&mut self, error: Errno) {
+        if self.replica.is_none()
+            && self.failed.is_none()
+            && error.is_of_disk()
+            && let Err(error) = self.store.check_disk()
+        {
+            self.fail("the disk", error);
+        }
     }
 
     /// What to answer instead of an error of an operation that may be one of this disk, of a single object that is damaged,

@@ -83,16 +83,14 @@ pub trait DataFile: Send + Sync {
     fn truncate(&self, size: u64) -> Result<(), Errno>;
     /// Starts writing dirty data to the disk, without waiting for it to arrive.
     fn start_writeback(&self);
-    /// fsync(2), or fdatasync(2). Waits for the disk.
-    fn sync(&self, data_only: bool) -> Result<(), Errno>;
 }
 
 /// The part of a store that holds file data, link targets and extended attributes.
 pub trait FileStore {
     /// Opens a regular file for reading and writing. Reads do not change its access time.
     fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno>;
-    /// Opens the object, or whatever else has to be synced to make it durable.
-    fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno>;
+    /// Work that makes one object durable with fsync(2) or fdatasync(2).
+    fn fsyncer(&mut self, gfid: &Gfid, data_only: bool) -> Result<Flush, Errno>;
     /// A read-only descriptor for a client on this host, whose kernel keeps the access time as `policy` says. `None` if
     /// the store cannot offer that.
     fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno>;

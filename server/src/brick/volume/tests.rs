@@ -67,7 +67,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         tell: Arc::new(|_: NodeId, _: MemberMessage| {}),
         manager: Arc::new(move |ask: SetAsk| asked.lock().unwrap().push(ask)),
         resize: Arc::new(|_, _| Box::pin(std::future::ready(false))),
-        machine: Arc::new(open::LocalMachine),
+        machine: Arc::new(open::LocalMachine { notes: notes.to_owned() }),
         notes: notes.to_owned(),
         cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
     }

@@ -102,12 +102,6 @@ impl DataFile for ModelFile {
     }
 
     fn start_writeback(&self) {}
-
-    fn sync(&self, _data_only: bool) -> Result<(), Errno> {
-        self.process.call()?;
-        self.disks.lock().sync(self.set, &[self.number]);
-        Ok(())
-    }
 }
 
 /// Opens an inode. ESTALE if the brick does not have the object.
@@ -122,8 +116,13 @@ impl FileStore for ModelStore {
         Ok(Arc::new(open(self, gfid)?))
     }
 
-    fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
-        self.open_file(gfid)
+    fn fsyncer(&mut self, gfid: &Gfid, _data_only: bool) -> Result<Flush, Errno> {
+        let file = open(self, gfid)?;
+        Ok(Box::new(move || {
+            file.process.call()?;
+            file.disks.lock().sync(file.set, &[file.number]);
+            Ok(())
+        }))
     }
 
     fn file_to_read(&mut self, _gfid: &Gfid, _policy: Atime) -> Result<Option<OwnedFd>, Errno> {

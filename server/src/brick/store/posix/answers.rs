@@ -43,7 +43,7 @@ impl BrickStore for PosixStore {
         match try_it().map_err(errno) {
             Err(error) if error.is_of_disk() => Err(error),
             // Full, say: that is no fault.
-            Ok(()) | Err(_) => Ok(()),
+            Ok(()) | Err(_) => self.syncing.record(Ok(())),
         }
     }
 
@@ -60,8 +60,7 @@ impl BrickStore for PosixStore {
     }
 
     fn flusher(&self) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
-        let root = self.root.clone();
-        Box::new(move || rustix::fs::syncfs(&*root).map_err(errno))
+        super::syncing::flusher(self)
     }
 
     fn overwriting(&mut self, gfid: &Gfid, offset: u64, barrier: Timestamp) -> Overwriting {
@@ -79,11 +78,13 @@ impl BrickStore for PosixStore {
 
     fn log_flusher(&self) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
         let file = self.log.file();
-        Box::new(move || rustix::fs::fdatasync(file?).map_err(errno))
+        Box::new(self.syncing.on_log(move || Ok(file?.sync_data()?)))
     }
 
     fn log_head_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
-        Some(Box::new(self.log.head_flusher().ok()?))
+        let flush = self.syncing.on_log(self.log.head_flusher().ok()?);
+        // The next sync returns the error.
+        Some(Box::new(move || flush().unwrap_or_default()))
     }
 
     fn log_is_full(&self) -> bool {
@@ -91,7 +92,8 @@ impl BrickStore for PosixStore {
     }
 
     fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
-        self.log.turn(kept)
+        let turned = self.log.turn(kept);
+        if self.log.has_failed() { self.syncing.record(turned) } else { turned }
     }
 
     fn append(&mut self, effect: &Effect) -> Result<(), Errno> {

@@ -206,7 +206,7 @@ impl PosixStore {
         }
         self.link_handle(&path, place, meta.gfid)?;
         if object.kind == Kind::File {
-            self.files.put(meta.gfid, Arc::new(fd));
+            self.syncing.close(self.files.put(meta.gfid, Arc::new(fd)));
         }
         Ok(())
     }

@@ -57,7 +57,9 @@ impl BrickCondition for PosixStore {
     }
 
     fn note_clean(&mut self) {
-        self.mount.note_clean()
+        if super::syncing::flusher(self)().is_ok() {
+            self.mount.note_clean();
+        }
     }
 
     fn is_wiped(&self) -> bool {

@@ -57,25 +57,27 @@ impl DescriptorCache {
         self.kept.contains(gfid)
     }
 
-    /// Keeps a descriptor.
-    pub fn put(&mut self, gfid: Gfid, fd: Arc<OwnedFd>) {
-        if self.kept.push(gfid, fd).is_none() {
-            self.budget.held.fetch_add(1, Ordering::Relaxed); // else one has gone for it
+    /// All kept descriptors.
+    pub fn all(&self) -> Vec<Arc<OwnedFd>> {
+        self.kept.iter().map(|(_, fd)| fd.clone()).collect()
+    }
+
+    /// Keeps a descriptor, and returns those that it has displaced.
+    pub fn put(&mut self, gfid: Gfid, fd: Arc<OwnedFd>) -> Vec<(Gfid, Arc<OwnedFd>)> {
+        let mut evicted = Vec::from_iter(self.kept.push(gfid, fd));
+        if evicted.is_empty() {
+            self.budget.held.fetch_add(1, Ordering::Relaxed);
         }
         while self.budget.is_exceeded() && self.kept.len() > self.budget.share() {
-            self.pop_oldest();
+            evicted.extend(self.kept.pop_lru());
+            self.budget.held.fetch_sub(1, Ordering::Relaxed);
         }
+        evicted
     }
 
     /// Drops an object's descriptor.
     pub fn pop(&mut self, gfid: &Gfid) {
         if self.kept.pop(gfid).is_some() {
-            self.budget.held.fetch_sub(1, Ordering::Relaxed);
-        }
-    }
-
-    fn pop_oldest(&mut self) {
-        if self.kept.pop_lru().is_some() {
             self.budget.held.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -112,10 +112,6 @@ impl DataFile for OwnedFd {
     fn start_writeback(&self) {
         page_cache::start_writeback(self);
     }
-
-    fn sync(&self, data_only: bool) -> Result<(), Errno> {
-        if data_only { rustix::fs::fdatasync(self) } else { rustix::fs::fsync(self) }.map_err(errno)
-    }
 }
 
 impl FileStore for PosixStore {
@@ -123,13 +119,8 @@ impl FileStore for PosixStore {
         Ok(self.file(gfid)?)
     }
 
-    fn open_for_fsync(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
-        Ok(match self.meta(gfid)?.kind {
-            Kind::Directory => self.dir(gfid)?,
-            Kind::File => self.file(gfid)?,
-            // It consists of its name, so the file system's journal is flushed.
-            _ => self.root_fd(),
-        })
+    fn fsyncer(&mut self, gfid: &Gfid, data_only: bool) -> Result<Flush, Errno> {
+        syncing::fsyncer(self, gfid, data_only)
     }
 
     fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno> {

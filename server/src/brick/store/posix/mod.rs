@@ -10,6 +10,7 @@
 //! - `limbo/<gfid>` is the copy of a directory whose physical name another one needed;
 //! - `tmp/<gfid>.next` is the next handle of a directory that is being moved;
 //! - `ballast` holds space back for a full disk;
+//! - `disk-error` says that a sync has failed;
 //! - `mounted` says under which mount the brick is used.
 //!
 //! `PosixStore` holds the open directories and the caches. Its methods find objects (`dirs`, `objects`) and apply steps
@@ -28,6 +29,7 @@ mod condition;
 pub mod copies;
 mod descriptors;
 mod dirs;
+pub mod disk_error;
 mod files;
 mod freeing;
 mod fs_limits;
@@ -59,6 +61,7 @@ use brickfs_host::open_files;
 use changes::Changes;
 use claims::Claims;
 use descriptors::{Budget, DescriptorCache};
+use disk_error::DiskError;
 use lru::LruCache;
 use mount_record::MountRecord;
 use ranges::{Allocator, Disk};
@@ -179,7 +182,7 @@ fn open_dir(at: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno> {
 
 impl PosixStore {
     /// Opens the brick's directories around an open log.
-    pub fn open(path: &Path, set: SetId, log: EffectLog) -> Result<PosixStore, Errno> {
+    pub fn open(path: &Path, set: SetId, log: EffectLog, disk_error: DiskError) -> Result<PosixStore, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = Arc::new(rustix::fs::open(path, flags, Mode::empty()).map_err(errno)?);
         let dot = open_dir(root.as_fd(), DOT_DIR.as_bytes())?;
@@ -207,7 +210,7 @@ impl PosixStore {
             log,
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,
-            syncing: syncing::Syncing::of(&root, device)?,
+            syncing: syncing::Syncing::of(&root, device, disk_error)?,
             allocator: Allocator::new(disk),
             damage: Vec::new(),
             is_redoing: false,
@@ -237,6 +240,9 @@ impl PosixStore {
             bucket: (rand::random(), 0),
             empty_at: Default::default(),
         };
+        if store.mount.follows_crash() {
+            store.syncing.note_crash();
+        }
         for name in missing {
             // Looked through, everything gets its handle and its claim again.
             store.mount.assume_power_loss();
@@ -253,11 +259,6 @@ impl PosixStore {
     /// Continues with another effect log, see `conversion`.
     pub fn replace_log(&mut self, log: EffectLog) {
         self.log = log;
-    }
-
-    /// The brick's root directory.
-    pub fn root_fd(&self) -> Arc<OwnedFd> {
-        self.root.clone()
     }
 
     /// The value of `META_XATTR` for an object on this brick.

@@ -23,6 +23,8 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 const CLEAN: &str = "clean\n";
+/// Followed by a random number, which tells apart two losses under one mount.
+const DISK_ERROR: &str = "disk-error";
 /// On the root directory: the number of the loss that the state of this brick comes from. It stands there for the other
 /// members too, so it is none of the attributes that `copies` leaves out.
 const LOSS_XATTR: &str = "trusted.brickfs.loss";
@@ -48,21 +50,39 @@ fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Makes the next start of the brick count as one after a new power loss.
+pub(super) fn note_disk_error(brick: &Path) -> io::Result<()> {
+    write_durably(&file(brick), &format!("{DISK_ERROR} {}\n", rand::random::<u64>()))
+}
+
 /// The power loss state of one brick.
 pub(super) struct MountRecord {
     path: PathBuf,
     root: Arc<OwnedFd>,
     lost_power: bool,
     is_unseen: bool,
+    /// The record as the last process left it.
+    previous: String,
 }
 
 impl MountRecord {
     /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
     pub fn open(path: &Path, root: Arc<OwnedFd>) -> Result<MountRecord, Errno> {
-        let mut record =
-            MountRecord { path: path.to_owned(), root, lost_power: false, is_unseen: unseen_file(path).exists() };
+        let previous = std::fs::read_to_string(file(path)).unwrap_or_default();
+        let mut record = MountRecord {
+            path: path.to_owned(),
+            root,
+            lost_power: false,
+            is_unseen: unseen_file(path).exists(),
+            previous,
+        };
         record.lost_power = record.look_at_mount()?;
         Ok(record)
+    }
+
+    /// Whether the last process did not close the brick.
+    pub fn follows_crash(&self) -> bool {
+        !self.previous.is_empty() && self.previous != CLEAN
     }
 
     /// Makes the brick recover as it would after a power loss.
@@ -101,7 +121,8 @@ impl MountRecord {
 
     fn write_loss(&self, flushed: Position) -> Result<(), Errno> {
         let mount = this_mount(&*self.root)?;
-        let number = xxh3_64(format!("{mount}{flushed}").as_bytes()).max(1);
+        let error = self.previous.strip_prefix(DISK_ERROR).unwrap_or_default();
+        let number = xxh3_64(format!("{mount}{flushed}{error}").as_bytes()).max(1);
         if self.loss()? == number {
             return Ok(());
         }
@@ -141,7 +162,7 @@ impl MountRecord {
 
     /// The brick is closed, and all of it is on the disk.
     pub fn note_clean(&mut self) {
-        if !self.lost_power && rustix::fs::syncfs(&*self.root).is_ok() {
+        if !self.lost_power {
             self.note(Ok(CLEAN.to_owned()));
         }
     }
@@ -175,7 +196,7 @@ pub(super) mod tests {
 
     pub fn open(brick: &Path) -> PosixStore {
         let (log, _) = EffectLog::open(&brick.join(DOT_DIR).join("log")).unwrap();
-        PosixStore::open(brick, SetId(0), log).unwrap()
+        PosixStore::open(brick, SetId(0), log, Default::default()).unwrap()
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl PosixStore {
             return Ok(fd.clone());
         }
         let fd = Arc::new(self.open_object(gfid, OFlags::RDWR | OFlags::NOATIME)?);
-        self.files.put(*gfid, fd.clone());
+        self.syncing.close(self.files.put(*gfid, fd.clone()));
         Ok(fd)
     }
 

@@ -28,6 +28,7 @@ pub struct DiskWatch {
     last_report: HashMap<SetId, DiskReport>,
     repeated_at: HashMap<SetId, Instant>,
     warned_at: HashMap<SetId, Instant>,
+    checked_at: HashMap<SetId, Instant>,
 }
 
 fn report_of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> DiskReport {
@@ -80,6 +81,20 @@ pub fn watch_disks(volume: &Volume) {
     watch.watched_at = Some(Instant::now());
     state.bricks().for_each(|engine| watch.watch(engine, reserve_percent));
     state.disk_watch = watch;
+}
+
+/// Tests the disk of a set without replicas after a request has failed. The test writes, so its rate is limited.
+pub fn check_after(state: &mut State, set: SetId, error: Errno) {
+    // lseek(2) gives ENXIO at the end of a file.
+    let is_ordinary = error == Errno::ENXIO || (error == Errno::EROFS && state.options.is_read_only);
+    let is_due = state.disk_watch.checked_at.get(&set).is_none_or(|at| at.elapsed() >= WATCH_EVERY);
+    if is_due
+        && !is_ordinary
+        && let Ok(engine) = state.set(set)
+    {
+        engine.check_lone_disk(error);
+        state.disk_watch.checked_at.insert(set, Instant::now());
+    }
 }
 
 /// Sends a disk report if `message` starts a replication stream, so that both ends have one before the first change.

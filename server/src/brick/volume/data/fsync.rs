@@ -4,7 +4,7 @@
 use super::{file_io, remote_flush};
 use crate::brick::effect::Outcome as StoredResult;
 use crate::brick::set::Asker;
-use crate::brick::store::files::{Flush, OpenFile};
+use crate::brick::store::files::Flush;
 use crate::brick::volume::pipeline::{Outcome, Progress, Ran, from_reply};
 use crate::brick::volume::{State, Volume, done};
 use brickfs_common::attr::Kind;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 /// What has to be flushed on this node for one object.
 struct FlushPlan {
     home: SetId,
-    own: OpenFile,
+    own: Flush,
     is_directory: bool,
     /// The file systems with unflushed effects that the object's own fsync does not cover.
     others: Vec<DeviceFlush>,
@@ -32,8 +32,8 @@ struct DeviceFlush {
 
 /// Makes an object durable.
 pub fn fsync(volume: &Volume, request: u64, object: ObjectRef, data_only: bool) -> Progress {
-    let plan = plan_flush(&mut volume.lock(), object);
-    flush_then(volume, plan, data_only, async move { Ok(done(request)) })
+    let plan = plan_flush(&mut volume.lock(), object, data_only);
+    flush_then(volume, plan, async move { Ok(done(request)) })
 }
 
 /// A write that is answered when it is durable.
@@ -47,7 +47,7 @@ pub fn write_through(
 ) -> Progress {
     let mut state = volume.lock();
     match file_io::write(&mut state, asker, object, offset, data, flags) {
-        Ok(reply) => flush_then(volume, plan_flush(&mut state, object), true, async { Ok(reply) }),
+        Ok(reply) => flush_then(volume, plan_flush(&mut state, object, true), async { Ok(reply) }),
         Err(error) => Err(error).into(),
     }
 }
@@ -57,12 +57,12 @@ pub fn write_through_again(volume: &Volume, request: u64, object: ObjectRef, res
     let handle = volume.clone();
     let reply = async move { from_reply(handle.reply_again(request, &result).await) };
     let mut state = volume.lock();
-    match plan_flush(&mut state, object) {
+    match plan_flush(&mut state, object, true) {
         // The file has moved, which flushed it. A redirect would run the write a second time.
         Err(error) if (error == Errno::ESTALE && state.map.elastic.is_some()) || state.map.is_retired(object.home) => {
             Outcome::Later(Box::new(|| Box::pin(reply)))
         }
-        plan => flush_then(volume, plan, true, reply),
+        plan => flush_then(volume, plan, reply),
     }
 }
 
@@ -70,7 +70,6 @@ pub fn write_through_again(volume: &Volume, request: u64, object: ObjectRef, res
 fn flush_then(
     volume: &Volume,
     plan: Result<FlushPlan, Errno>,
-    data_only: bool,
     reply: impl Future<Output = Ran> + Send + 'static,
 ) -> Progress {
     let (volume, plan) = match plan {
@@ -79,7 +78,7 @@ fn flush_then(
     };
     Outcome::Later(Box::new(move || {
         let (home, is_directory) = (plan.home, plan.is_directory);
-        let flushed = flush_locally(&volume, plan, data_only);
+        let flushed = flush_locally(&volume, plan);
         Box::pin(async move {
             flushed?;
             remote_flush::flush_elsewhere(&volume, home, is_directory).await?;
@@ -88,7 +87,7 @@ fn flush_then(
     }))
 }
 
-fn flush_locally(volume: &Volume, plan: FlushPlan, data_only: bool) -> Result<(), Errno> {
+fn flush_locally(volume: &Volume, plan: FlushPlan) -> Result<(), Errno> {
     for other in plan.others {
         let flushed = (other.flush)();
         let mut state = volume.lock();
@@ -101,21 +100,21 @@ fn flush_locally(volume: &Volume, plan: FlushPlan, data_only: bool) -> Result<()
         }
         flushed?;
     }
-    plan.own.sync(data_only).inspect_err(|error| {
+    (plan.own)().inspect_err(|error| {
         if let Ok(engine) = volume.lock().set(plan.home) {
             engine.fail("a flush", *error);
         }
     })
 }
 
-fn plan_flush(state: &mut State, object: ObjectRef) -> Result<FlushPlan, Errno> {
+fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<FlushPlan, Errno> {
     let engine = state.set(object.home)?;
     if engine.failed.is_some() {
         return Err(Errno::EIO);
     }
     let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
     let kind = engine.store.meta(&object.gfid)?.kind;
-    let own = engine.store.open_for_fsync(&object.gfid)?;
+    let own = engine.store.fsyncer(&object.gfid, data_only)?;
     let mut others: Vec<DeviceFlush> = Vec::new();
     for engine in state.open_sets().filter(|engine| engine.applied != engine.flushed) {
         // A name above the file may be among what its disk has lost.

@@ -17,7 +17,7 @@ mod outcome;
 mod request;
 pub mod running;
 
-use super::data::fsync;
+use super::data::{disks, fsync};
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
@@ -66,7 +66,7 @@ pub fn run(request: &Request) -> Progress {
 fn attempt(request: &Request, woken: Option<Queue>) -> Result<Progress, Parked> {
     let progress = match admission::admit(request, woken) {
         Admission::Unreplicated(standing) => {
-            return Ok(with_loss(request, route(request, request.fop.clone(), standing)));
+            return Ok(with_loss(request, watch_disk(request, route(request, request.fop.clone(), standing))));
         }
         Admission::Replicated(standing) => {
             let (fop, flushes) = without_flush(request.fop.clone());
@@ -210,6 +210,19 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
         }
         ran
     }))
+}
+
+/// Has the disk of a set without replicas tested if the request ends with an I/O error.
+fn watch_disk(request: &Request, progress: Progress) -> Progress {
+    let (volume, set) = (request.volume.clone(), request.set());
+    progress.map(move |ran| {
+        if let Err(Stop::Failed(error)) | Ok(FopReply { result: Err(error), .. }) = &ran
+            && error.is_of_disk()
+        {
+            disks::check_after(&mut volume.lock(), set, *error);
+        }
+        ran
+    })
 }
 
 /// Stamps a reply with the last power loss of its set, see `SetEngine::told_loss`.

@@ -52,14 +52,14 @@ impl Brick {
 
     /// One that is there.
     pub fn open(path: &Path) -> Brick {
-        let store = PosixStore::open(path, SET, open_log(path)).unwrap();
+        let store = PosixStore::open(path, SET, open_log(path), Default::default()).unwrap();
         Brick { _dir: None, path: path.to_owned(), store, spare_log: Some(open_log(path)) }
     }
 
     /// As after the death of its process.
     pub fn reopen(&mut self) {
         let log = self.spare_log.take().unwrap();
-        let opened = PosixStore::open(&self.path, SET, log).unwrap();
+        let opened = PosixStore::open(&self.path, SET, log, Default::default()).unwrap();
         let PosixStore { log, mut damage, .. } = std::mem::replace(&mut self.store, opened);
         self.spare_log = Some(log);
         damage.append(&mut self.store.damage);
