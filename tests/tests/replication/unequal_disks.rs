@@ -8,7 +8,8 @@ use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::LOOP_MOUNT;
+use brickfs_tests::needs::{LOOP_MOUNT, Need};
+use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, setxattr, statvfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
@@ -128,6 +129,18 @@ fn an_ext4_primary_refuses_a_link_target_that_is_too_long_for_its_xfs_backup() {
         symlink("x".repeat(1024), pair.disks[0].path().join("local")).at(pair.disks[0].path())?;
         fails_with(symlink("x".repeat(1024), pair.mount.path().join("long")), Errno::NAMETOOLONG)?;
         symlink("x".repeat(1023), pair.mount.path().join("long")).at(pair.mount.path())?;
+        pair.end()
+    });
+}
+
+#[test]
+fn the_private_acl_attributes_of_xfs_are_neither_shown_nor_compared() {
+    case(&[LOOP_MOUNT, &[Need::Program("setfacl"), Need::Program("rsync")]].concat(), |case| {
+        let pair = Pair::start(case, (Kind::Xfs, 320), (Kind::Ext4, 48))?;
+        let script = r#"mkdir "$1/acl" && setfacl -m u:1000:r,d:u:1000:r "$1/acl" && rsync -aAX "$1/acl" "$2" &&
+            getfattr -m - "$2/acl" && ! getfattr -n trusted.SGI_ACL_FILE "$2/acl""#;
+        let names = shell(script, &[&pair.disks[0].path(), &pair.mount.path()])?.ok()?;
+        ensure!(names.contains("system.posix_acl_default") && !names.contains("SGI"), "{names}");
         pair.end()
     });
 }

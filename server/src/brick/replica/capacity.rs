@@ -10,8 +10,6 @@ use brickfs_common::replicate::space::{FsLimits, Growth};
 
 /// Even the smallest write or object may take a block.
 const BLOCK_BYTES: u64 = 4096;
-/// The names of extended attributes that every supported file system stores.
-const PORTABLE_PREFIXES: [&[u8]; 4] = [b"user.", b"trusted.", b"security.", b"system.posix_acl_"];
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 /// An estimate of the space that an effect takes.
@@ -63,9 +61,6 @@ pub fn check_xattr(
     gfid: &Gfid,
     (name, value): (&[u8], &[u8]),
 ) -> Result<(), Errno> {
-    if !PORTABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        return Err(Errno::EOPNOTSUPP);
-    }
     if (name.len() + value.len()) as u64 > limits.xattr_bytes {
         return Err(Errno::ENOSPC);
     }

@@ -10,6 +10,7 @@ pub mod heal;
 #[cfg(test)]
 pub mod model;
 pub mod posix;
+pub mod xattrs;
 
 use crate::brick::effect::{Claim, Commitment, Effect, Item, Stamp, Step};
 use crate::brick::handover::{Image, PieceReader};

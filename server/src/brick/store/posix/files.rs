@@ -3,6 +3,7 @@
 use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, ShortWrite};
+use crate::brick::store::xattrs;
 use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -193,6 +194,7 @@ impl FileStore for PosixStore {
         let shown = names[..n]
             .split_inclusive(|b| *b == 0)
             .filter(|name| !name.starts_with(brickfs_common::name::RESERVED_XATTR_PREFIX))
+            .filter(|name| !xattrs::is_private(name.strip_suffix(&[0]).unwrap_or(name)))
             .flatten()
             .copied()
             .collect();

@@ -6,6 +6,7 @@ use super::inheritance::DEFAULT_ACL;
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::replica::capacity::check_xattr;
 use crate::brick::set::Asker;
+use crate::brick::store::xattrs;
 use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
@@ -145,7 +146,15 @@ pub fn set_xattr(
     if name.starts_with(RESERVED_XATTR_PREFIX) {
         return Err(Errno::EPERM);
     }
-    state.attr_at_home(object)?;
+    let attr = state.attr_at_home(object)?;
+    if xattrs::is_private(name) {
+        return match value {
+            // `rsync -X` and `tar --xattrs` copy it from XFS beside the ACL itself, and fail if it is refused.
+            Some(_) if xattrs::is_xfs_acl(name) => Ok(FopReply { attr: Some(attr), ..done(asker.request) }),
+            Some(_) => Err(Errno::EOPNOTSUPP),
+            None => Err(Errno::ENODATA),
+        };
+    }
     let exists = match state.set(object.home)?.store.xattr(&object.gfid, name) {
         Ok(_) => true,
         Err(Errno::ENODATA) => false,
@@ -172,8 +181,11 @@ pub fn set_xattr(
 }
 
 pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Errno> {
-    if name.starts_with(RESERVED_XATTR_PREFIX) {
+    if name.starts_with(RESERVED_XATTR_PREFIX) || xattrs::is_xfs_acl(name) {
         return Err(Errno::ENODATA);
+    }
+    if xattrs::is_private(name) {
+        return Err(Errno::EOPNOTSUPP);
     }
     let value = state.set(object.home)?.store.xattr(&object.gfid, name)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(value))), ..done(request) })

@@ -8,6 +8,7 @@ use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;
 use crate::brick::store::posix::tx_records::TxState;
 use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path};
+use crate::brick::store::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -71,7 +72,9 @@ fn lstat(path: &[u8]) -> Result<Stat, Errno> {
 }
 
 fn is_ours(name: &[u8]) -> bool {
-    [META_XATTR, GONE_XATTR, KEPT_CAPABILITY].iter().any(|own| name == own.as_bytes()) || name == HOST_XATTR
+    [META_XATTR, GONE_XATTR, KEPT_CAPABILITY].iter().any(|own| name == own.as_bytes())
+        || name == HOST_XATTR
+        || xattrs::is_private(name)
 }
 
 /// Calls until the buffer is large enough. An empty one does not ask for the size: rustix answers 0.
