@@ -23,7 +23,7 @@ DEB_FLAGS ?=
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium
+  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -32,6 +32,7 @@ FSX_VERSION := 0.3.2
 CARGO_DEB_VERSION := 3.8.0
 # What 'make lint' checks the Python scripts with; pip installs them into a virtual environment.
 PYTHON_LINTERS := ruff==0.17.8 mypy==2.5.0
+PYTHON_SCRIPTS := benches/scripts tests/tests
 # What 'make fuzz' runs its fuzzers with, and for how long each.
 CARGO_FUZZ_VERSION := 0.13.1
 FUZZERS := wire set_question effect_log brick_format brick_orders cluster_state security
@@ -177,9 +178,9 @@ lint: lint-scripts
 lint-scripts:
 	@test -x $(TOOLS)/python/bin/pip || python3 -m venv $(TOOLS)/python
 	@$(TOOLS)/python/bin/pip install --quiet --disable-pip-version-check $(PYTHON_LINTERS)
-	$(TOOLS)/python/bin/ruff format --no-cache --check benches/scripts
-	$(TOOLS)/python/bin/ruff check --no-cache benches/scripts
-	$(TOOLS)/python/bin/mypy --strict --cache-dir $(TOOLS)/python/cache benches/scripts
+	$(TOOLS)/python/bin/ruff format --no-cache --check $(PYTHON_SCRIPTS)
+	$(TOOLS)/python/bin/ruff check --no-cache $(PYTHON_SCRIPTS)
+	$(TOOLS)/python/bin/mypy --strict --cache-dir $(TOOLS)/python/cache $(PYTHON_SCRIPTS)
 
 reference:
 	$(CARGO) build --workspace $(NOT_TESTED) --bins --test project

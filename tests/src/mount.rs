@@ -51,7 +51,8 @@ impl Mount {
         Mount::launch(&[], &[&["--config", &config], args].concat(), source, point)
     }
 
-    fn launch(before: &[String], args: &[&str], source: Option<&str>, point: &Path) -> anyhow::Result<Mount> {
+    /// Starts `brickfs` with exactly these arguments, behind a command such as `nsenter`.
+    pub fn launch(before: &[String], args: &[&str], source: Option<&str>, point: &Path) -> anyhow::Result<Mount> {
         fs::create_dir_all(point).at(point)?;
         let log = point.with_extension("brickfs.log");
         let stderr = File::options().create(true).append(true).open(&log).at(&log)?;

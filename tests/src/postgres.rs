@@ -99,11 +99,28 @@ impl Postgres {
         Ok(self.run("psql", &["-X", "-A", "-t", "-q", "-c", query, "postgres"])?.ok()?.trim().to_owned())
     }
 
+    /// Each of pgbench's transactions adds one amount to an account, a teller, a branch and the history.
+    pub fn check_sums(&self) -> anyhow::Result<()> {
+        let sum = |column: &str, table: &str| self.value(&format!("SELECT coalesce(sum({column}), 0) FROM {table}"));
+        let history = sum("delta", "pgbench_history")?;
+        for (column, table) in [("abalance", "accounts"), ("tbalance", "tellers"), ("bbalance", "branches")] {
+            let found = sum(column, &format!("pgbench_{table}"))?;
+            ensure!(found == history, "the sum of {table} is {found}, of the history {history}");
+        }
+        Ok(())
+    }
+
     /// Starts the server and waits until it answers.
     pub fn start(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_running, "the server runs already");
         self.is_running = true;
         self.control(&["-w", "-t", "120", "-l", &self.log(), "start"])
+    }
+
+    /// Starts the server on another path to its data, such as another mount.
+    pub fn start_from(&mut self, data: &Path) -> anyhow::Result<()> {
+        data.clone_into(&mut self.data);
+        self.start()
     }
 
     /// Stops the server: `fast` writes all that is open, `immediate` leaves it to the next start's recovery.
@@ -113,7 +130,8 @@ impl Postgres {
         Ok(())
     }
 
-    fn log(&self) -> String {
+    /// The path of the server's log.
+    pub fn log(&self) -> String {
         self.dir.join("postgres.log").display().to_string()
     }
 

@@ -53,16 +53,19 @@ impl Pool {
         Pool::start_in(dir, 1, sets, (1, 1))
     }
 
-    fn start_in(dir: PathBuf, nodes: usize, sets: usize, (stripe, replica): (usize, usize)) -> anyhow::Result<Pool> {
+    fn start_in(dir: PathBuf, nodes: usize, sets: usize, shape: (usize, usize)) -> anyhow::Result<Pool> {
+        Pool::start_on(Nodes::cluster(&dir, nodes)?, dir, sets, shape)
+    }
+
+    /// On nodes that the test has started.
+    pub fn start_on(
+        nodes: Nodes,
+        dir: PathBuf,
+        sets: usize,
+        (stripe, replica): (usize, usize),
+    ) -> anyhow::Result<Pool> {
         fs::create_dir(dir.join("bricks")).at(&dir)?;
-        let pool = Pool {
-            nodes: Nodes::cluster(&dir, nodes)?,
-            dir,
-            sets: (0..sets).collect(),
-            replica,
-            stripe,
-            next_set: sets,
-        };
+        let pool = Pool { nodes, dir, sets: (0..sets).collect(), replica, stripe, next_set: sets };
         let bricks: Vec<String> = (0..sets).flat_map(|set| pool.bricks(set)).collect();
         let (replica, stripes) = (format!("--replica={replica}"), format!("--stripe={stripe}"));
         let mut create = with(&bricks, &["--force", &replica, &stripes]);

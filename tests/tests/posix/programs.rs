@@ -157,7 +157,7 @@ fn postgresql_loses_nothing_when_brickd_is_killed_under_pgbench() {
         let rounds = scaled(2);
         for round in 1..=rounds {
             pgbench_under_kills(&mut cluster, &postgres, case)?;
-            check_sums(&postgres)?;
+            postgres.check_sums()?;
             // Once in good order, once into the recovery from its log.
             postgres.stop(if round.is_multiple_of(2) { "immediate" } else { "fast" })?;
             if round.is_multiple_of(2) {
@@ -165,7 +165,7 @@ fn postgresql_loses_nothing_when_brickd_is_killed_under_pgbench() {
             }
             postgres.start()?;
             postgres.run("pg_amcheck", &["--all", "--install-missing", "--heapallindexed"])?.ok()?;
-            check_sums(&postgres)?;
+            postgres.check_sums()?;
         }
         postgres.stop("fast")
     });
@@ -204,17 +204,6 @@ fn pgbench_under_kills(cluster: &mut Cluster, postgres: &Postgres, case: &Case) 
     ensure!(said.contains("number of failed transactions: 0 "), "pgbench says: {said}");
     let line = |start: &str| said.lines().find(|line| line.starts_with(start)).unwrap_or_default().to_owned();
     say(&format!("{}: {}, {}", case.name(), line("number of transactions actually"), line("tps")));
-    Ok(())
-}
-
-/// Each of pgbench's transactions adds one amount to an account, a teller, a branch and the history.
-fn check_sums(postgres: &Postgres) -> anyhow::Result<()> {
-    let sum = |column: &str, table: &str| postgres.value(&format!("SELECT coalesce(sum({column}), 0) FROM {table}"));
-    let history = sum("delta", "pgbench_history")?;
-    for (column, table) in [("abalance", "accounts"), ("tbalance", "tellers"), ("bbalance", "branches")] {
-        let found = sum(column, &format!("pgbench_{table}"))?;
-        ensure!(found == history, "the sum of {table} is {found}, of the history {history}");
-    }
     Ok(())
 }
 
