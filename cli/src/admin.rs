@@ -4,6 +4,7 @@
 use crate::door::Door;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, RETRY_FOR};
+use brickfs_common::cluster::heal_report::STILL_COMPARING;
 use brickfs_common::versions::ADMIN_VERSIONS;
 use brickfs_proto::v1::admin_client::AdminClient;
 use brickfs_proto::v1::{AdminReply, AdminRequest};
@@ -22,7 +23,16 @@ const JOIN_RETRY_FOR: Duration = Duration::from_secs(30);
 /// Sends a call and waits for its answer.
 pub fn call(to: impl Into<Door>, call: &AdminCall) -> anyhow::Result<AdminResult> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(send(&to.into(), call))
+    let door = to.into();
+    loop {
+        // brickd holds each such call for a while, which paces this loop.
+        match runtime.block_on(send(&door, call)) {
+            Err(error) if error.to_string().starts_with(STILL_COMPARING) => {
+                eprintln!("brickctl: {}", error.to_string().split(':').next().unwrap_or(STILL_COMPARING));
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Sends a call once, for those who look again anyway. A node that is paused takes connections and says nothing:

@@ -13,7 +13,7 @@ pub struct ReplaceBrick {
     #[arg(required_unless_present = "stop")]
     pub new: Option<String>,
     /// Cancel a replacement in progress and keep the old brick
-    #[arg(long, conflicts_with_all = ["new", "force", "no_wait"])]
+    #[arg(long, conflicts_with_all = ["new", "force", "no_wait", "no_compare"])]
     pub stop: bool,
     /// Allow a brick on the root file system
     #[arg(long)]
@@ -21,6 +21,9 @@ pub struct ReplaceBrick {
     /// Return without waiting for the copy; 'volume status' shows its progress
     #[arg(long)]
     pub no_wait: bool,
+    /// Do not compare the replicas first; if they differ, the correct version may be lost
+    #[arg(long)]
+    pub no_compare: bool,
 }
 
 /// Arguments of `volume reset-brick`.
@@ -36,4 +39,7 @@ pub struct ResetBrick {
     /// Return without waiting for the copy; 'volume status' shows its progress
     #[arg(long)]
     pub no_wait: bool,
+    /// Do not compare the replicas first; if they differ, the correct version may be lost
+    #[arg(long)]
+    pub no_compare: bool,
 }

@@ -180,6 +180,9 @@ pub enum VolumeCommand {
         /// The action
         #[arg(value_enum, default_value = "info")]
         what: HealWhat,
+        /// With full: repair only this brick's set, and prefer this brick's version to the primary's
+        #[arg(long, value_name = "BRICK")]
+        from: Option<String>,
     },
     /// Set an option
     Set {

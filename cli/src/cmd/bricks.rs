@@ -24,8 +24,8 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
         let text = "the data already copied to the new brick was not deleted";
         return print_done(global, &format!("{old} stays in the volume; {text}."));
     };
-    let (volume, force) = (name.clone(), *force);
-    call(door, &AdminCall::VolumeReplaceBrick { name: volume, old: old.clone(), new: new.clone(), force })?;
+    let (volume, force, no_compare) = (name.clone(), *force, order.no_compare);
+    call(door, &AdminCall::VolumeReplaceBrick { name: volume, old: old.clone(), new: new.clone(), force, no_compare })?;
     if *no_wait {
         let how = format!("see 'brickctl volume status {name}'");
         return print_done(global, &format!("{new} will replace {old} once it is in sync: {how}."));
@@ -36,9 +36,17 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
 
 /// Another disk for a brick.
 pub fn reset(global: &Global, door: &Door, order: &ResetBrick) -> anyhow::Result<()> {
-    let ResetBrick { name, brick, force, no_wait } = order;
+    let ResetBrick { name, brick, force, no_wait, no_compare } = order;
     confirm(global, &format!("{brick} will be emptied and refilled from the other replicas. Continue?"))?;
-    call(door, &AdminCall::VolumeResetBrick { name: name.clone(), brick: brick.clone(), force: *force })?;
+    call(
+        door,
+        &AdminCall::VolumeResetBrick {
+            name: name.clone(),
+            brick: brick.clone(),
+            force: *force,
+            no_compare: *no_compare,
+        },
+    )?;
     if *no_wait {
         return print_done(global, &format!("{brick} is being filled: see 'brickctl volume status {name}'."));
     }

@@ -5,7 +5,7 @@ use crate::args::{Format, Global, HealWhat};
 use crate::door::Door;
 use crate::heal_text::{describe_compare, describe_info, describe_progress};
 use crate::output::{print_json, write_out};
-use crate::{Outcome, playground};
+use crate::{Outcome, UsageError, playground};
 use anyhow::bail;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob};
@@ -17,14 +17,17 @@ const ASK_FIRST: Duration = Duration::from_millis(50);
 const ASK_LAST: Duration = Duration::from_secs(1);
 
 /// Runs the command.
-pub fn run(global: &Global, name: &str, what: HealWhat) -> anyhow::Result<Outcome> {
+pub fn run(global: &Global, name: &str, what: HealWhat, from: Option<String>) -> anyhow::Result<Outcome> {
+    if from.is_some() && what != HealWhat::Full {
+        return Err(UsageError("--from applies only to 'full'".to_owned()).into());
+    }
     let door = playground::door_of(global)?;
     let action = match what {
         HealWhat::Info => return info(global, &door, name),
         HealWhat::Check => HealAction::Check,
         HealWhat::Full => HealAction::Full,
     };
-    let report = compare(&door, name, action)?;
+    let report = compare(&door, name, action, from)?;
     match global.output {
         Format::Json => print_json(&report)?,
         Format::Text => write_out(&describe_compare(&report))?,
@@ -49,9 +52,9 @@ fn info(global: &Global, door: &Door, name: &str) -> anyhow::Result<Outcome> {
 }
 
 /// Begins a compare and waits for its end.
-fn compare(door: &Door, name: &str, action: HealAction) -> anyhow::Result<CompareReport> {
+fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) -> anyhow::Result<CompareReport> {
     let job: u64 = rand::random();
-    let mut ask = AdminCall::VolumeHealBegin { name: name.to_owned(), action, job };
+    let mut ask = AdminCall::VolumeHealBegin { name: name.to_owned(), action, job, from };
     let (shows, mut pause) = (std::io::stderr().is_terminal(), ASK_FIRST);
     loop {
         let now: HealJob = match call(door, &ask)? {

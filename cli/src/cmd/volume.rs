@@ -51,7 +51,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Top(top) => return activity::top(global, &door, top),
         VolumeCommand::Evict(order) => super::evict::run(global, &door, order)?,
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
-        VolumeCommand::Heal { name, what } => return heal::run(global, name, *what),
+        VolumeCommand::Heal { name, what, from } => return heal::run(global, name, *what, from.clone()),
         VolumeCommand::Set { name, key, value } => {
             let (name, key, value) = (name.clone(), key.clone(), value.clone());
             let text = format!("Option '{key}' of volume '{name}' is set.");

@@ -90,6 +90,9 @@ pub enum AdminCall {
         name: String,
         action: HealAction,
         job: u64,
+        /// Limits repairs to the set of this brick, whose version wins where there is no majority.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        from: Option<String>,
     },
     /// How that stands.
     VolumeHealJob {
@@ -101,6 +104,8 @@ pub enum AdminCall {
         old: String,
         new: String,
         force: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        no_compare: bool,
     },
     /// It is not to, after all.
     VolumeEndReplace {
@@ -112,6 +117,8 @@ pub enum AdminCall {
         name: String,
         brick: String,
         force: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        no_compare: bool,
     },
     /// Appends whole replica sets.
     VolumeAddBrick {

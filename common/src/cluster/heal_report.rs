@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 /// Differences that a report names of one set; the others are counted.
 pub const DIFFERENCES_SHOWN: usize = 1_000;
 
+/// Starts the error of a command that must compare replicas first and has not finished that. The caller repeats the command.
+pub const STILL_COMPARING: &str = "still comparing the replicas";
+
 /// What is left to be healed of a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

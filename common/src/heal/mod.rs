@@ -2,6 +2,7 @@
 //! it, how long that still takes; and what `read-check` does. Data in, answers out; the work is done by `brickd` (`manager/heal`,
 //! `brick/volume/compare`, `brick/volume/read_check`).
 
+pub mod agreement;
 pub mod estimate;
 pub mod portion;
 pub mod read_check;

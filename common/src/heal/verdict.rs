@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 pub const NONE: &str = "none";
 /// The value of the first aspect where a member has no such name or object.
 pub const NOTHING: &str = "nothing";
+/// The value of a range that holds more data than a brick reads at once. Ask for smaller ranges.
+pub const TOO_MUCH_DATA: &str = "too much data";
 
 /// What a member has of a key: aspects such as `mode` with their values, for people. The first one says whether there is
 /// anything, and what.

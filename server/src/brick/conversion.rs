@@ -27,7 +27,7 @@ use crate::brick::replica::older::OlderCopy;
 use crate::brick::replica::past;
 use crate::brick::replica::torn::Torn;
 use crate::brick::set::SetEngine;
-use crate::brick::store::BrickStore as _;
+use crate::brick::store::BrickStore;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
@@ -206,6 +206,25 @@ fn cannot_open(path: &Path, error: Errno) -> anyhow::Error {
 /// Fails unless a closed brick that the map lists as in sync really has everything, and flushes it. The map cannot know what
 /// has happened to the brick while its volume was stopped. `notes` is the node's directory of brick notes.
 pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: &Path) -> anyhow::Result<()> {
+    // `open_complete` explains a missing directory.
+    let _locked = lock_brick(Path::new(&member.path)).ok();
+    open_complete(map, set, member, notes).map(drop)
+}
+
+/// Locks a brick's directory, so that the brick is not opened while it is being examined.
+pub fn lock_brick(path: &Path) -> io::Result<File> {
+    let dir = File::open(path.join(DOT_DIR))?;
+    dir.lock()?;
+    Ok(dir)
+}
+
+/// Like `check_complete`, and returns the store for reading. The caller holds `lock_brick`.
+pub fn open_complete(
+    map: &VolumeMap,
+    set: &SetMap,
+    member: &MemberMap,
+    notes: &Path,
+) -> anyhow::Result<Box<dyn BrickStore>> {
     let path = Path::new(&member.path);
     let dot_dir = path.join(DOT_DIR);
     find_brick(map, set, member, now())?;
@@ -218,7 +237,7 @@ pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: 
     let has_only_new_peers = set.members.iter().all(|it| it.brick == member.brick || set.added.contains(&it.brick));
     if !was_member && has_only_new_peers {
         // It has not served since its replicas were added, so they are empty.
-        return Ok(());
+        return Ok(Box::new(store));
     }
     let reading = LogReading::of(records);
     let noted = BrickNote::open(notes, member.brick, member.incarnation)?.noted();
@@ -230,5 +249,5 @@ pub fn check_complete(map: &VolumeMap, set: &SetMap, member: &MemberMap, notes: 
     let engine =
         SetEngine::new(set.id, Box::new(store), Position::default()).map_err(|error| cannot_open(path, error))?;
     ensure!(!lost_power && !pending_scan::is_unseen(&engine), "it has not recovered from a power loss");
-    Ok(())
+    Ok(engine.store)
 }

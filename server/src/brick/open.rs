@@ -93,6 +93,7 @@ impl Machine for LocalMachine {
     ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
         let path = Path::new(&member.path);
         find_brick(map, set, member, now())?;
+        let _locked = crate::brick::conversion::lock_brick(path)?;
         check_copy(path)?;
         crate::brick::format::note_layout(path, map)?;
         let disk_error = DiskError::recover(member, &self.notes)?;

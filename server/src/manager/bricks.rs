@@ -3,14 +3,12 @@
 
 use crate::brick::host::Host;
 use crate::brick::status::BrickStatus;
-use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;
 use crate::manager::raft::Published;
 use crate::manager::ticks::every;
 use brickfs_common::cluster::state::{ClusterState, NodeState};
-use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{NodeId, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -147,11 +145,6 @@ impl Bricks {
     /// How many clients this node serves a volume to.
     pub fn clients_count(&self, volume: VolumeId) -> usize {
         self.host.clients_count(volume)
-    }
-
-    /// Answers what `volume heal` asks of a brick of this node. May take seconds.
-    pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
-        self.host.answer_heal(id, set, brick, question)
     }
 
     /// The bricks of a volume that this node serves.

@@ -108,7 +108,8 @@ fn backlogs(manager: &Manager, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
     if !is_led || set.bricks().all(|member| set.in_sync.contains(&member.brick)) {
         return Vec::new();
     }
-    let Ok(Answer::Health(health)) = manager.bricks.answer_heal(volume, set.id, set.primary, Question::Health) else {
+    let Ok(Answer::Health(health)) = manager.bricks.host().answer_heal(volume, set.id, set.primary, Question::Health)
+    else {
         return Vec::new();
     };
     let backlog = |(brick, health): (BrickId, MemberHealth)| {

@@ -93,6 +93,7 @@ pub struct Manager {
     /// Held while a create looks at disks and makes bricks, so that two do not take the same directory.
     creating: Mutex<()>,
     heals: heal::Jobs,
+    prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
 }
 
@@ -113,6 +114,7 @@ impl Manager {
             addresses,
             creating,
             heals,
+            prechecks: Default::default(),
             surveys: Surveys::default(),
         })
     }
@@ -167,11 +169,13 @@ impl Manager {
             AdminCall::VolumeResetSet { name, set, from, accept_loss } => {
                 reset_set::run(self, id, &ResetOrder { volume: name, set: *set, from, accept_loss: *accept_loss })?;
             }
-            AdminCall::VolumeReplaceBrick { name, old, new, force } => {
-                replace::replace_brick(self, id, (name, old, new), *force)?;
+            AdminCall::VolumeReplaceBrick { name, old, new, force, no_compare } => {
+                replace::replace_brick(self, id, (name, old, new), *force, *no_compare)?;
             }
             AdminCall::VolumeEndReplace { name, old } => replace::end_replace(self, id, name, old)?,
-            AdminCall::VolumeResetBrick { name, brick, force } => replace::reset_brick(self, id, name, brick, *force)?,
+            AdminCall::VolumeResetBrick { name, brick, force, no_compare } => {
+                replace::reset_brick(self, id, name, brick, *force, *no_compare)?
+            }
             AdminCall::VolumeAddBrick { name, replica, force, bricks } => {
                 resize::add::add_brick(self, id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
             }
@@ -340,8 +344,8 @@ impl Manager {
             AdminCall::MountVersions {} => AdminResult::MountVersions(activity::mount_versions(self)?),
             AdminCall::VolumeSync { name } => volume_sync::run(self, &name).map(|()| AdminResult::Done {})?,
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
-            AdminCall::VolumeHealBegin { name, action, job } => {
-                AdminResult::HealJob(heal::jobs::begin(self, &name, action, job)?)
+            AdminCall::VolumeHealBegin { name, action, job, from } => {
+                AdminResult::HealJob(heal::jobs::begin(self, &name, action, from.as_deref(), job)?)
             }
             AdminCall::VolumeHealJob { job } => AdminResult::HealJob(heal::jobs::poll(&self.heals, job)?),
             AdminCall::VolumeAddBrick { name, .. }

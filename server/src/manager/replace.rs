@@ -14,6 +14,7 @@ use crate::brick::format::{BrickIdentity, read_identity};
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::brick_path::{BrickPath, check_brick, check_brick_but, parse_brick};
 use crate::manager::create::{make_brick, node_names, undo};
+use crate::manager::heal::precheck::{Change, require_agreement};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use crate::manager::reset_set::with_names;
@@ -67,6 +68,7 @@ pub(super) fn replace_brick(
     id: CommandId,
     (name, old, new): (&str, &str, &str),
     force: bool,
+    no_compare: bool,
 ) -> anyhow::Result<()> {
     let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
     settle_record(manager, &id)?;
@@ -97,10 +99,16 @@ pub(super) fn replace_brick(
     let Some(node) = state.node_by_name(&new.node) else {
         bail!("brick {new}: there is no node '{}'; the nodes are {}", new.node, node_names(&state));
     };
+    let site = [(node, new.clone())];
     let new = NewBrick { brick, node, path: new.path, weight: 1 };
     let replace = ReplaceBrick { old: found.at(), new };
     let command = Command::ReplaceBrick(replace.clone());
     try_out(&state, &command)?;
+    if !no_compare {
+        // A wrong path is refused before the long comparison.
+        manager.check_sites(&state, name, force, &site)?;
+        require_agreement(manager, volume, vec![found.set.id], Change::Copy(Some(found.member.brick)))?;
+    }
     let order = BrickOrder::MakeOne { id, replace, force, made_ms: now_ms(), applied: state.applied };
     manager.give_one(node, order)?;
     let this = manager.node.clone();
@@ -133,6 +141,7 @@ pub(super) fn reset_brick(
     name: &str,
     brick: &str,
     force: bool,
+    no_compare: bool,
 ) -> anyhow::Result<()> {
     let state = manager.state()?;
     let found = find_brick(&state, name, brick)?;
@@ -141,6 +150,9 @@ pub(super) fn reset_brick(
     try_out(&state, &command)?;
     if !manager.volume(name)?.started {
         bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
+    }
+    if !no_compare {
+        require_agreement(manager, found.volume, vec![found.set.id], Change::Drop([at.brick].into()))?;
     }
     manager.asker().check_source(at.volume, found.set.id, at.brick)?;
     manager.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;

@@ -6,6 +6,7 @@
 use crate::brick::conversion::check_complete;
 use crate::manager::brick_path::parse_brick;
 use crate::manager::create::{Site, place_bricks};
+use crate::manager::heal::precheck::{Change, require_agreement};
 use crate::manager::node::now_ms;
 use crate::manager::replace;
 use crate::manager::reset_set::with_names;
@@ -17,7 +18,7 @@ use brickfs_common::cluster::command::replicas::{AddReplicas, RemoveReplicas, ch
 use brickfs_common::cluster::command::{Command, NewBrick, apply};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::ids::{BrickId, NodeId, VolumeId};
+use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::volume_spec::lease_ms;
 use std::collections::BTreeSet;
@@ -40,6 +41,10 @@ fn shown(member: &MemberMap) -> String {
 
 fn try_out(state: &ClusterState, command: &Command) -> anyhow::Result<()> {
     apply(state, command).map(drop).map_err(|refusal| anyhow!(with_names(state, refusal.to_string())))
+}
+
+fn all_sets(volume: &VolumeState) -> Vec<SetId> {
+    volume.map.live_sets().map(|set| set.id).collect()
 }
 
 fn find_bricks(volume: &VolumeState, typed: &[String]) -> anyhow::Result<BTreeSet<BrickId>> {
@@ -81,6 +86,8 @@ fn check_new_replicas(
     let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(&state, order.name, force, &placed)?;
+    // Copies of a wrong primary would outvote the correct replica from then on.
+    require_agreement(manager, &volume, all_sets(&volume), Change::Copy(None))?;
     let new = |site: &Site| NewBrick {
         brick: BrickId(rand::random()),
         node: site.node,
@@ -97,21 +104,28 @@ fn check_new_replicas(
 /// Lowers the replica count. The removed bricks keep their files.
 pub(super) fn remove_replicas(manager: &Manager, id: CommandId, order: &ReplicaOrder<'_>) -> anyhow::Result<()> {
     resize::propose_checked(manager, id, || {
-        let (state, volume) = (manager.state()?, manager.volume(order.name)?);
-        let bricks = find_bricks(&volume, order.bricks)?;
-        let good = volume.map.live_sets().flat_map(good_members);
-        let staying: Vec<&MemberMap> = good.filter(|member| !bricks.contains(&member.brick)).collect();
-        let epochs = volume.map.sets.iter().map(|set| set.epoch).collect();
-        let (replica, now_ms) = (order.replica, now_ms());
-        let command =
-            Command::RemoveReplicas(RemoveReplicas { volume: volume.map.id, replica, bricks, epochs, now_ms });
-        try_out(&state, &command)?;
-        match volume.started {
-            true => check_served(manager, &volume, &staying)?,
-            false => check_stopped(manager, &volume, &staying, state.applied)?,
-        }
-        Ok(command)
+        check_removal(manager, order)?;
+        let volume = manager.volume(order.name)?;
+        require_agreement(manager, &volume, all_sets(&volume), Change::Drop(find_bricks(&volume, order.bricks)?))?;
+        // A brick may have failed during the comparison.
+        check_removal(manager, order)
     })
+}
+
+fn check_removal(manager: &Manager, order: &ReplicaOrder<'_>) -> anyhow::Result<Command> {
+    let (state, volume) = (manager.state()?, manager.volume(order.name)?);
+    let bricks = find_bricks(&volume, order.bricks)?;
+    let good = volume.map.live_sets().flat_map(good_members);
+    let staying: Vec<&MemberMap> = good.filter(|member| !bricks.contains(&member.brick)).collect();
+    let epochs = volume.map.sets.iter().map(|set| set.epoch).collect();
+    let (replica, now_ms) = (order.replica, now_ms());
+    let command = Command::RemoveReplicas(RemoveReplicas { volume: volume.map.id, replica, bricks, epochs, now_ms });
+    try_out(&state, &command)?;
+    match volume.started {
+        true => check_served(manager, &volume, &staying)?,
+        false => check_stopped(manager, &volume, &staying, state.applied)?,
+    }
+    Ok(command)
 }
 
 fn check_served(manager: &Manager, volume: &VolumeState, staying: &[&MemberMap]) -> anyhow::Result<()> {

@@ -62,6 +62,9 @@ fn describe(call: &AdminCall) -> Option<String> {
             format!("volume reset {name} {}", key.as_deref().unwrap_or("(all options)"))
         }
         AdminCall::VolumeResetSet { name, set, from, .. } => format!("volume reset-set {name} {set} --from {from}"),
+        AdminCall::VolumeHealBegin { name, action: HealAction::Full, from: Some(from), .. } => {
+            format!("volume heal {name} full --from {from}")
+        }
         AdminCall::VolumeHealBegin { name, action: HealAction::Full, .. } => format!("volume heal {name} full"),
         AdminCall::VolumeReplaceBrick { name, old, new, .. } => format!("volume replace-brick {name} {old} {new}"),
         AdminCall::VolumeEndReplace { name, old } => format!("volume replace-brick {name} {old} --stop"),

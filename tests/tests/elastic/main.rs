@@ -6,6 +6,7 @@ mod census;
 mod commands;
 mod conformance;
 mod crew;
+mod differing_replicas;
 mod many_bricks;
 mod open_files;
 mod playground;

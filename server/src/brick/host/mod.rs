@@ -12,11 +12,12 @@
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
 //! | `periodic` | a shard's timers |
 //! | `stalls` | detects a shard that hangs, and gives its sets away |
-//! | `queries`, `mounts` | what the manager asks about bricks and mounts |
+//! | `queries`, `closed`, `mounts` | what the manager asks about bricks and mounts |
 //!
 //! No lock of these modules is held during I/O or while waiting for a `Volume`, so a disk that hangs blocks only the
 //! threads of its shard. `Host::table` is locked before `Served::life`.
 
+pub mod closed;
 mod leases;
 pub mod mounts;
 mod periodic;

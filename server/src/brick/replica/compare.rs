@@ -4,13 +4,26 @@ use super::Replica;
 use super::differing::Differing;
 use brickfs_common::cluster::heal_report::HealFailure;
 use brickfs_common::ids::BrickId;
+use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::SystemTime;
+use tokio::sync::Semaphore;
 
 /// Questions that are waited for at once; reads leave some to `volume heal`.
 const QUESTIONS_MAX: usize = 96;
 const READS_MAX: usize = 64;
+const MOVES_MAX: usize = 32;
+
+/// Limits the questions of moves, so that reads keep some.
+pub struct MoveSlots(pub Arc<Semaphore>);
+
+impl Default for MoveSlots {
+    fn default() -> MoveSlots {
+        MoveSlots(Arc::new(Semaphore::new(MOVES_MAX)))
+    }
+}
 
 /// A member's answer; `None`: it has to be asked again.
 pub type Compared = (BrickId, Option<Bytes>);
@@ -23,6 +36,10 @@ type Taker = Box<dyn Fn(Compared) + Send>;
 pub struct Compares {
     made: u64,
     waiting: HashMap<u64, Taker>,
+    /// The latest ranges that this backup has read ahead of its answer.
+    prefetched: VecDeque<Key>,
+    /// See `MoveSlots`.
+    pub move_slots: MoveSlots,
     /// What was sent to other members to heal them.
     pub healed_bytes: u64,
     /// The last heal that failed on this brick.
@@ -41,6 +58,16 @@ impl Compares {
         self.made += 1;
         self.waiting.insert(self.made, Box::new(take));
         Some(self.made)
+    }
+
+    /// False if the range has just been prefetched: some file systems never report data as cached.
+    pub fn begin_prefetch(&mut self, range: &Key) -> bool {
+        let is_new = !self.prefetched.contains(range);
+        if is_new {
+            self.prefetched.truncate(QUESTIONS_MAX);
+            self.prefetched.push_front(range.clone());
+        }
+        is_new
     }
 
     /// An answer has come.

@@ -157,6 +157,11 @@ pub fn ask_for_change(from: &Process, ask: SetAsk) {
 /// A node proposes a step of a layout change or a rebalance. True if it hears that the step was applied.
 pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
     let cluster = &from.cluster;
+    if let ResizeAction::Report { report, .. } = &action
+        && let Some(skipped) = report.skipped.iter().find(|skipped| skipped.reason.contains("replicas differ"))
+    {
+        cluster.fail(format!("no disk has rotted, but a move reports {skipped:?}"));
+    }
     from.is_alive()
         && network::travel(cluster, from.host(), Host::Manager).await
         && commit(cluster, resizing(action)).await

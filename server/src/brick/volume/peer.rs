@@ -106,7 +106,9 @@ impl Volume {
     /// What a set of this node says now; it may still be lost.
     pub(super) async fn answer_here(&self, to: SetId, call: &PeerCall) -> Result<PeerReply, Errno> {
         if let PeerCall::Elastic(call) = call {
-            return calls::serve(Site { volume: self, set: to }, call).map(|reply| PeerReply::Elastic(Box::new(reply)));
+            return calls::serve(Site { volume: self, set: to }, call)
+                .await
+                .map(|reply| PeerReply::Elastic(Box::new(reply)));
         }
         loop {
             let answer = {

@@ -4,16 +4,20 @@
 
 use super::jobs::Job;
 use super::mend::Mends;
+use super::precheck::Change;
 use super::{Asker, SetNow};
 use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
+use brickfs_common::heal::agreement::loses_nothing;
 use brickfs_common::heal::portion::{Suspect, compare_digests, compare_portions, share_done};
 use brickfs_common::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::set::Standing;
 use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::stripes::with_piece;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +27,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_millis(200);
 /// Pieces of data that are compared at once: each is read under the lock of its volume.
 const EXACT_PIECES: usize = 4;
-/// Pieces of one file that are told apart; with more, all of it is healed.
-const PIECES_OF_FILE_MAX: usize = 64;
 
 /// What all members in sync have of a key.
 pub(super) type States = Vec<(BrickId, KeyState)>;
@@ -34,9 +36,14 @@ pub struct Comparing {
     pub(super) asker: Asker,
     volume: VolumeId,
     set: SetId,
-    /// Who led when the command was given: of two copies, the one that the operator has chosen.
+    /// The brick whose version wins where there is no majority: that of `--from`, or the primary at the start.
     pub(super) source: BrickId,
-    sets_count: u64,
+    /// Its place among the sets of the job, and their number.
+    place: (u64, u64),
+    /// If set, only differences through which this change could lose something count, and the first ones end the comparison.
+    change: Option<Change>,
+    /// Before a change of a set that takes no writes: the bricks that answer. No failover removes the others.
+    idle: Option<Vec<BrickId>>,
     action: HealAction,
     job: Arc<Job>,
     /// Who has been compared from the first object on; `None`: nobody yet.
@@ -70,19 +77,53 @@ impl Comparing {
             volume,
             set,
             source,
-            sets_count: 1,
+            place: (0, 1),
+            change: None,
+            idle: None,
             action,
             job,
             compared: None,
             report,
             keys: Vec::new(),
-            mends: Mends::default(),
+            mends: Mends::new(source),
         }
     }
 
     /// As one of so many sets.
-    pub fn over(self, sets_count: usize) -> Comparing {
-        Comparing { sets_count: sets_count.max(1) as u64, ..self }
+    pub fn over(self, index: usize, count: usize) -> Comparing {
+        Comparing { place: (index as u64, count.max(1) as u64), ..self }
+    }
+
+    /// As the check before a change.
+    pub fn before(self, change: Change) -> Comparing {
+        Comparing { change: Some(change), ..self }
+    }
+
+    /// The bricks to compare.
+    fn bricks(&self, now: &SetNow) -> Vec<BrickId> {
+        self.idle.clone().unwrap_or_else(|| now.set.in_sync.clone())
+    }
+
+    /// Notes whether the set has stopped or resumed taking writes.
+    fn follow_set(&mut self) -> anyhow::Result<SetNow> {
+        let now = self.now()?;
+        if self.change.is_none() || now.is_started && now.set.held.is_empty() {
+            self.idle = None;
+        } else if self.idle.is_none() {
+            let can_compare = self.asker.state()?.cluster_version >= CLUSTER_VERSION_0_3;
+            self.idle = Some(if can_compare { self.asker.answering(&now) } else { Vec::new() });
+        }
+        Ok(now)
+    }
+
+    /// The differences that count.
+    fn differences(&self, states: &States) -> Vec<Aspect> {
+        // The primary answers an ordered query first. It may have changed since the start.
+        let primary = states.first().filter(|_| self.idle.is_none()).map_or(self.source, |(brick, _)| *brick);
+        match &self.change {
+            Some(change) if loses_nothing(states, |brick| change.keeps(brick, primary)) => Vec::new(),
+            _ => find_differences(states),
+        }
     }
 
     /// Compares it; what differs is healed if that was asked for.
@@ -92,7 +133,10 @@ impl Comparing {
         }
         let mut from = Gfid([0; 16]);
         loop {
-            if self.now()?.set.in_sync.len() < 2 {
+            let now = self.follow_set()?;
+            if self.bricks(&now).len() < 2 || self.change.is_some() && self.report.differences_count > 0 {
+                // A brick that returns before the end makes the check start again.
+                self.compared.take_if(|_| self.change.is_some());
                 break;
             }
             let (bricks, portions) = self.ask_in_sync(&Question::Portion(from), |answer| match answer {
@@ -100,7 +144,11 @@ impl Comparing {
                 _ => None,
             })?;
             let (suspects, until) = compare_portions(&portions);
-            let told = portions[0].items.iter().filter(|item| until.is_none_or(|until| item.gfid < until));
+            let told = portions
+                .iter()
+                .take(1)
+                .flat_map(|portion| &portion.items)
+                .filter(|item| until.is_none_or(|until| item.gfid < until));
             self.report.objects_count += told.count() as u64;
             self.note_compared(bricks);
             for suspect in suspects {
@@ -120,11 +168,13 @@ impl Comparing {
     }
 
     pub(super) fn now(&self) -> anyhow::Result<SetNow> {
-        self.asker.set_now(self.volume, self.set)
+        let now = self.asker.set_now(self.volume, self.set)?;
+        anyhow::ensure!(now.is_started || self.change.is_some(), "the volume was stopped meanwhile");
+        Ok(now)
     }
 
     pub(super) fn note_progress(&self, share: u16, doing: Option<String>) -> anyhow::Result<()> {
-        let done = (u64::from(self.set.0) * 1_000 + u64::from(share)) / self.sets_count;
+        let done = (self.place.0 * 1_000 + u64::from(share)) / self.place.1;
         self.job.note(|now| {
             (now.set, now.done_permille) = (self.set, done.min(1_000) as u16);
             now.differences_count = now.differences_count.max(self.report.differences_count);
@@ -150,6 +200,10 @@ impl Comparing {
                 self.report.compared.push(name);
                 continue;
             }
+            let bricks = self.bricks(&now);
+            if self.change.is_some() && (bricks.len() < 2 || !bricks.contains(&member.brick)) {
+                continue;
+            }
             let why = match now.set.standing(member.brick) {
                 // Of the others it is said why there was nobody to compare it with.
                 Some(Standing::InSync) if now.set.in_sync.len() == 1 => continue,
@@ -164,19 +218,20 @@ impl Comparing {
 
     /// Asks the same of all bricks in sync, until all have answered; a member that is gone leaves in_sync meanwhile.
     fn ask_in_sync<R>(
-        &self,
+        &mut self,
         question: &Question,
         read: impl Fn(Answer) -> Option<R>,
     ) -> anyhow::Result<(Vec<BrickId>, Vec<R>)> {
         let begun = Instant::now();
         loop {
-            let now = self.now()?;
+            let now = self.follow_set()?;
+            let bricks = self.bricks(&now);
             let answers: anyhow::Result<Vec<Answer>> =
-                self.asker.ask_all(&now, &now.set.in_sync, question).into_iter().collect();
+                self.asker.ask_all(&now, &bricks, question).into_iter().collect();
             match answers {
                 Ok(answers) => {
                     let read: Option<Vec<R>> = answers.into_iter().map(&read).collect();
-                    return Ok((now.set.in_sync, read.context("unexpected reply from a brick")?));
+                    return Ok((bricks, read.context("unexpected reply from a brick")?));
                 }
                 Err(error) if begun.elapsed() > PATIENCE => return Err(error),
                 Err(_) => self.wait()?,
@@ -214,7 +269,8 @@ impl Comparing {
             let is_other = |state: &KeyState| state.is_damaged || state.aspects.first() != states[0].1.aspects.first();
             let is_missing = states.iter().any(|(_, state)| is_other(state));
             self.take(&key, &states)?;
-            if is_missing {
+            // If the missing replica is the one to be given up, the data of the others still has to agree.
+            if is_missing && !self.differences(&states).is_empty() {
                 // Who gets the object gets all of its data.
                 self.mend_beside(&Key::Data { gfid, start: 0, end: TO_END }, &states);
                 return self.look_into_names(suspect);
@@ -238,7 +294,7 @@ impl Comparing {
                 let key = |piece: &u64| Key::Data { gfid, start: piece * PIECE_BYTES, end: (piece + 1) * PIECE_BYTES };
                 let keys: Vec<Key> = pieces.iter().map(key).collect();
                 for (key, states) in keys.iter().zip(self.compare_exactly(&keys)?) {
-                    if find_differences(&states).is_empty() {
+                    if self.differences(&states).is_empty() {
                         continue;
                     }
                     found += 1;
@@ -250,9 +306,8 @@ impl Comparing {
                     if self.action == HealAction::Check {
                         return Ok(());
                     }
-                    if found > PIECES_OF_FILE_MAX {
-                        self.mend_beside(&Key::Data { gfid, start: 0, end: TO_END }, &states);
-                        return Ok(());
+                    if self.mends.are_many() {
+                        self.mend_all()?;
                     }
                 }
             }
@@ -292,15 +347,28 @@ impl Comparing {
             Answer::Exactly(states) => states,
             _ => None,
         };
-        let members = self.ask_primary(&Question::Exactly(keys.to_vec()), read)?;
+        let members = match &self.idle {
+            Some(bricks) => self.ask_states(bricks, keys)?,
+            None => self.ask_primary(&Question::Exactly(keys.to_vec()), read)?,
+        };
         let of_key =
             |at: usize| members.iter().filter_map(move |(brick, states)| Some((*brick, states.get(at)?.clone())));
         Ok((0..keys.len()).map(|at| of_key(at).collect()).collect())
     }
 
+    /// Asks each brick by itself, which is exact while the set takes no writes.
+    fn ask_states(&self, bricks: &[BrickId], keys: &[Key]) -> anyhow::Result<Vec<(BrickId, Vec<KeyState>)>> {
+        let answers = self.asker.ask_all(&self.now()?, bricks, &Question::States(keys.to_vec()));
+        let read = |(brick, answer): (&BrickId, anyhow::Result<Answer>)| match answer? {
+            Answer::States(states) => Ok((*brick, states)),
+            _ => anyhow::bail!("unexpected reply from a brick"),
+        };
+        bricks.iter().zip(answers).map(read).collect()
+    }
+
     /// Notes in what members differ of a key, if they do.
     fn take(&mut self, key: &Key, states: &States) -> anyhow::Result<()> {
-        let aspects = find_differences(states);
+        let aspects = self.differences(states);
         if aspects.is_empty() {
             return Ok(());
         }
@@ -334,20 +402,25 @@ impl Comparing {
         }
     }
 
-    /// Says where the differences are, as far as a member knows it.
+    /// Finds the paths of the differences. A part of a striped file gets the path of its file, which any set may hold.
     fn find_paths(&mut self) {
-        let Ok(now) = self.now() else { return };
-        let mut bricks = vec![now.set.primary];
-        bricks.extend(now.set.in_sync.iter().filter(|brick| **brick != now.set.primary));
-        for brick in bricks {
-            let missing: Vec<usize> =
-                (0..self.report.differences.len()).filter(|at| self.report.differences[*at].path.is_none()).collect();
-            if missing.is_empty() {
-                return;
-            }
-            let keys = missing.iter().map(|at| self.keys[*at].clone()).collect();
-            if let Ok(Answer::Paths(paths)) = self.asker.ask(&now, brick, Question::Paths(keys)) {
-                missing.into_iter().zip(paths).for_each(|(at, path)| self.report.differences[at].path = path);
+        let Ok(state) = self.asker.state() else { return };
+        let Some(map) = state.volume_by_id(self.volume).map(|volume| &volume.map) else { return };
+        let others = map.live_sets().map(|set| set.id).filter(|set| *set != self.set);
+        for set in std::iter::once(self.set).chain(others) {
+            let Ok(now) = self.asker.set_now(self.volume, set) else { continue };
+            let backups = now.set.in_sync.iter().copied().filter(|brick| *brick != now.set.primary);
+            for brick in std::iter::once(now.set.primary).chain(backups) {
+                let missing = self.report.differences.iter_mut().zip(&self.keys).filter(|(it, _)| it.path.is_none());
+                let wanted = missing.filter_map(|(it, key)| match map.is_part(it.gfid) {
+                    true => Some((Key::Object { gfid: with_piece(it.gfid, 0) }, it)),
+                    false => (set == self.set).then(|| (key.clone(), it)),
+                });
+                let (keys, differences): (Vec<Key>, Vec<&mut Difference>) = wanted.unzip();
+                if keys.is_empty() {
+                    return;
+                }
+                differences.into_iter().zip(self.asker.paths(&now, brick, keys)).for_each(|(it, path)| it.path = path);
             }
         }
     }

@@ -21,7 +21,7 @@ pub(in crate::manager) fn report(manager: &Manager, name: &str) -> anyhow::Resul
     let asker = manager.asker();
     let is_compared = read_check_of(&volume.map.options) != ReadCheck::Off;
     let look = |set: &SetMap| {
-        let of = SetNow { volume: volume.map.id, set: set.clone() };
+        let of = SetNow { volume: volume.map.id, set: set.clone(), is_started: volume.started };
         let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
         SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
     };

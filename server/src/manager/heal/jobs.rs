@@ -3,8 +3,9 @@
 
 use super::Asker;
 use super::compare::Comparing;
-use super::find_volume;
+use super::{find_volume, place_of};
 use crate::manager::Manager;
+use crate::manager::brick_path::parse_brick;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob, SetCompare};
 use brickfs_common::cluster::state::VolumeState;
@@ -26,20 +27,22 @@ pub struct Jobs(Mutex<BTreeMap<u64, Arc<Job>>>);
 /// One of them.
 pub struct Job {
     volume: String,
+    /// It ends when nobody has asked for it for this long.
+    patience: Duration,
     asked_at: Mutex<Instant>,
     now: Mutex<HealJob>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Plain values: nothing can leave them half changed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Job {
-    fn new(volume: &str) -> Job {
+    pub(super) fn new(volume: &str, patience: Duration) -> Job {
         let now =
             HealJob { set: SetId(0), done_permille: 0, differences_count: 0, doing: None, result: None, error: None };
-        Job { volume: volume.to_owned(), asked_at: Mutex::new(Instant::now()), now: Mutex::new(now) }
+        Job { volume: volume.to_owned(), patience, asked_at: Mutex::new(Instant::now()), now: Mutex::new(now) }
     }
 
     fn is_over(&self) -> bool {
@@ -47,7 +50,11 @@ impl Job {
         now.result.is_some() || now.error.is_some()
     }
 
-    fn look(&self) -> HealJob {
+    pub(super) fn is_abandoned(&self) -> bool {
+        lock(&self.asked_at).elapsed() > self.patience
+    }
+
+    pub(super) fn look(&self) -> HealJob {
         *lock(&self.asked_at) = Instant::now();
         lock(&self.now).clone()
     }
@@ -55,8 +62,8 @@ impl Job {
     /// Notes how it stands. An error: nobody wants to know.
     pub(super) fn note(&self, change: impl FnOnce(&mut HealJob)) -> anyhow::Result<()> {
         change(&mut lock(&self.now));
-        if lock(&self.asked_at).elapsed() > PATIENCE {
-            bail!("no client asked for its progress for {} s", PATIENCE.as_secs());
+        if self.is_abandoned() {
+            bail!("no client asked for its progress for {} s", self.patience.as_secs());
         }
         Ok(())
     }
@@ -73,7 +80,7 @@ impl Jobs {
         if jobs.values().any(|job| job.volume == volume && !job.is_over()) {
             bail!("the bricks of volume '{volume}' are being compared already: wait until that has finished");
         }
-        let job = Arc::new(Job::new(volume));
+        let job = Arc::new(Job::new(volume, PATIENCE));
         jobs.insert(number, job.clone());
         Ok((job, true))
     }
@@ -89,17 +96,24 @@ pub(in crate::manager) fn begin(
     manager: &Manager,
     name: &str,
     action: HealAction,
+    from: Option<&str>,
     number: u64,
 ) -> anyhow::Result<HealJob> {
     // The parts of striped files are checked also where there are no replicas.
     let striped = manager.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
     let volume = striped.map_or_else(|| find_volume(&*manager.state()?, name), Ok)?;
+    let sources = sources(&volume, from)?;
     let (job, is_new) = manager.heals.begin(number, name)?;
     if is_new {
         let (asker, run) = (manager.asker(), job.clone());
         let compare = move || {
-            let begin = |set| Comparing::new(asker.clone(), volume.map.id, set, action, run.clone());
-            let ended = catch_unwind(AssertUnwindSafe(|| check_stripes(&asker, &volume, compare_all(&volume, begin)?)));
+            let begin = |set, may_heal| {
+                let action = if may_heal { action } else { HealAction::Check };
+                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone())
+            };
+            let ended = catch_unwind(AssertUnwindSafe(|| {
+                check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)
+            }));
             let ended = ended.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
             let mut now = lock(&run.now);
             match ended {
@@ -120,10 +134,28 @@ pub(in crate::manager) fn poll(heals: &Jobs, number: u64) -> anyhow::Result<Heal
     Ok(heals.find(number)?.look())
 }
 
-fn compare_all(volume: &VolumeState, begin: impl Fn((SetId, BrickId)) -> Comparing) -> anyhow::Result<CompareReport> {
-    let (mut sets, count) = (Vec::new(), volume.map.sets.len());
-    for set in volume.map.live_sets() {
-        let compared = begin((set.id, set.primary)).over(count).run().with_context(|| format!("set {}", set.id))?;
+/// The sets that may be healed, each with the brick whose version wins where there is no majority.
+fn sources(volume: &VolumeState, from: Option<&str>) -> anyhow::Result<Vec<(SetId, BrickId)>> {
+    let Some(from) = from else { return Ok(volume.map.live_sets().map(|set| (set.id, set.primary)).collect()) };
+    let (name, from) = (&volume.map.name, parse_brick(from)?.to_string());
+    let mut members = volume.map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member)));
+    match members.find(|(_, member)| place_of(member) == from) {
+        Some((set, member)) if set.in_sync.contains(&member.brick) => Ok(vec![(set.id, member.brick)]),
+        Some(_) => bail!("brick {from} is out of sync: wait until it has caught up, or choose another brick"),
+        None => bail!("{from} is not a brick of volume '{name}': see 'brickctl volume info {name}'"),
+    }
+}
+
+fn compare_all(
+    volume: &VolumeState,
+    sources: &[(SetId, BrickId)],
+    begin: impl Fn((SetId, BrickId), bool) -> Comparing,
+) -> anyhow::Result<CompareReport> {
+    let (mut sets, count) = (Vec::new(), volume.map.live_sets().count());
+    for (index, set) in volume.map.live_sets().enumerate() {
+        let source = sources.iter().find(|(id, _)| *id == set.id).copied();
+        let comparing = begin(source.unwrap_or((set.id, set.primary)), source.is_some());
+        let compared = comparing.over(index, count).run().with_context(|| format!("set {}", set.id))?;
         sets.push(compared);
     }
     let is_equal = |set: &SetCompare| set.notes.is_empty() && set.differences_count == set.healed_count;

@@ -1,4 +1,6 @@
-//! What a compare has found is healed from the primary. A member in sync leaves in_sync for it, one at a time and only where the
+//! Heals what a comparison has found. Only a primary heals, so the brick with the correct version is first made the primary.
+//!
+//! A member in sync leaves in_sync for it, one at a time and only where the
 //! set can do without it; it is back when all of it is equal, and then it is looked whether that is so: a change of primary
 //! forgets what was to be healed.
 
@@ -6,7 +8,8 @@ use super::SetNow;
 use super::compare::{Comparing, States};
 use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
-use brickfs_common::heal::verdict::{Mend, choose_to_mend, find_differences};
+use brickfs_common::heal::agreement::choose_source;
+use brickfs_common::heal::verdict::find_differences;
 use brickfs_common::ids::BrickId;
 use brickfs_common::replicate::compare::Mending;
 use brickfs_common::replicate::key::{Key, TO_END};
@@ -24,13 +27,14 @@ const ROUNDS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What is to be healed.
-#[derive(Default)]
 pub struct Mends {
     /// Keys that are looked at again afterwards.
     wanted: Vec<Wanted>,
-    /// By member.
-    of: BTreeMap<BrickId, Vec<Key>>,
-    is_primary_wrong: bool,
+    /// By source, and by the member to heal.
+    of: BTreeMap<(BrickId, BrickId), Vec<Key>>,
+    /// See `Comparing::source`.
+    preferred: BrickId,
+    has_undecided: bool,
 }
 
 struct Wanted {
@@ -42,7 +46,12 @@ struct Wanted {
 }
 
 impl Mends {
-    /// Takes a key in which members differ. The first of them is the primary.
+    /// Nothing to heal yet.
+    pub fn new(preferred: BrickId) -> Mends {
+        Mends { wanted: Vec::new(), of: BTreeMap::new(), preferred, has_undecided: false }
+    }
+
+    /// Takes a key in which members differ.
     pub fn add(&mut self, key: &Key, states: &States, count: u64, shown: Range<usize>) {
         if self.choose(key, states) && !matches!(key, Key::Data { end: TO_END, .. }) {
             self.wanted.push(Wanted { key: key.clone(), count, shown });
@@ -50,12 +59,11 @@ impl Mends {
     }
 
     fn choose(&mut self, key: &Key, states: &States) -> bool {
-        let mend = states.first().map(|(primary, _)| choose_to_mend(*primary, states));
-        let Some(Mend::These(bricks)) = mend else {
-            self.is_primary_wrong = true;
+        let Some((source, bricks)) = choose_source(self.preferred, states) else {
+            self.has_undecided = true;
             return false;
         };
-        bricks.into_iter().for_each(|brick| self.of.entry(brick).or_default().push(key.clone()));
+        bricks.into_iter().for_each(|brick| self.of.entry((source, brick)).or_default().push(key.clone()));
         true
     }
 
@@ -69,13 +77,15 @@ impl Comparing {
     /// Heals what has been found until now. What cannot be healed gets a note.
     pub(super) fn mend_all(&mut self) -> anyhow::Result<()> {
         for _ in 0..ROUNDS {
-            let of = std::mem::take(&mut self.mends.of);
+            let mut of: Vec<_> = std::mem::take(&mut self.mends.of).into_iter().collect();
+            // The preferred brick is repaired before anything is copied from it.
+            of.sort_by_key(|((_, brick), _)| *brick != self.source);
             if of.is_empty() {
                 break;
             }
             let mut failed = Vec::new();
-            for (brick, keys) in of {
-                if let Err(error) = self.mend_member(brick, &keys) {
+            for ((source, brick), keys) in of {
+                if let Err(error) = self.mend_member(source, brick, &keys) {
                     failed.push(format!("{} is not healed: {error:#}", self.now()?.name(brick)));
                 }
             }
@@ -87,12 +97,11 @@ impl Comparing {
         }
         self.mends.of.clear();
         self.mends.wanted.clear();
-        if std::mem::take(&mut self.mends.is_primary_wrong) {
-            let primary = self.now()?;
+        if std::mem::take(&mut self.mends.has_undecided) {
+            let preferred = self.now()?.name(self.source);
             self.report.notes.push(format!(
-                "{} is the primary and holds the wrong version: its differences were not copied to the other \
-                 replicas. Restart its brickd so that another brick becomes the primary, then run this again",
-                primary.name(primary.set.primary)
+                "{preferred} holds the wrong version or has dropped out, and no majority holds another: those differences \
+                 were left. Run this again with '--from BRICK' for the brick that is correct"
             ));
         }
         Ok(())
@@ -117,30 +126,47 @@ impl Comparing {
     }
 
     /// Has a member healed of these keys, and waits until it is in sync again.
-    fn mend_member(&self, brick: BrickId, keys: &[Key]) -> anyhow::Result<()> {
-        let set = self.now()?.set;
-        if brick == self.source && set.in_sync.len() <= 2 {
-            bail!(
-                "it was the primary when this began, and the primary has changed: use 'check' to see which replica \
-                 is correct"
-            );
-        }
-        let epoch = set.epoch;
+    fn mend_member(&self, source: BrickId, brick: BrickId, keys: &[Key]) -> anyhow::Result<()> {
+        let mut first_epoch = None;
         for some in keys.chunks(KEYS_AT_ONCE) {
-            let read = |answer| match answer {
-                Answer::Mending(Mending::NotPrimary) => None,
-                Answer::Mending(mending) => Some(mending),
-                _ => None,
-            };
-            match self.ask_primary(&Question::Mend(brick, some.to_vec()), read)? {
+            let (epoch, mending) = self.ask_to_mend(source, &Question::Mend(brick, some.to_vec()))?;
+            first_epoch.get_or_insert(epoch);
+            match mending {
                 Mending::Begun | Mending::NotPrimary => {}
                 Mending::Needed => bail!(
-                    "healing takes it out of sync, and the set cannot spare it now: bring the other bricks back first"
+                    "healing takes it out of sync, and the set cannot spare it now: bring the other bricks back first, \
+                     or lower the option min-in-sync for the repair"
                 ),
                 Mending::NotInSync => bail!("it is out of sync now: run this again when it is back"),
             }
         }
-        self.wait_until_back(brick, epoch)
+        first_epoch.map_or(Ok(()), |epoch| self.wait_until_back(brick, epoch))
+    }
+
+    /// Makes `source` the primary and gives it the order. Returns the epoch before the order, and the answer.
+    fn ask_to_mend(&self, source: BrickId, order: &Question) -> anyhow::Result<(u64, Mending)> {
+        let begun = Instant::now();
+        loop {
+            let now = self.now()?;
+            if !now.set.in_sync.contains(&source) || begun.elapsed() > PATIENCE {
+                bail!(
+                    "{} has the correct version, but is unavailable: run this again when it is back",
+                    now.name(source)
+                );
+            }
+            // A new primary answers an ordered query only once it has taken over.
+            let has_taken_over =
+                || matches!(self.asker.ask(&now, source, Question::Exactly(Vec::new())), Ok(Answer::Exactly(Some(_))));
+            if now.set.primary != source {
+                self.asker.promote(&now, source)?;
+            } else if has_taken_over()
+                && let Ok(Answer::Mending(mending)) = self.asker.ask(&now, source, order.clone())
+                && mending != Mending::NotPrimary
+            {
+                return Ok((now.set.epoch, mending));
+            }
+            self.wait()?;
+        }
     }
 
     /// It leaves, which ends the epoch, and joins, which ends another one.

@@ -7,23 +7,29 @@
 //! jobs.rs     compares that go on, and who asks for them
 //! compare.rs  one set: portions, then what is inside, then keys in the order of effects
 //! mend.rs     what differs is healed
+//! precheck.rs the comparison before a command gives up a replica
 //! ```
 
 mod compare;
 pub(super) mod info;
 pub(super) mod jobs;
 mod mend;
+pub(super) mod precheck;
 
+use crate::brick::host::closed::answer_any;
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::manager::Manager;
 use crate::manager::bricks::Bricks;
-use crate::manager::node::Node;
+use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::{PeerClient, describe};
 use anyhow::{Context as _, bail};
-use brickfs_common::cluster::command::Refusal;
+use brickfs_common::cluster::command::{ChangeSet, Command, Refusal, SetAt};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::membership::replica_count::good_members;
+use brickfs_common::membership::transition::SetChange;
+use brickfs_common::replicate::key::Key;
 use brickfs_common::volume_spec::shorten;
 use brickfs_proto::v1::HealRequest;
 use bytes::Bytes;
@@ -50,6 +56,7 @@ pub struct Asker {
 pub struct SetNow {
     volume: VolumeId,
     set: SetMap,
+    is_started: bool,
 }
 
 impl Manager {
@@ -89,14 +96,13 @@ impl Asker {
         Ok(self.node.upgrade().context("brickd is stopping")?.state()?)
     }
 
-    /// A set as it is now; an error if its volume is not served any more.
+    /// A set as it is now; an error if its volume is gone.
     fn set_now(&self, volume: VolumeId, set: SetId) -> anyhow::Result<SetNow> {
         let state = self.state()?;
-        let found = state.volume_by_id(volume).filter(|volume| volume.started);
-        let found = found.context("the volume was stopped or deleted meanwhile")?;
+        let found = state.volume_by_id(volume).context("the volume was deleted meanwhile")?;
         let set = found.map.sets.get(usize::from(set.0)).filter(|set| !set.is_retired());
         let set = set.context("the volume no longer has this set")?;
-        Ok(SetNow { volume, set: set.clone() })
+        Ok(SetNow { volume, set: set.clone(), is_started: found.started })
     }
 
     /// Before a brick is emptied: an error unless another one in sync is served now. The map may not know yet that it is not.
@@ -109,13 +115,38 @@ impl Asker {
             .with_context(|| format!("{} may be the last good replica: no other one answers", now.name(emptied)))
     }
 
+    /// The in-sync bricks that are not held and that answer now.
+    fn answering(&self, now: &SetNow) -> Vec<BrickId> {
+        let bricks: Vec<BrickId> = good_members(&now.set).map(|member| member.brick).collect();
+        let answers = self.ask_all(now, &bricks, &Question::Health);
+        bricks.into_iter().zip(answers).filter_map(|(brick, answer)| answer.is_ok().then_some(brick)).collect()
+    }
+
+    /// The path of each key as one brick knows it; empty if the brick does not answer.
+    fn paths(&self, now: &SetNow, brick: BrickId, keys: Vec<Key>) -> Vec<Option<String>> {
+        match self.ask(now, brick, Question::Paths(keys)) {
+            Ok(Answer::Paths(paths)) => paths,
+            Ok(_) | Err(_) => Vec::new(),
+        }
+    }
+
+    /// Proposes a brick as the primary. The map shows whether that was accepted.
+    fn promote(&self, now: &SetNow, brick: BrickId) -> anyhow::Result<()> {
+        let node = self.node.upgrade().context("brickd is stopping")?;
+        let set = SetAt { volume: now.volume, set: now.set.id, epoch: now.set.epoch };
+        let change = ChangeSet { set, change: SetChange::PromotePrimary { brick }, now_ms: now_ms() };
+        let proposed = self.runtime.spawn(async move { node.run(rand::random(), Command::ChangeSet(change)).await });
+        futures::executor::block_on(proposed).context("brickd is stopping")??;
+        Ok(())
+    }
+
     /// Asks one brick, and waits: on a thread that may block.
     fn ask(&self, of: &SetNow, brick: BrickId, question: Question) -> anyhow::Result<Answer> {
         let node = self.node.upgrade().context("brickd is stopping")?;
         let member = of.set.member(brick).context("it is no longer a member of its set")?;
         if member.node == node.id {
             let bricks = self.bricks.upgrade().context("brickd is stopping")?;
-            let answer = bricks.answer_heal(of.volume, of.set.id, brick, question);
+            let answer = answer_any(&bricks.host(), &*node.state()?, (of.volume, of.set.id, brick), question);
             return answer.with_context(|| format!("brick {}", place_of(member)));
         }
         let client = node.peers.client(member.node).filter(|_| !node.peers.is_known_away(member.node));
@@ -163,7 +194,7 @@ async fn send(mut client: PeerClient, request: HealRequest) -> anyhow::Result<An
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::cluster::command::{Command, CreateVolume, NewBrick, apply};
+    use brickfs_common::cluster::command::{CreateVolume, NewBrick, apply};
     use brickfs_common::cluster::state::NodeState;
     use brickfs_common::ids::{ClusterId, NodeId};
 

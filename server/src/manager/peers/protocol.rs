@@ -64,7 +64,8 @@ pub fn version_of_call(call: &PeerCall) -> u32 {
         PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => 1,
         PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => 1,
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => 1,
-        PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::AccessAcl { .. } => 2,
+        PeerCall::Elastic(call) => call.version(),
+        PeerCall::Stripe(_) | PeerCall::AccessAcl { .. } => 2,
     }
 }
 

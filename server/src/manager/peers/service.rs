@@ -2,6 +2,7 @@
 //! identity counts, for its certificate.
 
 use crate::brick::host::Host;
+use crate::brick::host::closed::answer_any;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::clients;
@@ -84,8 +85,10 @@ impl Cluster for ClusterService {
             return Err(Status::invalid_argument("cannot decode the heal request: upgrade the older node"));
         };
         let host = self.host.clone();
+        let state = self.node.state().map_err(|error| Status::unavailable(error.to_string()))?;
         // It reads files.
-        let answer = tokio::task::spawn_blocking(move || host.answer_heal(volume, set, brick, question)).await;
+        let answer =
+            tokio::task::spawn_blocking(move || answer_any(&host, &state, (volume, set, brick), question)).await;
         let answer = answer.map_err(|_| Status::internal("the request failed inside brickd; see its log"))?;
         let told = answer.map_err(|errno| format!("the brick is unavailable: {errno}"));
         let told = told.and_then(|answer| postcard::to_allocvec(&answer).map_err(|error| error.to_string()));

@@ -13,6 +13,7 @@ pub(super) mod checks;
 pub(super) mod survey;
 
 use crate::manager::brick_path::parse_brick;
+use crate::manager::heal::precheck::{Change, require_agreed_root, require_agreement};
 use crate::manager::node::now_ms;
 use crate::manager::{CommandId, Manager};
 use anyhow::{anyhow, bail};
@@ -58,7 +59,7 @@ pub(super) fn remove_brick(
         match action {
             RemoveAction::Start => checked_start(manager, &volume, leaving),
             RemoveAction::Stop => check_run_removes(map, &leaving).map(|()| command_for(map, ResizeAction::Stop)),
-            RemoveAction::Commit => Ok(command_for(map, ResizeAction::Commit { leaving })),
+            RemoveAction::Commit => checked_commit(manager, &volume, leaving),
             RemoveAction::Force => checked_force(manager, &volume, leaving),
         }
     })
@@ -74,8 +75,21 @@ pub(super) fn resize_status(manager: &Manager, name: &str, bricks: &[String]) ->
 }
 
 fn checked_start(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+    let moves_root = leaving.contains(&volume.map.root_home);
     let command = try_start(manager, volume, leaving)?;
     checks::check_sets_ready(manager, volume)?;
+    if moves_root {
+        require_agreed_root(manager, volume)?;
+    }
+    Ok(command)
+}
+
+/// The drain has seen only what the primaries hold.
+fn checked_commit(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetId>) -> anyhow::Result<Command> {
+    let sets = leaving.iter().copied().collect();
+    let command = command_for(&volume.map, ResizeAction::Commit { leaving });
+    apply(&*manager.state()?, &command)?;
+    require_agreement(manager, volume, sets, Change::Retire)?;
     Ok(command)
 }
 

@@ -1,7 +1,7 @@
 //! What sets ask each other when a volume is resized. It travels as postcard, so the order of variants and fields is the
 //! format. A set that is asked never asks a third one.
 
-use super::{Site, arrival, inquiry, locate, overflow, owner, parts, steps, sweep};
+use super::{Site, agreement, arrival, inquiry, locate, overflow, owner, parts, steps, sweep};
 use crate::brick::effect::{Item, Old, Place};
 use crate::brick::handover::{Image, Piece};
 use crate::brick::meta::Position;
@@ -48,6 +48,8 @@ pub enum Call {
     StripedFiles { from: Cursor },
     /// A page of the parts that the set holds.
     Parts { after: Option<Gfid> },
+    /// Whether any in-sync replica has a file. `Presence::Copy` means that only backups do. Since peer protocol 3.
+    LocateOnReplicas { gfid: Gfid },
 }
 
 /// A change of a staged file's data.
@@ -102,6 +104,11 @@ pub enum Reply {
 }
 
 impl Call {
+    /// The version of the peer protocol that introduced the call.
+    pub fn version(&self) -> u32 {
+        if matches!(self, Call::LocateOnReplicas { .. }) { 3 } else { 2 }
+    }
+
     /// Whether the answer takes a walk over the brick, which must not run on the thread that serves clients.
     pub fn is_slow(&self) -> bool {
         matches!(self, Call::Survey { .. } | Call::NamesOn { .. } | Call::StripedFiles { .. } | Call::Parts { .. })
@@ -109,11 +116,14 @@ impl Call {
 }
 
 /// Answers a call to a set that is led here.
-pub fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Errno> {
+pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Errno> {
     match call {
         Call::Former { place } => owner::answer_former(site, place),
         Call::Facts { full } => overflow::answer_facts(site, *full).map(Reply::Facts),
         Call::Locate { gfid, client } => locate::answer(site, gfid, *client).map(Reply::Presence),
+        Call::LocateOnReplicas { gfid } => {
+            Box::pin(agreement::locate_on_replicas(site, *gfid)).await.map(Reply::Presence)
+        }
         Call::Stage { tx, from, gfid, kind, target, bytes } => {
             arrival::stage(site, (*tx, *from), (*gfid, *kind), target, *bytes)
         }

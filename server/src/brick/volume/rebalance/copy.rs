@@ -1,6 +1,7 @@
 //! Copies the data of a file to its staged copy while the file stays in use. The first round copies everything, and each
 //! later round what was changed during the one before.
 
+use super::agreement::DataCheck;
 use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
 use super::{Site, ask};
@@ -32,13 +33,14 @@ pub struct DataCopy {
     gfid: Gfid,
     to: SetId,
     reader: PieceReader,
+    check: DataCheck,
     round: u32,
     unflushed: u64,
 }
 
 impl DataCopy {
     pub fn new(tx: TxId, gfid: Gfid, to: SetId, reader: PieceReader) -> DataCopy {
-        DataCopy { tx, gfid, to, reader, round: 0, unflushed: 0 }
+        DataCopy { tx, gfid, to, reader, check: DataCheck::default(), round: 0, unflushed: 0 }
     }
 
     /// Bytes that the destination has not been asked to flush.
@@ -87,6 +89,11 @@ impl DataCopy {
         self.send(site, dirty.ranges(size), true, pace).await
     }
 
+    /// Completes the comparison with the other replicas. The file is sealed.
+    pub async fn finish_check(&self, site: Site<'_>) -> Result<(), Refused> {
+        self.check.finish(site, self.gfid).await
+    }
+
     fn call(&self, edit: Edit) -> Call {
         Call::Edit { tx: self.tx, gfid: self.gfid, round: self.round, edit }
     }
@@ -122,13 +129,15 @@ impl DataCopy {
             Some(piece)
         });
         let mut sends = pieces.map(move |piece| async move {
-            let (piece, sent) = (piece?, now(site)?);
+            let piece = piece?;
+            this.check.compare(site, this.gfid, (piece.start, piece.end)).await?;
+            let sent = now(site)?;
             let bytes = piece.data_bytes();
             if replaces || bytes > 0 {
                 let edit = if replaces { Edit::Replace(piece) } else { Edit::Fill(piece) };
                 this.deliver(site, edit).await?;
             }
-            Ok::<_, Errno>((bytes, sent))
+            Ok::<_, Refused>((bytes, sent))
         });
         let (mut in_flight, mut path) = (FuturesUnordered::new(), PathWindow::default());
         loop {

@@ -7,6 +7,7 @@
 //! | `owner` | finds the dentry set of a name, with the fallback to the previous layout |
 //! | `walk`, `worker` | find the objects that have to move, pass after pass |
 //! | `mover`, `copy`, `departure` | the source's side of a handover |
+//! | `agreement` | compares the source's replicas before a move deletes them |
 //! | `arrival` | the side of the destination and the other participants |
 //! | `locate`, `holders` | tell clients where an object has gone |
 //! | `gate` | refuses calls from other sets that are premature or out of date |
@@ -19,6 +20,7 @@
 //!
 //! Everything except `driver` is generic over the store, so the simulator runs it.
 
+mod agreement;
 pub(super) mod arrival;
 pub(super) mod calls;
 mod copy;

@@ -11,7 +11,7 @@
 
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
-use super::{Site, ask, departure, flush, live_sets, steps};
+use super::{Site, agreement, ask, departure, flush, live_sets, owner, steps};
 use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
 use crate::brick::handover::{Arrival, Image, Role};
 use crate::brick::set::{Committed, SetEngine, Stage};
@@ -71,6 +71,11 @@ pub enum Refused {
     HardLinked,
     #[error("its names or extended attributes take more than 400 KiB; copy it to a new name and remove it")]
     TooLarge,
+    #[error(
+        "its replicas differ: see 'brickctl volume heal VOLUME check', repair with 'brickctl volume heal VOLUME full \
+         --from GOOD_BRICK', and start again"
+    )]
+    ReplicasDiffer,
     #[error("the run was stopped")]
     Stopped,
     #[error("it could not be read or stored: {0}")]
@@ -101,6 +106,8 @@ struct Handover<'a> {
     lives: BTreeMap<SetId, u64>,
     /// False once the commit has been attempted: from then on only the record on this set says what was decided.
     may_abort: bool,
+    /// The dentry set of one of its names does not know that name.
+    lacks_claim: bool,
     outcome: Result<(), Refused>,
 }
 
@@ -123,6 +130,9 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
         going(&mut all).for_each(|it| it.depart(site, flushed));
         join_all(going(&mut all).map(|it| transaction::finish_now(site.volume, site.set, it.tx.id))).await;
     }
+    let unclaimed = all.iter().filter(|it| it.lacks_claim);
+    // The next pass tries again if this fails.
+    join_all(unclaimed.map(|it| owner::restore_claims(site, it.what.gfid, &it.what.places))).await;
     begun.into_iter().map(|it| it.and_then(|it| it.outcome)).collect()
 }
 
@@ -184,7 +194,18 @@ impl<'a> Handover<'a> {
         };
         let (copy, outcome) = watch().map_or_else(|why| (None, Err(why)), |copy| (copy, Ok(())));
         let (holders, asked, participants, lives) = Default::default();
-        Ok(Handover { what, tx, copy, holders, asked, participants, lives, may_abort: true, outcome })
+        Ok(Handover {
+            what,
+            tx,
+            copy,
+            holders,
+            asked,
+            participants,
+            lives,
+            may_abort: true,
+            lacks_claim: false,
+            outcome,
+        })
     }
 
     fn note_asked(&mut self, site: Site<'_>, set: SetId) {
@@ -251,7 +272,9 @@ impl<'a> Handover<'a> {
         let image = self.seal(site)?;
         if let Some(copy) = &mut self.copy {
             copy.catch_up(site, None).await?;
+            copy.finish_check(site).await?;
         }
+        agreement::check_object(site, self.what.gfid, &self.what.places).await?;
         let parts = self.parts(site, &image)?;
         parts.keys().for_each(|set| self.note_asked(site, *set));
         let hold = |(set, items): (&SetId, &Vec<Item>)| {
@@ -266,6 +289,10 @@ impl<'a> Handover<'a> {
                 Reply::Held { olds, life, .. } if olds.iter().all(|old| *old == own) => {
                     self.lives.insert(set, life);
                     self.participants.push((set, items));
+                }
+                Reply::Held { olds, .. } if olds.contains(&Old::Absent) => {
+                    self.lacks_claim = true;
+                    return Err(Refused::Busy);
                 }
                 _ => return Err(Refused::Busy),
             }

@@ -79,6 +79,20 @@ pub(super) async fn install(
     Err(Errno::EHOSTDOWN)
 }
 
+/// Makes the claims for an object's names. A name has none if the primary lacked it during a sweep and was healed later.
+pub(super) async fn restore_claims(site: Site<'_>, gfid: Gfid, places: &[Place]) -> Result<(), Errno> {
+    for place in places {
+        let (parent, name) = (place.parent(), Name::new(place.name.clone())?);
+        let (owner, claim) = (site.map().layout.dentry_set(&parent, &name), Claim { gfid: gfid.0, home: site.set });
+        if owner != site.set {
+            install(site.volume, owner, (parent, &name), claim).await?;
+            // The name may have been removed meanwhile.
+            withdraw(site.volume, owner, (parent, &name), claim).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes a claim from the owner if its home denies it. The owner keeps it if any of its names has changed meanwhile.
 pub(super) async fn withdraw(
     volume: &Volume,

@@ -2,8 +2,9 @@
 //! its files. This module also lists the striped files and the parts of a set, page by page.
 
 use super::calls::{Call, Cursor, Reply};
+use super::mover::Refused;
 use super::walk::{Walk, amount_of, path_of};
-use super::{Site, ask, locate};
+use super::{Site, agreement, ask, locate};
 use crate::brick::volume::Volume;
 use brickfs_common::cluster::elastic::{Amount, Survey};
 use brickfs_common::cluster::map::VolumeMap;
@@ -22,17 +23,22 @@ const PAGE_TURNS: usize = 32;
 const PAGE_PARTS: usize = 4_096;
 
 /// The set on which a part belongs. `None` if its file exists nowhere, and the part has been deleted.
-pub(super) async fn destination(site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<Option<SetId>, Errno> {
+pub(super) async fn destination(site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<Option<SetId>, Refused> {
     let stripes = map.stripes.ok_or(Errno::EPROTO)?;
     let file = stripes.file_of(ObjectRef { gfid, home: site.set });
-    let is_in_place = !map.is_retired(file.home)
-        && site.volume.attr_on(file.home, file.gfid).await?.is_some_and(|attr| attr.home == file.home);
-    let home = if is_in_place { Some(file.home) } else { locate::find(site.volume, file.gfid, None).await? };
-    let Some(home) = home else {
+    let Some(home) = home_of(site.volume, map, file).await.map_err(|_| Refused::Unavailable)? else {
+        agreement::check_gone(site, file.gfid).await?;
         tracing::info!(set = %site.set, %gfid, "deleting a part whose file does not exist");
-        return site.with(|engine, now| engine.delete_orphan(now, &gfid)).map(|()| None);
+        site.with(|engine, now| engine.delete_orphan(now, &gfid)).map_err(|_| Refused::Unavailable)?;
+        return Ok(None);
     };
     Ok(Some(map.place_of_part(stripes, ObjectRef { home, ..file }, piece_of(gfid)).home))
+}
+
+async fn home_of(volume: &Volume, map: &VolumeMap, file: ObjectRef) -> Result<Option<SetId>, Errno> {
+    let is_in_place = !map.is_retired(file.home)
+        && volume.attr_on(file.home, file.gfid).await?.is_some_and(|attr| attr.home == file.home);
+    if is_in_place { Ok(Some(file.home)) } else { locate::find(volume, file.gfid, None).await }
 }
 
 /// Adds the parts on a set to its survey. A part is counted as moving if its set is leaving, or in the proportion in

@@ -299,7 +299,7 @@ impl Pass {
             return Some(what);
         }
         let to = parts::destination(site, map, what.gfid).await;
-        let to = to.inspect_err(|_| self.skip(site, &what, Refused::Unavailable)).ok()??;
+        let to = to.inspect_err(|why| self.skip(site, &what, *why)).ok()??;
         (to != site.set).then_some(Candidate { to, ..what })
     }
 

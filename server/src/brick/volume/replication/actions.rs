@@ -78,9 +78,7 @@ pub fn perform(state: &mut State, set: SetId, action: Action) -> Result<(), Errn
             Ok(())
         }
         Action::Compare { stream, from, number, keys, for_read: false } => {
-            let Some(engine) = state.replicated(set) else { return Ok(()) };
-            let answer = super::compare::compared(&mut *engine.store, stream, number, &keys);
-            engine.tell(from, answer);
+            super::ordered_query::answer(state, set, (stream, from), number, &keys);
             Ok(())
         }
         Action::Compared { from, number, content } => {
@@ -258,7 +256,7 @@ impl SetEngine {
         Ok(())
     }
 
-    fn tell(&mut self, to: BrickId, message: Message) {
+    pub(super) fn tell(&mut self, to: BrickId, message: Message) {
         self.replica.as_mut().into_iter().for_each(|replica| replica.tell(to, message.clone()));
     }
 

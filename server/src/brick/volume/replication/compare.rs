@@ -4,6 +4,7 @@
 //! It takes the volume's lock for a few objects at a time, and then leaves it free for as long. It reads data without it.
 
 use super::driver;
+use super::ordered_query::{self, Query};
 use crate::brick::store::BrickStore;
 use crate::brick::store::heal::Scanner;
 use crate::brick::volume::Volume;
@@ -16,7 +17,6 @@ use brickfs_common::heal::verdict::{Aspect, KeyState};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::compare::Mending;
 use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
 use brickfs_common::replicate::progress::Progress;
 use brickfs_common::replicate::stream::Stage;
 use serde::{Deserialize, Serialize};
@@ -58,6 +58,10 @@ pub enum Question {
     Health,
     /// Files that are not read until an operator has decided (`read-check`); of the primary: `Answer::Undecided`.
     Undecided,
+    /// The brick's own state of these keys, for a set that takes no changes: `Answer::States`. Since cluster version 7.
+    States(Vec<Key>),
+    /// A page of the objects whose home is the brick's set, without the root: `Answer::Homed`. Since cluster version 7.
+    Homed(Gfid),
 }
 
 /// What a brick says.
@@ -74,6 +78,9 @@ pub enum Answer {
     Health(Health),
     /// With what each member has.
     Undecided(Vec<(Gfid, Aspect)>),
+    States(Vec<KeyState>),
+    /// Each object with whether it has a name, and where the next page starts.
+    Homed(Vec<(Gfid, bool)>, Option<Gfid>),
 }
 
 /// What a brick knows of healing.
@@ -112,15 +119,71 @@ fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
 pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
     with_brick(volume, set, brick, |_| ())?;
     Ok(match question {
-        Question::Portion(from) => Answer::Portion(tell_portion(volume, set, brick, &from)?),
-        Question::Pieces(gfid, from) => Answer::Pieces(scanner(volume, set, brick)?.pieces(&gfid, from)?),
-        Question::Names(dir, part, parts) => Answer::Names(tell_names(volume, set, brick, &dir, (part, parts))?),
         Question::Exactly(keys) => Answer::Exactly(compare_exactly(volume, set, &keys)),
         Question::Mend(brick, keys) => Answer::Mending(mend_member(volume, set, brick, &keys)),
-        Question::Paths(keys) => Answer::Paths(find_paths(volume, set, brick, &keys)?),
         Question::Health => Answer::Health(health(volume, set)),
         Question::Undecided => Answer::Undecided(undecided(volume, set)),
+        other => answer_from(&mut Brick::Served(volume, set, brick), set, other)?,
     })
+}
+
+/// Answers a question about a brick of a stopped volume.
+pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question) -> Result<Answer, Errno> {
+    answer_from(&mut Brick::Closed(store), set, question)
+}
+
+/// Answers from the brick's contents alone.
+fn answer_from(brick: &mut Brick<'_>, set: SetId, question: Question) -> Result<Answer, Errno> {
+    Ok(match question {
+        Question::Portion(from) => Answer::Portion(tell_portion(brick, &from)?),
+        Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from)?),
+        Question::Names(dir, part, parts) => Answer::Names(tell_names(brick, &dir, (part, parts))?),
+        Question::Paths(keys) => Answer::Paths(find_paths(brick, &keys)?),
+        Question::States(keys) if keys.len() > EXACT_KEYS_MAX => return Err(Errno::EINVAL),
+        Question::States(keys) => Answer::States(brick.with(|store| ordered_query::describe(store, &keys))?),
+        Question::Homed(from) => tell_homed(brick, set, &from)?,
+        Question::Health => Answer::Health(Health::default()),
+        Question::Exactly(_) | Question::Mend(..) | Question::Undecided => return Err(Errno::EHOSTDOWN),
+    })
+}
+
+/// The way to a brick's store.
+enum Brick<'a> {
+    Served(&'a Volume, SetId, BrickId),
+    Closed(&'a mut dyn BrickStore),
+}
+
+impl Brick<'_> {
+    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Errno> {
+        match self {
+            Brick::Served(volume, set, brick) => with_brick(volume, *set, *brick, look),
+            Brick::Closed(store) => Ok(look(&mut **store)),
+        }
+    }
+
+    fn each<T, R>(
+        &mut self,
+        things: &[T],
+        mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
+    ) -> Result<Vec<R>, Errno> {
+        match self {
+            Brick::Served(volume, set, brick) => look_in_turns(volume, (*set, *brick), things, look),
+            Brick::Closed(store) => Ok(things.iter().map(|thing| look(&mut **store, thing)).collect()),
+        }
+    }
+
+    fn scanner(&mut self) -> Result<Box<dyn Scanner>, Errno> {
+        self.with(|store| store.scanner())?
+    }
+}
+
+fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, Errno> {
+    let (ids, until) = brick.scanner()?.ids(from, PORTION_OBJECTS)?;
+    let homed = brick.each(&ids, |store, gfid| {
+        let attr = store.attr(gfid).ok().filter(|attr| attr.home == set && *gfid != Gfid::ROOT)?;
+        Some((*gfid, attr.nlink > 0))
+    })?;
+    Ok(Answer::Homed(homed.into_iter().flatten().collect(), until))
 }
 
 /// Uses the store of a brick; EHOSTDOWN if it is not served here, or not any more.
@@ -159,11 +222,11 @@ pub fn look_in_turns<T, R>(
     Ok(found)
 }
 
-fn tell_portion(volume: &Volume, set: SetId, brick: BrickId, from: &Gfid) -> Result<Portion, Errno> {
-    let scanner = scanner(volume, set, brick)?;
+fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Errno> {
+    let scanner = brick.scanner()?;
     let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
     ids.iter().for_each(|gfid| scanner.warm(gfid));
-    let outlines = look_in_turns(volume, (set, brick), &ids, |store, gfid| store.outline(gfid))?;
+    let outlines = brick.each(&ids, |store, gfid| store.outline(gfid))?;
     let mut items = Vec::with_capacity(ids.len());
     for (gfid, (object, kind, dir)) in ids.into_iter().zip(outlines) {
         let inside = match kind {
@@ -173,7 +236,7 @@ fn tell_portion(volume: &Volume, set: SetId, brick: BrickId, from: &Gfid) -> Res
                 match count {
                     0 if kind.is_none() => Inside::Nothing,
                     _ if count > SMALL_DIR_NAMES as u64 => Inside::ManyNames(count),
-                    _ => Inside::Names(digest_of_names(tell_entries(volume, set, brick, &gfid, names)?.into_iter())),
+                    _ => Inside::Names(digest_of_names(tell_entries(brick, &gfid, names)?.into_iter())),
                 }
             }
             Some(_) => Inside::Nothing,
@@ -183,69 +246,35 @@ fn tell_portion(volume: &Volume, set: SetId, brick: BrickId, from: &Gfid) -> Res
     Ok(Portion { items, until })
 }
 
-fn tell_entries(
-    volume: &Volume,
-    set: SetId,
-    brick: BrickId,
-    dir: &Gfid,
-    names: BTreeSet<Vec<u8>>,
-) -> Result<Vec<(Vec<u8>, u128)>, Errno> {
+fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Errno> {
     let names: Vec<Vec<u8>> = names.into_iter().collect();
-    let digests = look_in_turns(volume, (set, brick), &names, |store, name| {
+    let digests = brick.each(&names, |store, name| {
         let key = Key::Entry { parent: *dir, name: name.clone() };
         store.digest(&key).unwrap_or_else(|_| rand::random())
     })?;
     Ok(names.into_iter().zip(digests).collect())
 }
 
-fn tell_names(
-    volume: &Volume,
-    set: SetId,
-    brick: BrickId,
-    dir: &Gfid,
-    (part, parts): (u64, u64),
-) -> Result<Digests<Vec<u8>>, Errno> {
-    let scanner = scanner(volume, set, brick)?;
-    let fd = with_brick(volume, set, brick, |store| store.outline(dir).2)?;
+fn tell_names(brick: &mut Brick<'_>, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Errno> {
+    let scanner = brick.scanner()?;
+    let fd = brick.with(|store| store.outline(dir).2)?;
     let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
     // One more than fits would be a directory that has doubled meanwhile: it is told up to there.
     let max = 2 * NAMES_MAX as usize;
     let (mut names, count) = scanner.names(dir, &fd, max, &is_wanted)?;
     let until = if count > max as u64 { names.pop_last() } else { None };
-    Ok(Digests { of: tell_entries(volume, set, brick, dir, names)?, until })
+    Ok(Digests { of: tell_entries(brick, dir, names)?, until })
 }
 
 /// What the members in sync have of keys, each at the same place of the order.
 fn compare_exactly(volume: &Volume, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
     let keys = keys.get(..keys.len().min(EXACT_KEYS_MAX))?;
-    let (number, answers, mut missing, mut states) = {
-        let mut state = volume.lock();
-        let engine = state.replicated(set)?;
-        let replica = engine.replica.as_mut()?;
-        let (sender, answers) = mpsc::channel();
-        let number = replica.compares.begin(false, move |answer| drop(sender.send(answer)))?;
-        let Some(asked) = replica.member.compare(number, keys, false) else {
-            replica.compares.end(number);
-            return None;
-        };
-        // Before anything else is decided.
-        let own = (replica.me, keys.iter().map(|key| engine.store.describe(key)).collect());
-        driver::drive(volume, &mut state, set);
-        (number, answers, asked.into_iter().collect::<BTreeSet<_>>(), vec![own])
-    };
+    let (sender, answers) = mpsc::channel();
+    let mut query = Query::send(volume, set, keys, move |answer| drop(sender.send(answer)))?;
     let deadline = Instant::now() + ANSWER_TIMEOUT;
-    while !missing.is_empty() {
-        let answer = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-        let Ok((from, Some(content))) = answer else { break };
-        let Ok(told) = postcard::from_bytes::<Vec<KeyState>>(&content) else { break };
-        if told.len() == keys.len() && missing.remove(&from) {
-            states.push((from, told));
-        }
-    }
-    let mut state = volume.lock();
-    let replica = state.replica(set);
-    replica.into_iter().for_each(|replica| replica.compares.end(number));
-    missing.is_empty().then_some(states)
+    let next = || answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    while !query.is_complete() && next().is_ok_and(|answer| query.take(answer)) {}
+    query.finish(volume, set)
 }
 
 fn mend_member(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
@@ -259,8 +288,8 @@ fn mend_member(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Men
     mending
 }
 
-fn find_paths(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Result<Vec<Option<String>>, Errno> {
-    let mut paths = look_in_turns(volume, (set, brick), keys, |store, key| match key {
+fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>, Errno> {
+    let mut paths = brick.each(keys, |store, key| match key {
         Key::Entry { parent, name } => Some(store.path_in_volume(parent, name)),
         Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => store.path_of_dir(gfid),
     })?;
@@ -271,7 +300,7 @@ fn find_paths(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Resu
     let missing = keys.iter().zip(&paths).filter(|(_, path)| path.is_none()).filter_map(|(key, _)| gfid_of(key));
     let missing: Vec<Gfid> = missing.collect();
     if !missing.is_empty() {
-        let found = scanner(volume, set, brick)?.paths(&missing)?;
+        let found = brick.scanner()?.paths(&missing)?;
         for (key, path) in keys.iter().zip(&mut paths).filter(|(_, path)| path.is_none()) {
             *path = gfid_of(key).and_then(|gfid| found.get(&gfid).cloned());
         }
@@ -326,11 +355,4 @@ impl MemberHealth {
         });
         MemberHealth { stage: stage.map(str::to_owned), left, done_percent, time_left_ms }
     }
-}
-
-/// A member's answer to its primary, which asks for it in the order of effects.
-pub fn compared(store: &mut dyn BrickStore, stream: Stream, number: u64, keys: &[Key]) -> Message {
-    let states: Vec<KeyState> = keys.iter().map(|key| store.describe(key)).collect();
-    let content = postcard::to_allocvec(&states).ok().map(bytes::Bytes::from);
-    Message::ToPrimary(stream, ToPrimary::Compared { number, content })
 }

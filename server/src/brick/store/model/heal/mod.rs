@@ -1,5 +1,5 @@
 //! Healing in the model store, call by call as in `posix::copies`. `objects` and `names` take over keys, and `scan` lists
-//! them. The comparisons of `heal check` and `read-check` are not modelled.
+//! them. Of the comparisons, only those before a move are modelled.
 
 mod names;
 mod objects;
@@ -16,7 +16,7 @@ use crate::brick::store::model::files;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::read_check::FileSeen;
-use brickfs_common::heal::verdict::KeyState;
+use brickfs_common::heal::verdict::{KeyState, NOTHING};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
@@ -84,6 +84,26 @@ fn take_data(
     }
     punch(at, range.1)?;
     file.set_mtime(mtime)
+}
+
+/// What replicas must agree on before a move. `None` if there is no such name or object.
+fn describe(store: &mut ModelStore, key: &Key) -> Result<Option<String>, Errno> {
+    Ok(match key {
+        Key::Entry { parent, name } => {
+            let claim = store.claim(parent, name)?;
+            store.peek_name(parent, name)?.map(|gfid| format!("{gfid} {claim:?}"))
+        }
+        Key::Object { gfid } | Key::Touch { gfid } => {
+            let Some(ObjectState { image, is_orphan, place, .. }) = store.read_object(gfid)? else { return Ok(None) };
+            let Meta { kind, flags, home, btime, .. } = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
+            let attributes = (image.perm, image.uid, image.gid, image.size, image.xattrs);
+            Some(format!("{:?}", (kind, flags, home, btime, attributes, is_orphan, place)))
+        }
+        Key::Data { gfid, .. } if !is_regular_file(store, gfid) => None,
+        Key::Data { gfid, start, end } => Some(files::open(store, gfid)?.content(|content| {
+            format!("{:?}", content.bytes.range(start..end).filter(|(_, byte)| **byte != 0).collect::<Vec<_>>())
+        })),
+    })
 }
 
 fn refuse(store: &mut ModelStore, damage: String) -> Result<(), Errno> {
@@ -196,8 +216,11 @@ impl HealStore for ModelStore {
         Err(Errno::EOPNOTSUPP)
     }
 
-    fn describe(&mut self, _key: &Key) -> KeyState {
-        KeyState { aspects: Vec::new(), is_damaged: true }
+    fn describe(&mut self, key: &Key) -> KeyState {
+        let described = describe(self, key);
+        let is_damaged = described.is_err();
+        let value = described.ok().flatten().unwrap_or_else(|| NOTHING.to_owned());
+        KeyState { aspects: vec![("state".to_owned(), value)], is_damaged }
     }
 
     fn inspect_file(&mut self, _gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno> {

@@ -13,7 +13,7 @@ use crate::brick::store::posix::{errno, handle_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::read_check::FileSeen;
-use brickfs_common::heal::verdict::{KeyState, NOTHING};
+use brickfs_common::heal::verdict::{KeyState, NOTHING, TOO_MUCH_DATA};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use rustix::fs::AtFlags;
@@ -23,6 +23,8 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 /// What of a file is hashed as one; zeros and holes are not.
 const BLOCK_BYTES: u64 = 4096;
+/// Most data that `describe` reads for one key, because its caller holds the volume's lock.
+const DESCRIBED_BYTES_MAX: u64 = 2 << 20;
 /// Longest value that is shown as it is.
 const SHOWN_BYTES: usize = 64;
 
@@ -38,7 +40,7 @@ struct Alike {
 /// for it is damaged.
 pub fn digest(store: &mut PosixStore, key: &Key) -> Result<u128, Errno> {
     quietly(store, |store| match key {
-        Key::Data { gfid, start, end } => digest_data(store, gfid, (*start, *end)),
+        Key::Data { gfid, start, end } => digest_data(store, gfid, (*start, *end), u64::MAX),
         Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => {
             let Alike { content, is_apart } = read_alike(store, key)?;
             let mut bytes = content.encode()?.to_vec();
@@ -51,10 +53,10 @@ pub fn digest(store: &mut PosixStore, key: &Key) -> Result<u128, Errno> {
 /// The same in words.
 pub fn describe(store: &mut PosixStore, key: &Key) -> KeyState {
     let described = quietly(store, |store| match key {
-        Key::Data { gfid, start, end } => {
-            let digest = digest_data(store, gfid, (*start, *end))?;
-            Ok(vec![(what_of(key), format!("{digest:032x}"))])
-        }
+        Key::Data { gfid, start, end } => match digest_data(store, gfid, (*start, *end), DESCRIBED_BYTES_MAX) {
+            Err(Errno::EFBIG) => Ok(vec![(what_of(key), TOO_MUCH_DATA.to_owned())]),
+            digest => Ok(vec![(what_of(key), format!("{:032x}", digest?))]),
+        },
         Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => Ok(describe_alike(&read_alike(store, key)?)),
     });
     match described {
@@ -127,20 +129,26 @@ fn is_served_by(store: &mut PosixStore, gfid: &Gfid, parent: &Gfid, name: &[u8])
     Ok(handle.st_ino == named.st_ino)
 }
 
-fn digest_data(store: &mut PosixStore, gfid: &Gfid, range: (u64, u64)) -> Result<u128, Errno> {
+fn digest_data(store: &mut PosixStore, gfid: &Gfid, range: (u64, u64), max_bytes: u64) -> Result<u128, Errno> {
     match object::record_here(store, gfid)? {
-        Some((meta, _)) if meta.kind == Kind::File => digest_range(store.disk, &*store.file(gfid)?, range),
+        Some((meta, _)) if meta.kind == Kind::File => digest_up_to(store.disk, &*store.file(gfid)?, range, max_bytes),
         _ => Ok(Blocks::new().end()),
     }
 }
 
 /// A digest of what a file has in a range.
-pub fn digest_range(disk: Disk, file: &OwnedFd, (mut start, end): (u64, u64)) -> Result<u128, Errno> {
+pub fn digest_range(disk: Disk, file: &OwnedFd, range: (u64, u64)) -> Result<u128, Errno> {
+    digest_up_to(disk, file, range, u64::MAX)
+}
+
+/// EFBIG if the range holds more than `max_bytes` of data.
+fn digest_up_to(disk: Disk, file: &OwnedFd, (mut start, end): (u64, u64), mut max_bytes: u64) -> Result<u128, Errno> {
     let mut blocks = Blocks::new();
     let end = end.min(rustix::fs::fstat(file).map_err(errno)?.st_size as u64);
     while start < end {
         let (behind, extents) = read_extents(disk, file, (start, end), PIECE_MAX_BYTES)?;
         for Extent { offset, bytes } in &extents {
+            max_bytes = max_bytes.checked_sub(bytes.len() as u64).ok_or(Errno::EFBIG)?;
             blocks.add(*offset, bytes);
         }
         start = behind;

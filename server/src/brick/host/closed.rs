@@ -1,0 +1,44 @@
+//! Answers comparison questions about the bricks of a stopped volume, which a change to one replica requires.
+//!
+//! The brick is opened for each question. Its directory is locked meanwhile, so a `volume start` waits for the answer.
+
+use super::{Host, lock};
+use crate::brick::conversion::{lock_brick, open_complete};
+use crate::brick::volume::replication::compare::{Answer, Question, answer_closed};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use std::path::Path;
+
+/// Answers a question about a brick of this node, whether its volume is started or stopped. May take seconds.
+pub fn answer_any(
+    host: &Host,
+    state: &ClusterState,
+    (id, set, brick): (VolumeId, SetId, BrickId),
+    question: Question,
+) -> Result<Answer, Errno> {
+    let Some(volume) = state.volume_by_id(id).filter(|volume| !volume.started) else {
+        return host.answer_heal(id, set, brick, question);
+    };
+    // The host follows the state a moment later.
+    if let Ok(answer) = host.answer_heal(id, set, brick, question.clone()) {
+        return Ok(answer);
+    }
+    let set = volume.map.sets.get(usize::from(set.0)).ok_or(Errno::EHOSTDOWN)?;
+    let member = set.member(brick).filter(|member| member.node == host.node()).ok_or(Errno::EHOSTDOWN)?;
+    host.settle(Some(id));
+    let _locked = lock_brick(Path::new(&member.path))?;
+    if !is_closed(host, id) {
+        return Err(Errno::EHOSTDOWN);
+    }
+    let mut store = open_complete(&volume.map, set, member, host.notes_dir()).map_err(|error| {
+        tracing::warn!(brick = %member.path, "a brick of a stopped volume cannot be compared: {error:#}");
+        Errno::EHOSTDOWN
+    })?;
+    answer_closed(&mut *store, set.id, question)
+}
+
+fn is_closed(host: &Host, id: VolumeId) -> bool {
+    let table = lock(&host.table);
+    !table.started.contains_key(&id) && table.closing.iter().all(|served| served.id != id || served.is_closed())
+}

@@ -1,0 +1,136 @@
+//! Checks the primary's version of an object against the other in-sync replicas, because a move copies only that version
+//! and then deletes all of them. It must be the majority's (`common::heal::agreement`).
+//!
+//! Each piece of data is compared as it is copied, while the file stays in use. The query has a position in the order of
+//! effects, so a write in flight is no difference. Attributes and names are compared once the object is sealed.
+
+use super::calls::{Call, Presence, Reply};
+use super::mover::Refused;
+use super::{Site, ask, live_sets};
+use crate::brick::effect::Place;
+use crate::brick::volume::replication::ordered_query::{self, Answers, LINKS};
+use brickfs_common::errno::Errno;
+use brickfs_common::heal::agreement::{exists_anywhere, majority};
+use brickfs_common::heal::verdict::{KeyState, TOO_MUCH_DATA, find_differences};
+use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::replicate::key::Key;
+use futures::future::try_join_all;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long the replicas may fail to answer before the move is left to the next pass.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a range is tried while the file is in use. Queries can keep overtaking the writes to a busy range.
+const BUSY_PATIENCE: Duration = Duration::from_millis(100);
+/// Most ranges of a file that wait for the seal.
+const POSTPONED_MAX: usize = 128;
+/// Names in one query.
+const NAMES_AT_ONCE: usize = 64;
+
+type States = Vec<(BrickId, KeyState)>;
+
+/// The comparison of one file's data.
+#[derive(Default)]
+pub struct DataCheck {
+    /// Ranges that could not be compared while they were in use. No other lock is taken under this one.
+    postponed: Mutex<Vec<(u64, u64)>>,
+}
+
+impl DataCheck {
+    fn postponed(&self) -> MutexGuard<'_, Vec<(u64, u64)>> {
+        self.postponed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Compares a range that has just been read for the copy, including its holes.
+    pub async fn compare(&self, site: Site<'_>, gfid: Gfid, range: (u64, u64)) -> Result<(), Refused> {
+        match check_range(site, gfid, range, BUSY_PATIENCE).await {
+            Err(Refused::Unavailable) if self.postponed().len() < POSTPONED_MAX => {
+                self.postponed().push(range);
+                Ok(())
+            }
+            Err(Refused::Unavailable) => check_range(site, gfid, range, PATIENCE).await,
+            checked => checked,
+        }
+    }
+
+    /// Compares the postponed ranges. The file is sealed.
+    pub async fn finish(&self, site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
+        let ranges = std::mem::take(&mut *self.postponed());
+        try_join_all(ranges.into_iter().map(|range| check_range(site, gfid, range, PATIENCE))).await.map(drop)
+    }
+}
+
+async fn check_range(site: Site<'_>, gfid: Gfid, range: (u64, u64), patience: Duration) -> Result<(), Refused> {
+    let mut ranges = vec![range];
+    while let Some((start, end)) = ranges.pop() {
+        for states in query(site, vec![Key::Data { gfid, start, end }], patience).await? {
+            // A long hole on the primary may be data on another replica, which reads only so much at once.
+            let is_too_much = states.iter().flat_map(|(_, it)| &it.aspects).any(|(_, value)| value == TOO_MUCH_DATA);
+            match start.midpoint(end) {
+                middle if is_too_much && middle > start => ranges.extend([(middle, end), (start, middle)]),
+                _ => judge(site, gfid, &states)?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Compares the attributes, the names and the number of names of a sealed object.
+pub async fn check_object(site: Site<'_>, gfid: Gfid, places: &[Place]) -> Result<(), Refused> {
+    let names = places.iter().map(|place| Key::Entry { parent: place.parent(), name: place.name.clone() });
+    // The first key orders the query after all effects on the object, and the second asks for its link count.
+    let keys: Vec<Key> = [Key::Object { gfid }, Key::Touch { gfid }].into_iter().chain(names).collect();
+    for keys in keys.chunks(NAMES_AT_ONCE) {
+        for (key, mut states) in keys.iter().zip(query(site, keys.to_vec(), PATIENCE).await?) {
+            if matches!(key, Key::Touch { .. }) {
+                states.retain(|(_, state)| state.aspects.iter().any(|(what, _)| what == LINKS));
+            }
+            judge(site, gfid, &states)?;
+        }
+    }
+    Ok(())
+}
+
+/// Confirms with all in-sync replicas of all sets that a file which no primary has is really gone.
+pub async fn check_gone(site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
+    for set in live_sets(site.volume).into_iter().filter(|_| site.volume.has_replicas()) {
+        match ask(site.volume, set, Call::LocateOnReplicas { gfid }).await {
+            // A node of release 0.2 can answer only for the primary, and has done so.
+            Ok(Reply::Presence(Presence::Absent)) | Err(Errno::EOPNOTSUPP) => {}
+            Ok(Reply::Presence(Presence::Copy)) => return Err(Refused::ReplicasDiffer),
+            Ok(_) | Err(_) => return Err(Refused::Unavailable),
+        }
+    }
+    Ok(())
+}
+
+/// Answers `Call::LocateOnReplicas`.
+pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, Errno> {
+    let states = query(site, vec![Key::Object { gfid }], BUSY_PATIENCE).await?.pop().unwrap_or_default();
+    Ok(match exists_anywhere(&states) {
+        false => Presence::Absent,
+        // The primary has it too: it has just been healed, or is the staged file of an aborted move.
+        true if exists_anywhere(&states[..1]) => Presence::InTransit,
+        true => Presence::Copy,
+    })
+}
+
+/// The replicas' states of each key, the primary's first. Empty if the volume has no replicas.
+async fn query(site: Site<'_>, keys: Vec<Key>, patience: Duration) -> Result<Vec<States>, Errno> {
+    if !site.volume.has_replicas() {
+        return Ok(Vec::new());
+    }
+    let count = keys.len();
+    let answers: Answers = ordered_query::ask(site.volume, site.set, keys, patience).await?;
+    Ok((0..count).map(|at| answers.iter().map(|(brick, states)| (*brick, states[at].clone())).collect()).collect())
+}
+
+fn judge(site: Site<'_>, gfid: Gfid, states: &States) -> Result<(), Refused> {
+    let (right, Some((primary, _))) = (majority(states), states.first()) else { return Ok(()) };
+    if right.contains(primary) {
+        return Ok(());
+    }
+    let differences = find_differences(states);
+    tracing::error!(set = %site.set, %gfid, ?differences, "an object is not moved, because its replicas differ");
+    Err(Refused::ReplicasDiffer)
+}

@@ -1,0 +1,218 @@
+//! Compares the replicas of a set before a command gives up one of them, or multiplies the primary's version.
+//!
+//! The comparison reads all data, so it can outlast an admin call. It runs on a thread of its own. A call waits for it for
+//! a while, and otherwise fails with `STILL_COMPARING`; the next call with the same plan goes on waiting. Nothing is
+//! stored, and a result serves one call.
+
+use super::Asker;
+use super::compare::Comparing;
+use super::jobs::{Job, lock};
+use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::manager::Manager;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use brickfs_common::cluster::heal_report::{Difference, HealAction, STILL_COMPARING};
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::heal::agreement::loses_nothing;
+use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
+use brickfs_common::replicate::key::Key;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+/// How long one admin call waits.
+const CALL_WAIT: Duration = Duration::from_secs(20);
+/// A comparison ends, and its result is dropped, when no call has asked for it for this long.
+const KEPT: Duration = Duration::from_secs(300);
+/// Comparisons at once on one node.
+const RUNNING_MAX: usize = 32;
+/// How often a set is compared if bricks return meanwhile.
+const ATTEMPTS_MAX: usize = 3;
+
+/// What a command does to a replica set.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Change {
+    /// These bricks are given up, and nothing is copied from them.
+    Drop(BTreeSet<BrickId>),
+    /// A new brick is filled from the primary, perhaps in place of this one.
+    Copy(Option<BrickId>),
+    /// The drained set is removed.
+    Retire,
+}
+
+impl Change {
+    /// Whether a brick's version survives the change.
+    pub(super) fn keeps(&self, brick: BrickId, primary: BrickId) -> bool {
+        match self {
+            Change::Drop(bricks) => !bricks.contains(&brick),
+            Change::Copy(replaced) => brick == primary || Some(brick) != *replaced,
+            Change::Retire => brick == primary,
+        }
+    }
+}
+
+type Plan = (VolumeId, Vec<SetId>, Change);
+
+/// The comparisons of this node that no call has collected yet.
+#[derive(Default)]
+pub struct Prechecks(Mutex<BTreeMap<Plan, Arc<Precheck>>>);
+
+struct Precheck {
+    job: Arc<Job>,
+    result: Mutex<Option<Result<(), String>>>,
+    ended: Condvar,
+}
+
+impl Prechecks {
+    /// Starts `work` unless it is running for this plan, and waits for its result for `wait`.
+    fn run(
+        &self,
+        plan: &Plan,
+        wait: Duration,
+        work: impl FnOnce(&Arc<Job>) -> anyhow::Result<()> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        let mut all = lock(&self.0);
+        all.retain(|_, check| !check.job.is_abandoned());
+        if !all.contains_key(plan) {
+            ensure!(all.len() < RUNNING_MAX, "{RUNNING_MAX} commands are comparing replicas already: try again later");
+            let job = Arc::new(Job::new("", KEPT));
+            let check = Arc::new(Precheck { job, result: Mutex::default(), ended: Condvar::new() });
+            let running = check.clone();
+            let compare = move || {
+                let result = catch_unwind(AssertUnwindSafe(|| work(&running.job)));
+                let result =
+                    result.unwrap_or_else(|_| Err(anyhow!("the comparison failed inside brickd; see its log")));
+                *lock(&running.result) = Some(result.map_err(|error| format!("{error:#}")));
+                running.ended.notify_all();
+            };
+            std::thread::Builder::new().name("heal-compare".into()).spawn(compare).context("cannot start a thread")?;
+            all.insert(plan.clone(), check);
+        }
+        let check = all[plan].clone();
+        check.job.look();
+        drop(all);
+        let waited = check.ended.wait_timeout_while(lock(&check.result), wait, |result| result.is_none());
+        let Some(result) = waited.unwrap_or_else(PoisonError::into_inner).0.clone() else {
+            let (percent, minutes) = (check.job.look().done_permille / 10, KEPT.as_secs() / 60);
+            bail!(
+                "{STILL_COMPARING} ({percent}%): nothing has changed yet; repeat this command within {minutes} minutes"
+            );
+        };
+        lock(&self.0).retain(|_, other| !Arc::ptr_eq(other, &check));
+        result.map_err(|line| anyhow!(line))
+    }
+}
+
+/// Fails unless the change keeps the majority's version of everything in these sets.
+pub(in crate::manager) fn require_agreement(
+    manager: &Manager,
+    volume: &VolumeState,
+    sets: Vec<SetId>,
+    change: Change,
+) -> anyhow::Result<()> {
+    if volume.replica == 1 {
+        return Ok(());
+    }
+    let (plan, asker, volume) = ((volume.map.id, sets.clone(), change.clone()), manager.asker(), volume.clone());
+    manager.prechecks.run(&plan, CALL_WAIT, move |job| {
+        for (index, set) in sets.iter().enumerate() {
+            let begin = || -> anyhow::Result<Comparing> {
+                let source = (*set, asker.set_now(volume.map.id, *set)?.set.primary);
+                let comparing = Comparing::new(asker.clone(), volume.map.id, source, HealAction::Check, job.clone());
+                Ok(comparing.over(index, sets.len()).before(change.clone()))
+            };
+            check_set(&volume, *set, begin)?;
+            if change == Change::Retire {
+                check_drained(&asker, &volume, *set)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+fn check_set(volume: &VolumeState, set: SetId, begin: impl Fn() -> anyhow::Result<Comparing>) -> anyhow::Result<()> {
+    let name = &volume.map.name;
+    let failed = || format!("cannot compare the replicas of set {set} (to leave out a failing brick, stop its brickd)");
+    for _ in 0..ATTEMPTS_MAX {
+        let report = begin()?.run().with_context(failed)?;
+        if let Some(Difference { path, gfid, what, .. }) = report.differences.first() {
+            let path = path.clone().unwrap_or_else(|| format!("<{gfid}>"));
+            return Err(refusal(volume, set, &format!("{path} ({what})")));
+        }
+        if report.notes.is_empty() {
+            return Ok(());
+        }
+    }
+    bail!("set {set} kept changing while its replicas were compared: see 'brickctl volume status {name}' and try again")
+}
+
+fn refusal(volume: &VolumeState, set: SetId, place: &str) -> anyhow::Error {
+    let (name, first) = (&volume.map.name, if volume.started { "" } else { "start the volume, " });
+    anyhow!(
+        "the replicas of set {set} differ in {place}, and this could lose the correct version: {first}list the differences \
+         with 'brickctl volume heal {name} check', repair them with 'brickctl volume heal {name} full --from GOOD_BRICK', \
+         and try again"
+    )
+}
+
+/// Fails if the set is still the home of something: a heal may have restored what the primary lacked during the drain.
+fn check_drained(asker: &Asker, volume: &VolumeState, set: SetId) -> anyhow::Result<()> {
+    if asker.state()?.cluster_version < CLUSTER_VERSION_0_3 {
+        return Ok(());
+    }
+    let now = asker.set_now(volume.map.id, set)?;
+    for brick in asker.answering(&now) {
+        let mut next = Some(Gfid([0; 16]));
+        while let Some(from) = next {
+            let Answer::Homed(objects, until) = asker.ask(&now, brick, Question::Homed(from))? else {
+                bail!("unexpected reply from a brick");
+            };
+            if let Some((gfid, _)) = objects.into_iter().find(|(gfid, is_named)| *is_named || volume.map.is_part(*gfid))
+            {
+                let path = asker.paths(&now, brick, vec![Key::Object { gfid }]).pop().flatten();
+                bail!(
+                    "brick {} still holds {}, which the drain did not see: run remove-brick with 'stop', then with \
+                     'start' again",
+                    now.name(brick),
+                    path.unwrap_or_else(|| format!("<{gfid}>"))
+                );
+            }
+            next = until;
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the primary of the root directory's home has the majority's attributes for it. A removal copies them during
+/// its layout change, which has no way to refuse.
+pub(in crate::manager) fn require_agreed_root(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
+    let (asker, set) = (manager.asker(), volume.map.root_home);
+    let now = asker.set_now(volume.map.id, set)?;
+    if now.set.in_sync.len() < 2 {
+        return Ok(());
+    }
+    let job = Arc::new(Job::new("", KEPT));
+    let comparing = Comparing::new(asker, volume.map.id, (set, now.set.primary), HealAction::Check, job);
+    let states = comparing.compare_exactly(&[Key::Object { gfid: Gfid::ROOT }])?.pop().unwrap_or_default();
+    match loses_nothing(&states, |brick| brick == states[0].0) {
+        true => Ok(()),
+        false => Err(refusal(volume, set, "the attributes of /")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_call_collects_the_running_comparison_and_the_next_call_starts_another() {
+        let (checks, plan) = (Prechecks::default(), (VolumeId([1; 16]), vec![SetId(0)], Change::Retire));
+        let (end, ended) = std::sync::mpsc::channel::<&str>();
+        let first = checks.run(&plan, Duration::ZERO, move |_| bail!(ended.recv()?));
+        assert!(first.unwrap_err().to_string().starts_with(STILL_COMPARING));
+        end.send("they differ").unwrap();
+        assert_eq!(checks.run(&plan, KEPT, |_| Ok(())).unwrap_err().to_string(), "they differ");
+        checks.run(&plan, KEPT, |_| Ok(())).unwrap();
+    }
+}
