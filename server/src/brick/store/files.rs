@@ -5,6 +5,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -61,6 +62,27 @@ impl Allocation {
     }
 }
 
+/// The space that fallocate(2) has reserved in a part of a file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Reserved {
+    /// The reserved ranges, in ascending order. They may include data that was written recently.
+    pub ranges: Vec<Range<u64>>,
+    /// Where the examined part ends.
+    pub end: u64,
+}
+
+impl Reserved {
+    /// Nothing is reserved before `end`.
+    pub fn nothing(end: u64) -> Reserved {
+        Reserved { ranges: Vec::new(), end }
+    }
+
+    /// The size of all ranges.
+    pub fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.end - range.start).sum()
+    }
+}
+
 /// The operations on an open file.
 pub trait DataFile: Send + Sync {
     /// The size in bytes.
@@ -69,6 +91,10 @@ pub trait DataFile: Send + Sync {
     fn has_blocks(&self, offset: u64, length: u64) -> Result<bool, Errno>;
     /// The modification time.
     fn mtime(&self) -> Result<Timestamp, Errno>;
+    /// The first reservations in a range, which may reach beyond the end of the file. May wait for the disk.
+    fn reserved(&self, range: Range<u64>) -> Result<Reserved, Errno> {
+        Ok(Reserved::nothing(range.end))
+    }
     /// Sets the modification time.
     fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno>;
     /// Updates the access time after a read, if `policy` asks for that. `ctime` is the one in the file's metadata.

@@ -2,7 +2,7 @@
 
 use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, ShortWrite};
+use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
 use crate::brick::store::xattrs;
 use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -29,6 +29,10 @@ impl DataFile for OwnedFd {
     fn mtime(&self) -> Result<Timestamp, Errno> {
         let stat = rustix::fs::fstat(self).map_err(errno)?;
         Ok(Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 })
+    }
+
+    fn reserved(&self, range: std::ops::Range<u64>) -> Result<Reserved, Errno> {
+        super::extents::reserved(self, range)
     }
 
     fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {

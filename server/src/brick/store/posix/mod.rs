@@ -30,6 +30,7 @@ pub mod copies;
 mod descriptors;
 mod dirs;
 pub mod disk_error;
+mod extents;
 mod files;
 mod freeing;
 mod fs_limits;

@@ -1,7 +1,9 @@
-//! Data of files, piece by piece. Holes travel as holes: what lies between the extents of a piece is made one.
+//! Data of files, piece by piece. Holes travel as holes: what lies between the extents of a piece is made one. Ranges that
+//! fallocate(2) has reserved are then reserved again.
 
 use super::{KEPT_CAPABILITY, PosixStore, object};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::files::{DataFile as _, Reserved};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::errno;
 use crate::brick::store::posix::ranges::Disk;
@@ -11,6 +13,7 @@ use brickfs_common::ids::Gfid;
 use rustix::fs::{SeekFrom, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 
 const CAPABILITY: &str = "security.capability";
@@ -18,6 +21,8 @@ const CAPABILITY: &str = "security.capability";
 const CAPABILITY_MAX: usize = 64;
 /// Most extents of a piece.
 const EXTENTS_MAX: usize = 1024;
+/// The usual unit of allocation.
+const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DataState {
@@ -181,13 +186,40 @@ pub(super) fn read_data(
     Ok((if at >= limit { end } else { at }, Some(DataState { mtime, extents })))
 }
 
+/// As `read_data`, with the reservations of the piece. The piece ends early if they are many.
+pub(super) fn read_piece(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    (start, end): (u64, u64),
+    max_bytes: usize,
+) -> Result<(Reserved, Option<DataState>), Errno> {
+    let (end, state) = read_data(store, gfid, (start, end), max_bytes)?;
+    let Some(mut state) = state else { return Ok((Reserved::nothing(end), None)) };
+    let mut reserved = store.file(gfid)?.reserved(start..end)?;
+    state.extents.retain(|extent| extent.offset < reserved.end);
+    if let Some(last) = state.extents.last_mut() {
+        last.bytes.truncate((reserved.end - last.offset) as usize);
+    }
+    // Blocks that are being written back look reserved for a moment.
+    let covers = |extent: &Extent, range: &Range<u64>| {
+        extent.offset <= range.start && extent.end().is_some_and(|end| range.end <= end.next_multiple_of(BLOCK_BYTES))
+    };
+    reserved.ranges.retain(|range| !state.extents.iter().any(|extent| covers(extent, range)));
+    Ok((reserved, Some(state)))
+}
+
+/// `reserved` is `None` if the primary runs an older release, which does not say what is reserved.
 pub(super) fn take_data(
     store: &mut PosixStore,
     gfid: &Gfid,
     (start, end): (u64, u64),
     state: Option<&DataState>,
+    reserved: Option<&[Range<u64>]>,
 ) -> Result<(), Errno> {
     let Some(state) = state else { return Ok(()) }; // its object says the same
+    if reserved.into_iter().flatten().any(|range| range.is_empty() || range.start < start || range.end > end) {
+        return Err(Errno::EPROTO);
+    }
     let mut at = start;
     for extent in &state.extents {
         match extent.end() {
@@ -211,6 +243,9 @@ pub(super) fn take_data(
         at = extent.offset + extent.bytes.len() as u64;
     }
     punch(store, &file, at, end)?;
+    if let Some(reserved) = reserved {
+        take_reservations(store, &file, start..end, state, reserved)?;
+    }
     if let Some(capability) = capability {
         rustix::fs::fsetxattr(&*file, CAPABILITY, &capability, XattrFlags::empty()).map_err(errno)?;
         unless(rustix::fs::fremovexattr(&*file, KEPT_CAPABILITY), Sys::NODATA)?;
@@ -231,4 +266,34 @@ fn punch(store: &mut PosixStore, file: &OwnedFd, start: u64, end: u64) -> Result
         return Ok(());
     }
     store.allocator.allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, from, end - from)
+}
+
+/// Reserves the `wanted` ranges of a piece, and frees what is reserved here where the primary has nothing.
+fn take_reservations(
+    store: &mut PosixStore,
+    file: &OwnedFd,
+    piece: Range<u64>,
+    state: &DataState,
+    wanted: &[Range<u64>],
+) -> Result<(), Errno> {
+    let data = state.extents.iter().filter_map(|extent| Some(extent.offset..extent.end()?));
+    let mut kept: Vec<Range<u64>> = data.chain(wanted.iter().cloned()).chain(Some(piece.end..piece.end)).collect();
+    kept.sort_unstable_by_key(|range| range.start);
+    let mut allocate = |mode: i32, range: &Range<u64>| {
+        match store.allocator.allocate(file, mode | libc::FALLOC_FL_KEEP_SIZE, range.start, range.end - range.start) {
+            // This file system cannot reserve space there, which is no reason to go without the replica.
+            Err(Errno::EOPNOTSUPP | Errno::EFBIG) => Ok(()),
+            other => other,
+        }
+    };
+    let mut at = piece.start;
+    for next in kept {
+        while at < next.start {
+            let surplus = file.reserved(at..next.start)?;
+            surplus.ranges.iter().try_for_each(|range| allocate(libc::FALLOC_FL_PUNCH_HOLE, range))?;
+            at = surplus.end;
+        }
+        at = at.max(next.end);
+    }
+    wanted.iter().try_for_each(|range| allocate(0, range))
 }

@@ -16,8 +16,8 @@
 //! at what the member had before. Nothing is deleted that the key does not say is gone: a file that loses its name stays
 //! by its handle, a directory in the limbo.
 //!
-//! Not the same on all members: access times, modification times that the kernel set (a plain write), reservations
-//! beyond what was written, and where the copy of a directory lies that is in the way of something (PROTOCOL 26).
+//! Not the same on all members: access times, modification times that the kernel set (a plain write),
+//! and where the copy of a directory lies that is in the way of something (PROTOCOL 26).
 
 mod aside;
 mod data;
@@ -34,6 +34,7 @@ mod tests;
 
 use super::{PosixStore, ReadError, proc_path};
 use crate::brick::meta::Meta;
+use crate::brick::store::files::DataFile as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -44,6 +45,7 @@ use data::DataState;
 use entry::EntryState;
 use object::ObjectContent;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::os::fd::AsFd as _;
 
 /// Most bytes of data in one piece.
@@ -69,13 +71,25 @@ impl Content {
         postcard::to_extend(self, vec![VERSION]).map(Bytes::from).map_err(|_| Errno::EIO)
     }
 
+    /// Appends the reserved ranges of a file. Older releases ignore what follows the content.
+    fn encode_with(&self, reserved: &Reservations) -> Result<Bytes, Errno> {
+        postcard::to_extend(&(self, reserved), vec![VERSION]).map(Bytes::from).map_err(|_| Errno::EIO)
+    }
+
     fn decode(bytes: &[u8]) -> Result<Content, Errno> {
-        match bytes.split_first() {
-            Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|_| Errno::EPROTO),
-            _ => Err(Errno::EPROTO),
-        }
+        Content::decode_with(bytes).map(|(content, _)| content)
+    }
+
+    fn decode_with(bytes: &[u8]) -> Result<(Content, Option<Reservations>), Errno> {
+        let Some((&VERSION, bytes)) = bytes.split_first() else { return Err(Errno::EPROTO) };
+        let (content, rest) = postcard::take_from_bytes(bytes).map_err(|_| Errno::EPROTO)?;
+        let reserved = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose();
+        Ok((content, reserved.map_err(|_| Errno::EPROTO)?))
     }
 }
+
+/// Ranges of a file that fallocate(2) has reserved.
+type Reservations = Vec<Range<u64>>;
 
 /// A name that a key may hold: what no client may use is nobody's to heal.
 fn check_place(parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
@@ -89,14 +103,34 @@ pub fn read_key(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(
     let content = match key {
         Key::Entry { parent, name } => Content::Entry(entry::read_entry(store, parent, name)?),
         Key::Object { gfid } | Key::Touch { gfid } => {
-            Content::Object(Box::new(object::read_object_content(store, gfid)?))
+            let content = Content::Object(Box::new(object::read_object_content(store, gfid)?));
+            // Nothing else would tell a replica that an empty file has something to heal.
+            if let Some(reserved) = reservations_if_empty(store, gfid, &content)? {
+                return Ok((key.clone(), content.encode_with(&reserved)?));
+            }
+            content
         }
         Key::Data { gfid, start, end } => {
-            let (end, state) = data::read_data(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
-            return Ok((Key::Data { gfid: *gfid, start: *start, end }, Content::Data(state).encode()?));
+            let (reserved, state) = data::read_piece(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
+            let piece = Key::Data { gfid: *gfid, start: *start, end: reserved.end };
+            return Ok((piece, Content::Data(state).encode_with(&reserved.ranges)?));
         }
     };
     Ok((key.clone(), content.encode()?))
+}
+
+/// The first reservations of a file of size 0, if it has any.
+fn reservations_if_empty(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    content: &Content,
+) -> Result<Option<Reservations>, Errno> {
+    let Content::Object(content) = content else { return Ok(None) };
+    let empty = content.object.as_ref().filter(|object| object.size == 0);
+    if !empty.is_some_and(|object| Meta::decode(&object.record).is_ok_and(|meta| meta.kind == Kind::File)) {
+        return Ok(None);
+    }
+    Ok(Some(store.file(gfid)?.reserved(0..TO_END)?.ranges).filter(|ranges| !ranges.is_empty()))
 }
 
 /// Whether a content says that there is no such object.
@@ -135,22 +169,23 @@ pub fn lacks_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
     object::record_here(store, gfid).is_ok_and(|here| here.is_none_or(|(meta, _)| meta.is_placeholder()))
 }
 
-/// Whether a content is that of a file with a size, of which not one byte is here.
+/// Whether a content is that of a file with a size or with reserved space, of which not one byte is here.
 pub fn lacks_data(store: &mut PosixStore, gfid: &Gfid, content: &[u8]) -> bool {
-    let Ok(Content::Object(content)) = Content::decode(content) else { return false };
-    content.object.is_some_and(|object| object.size > 0)
+    let Ok((Content::Object(content), reserved)) = Content::decode_with(content) else { return false };
+    content.object.is_some_and(|object| object.size > 0 || reserved.is_some())
         && !matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
 }
 
 /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.
 pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<(), Errno> {
-    match (key, Content::decode(content)?) {
+    let (content, reserved) = Content::decode_with(content)?;
+    match (key, content) {
         (Key::Entry { parent, name }, Content::Entry(state)) => entry::take_entry(store, parent, name, &state),
         (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => {
             object::take_object(store, gfid, &content)
         }
         (Key::Data { gfid, start, end }, Content::Data(state)) => {
-            data::take_data(store, gfid, (*start, *end), state.as_ref())
+            data::take_data(store, gfid, (*start, *end), state.as_ref(), reserved.as_deref())
         }
         _ => Err(Errno::EPROTO),
     }

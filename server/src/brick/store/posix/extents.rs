@@ -1,0 +1,146 @@
+//! Finds the ranges of a file that have space on the disk but no data. `SEEK_DATA` reports these as holes.
+
+#![allow(unsafe_code)] // rustix has no wrappers for FS_IOC_FIEMAP, FS_IOC_FSGETXATTR and cachestat(2)
+
+use super::errno;
+use super::ranges::Disk;
+use crate::brick::store::files::Reserved;
+use brickfs_common::errno::Errno;
+use brickfs_common::stripes::FILE_BYTES_MAX;
+use rustix::fs::SeekFrom;
+use rustix::io::Errno as Sys;
+use rustix::ioctl::{Getter, Opcode, Updater, ioctl, opcode};
+use std::ops::Range;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+/// Most extents that one call returns.
+pub const EXTENTS_MAX: usize = 256;
+/// Most bytes in one `Reserved`. Reserving them takes some ten milliseconds where every page has to be allocated.
+const RESERVED_BYTES_MAX: u64 = 64 << 20;
+
+const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
+const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+/// `struct fsxattr`, which starts with the flags.
+type FsXattr = [u32; 7];
+const FS_IOC_FSGETXATTR: Opcode = opcode::read::<FsXattr>(b'X', 31);
+const FS_XFLAG_PREALLOC: u32 = 2;
+const SYS_CACHESTAT: libc::c_long = 451;
+
+/// `struct fiemap_extent`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub struct Extent {
+    pub offset: u64,
+    physical: u64,
+    pub length: u64,
+    unused: [u64; 2],
+    pub flags: u32,
+    padding: [u32; 3],
+}
+
+/// `struct fiemap`, with room for the answer.
+#[repr(C)]
+struct Fiemap {
+    start: u64,
+    length: u64,
+    flags: u32,
+    mapped: u32,
+    count: u32,
+    padding: u32,
+    extents: [Extent; EXTENTS_MAX],
+}
+
+/// The first `EXTENTS_MAX` extents that overlap a range, which must not be empty. `None` if the file system has no FIEMAP.
+pub fn extents(file: &OwnedFd, range: Range<u64>) -> Result<Option<Vec<Extent>>, Errno> {
+    let (start, length, extents) = (range.start, range.end - range.start, [Extent::default(); EXTENTS_MAX]);
+    let mut map = Fiemap { start, length, flags: 0, mapped: 0, count: EXTENTS_MAX as u32, padding: 0, extents };
+    // SAFETY: `Fiemap` has the kernel's layout, and room for `count` extents.
+    match unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, Fiemap>::new(&mut map)) } {
+        Ok(()) => Ok(Some(map.extents.into_iter().take(map.mapped as usize).collect())),
+        // The range starts beyond the largest file of this file system.
+        Err(Sys::FBIG | Sys::INVAL) => Ok(Some(Vec::new())),
+        Err(Sys::OPNOTSUPP | Sys::NOTTY) => Ok(None),
+        Err(error) => Err(errno(error)),
+    }
+}
+
+/// See `DataFile::reserved`.
+pub fn reserved(file: &OwnedFd, range: Range<u64>) -> Result<Reserved, Errno> {
+    let (mut found, range) = (Reserved::nothing(range.end), range.start..range.end.min(FILE_BYTES_MAX));
+    let stat = rustix::fs::fstat(file).map_err(errno)?;
+    if range.is_empty() || stat.st_blocks == 0 {
+        return Ok(found);
+    }
+    let fs = rustix::fs::fstatfs(file).map_err(errno)?;
+    match fs.f_type {
+        libc::TMPFS_MAGIC => add_pages_in_holes(file, range, fs.f_bsize as u64, &mut found)?,
+        // XFS also allocates ahead of appends, and takes that back later unless the file has this flag.
+        libc::XFS_SUPER_MAGIC if xfs_flags(file)? & FS_XFLAG_PREALLOC == 0 => {}
+        _ => add_unwritten(file, range, &mut found)?,
+    }
+    Ok(found)
+}
+
+fn xfs_flags(file: &OwnedFd) -> Result<u32, Errno> {
+    // SAFETY: the call fills one `struct fsxattr`.
+    Ok(unsafe { ioctl(file, Getter::<FS_IOC_FSGETXATTR, FsXattr>::new()) }.map_err(errno)?[0])
+}
+
+/// Appends a range. Once `found` is full, it ends there and ignores further ranges.
+fn add(found: &mut Reserved, range: Range<u64>) {
+    let range = range.start..range.end.min(found.end).min(range.start + RESERVED_BYTES_MAX - found.bytes());
+    if range.is_empty() {
+        return;
+    }
+    match found.ranges.last_mut() {
+        Some(last) if last.end == range.start => last.end = range.end,
+        _ => found.ranges.push(range.clone()),
+    }
+    if found.ranges.len() >= EXTENTS_MAX || found.bytes() >= RESERVED_BYTES_MAX {
+        found.end = range.end;
+    }
+}
+
+fn add_unwritten(file: &OwnedFd, range: Range<u64>, found: &mut Reserved) -> Result<(), Errno> {
+    let extents = extents(file, range.clone())?.unwrap_or_default();
+    if let Some(last) = extents.get(EXTENTS_MAX - 1) {
+        found.end = found.end.min(last.offset + last.length);
+    }
+    for extent in extents.iter().filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN != 0) {
+        add(found, extent.offset.max(range.start)..extent.offset + extent.length);
+    }
+    Ok(())
+}
+
+/// tmpfs has no FIEMAP. What it has reserved are pages that lie in holes.
+fn add_pages_in_holes(file: &OwnedFd, range: Range<u64>, page: u64, found: &mut Reserved) -> Result<(), Errno> {
+    let seek = |to, otherwise: u64| match Disk::Other.seek(file, to) {
+        Err(Errno::ENXIO) => Ok(otherwise),
+        at => at.map(|at| at.min(range.end)),
+    };
+    let mut at = range.start;
+    while at < range.end.min(found.end) {
+        let hole = seek(SeekFrom::Hole(at), at)?;
+        // The page in which the data ends is not a reservation.
+        let first = if hole > at { hole.div_ceil(page) } else { hole / page };
+        at = seek(SeekFrom::Data(hole), range.end)?;
+        let mut parts = Vec::from_iter(Some(first..at.div_ceil(page)).filter(|pages| !pages.is_empty()));
+        while let Some(Range { start, end }) = parts.pop().filter(|pages| pages.start * page < found.end) {
+            match count_pages(file, start * page..end * page) {
+                0 => {}
+                count if count >= end - start => add(found, (start * page).max(hole)..end * page),
+                _ => parts.extend([start.midpoint(end)..end, start..start.midpoint(end)]),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// How many pages of a range are in memory or swapped out. 0 before Linux 6.5, which cannot tell.
+fn count_pages(file: &OwnedFd, range: Range<u64>) -> u64 {
+    let (range, mut counts) = ([range.start, range.end - range.start], [0u64; 5]);
+    // SAFETY: the arrays have the layouts of `struct cachestat_range` and `struct cachestat`.
+    let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
+    let [cached, _dirty, _writeback, evicted, _recently_evicted] = counts;
+    if result == 0 { cached + evicted } else { 0 }
+}
