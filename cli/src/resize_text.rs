@@ -67,7 +67,11 @@ pub fn describe_plan(plan: &ResizePlan) -> String {
 
 /// Why the data does not fit; `None` if it does.
 pub fn describe_shortage(plan: &ResizePlan) -> Option<String> {
-    let set = plan.sets.iter().filter(|set| set.missing_bytes > 0).max_by_key(|set| set.missing_bytes)?;
+    let Some(set) = plan.sets.iter().filter(|set| set.missing_bytes > 0).max_by_key(|set| set.missing_bytes) else {
+        let name = &plan.volume;
+        return (!plan.fits)
+            .then(|| format!("the data would not fit: the other bricks of volume '{name}' lack inodes"));
+    };
     let (bricks, missing) = (set.bricks.join(" "), size(set.missing_bytes));
     Some(format!("the data would not fit: set {} of volume '{}' ({bricks}) lacks {missing}", set.set, plan.volume))
 }
@@ -146,8 +150,8 @@ pub fn progress_line(status: &ResizeStatus) -> String {
     let share = |moved: u64, left: u64| percent(moved, moved.saturating_add(left));
     let done = match (status.state, moved.bytes.saturating_add(left.bytes)) {
         (ResizeState::Completed, _) => 100,
-        (_, 0) => share(moved.files, left.files),
-        _ => (share(moved.files, left.files) + share(moved.bytes, left.bytes)) / 2,
+        (_, 0) => share(moved.files, left.files).min(99),
+        _ => ((share(moved.files, left.files) + share(moved.bytes, left.bytes)) / 2).min(99),
     };
     let bar: String = (0..BAR_COLUMNS).map(|at| if at < done * BAR_COLUMNS / 100 { '#' } else { '-' }).collect();
     let detail = match (&status.layout_change, time_left(status)) {

@@ -184,7 +184,7 @@ pub struct Survey {
     pub stored: Amount,
     /// What would move, by destination.
     pub moves: BTreeMap<SetId, Amount>,
-    /// Files with several names that a rebalance leaves where they are.
+    /// Names of hard-linked files that stay where they are, which they do below cluster version 7.
     pub hard_linked: u64,
 }
 

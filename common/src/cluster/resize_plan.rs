@@ -23,6 +23,9 @@ pub struct Disk {
     pub total_bytes: u64,
     /// The bytes that are available on it.
     pub available_bytes: u64,
+    /// Its free inodes. `None` if it has no fixed number, or its node runs an older release.
+    #[serde(default)]
+    pub free_inodes: Option<u64>,
 }
 
 /// The file systems of the bricks that could be examined.
@@ -39,9 +42,9 @@ pub struct ResizePlan {
     pub state: ResizeState,
     /// What would move.
     pub to_move: Amount,
-    /// Files with several names, which a rebalance leaves where they are.
+    /// Names of hard-linked files that stay where they are because some node runs an older release.
     pub hard_linked: u64,
-    /// Whether every file system has room for what it would receive.
+    /// Whether every file system has the bytes and inodes for what it would receive.
     pub fits: bool,
     /// Every replica set of the volume.
     pub sets: Vec<PlannedSet>,
@@ -148,8 +151,14 @@ pub fn compute_plan(
     let outgoing = |set: SetId| -> Amount { surveys.get(&set).iter().flat_map(|it| it.moves.values().copied()).sum() };
     // By file system: the bytes that arrive on it and the bytes that leave it.
     let mut flows: BTreeMap<(NodeId, u64), (u64, u64)> = BTreeMap::new();
+    let mut inodes_left: BTreeMap<(NodeId, u64), i128> = BTreeMap::new();
     for set in map.live_sets() {
         for disk in disks_of(set, disks) {
+            // A file that arrives usually takes the place of its claim. In a removal, the claims have yet to be made.
+            if let Some(free) = disk.free_inodes.filter(|_| !leaving.iter().all(|set| map.is_leaving(*set))) {
+                let taken = i128::from(incoming(set.id).files) - i128::from(outgoing(set.id).files);
+                *inodes_left.entry(disk.key()).or_insert(free.into()) -= taken;
+            }
             let (arriving, freed) = flows.entry(disk.key()).or_default();
             *arriving = arriving.saturating_add(incoming(set.id).bytes);
             *freed = freed.saturating_add(outgoing(set.id).bytes);
@@ -187,7 +196,7 @@ pub fn compute_plan(
         state: ResizeState::Planned,
         to_move: map.live_sets().map(|set| outgoing(set.id)).sum(),
         hard_linked: surveys.values().map(|survey| survey.hard_linked).sum(),
-        fits: sets.iter().all(|set| set.missing_bytes == 0),
+        fits: sets.iter().all(|set| set.missing_bytes == 0) && inodes_left.values().all(|left| *left >= 0),
         sets,
     }
 }
@@ -215,7 +224,7 @@ mod tests {
     }
 
     fn disk(device: u64, total_bytes: u64, available_bytes: u64) -> Disk {
-        Disk { node: NODE, device, total_bytes, available_bytes }
+        Disk { node: NODE, device, total_bytes, available_bytes, free_inodes: None }
     }
 
     fn by_brick(disks: &[Disk]) -> Disks {

@@ -223,8 +223,12 @@ fn note_on(volume: &VolumeState) -> Option<String> {
     let Some(run @ Run { state, .. }) = map.run() else {
         return (!is_changing).then(|| "no rebalance or remove-brick has been started on this volume".to_owned());
     };
+    let has_counted = |set: &SetId| volume.progress.as_ref().is_some_and(|progress| progress.sets.contains_key(set));
     Some(match state {
         RunState::Running if is_changing => "files start to move when the layout change has ended".to_owned(),
+        RunState::Running if !map.awaited_sets().iter().all(has_counted) => {
+            "some sets have not counted their files yet".to_owned()
+        }
         RunState::Paused => format!("continue with 'brickctl volume rebalance {name} resume'"),
         RunState::Stopping if run.is_forced => "the other sets are repairing what led to the lost ones".to_owned(),
         RunState::Stopping => "stopping: the moves that were under way are ending".to_owned(),

@@ -8,6 +8,9 @@ use brickfs_common::ids::{ClientId, Gfid, SetId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// Names and values of extended attributes.
+pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+
 /// Everything about an object except its names and its data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Image {
@@ -28,7 +31,7 @@ pub struct Image {
     /// Target of a symbolic link.
     pub target: Vec<u8>,
     /// Extended attributes, ACLs included, without those of BrickFS itself.
-    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub xattrs: Xattrs,
 }
 
 /// The data in a range of a file. What lies between the extents is a hole.
@@ -68,7 +71,7 @@ pub enum Role {
 pub struct Arrival {
     /// What the object is.
     pub kind: Kind,
-    /// All its names. A file that is unlinked but open has none.
+    /// Its names, as far as they fit into one record. A file that is unlinked but open has none.
     pub places: Vec<Place>,
     /// The clients that have it open. They must learn of the new home before anybody uses it there.
     pub holders: Vec<ClientId>,
@@ -92,6 +95,12 @@ pub enum HandoverStep {
     Redirect { gfid: Gfid, home: SetId },
     /// Sets a directory's modification time, and the number of its subdirectories that are homed here.
     Restore { gfid: Gfid, mtime: Option<Timestamp>, subdirs: Option<u32> },
+    /// Gives a staged file some of the names that do not fit into `Arrive`. Needs cluster version 7, as do the next two.
+    AddNames { gfid: Gfid, places: Vec<Place> },
+    /// Removes those names from the original.
+    DropNames { gfid: Gfid, places: Vec<Place> },
+    /// Sets extended attributes that did not fit into `Settle`.
+    AddXattrs { gfid: Gfid, xattrs: Xattrs },
 }
 
 impl HandoverStep {
@@ -103,6 +112,9 @@ impl HandoverStep {
             | HandoverStep::Arrive { gfid, .. }
             | HandoverStep::Depart { gfid, .. }
             | HandoverStep::Redirect { gfid, .. }
+            | HandoverStep::AddNames { gfid, .. }
+            | HandoverStep::DropNames { gfid, .. }
+            | HandoverStep::AddXattrs { gfid, .. }
             | HandoverStep::Restore { gfid, .. } => *gfid,
         }
     }
@@ -110,7 +122,7 @@ impl HandoverStep {
     /// Whether the restart of a lone brick applies the step again if it was the last in the log. Staging is not repeated,
     /// because its handover was aborted by the restart.
     pub fn is_redone(&self) -> bool {
-        !matches!(self, HandoverStep::Stage { .. } | HandoverStep::Settle { .. })
+        !matches!(self, HandoverStep::Stage { .. } | HandoverStep::Settle { .. } | HandoverStep::AddXattrs { .. })
     }
 }
 
@@ -155,6 +167,9 @@ mod tests {
             (HandoverStep::Depart { gfid, places: places.clone() }, format!("01{id}016e")),
             (HandoverStep::Redirect { gfid, home: SetId(3) }, "03".to_owned()),
             (HandoverStep::Restore { gfid, mtime: Some(time), subdirs: Some(5) }, "0102020105".to_owned()),
+            (HandoverStep::AddNames { gfid, places: places.clone() }, format!("01{id}016e")),
+            (HandoverStep::DropNames { gfid, places: places.clone() }, format!("01{id}016e")),
+            (HandoverStep::AddXattrs { gfid, xattrs: vec![(vec![7], vec![6])] }, "0101070106".to_owned()),
         ];
         for (number, (step, rest)) in steps.into_iter().enumerate() {
             assert_eq!(hex(&Step::Handover(step)), format!("18{number:02x}{id}{rest}"));

@@ -8,7 +8,7 @@
 //! destination:  receiving ──▶ (held) ──▶ awaiting its holders ──▶ (in use)
 //! ```
 
-use crate::brick::effect::{Effect, Place, Step};
+use crate::brick::effect::{Effect, Item, Place, Step};
 use crate::brick::replica::keys::keys_of;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -23,6 +23,8 @@ use std::sync::Arc;
 pub const BLOCK_BYTES: u64 = 64 << 10;
 /// Most changed blocks that are noted for one file. Beyond it the whole file is copied again.
 const BLOCKS_MAX: usize = 1 << 20;
+/// Most names that are noted for one followed object: more than a file can have.
+const NAMES_MAX: usize = 1 << 17;
 
 /// The data of a file that changed since it was last copied.
 #[derive(Default, PartialEq, Eq, Debug)]
@@ -73,6 +75,27 @@ pub struct Leaving {
     pub is_sealed: bool,
     /// What has to be copied again.
     pub dirty: Dirty,
+    /// While its writers are throttled: how many more bytes they may change. Further writes wait.
+    pub allowance: Option<u64>,
+}
+
+impl Leaving {
+    /// An object of which nothing has changed yet.
+    pub fn new(tx: TxId, is_sealed: bool) -> Leaving {
+        Leaving { tx, is_sealed, dirty: Dirty::default(), allowance: None }
+    }
+
+    fn note(&mut self, start: u64, end: u64) -> Result<(), Errno> {
+        if let Some(allowance) = &mut self.allowance {
+            if *allowance == 0 {
+                return Err(Errno::EHOSTDOWN);
+            }
+            *allowance =
+                allowance.saturating_sub((end.div_ceil(BLOCK_BYTES) - start / BLOCK_BYTES).saturating_mul(BLOCK_BYTES));
+        }
+        self.dirty.note(start, end);
+        Ok(())
+    }
 }
 
 /// Why the commit of a handover is not made known yet.
@@ -82,6 +105,11 @@ pub enum Withheld {
     Flushing,
     /// It was found on the brick. Others may have acted on it, and it may not be on the disk.
     Recovered,
+    /// The file has names here that the commit does not list, and these move first.
+    Relinking {
+        /// A task is moving them.
+        is_running: bool,
+    },
 }
 
 /// See the file's head. Every table is limited by the number of transactions that a set can take part in.
@@ -103,6 +131,8 @@ pub struct Transit {
     pub has_garbage: bool,
     /// Directories that have got an entry, whose cached listings are out of date.
     pub grown: BTreeSet<Gfid>,
+    /// Objects whose names change so often that a walk never finds them all, with the names that they have gained.
+    pub followed: BTreeMap<Gfid, BTreeSet<Place>>,
 }
 
 impl Transit {
@@ -111,9 +141,9 @@ impl Transit {
         self.leaving.get(gfid).is_some_and(|leaving| leaving.is_sealed) || self.awaited.contains_key(gfid)
     }
 
-    /// Whether the object may be in use at its new home already.
+    /// Whether the object may be in use at its new home already, or may have some of its names there.
     pub fn may_have_left(&self, gfid: &Gfid) -> bool {
-        self.leaving.get(gfid).is_some_and(|leaving| self.withheld.get(&leaving.tx) == Some(&Withheld::Recovered))
+        self.leaving.get(gfid).and_then(|it| self.withheld.get(&it.tx)).is_some_and(|why| *why != Withheld::Flushing)
     }
 
     /// Whether name operations have to wait for a layout change.
@@ -150,7 +180,7 @@ impl Transit {
         if effect.steps.iter().any(changes_root) && self.is_root_closed(set) {
             return Err(Errno::EHOSTDOWN);
         }
-        if self.leaving.is_empty() && self.awaited.is_empty() {
+        if self.leaving.is_empty() && self.awaited.is_empty() && self.followed.is_empty() {
             return Ok(());
         }
         for key in keys_of(effect) {
@@ -159,10 +189,42 @@ impl Transit {
                 return Err(Errno::EHOSTDOWN);
             }
             if let (Key::Data { start, end, .. }, Some(leaving)) = (key, self.leaving.get_mut(&gfid)) {
-                leaving.dirty.note(start, end);
+                leaving.note(start, end)?;
             }
         }
+        if self.map.as_ref().is_some_and(|map| !map.is_moving()) {
+            self.followed.clear();
+        }
+        effect.steps.iter().for_each(|step| self.follow(step));
         Ok(())
+    }
+
+    /// Notes what a step does to the names of followed objects. The step may still fail, so the mover checks each name.
+    fn follow(&mut self, step: &Step) {
+        let mut rename = |gfid: &[u8; 16], from: Option<&Place>, to: Option<&Place>| {
+            let Some(names) = self.followed.get_mut(&Gfid(*gfid)) else { return };
+            if let Some(from) = from {
+                names.remove(from);
+            }
+            names.extend(to.filter(|_| names.len() < NAMES_MAX).cloned());
+        };
+        match step {
+            Step::Link { gfid, place } => rename(gfid, None, Some(place)),
+            Step::Unlink { gfid, place, .. } => rename(gfid, Some(place), None),
+            Step::Move { gfid, from, to, .. } => rename(gfid, Some(from), Some(to)),
+            Step::Exchange { first, from, second, to } => {
+                rename(first, Some(from), Some(to));
+                rename(second, Some(to), Some(from));
+            }
+            Step::Finish { items, is_committed: true, .. } => {
+                for item in items {
+                    if let Item::Move { gfid, from, to } = item {
+                        rename(gfid, Some(from), Some(to));
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// A client has announced a file here, or its lease has ended.

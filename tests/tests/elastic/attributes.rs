@@ -104,7 +104,7 @@ fn moves_keep_everything(case: &Case, nodes: usize, replica: usize) -> anyhow::R
     before.must_equal(&snapshot(&pool, "added")?)?;
     ensure!(moved(&pool.rebalance()?) >= u64::from(GROUPS));
     before.must_equal(&snapshot(&pool, "rebalanced")?)?;
-    // A removal also moves hard links, directories and the root.
+    // A removal also moves directories and the root.
     pool.drain_and_commit(0)?;
     before.must_equal(&snapshot(&pool, "drained")?)?;
     pool.check_bricks(GROUPS as usize * NAMES)?;

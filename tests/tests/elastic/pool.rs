@@ -53,7 +53,8 @@ impl Pool {
         Pool::start_in(dir, 1, sets, (1, 1))
     }
 
-    fn start_in(dir: PathBuf, nodes: usize, sets: usize, shape: (usize, usize)) -> anyhow::Result<Pool> {
+    /// A set has its bricks on `disk-SET` in `dir`, if that exists.
+    pub fn start_in(dir: PathBuf, nodes: usize, sets: usize, shape: (usize, usize)) -> anyhow::Result<Pool> {
         Pool::start_on(Nodes::cluster(&dir, nodes)?, dir, sets, shape)
     }
 

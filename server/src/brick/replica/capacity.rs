@@ -1,6 +1,7 @@
 //! What an effect demands of the other replicas' file systems: space, and sizes within their limits (PROTOCOL 22).
 
 use crate::brick::effect::{Effect, Step};
+use crate::brick::handover::{HandoverStep, Image};
 use crate::brick::meta::META_XATTR;
 use crate::brick::store::BrickStore;
 use crate::brick::store::files::Allocation;
@@ -11,6 +12,14 @@ use brickfs_common::replicate::space::{FsLimits, Growth};
 /// Even the smallest write or object may take a block.
 const BLOCK_BYTES: u64 = 4096;
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+/// Most bytes of the names of one object's extended attributes. Linux lists 64 KiB, and BrickFS has attributes of its own.
+const XATTR_NAMES_MAX_BYTES: usize = 63 << 10;
+/// Most bytes of their values. Moves and heals read twice as much, which leaves room for any number of small values.
+const XATTR_VALUES_MAX_BYTES: usize = 8 << 20;
+/// Values up to this size are accepted without adding up the others.
+const SMALL_VALUE_BYTES: usize = 512;
+/// So many values of the largest size, 64 KiB, stay within the limit.
+const FEW_XATTRS: usize = XATTR_VALUES_MAX_BYTES >> 16;
 
 /// An estimate of the space that an effect takes.
 pub fn growth_of(effect: &Effect) -> Growth {
@@ -23,6 +32,7 @@ pub fn growth_of(effect: &Effect) -> Growth {
             }
             // A directory's handle is a second inode.
             Step::Make { .. } | Step::Copy { .. } => (0, 2),
+            Step::Prepare { .. } | Step::Commit { .. } | Step::Handover(HandoverStep::Stage { .. }) => (0, 1),
             _ => continue,
         };
         growth.bytes += bytes + BLOCK_BYTES;
@@ -75,6 +85,34 @@ pub fn check_xattr(
     // A new subdirectory inherits a default ACL twice: as its access ACL and as its default ACL.
     let inherited = if name == DEFAULT_ACL { own + 2 * stored_bytes(name, value.len()) } else { 0 };
     if total.max(inherited) > limits.xattrs_bytes { Err(Errno::ENOSPC) } else { Ok(()) }
+}
+
+/// Refuses an extended attribute with which its object could be neither moved nor healed.
+pub fn check_xattr_total(store: &mut dyn BrickStore, gfid: &Gfid, (name, value): (&[u8], &[u8])) -> Result<(), Errno> {
+    let names = store.xattr_names(gfid)?;
+    let others: Vec<&[u8]> = names.split(|byte| *byte == 0).filter(|it| !it.is_empty() && *it != name).collect();
+    let names_bytes: usize = others.iter().chain([&name]).map(|name| name.len() + 1).sum();
+    let mut values_bytes = value.len();
+    if value.len() > SMALL_VALUE_BYTES && others.len() >= FEW_XATTRS {
+        for other in others {
+            values_bytes += store.xattr(gfid, other)?.len();
+        }
+    }
+    if names_bytes > XATTR_NAMES_MAX_BYTES || values_bytes > XATTR_VALUES_MAX_BYTES {
+        Err(Errno::ENOSPC)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether a file system with these limits can store an object that has this many names.
+pub fn can_store(limits: FsLimits, image: &Image, names: usize) -> bool {
+    let stored = image.xattrs.iter().map(|(name, value)| stored_bytes(name, value.len()));
+    image.size <= limits.file_bytes
+        && image.target.len() as u64 <= limits.symlink_bytes
+        && (names as u64) < limits.links
+        && image.xattrs.iter().all(|(name, value)| (name.len() + value.len()) as u64 <= limits.xattr_bytes)
+        && stored.sum::<u64>() <= limits.xattrs_bytes
 }
 
 /// The bytes that an attribute takes on ext4: an entry of 16, the name without its namespace, and the value.

@@ -205,7 +205,11 @@ impl Keys {
     fn add_handover(&mut self, step: &HandoverStep) {
         let replaces_data = matches!(step, HandoverStep::Stage { .. } | HandoverStep::Depart { .. });
         self.loser(&step.gfid().0, if replaces_data { Rest::Gone } else { Rest::Linked });
-        if let HandoverStep::Arrive { places, .. } | HandoverStep::Depart { places, .. } = step {
+        if let HandoverStep::Arrive { places, .. }
+        | HandoverStep::Depart { places, .. }
+        | HandoverStep::AddNames { places, .. }
+        | HandoverStep::DropNames { places, .. } = step
+        {
             places.iter().for_each(|place| self.name(place));
         }
     }

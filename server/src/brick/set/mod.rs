@@ -424,6 +424,8 @@ impl SetEngine {
         match self.native(parent, name)? {
             // That it lost this name may be lost, and was seen by who claims it: looking through the brick decides.
             Some(_) if self.in_doubt && self.store.claim(parent, name)?.is_some() => Err(Errno::EHOSTDOWN),
+            // A file with very many names gets some of them before it has arrived.
+            Some(meta) if meta.home != self.id && self.held.brings(&meta.gfid) => Err(Errno::EHOSTDOWN),
             Some(meta) => Ok(Look::Native(meta)),
             None => match self.store.claim(parent, name) {
                 // Its coordinator has lost that with the power, and denies the claim: no absence (N2).

@@ -63,21 +63,21 @@ pub struct Space {
 /// A replica keeps this much free whatever the `reserve` option says, or 1/32 of a small disk. The primary can only
 /// estimate how many blocks a change takes on another file system, and a replica that runs out drops out of its set.
 const REPLICA_RESERVE_BYTES: u64 = 16 << 20;
-/// The same for inodes.
-const REPLICA_RESERVE_INODES: u64 = 64;
+/// Every brick keeps this many inodes for claims and transaction records. Without them no file could leave it.
+const RESERVE_INODES: u64 = 64;
 /// A brick with less room than this above its reserve counts as full: it is about to refuse the next large write.
 const FULL_BELOW_BYTES: u64 = 2 << 20;
 
 impl Space {
     /// The free space and the reserves of a brick, for a `reserve` option of `percent`.
     pub fn free(&self, percent: u8, is_replica: bool) -> FreeSpace {
-        let by_option = (u128::from(self.total_bytes) * u128::from(percent) / 100) as u64;
+        let share = |total: u64| (u128::from(total) * u128::from(percent) / 100) as u64;
         let least = if is_replica { REPLICA_RESERVE_BYTES.min(self.total_bytes / 32) } else { 0 };
         FreeSpace {
             bytes: self.available_bytes,
             inodes: if self.total_inodes == 0 { u64::MAX } else { self.free_inodes },
-            reserve_bytes: by_option.max(least),
-            reserve_inodes: if is_replica { REPLICA_RESERVE_INODES } else { 0 },
+            reserve_bytes: share(self.total_bytes).max(least),
+            reserve_inodes: share(self.total_inodes).max(RESERVE_INODES),
         }
     }
 

@@ -32,6 +32,7 @@ pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
     replication::driver::tick_members(volume);
     disks::watch_disks(volume);
+    super::data::space::allow_packed_claims(volume);
 }
 
 /// Starts a flush of every brick that has changed. Call it every few seconds.

@@ -89,8 +89,13 @@ fn check_add(
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(state, order.name, order.force, &placed)?;
     let disks = checks::check_sets_ready(manager, &volume)?;
-    let disk =
-        |site: &Site| Disk { node: site.node, device: site.device, total_bytes: site.total_bytes, available_bytes: 0 };
+    let disk = |site: &Site| Disk {
+        node: site.node,
+        device: site.device,
+        total_bytes: site.total_bytes,
+        available_bytes: 0,
+        free_inodes: None,
+    };
     let weights = weights_of_added(&volume.map, &disks, &sites.iter().map(disk).collect::<Vec<Disk>>());
     let ids = std::iter::once(id).chain(std::iter::repeat_with(rand::random)).map(BrickId);
     let new = |((site, weight), brick): ((&Site, u64), BrickId)| NewBrick {

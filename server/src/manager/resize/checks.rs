@@ -85,7 +85,8 @@ pub(super) fn disk_at(node: NodeId, path: &Path) -> std::io::Result<Disk> {
     let space = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
     let device = std::fs::metadata(path)?.dev();
-    Ok(Disk { node, device, total_bytes: bytes(space.f_blocks), available_bytes: bytes(space.f_bavail) })
+    let free_inodes = (space.f_files > 0).then_some(space.f_ffree);
+    Ok(Disk { node, device, total_bytes: bytes(space.f_blocks), available_bytes: bytes(space.f_bavail), free_inodes })
 }
 
 fn describe_set(map: &VolumeMap, set: SetId) -> String {

@@ -24,6 +24,9 @@ impl ModelStore {
             HandoverStep::Settle { gfid, image } => self.settle(gfid, image, at),
             HandoverStep::Arrive { gfid, places } => self.arrive(*gfid, places, at),
             HandoverStep::Depart { gfid, places } => self.depart(*gfid, places, at),
+            HandoverStep::AddNames { gfid, places } => self.add_names(*gfid, places).map(drop),
+            HandoverStep::DropNames { gfid, places } => self.drop_names(*gfid, places),
+            HandoverStep::AddXattrs { gfid, xattrs } => self.rewrite(gfid, |inode| inode.xattrs.extend(xattrs.clone())),
             HandoverStep::Redirect { gfid, home } if self.has_dir(gfid)? => self.rewrite(gfid, |inode| {
                 (inode.meta.home, inode.meta.position, inode.meta.spread) = (*home, Position::default(), Vec::new());
             }),
@@ -57,10 +60,10 @@ impl ModelStore {
         self.settle_attributes(meta, &image)
     }
 
-    fn arrive(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    fn add_names(&mut self, gfid: Gfid, places: &[Place]) -> Result<bool, Errno> {
         let meta = match self.meta(&gfid) {
             Ok(meta) if meta.home != self.set => meta,
-            Ok(_) | Err(Errno::ESTALE) => return Ok(()),
+            Ok(_) | Err(Errno::ESTALE) => return Ok(false),
             Err(error) => return Err(error),
         };
         if meta.kind != Kind::Directory && !places.is_empty() {
@@ -71,16 +74,28 @@ impl ModelStore {
             })?;
             places.iter().try_for_each(|place| self.link_handle(place, gfid))?;
         }
+        Ok(true)
+    }
+
+    fn arrive(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+        if !self.add_names(gfid, places)? {
+            return Ok(());
+        }
         let home = self.set;
         self.rewrite(&gfid, |inode| (inode.meta.home, inode.meta.position) = (home, at.position))
     }
 
-    fn depart(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    fn drop_names(&mut self, gfid: Gfid, places: &[Place]) -> Result<(), Errno> {
         for place in places {
             if self.bears(&gfid, &place.parent(), &place.name)? {
                 self.unlink_call((place.parent(), place.name.clone()))?;
             }
         }
+        Ok(())
+    }
+
+    fn depart(&mut self, gfid: Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+        self.drop_names(gfid, places)?;
         self.settle_rest(&gfid, Rest::Gone, at)?;
         self.delete_orphan(&gfid)
     }

@@ -1,29 +1,37 @@
 //! `.brickfs/ballast`: disk space that a brick holds back for the time when another program has filled its file system.
 //!
 //! The `reserve` only stops BrickFS's own writes. Starting a brick, and removing a file that may still be open, need a few
-//! blocks, so without the ballast nobody could make room through a mount.
+//! blocks, so without the ballast nobody could make room through a mount. The empty files in `.brickfs/spare` hold
+//! back inodes in the same way.
 
+use super::apply::unless;
 use super::errno;
 use crate::brick::effect::Step;
 use brickfs_common::errno::Errno;
-use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::io::Errno as Sys;
 use std::os::fd::OwnedFd;
 
 const BALLAST_BYTES: u64 = 1 << 20;
 /// The ballast is only allocated while this much is available, so that it never takes the last blocks itself.
 const REFILL_ABOVE_BYTES: u64 = 8 * BALLAST_BYTES;
+const SPARE_INODES: u64 = 16;
+/// The same for the spare inodes.
+const REFILL_ABOVE_INODES: u64 = 8 * SPARE_INODES;
 
 /// The ballast file of one brick.
 pub(super) struct Ballast {
     dot_dir: OwnedFd,
     /// The ballast must be allocated as soon as there is room.
     is_due: bool,
+    /// The same for the spare inodes.
+    are_spares_due: bool,
 }
 
 impl Ballast {
     /// Allocates the ballast, or releases it if the disk is full.
     pub(super) fn open(dot_dir: &OwnedFd) -> Result<Ballast, Errno> {
-        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, is_due: true };
+        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, is_due: true, are_spares_due: true };
         ballast.release();
         ballast.refill();
         Ok(ballast)
@@ -40,7 +48,32 @@ impl Ballast {
 
     /// Releases the ballast if a full disk has refused the metadata of a step. Returns whether to apply the step again.
     pub(super) fn makes_room_for(&mut self, step: &Step) -> bool {
-        !matches!(step, Step::Fallocate { .. }) && self.release()
+        !matches!(step, Step::Fallocate { .. }) && (self.release() | self.release_spares())
+    }
+
+    /// `None` if the file system has no fixed number.
+    fn free_inodes(&self) -> Option<u64> {
+        rustix::fs::fstatvfs(&self.dot_dir).ok().filter(|stat| stat.f_files > 0).map(|stat| stat.f_ffree)
+    }
+
+    /// Gives inodes to a file system that has none. Returns whether any were freed.
+    fn release_spares(&mut self) -> bool {
+        // XFS also reports no inodes when it has no blocks.
+        if self.free_inodes() != Some(0) || self.available_bytes() < Some(BALLAST_BYTES) {
+            return false;
+        }
+        (self.is_due, self.are_spares_due) = (true, true);
+        // A brick that an older release has filled has no spares, and only the inode of the ballast to give.
+        let remove = |name: &str| rustix::fs::unlinkat(&self.dot_dir, name, AtFlags::empty()).is_ok();
+        (0..SPARE_INODES).filter(|number| remove(&format!("spare/{number}"))).count() > 0 || remove("ballast")
+    }
+
+    fn make_spares(&self) -> Result<(), Errno> {
+        unless(rustix::fs::mkdirat(&self.dot_dir, c"spare", Mode::RWXU), Sys::EXIST)?;
+        let make = |number| {
+            rustix::fs::mknodat(&self.dot_dir, format!("spare/{number}"), FileType::RegularFile, Mode::RUSR, 0)
+        };
+        (0..SPARE_INODES).try_for_each(|number| unless(make(number), Sys::EXIST))
     }
 
     /// Gives the space to the file system if that is full. Returns whether any was freed.
@@ -57,8 +90,19 @@ impl Ballast {
         rustix::fs::ftruncate(&file, 0).and_then(|()| rustix::fs::fsync(&file)).is_ok()
     }
 
-    /// Allocates a ballast that was released, once the disk has room again.
+    /// Allocates a ballast that was released, once the disk has room again. Also releases the spare inodes if they are
+    /// needed, because record files that are no steps need inodes too.
     pub(super) fn refill(&mut self) {
+        self.release_spares();
+        if self.are_spares_due {
+            if self.free_inodes().is_some_and(|free| free < REFILL_ABOVE_INODES) {
+                return;
+            }
+            self.are_spares_due = false;
+            if let Err(error) = self.make_spares() {
+                tracing::debug!("the brick runs without spare inodes: {error}");
+            }
+        }
         if !self.is_due || self.available_bytes().is_none_or(|bytes| bytes < REFILL_ABOVE_BYTES) {
             return;
         }

@@ -1,22 +1,44 @@
 //! The claims of a brick: names whose object has its home on another set.
 //!
 //! `claims/<parent gfid>/<name>` is a symlink with the text `<gfid>@<home set>`.
+//!
+//! That takes an inode, as the file itself would. A brick that is short of inodes therefore makes its claims hard links to
+//! a *pack*: a symlink with the text `*`, which holds the text of each of its claims in an extended attribute. The attribute
+//! is set before the link is made, and the file system's journal keeps that order. A pack goes with its last claim.
 
 use super::apply::{put_symlink, unless};
 use super::records::{claim_text, read_claim};
-use super::{errno, open_dir, own_names};
+use super::{errno, open_dir, own_names, proc_path};
 use crate::brick::effect::{Claim, Place};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::{AtFlags, Mode};
+use rustix::fs::{AtFlags, Mode, XattrFlags};
 use rustix::io::Errno as Sys;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The text of a pack.
+const PACK: &[u8] = b"*";
+/// Claims in one pack. Their attributes fit into one 4 KiB block of ext4.
+const PACKED_MAX: usize = 40;
+/// Claims are packed once less than a quarter of the inodes is free.
+const SCARCE_DIVISOR: u64 = 4;
+/// The name of a packed claim in `tmp`, before it is complete.
+const STAGED: &str = "claim";
 
 /// The directory `.brickfs/claims`.
 pub(super) struct Claims {
     dir: OwnedFd,
     tmp: Arc<OwnedFd>,
+    may_pack: bool,
+    /// The path of the newest packed claim, and how many claims its pack has taken.
+    last_packed: Option<(Vec<u8>, usize)>,
+}
+
+/// The extended attribute of a pack that holds the claim with this path.
+fn packed_name(path: &[u8]) -> String {
+    format!("trusted.brickfs.{:032x}", xxh3_128(path))
 }
 
 /// Relative path of a claim below `claims`.
@@ -29,7 +51,12 @@ fn claim_path(parent: &Gfid, name: &[u8]) -> Vec<u8> {
 
 impl Claims {
     pub fn new(dir: OwnedFd, tmp: Arc<OwnedFd>) -> Claims {
-        Claims { dir, tmp }
+        Claims { dir, tmp, may_pack: false, last_packed: None }
+    }
+
+    /// See `BrickCondition::allow_packed_claims`.
+    pub fn allow_packs(&mut self) {
+        self.may_pack = true;
     }
 
     /// The directory itself, for scans.
@@ -39,7 +66,13 @@ impl Claims {
 
     /// The claim of a name, if it has one.
     pub fn get(&self, parent: &Gfid, name: &[u8]) -> Result<Option<Claim>, Errno> {
-        let text = match rustix::fs::readlinkat(&self.dir, claim_path(parent, name), Vec::new()) {
+        let path = claim_path(parent, name);
+        let text = match rustix::fs::readlinkat(&self.dir, &path, Vec::new()) {
+            Ok(text) if text.as_bytes() == PACK => {
+                let (pack, mut text) = (proc_path(self.dir.as_fd(), &path), [0; 64]);
+                let length = rustix::fs::lgetxattr(pack, packed_name(&path), &mut text[..]).map_err(|_| Errno::EIO)?;
+                text[..length].to_vec()
+            }
             Ok(text) => text.into_bytes(),
             Err(Sys::NOENT) => return Ok(None),
             Err(error) => return Err(errno(error)),
@@ -72,10 +105,38 @@ impl Claims {
     }
 
     /// Creates or replaces a claim atomically.
-    pub fn put(&self, place: &Place, claim: &Claim) -> Result<(), Errno> {
+    pub fn put(&mut self, place: &Place, claim: &Claim) -> Result<(), Errno> {
         let dir = place.parent().hex();
         unless(rustix::fs::mkdirat(&self.dir, dir.as_str(), Mode::from_raw_mode(0o700)), Sys::EXIST)?;
-        put_symlink(&self.tmp, self.dir.as_fd(), &claim_path(&place.parent(), &place.name), &claim_text(claim))
+        let (path, text) = (claim_path(&place.parent(), &place.name), claim_text(claim));
+        let is_scarce = || rustix::fs::fstatvfs(&self.dir).is_ok_and(|fs| fs.f_ffree < fs.f_files / SCARCE_DIVISOR);
+        if !self.may_pack || !is_scarce() {
+            return put_symlink(&self.tmp, self.dir.as_fd(), &path, &text);
+        }
+        let is_pack =
+            |path: &[u8]| rustix::fs::readlinkat(&self.dir, path, Vec::new()).is_ok_and(|it| it.as_bytes() == PACK);
+        let count = match self.last_packed.take().filter(|(last, count)| *count < PACKED_MAX && is_pack(last)) {
+            // With small blocks a pack is full sooner.
+            Some((last, count)) if self.put_packed(Some(&last), &path, &text).is_ok() => count + 1,
+            _ => self.put_packed(None, &path, &text).map(|()| 1)?,
+        };
+        self.last_packed = Some((path, count));
+        Ok(())
+    }
+
+    /// Adds a claim to the pack of the claim `beside`, or to a new one.
+    fn put_packed(&self, beside: Option<&[u8]>, path: &[u8], text: &[u8]) -> Result<(), Errno> {
+        let clean_up = || unless(rustix::fs::unlinkat(&self.tmp, STAGED, AtFlags::empty()), Sys::NOENT);
+        clean_up()?;
+        let staged = proc_path(self.tmp.as_fd(), STAGED.as_bytes());
+        let stored = match beside {
+            Some(other) => rustix::fs::linkat(&self.dir, other, &self.tmp, STAGED, AtFlags::empty()),
+            None => rustix::fs::symlinkat(PACK, &self.tmp, STAGED),
+        }
+        .and_then(|()| rustix::fs::lsetxattr(staged, packed_name(path), text, XattrFlags::empty()))
+        .and_then(|()| rustix::fs::renameat(&self.tmp, STAGED, &self.dir, path));
+        // A rename onto another link of the same pack leaves both names.
+        stored.map_err(errno).and(clean_up())
     }
 
     /// Removes a claim if it exists.

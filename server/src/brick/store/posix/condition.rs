@@ -28,6 +28,10 @@ impl BrickCondition for PosixStore {
         self.ballast.refill();
     }
 
+    fn allow_packed_claims(&mut self) {
+        self.claims.allow_packs();
+    }
+
     fn lost_power(&self) -> bool {
         self.mount.lost_power()
     }

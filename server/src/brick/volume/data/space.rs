@@ -1,11 +1,14 @@
 //! Checks for free space, so that ENOSPC is decided before anything is applied (PROTOCOL 22, 40). The figures are cached
-//! for each file system, which several bricks may share, and reduced by the bytes written since.
+//! for each file system, which several bricks may share, and reduced by the bytes and inodes taken since.
 
+use crate::brick::set::SetEngine;
 use crate::brick::store::Space;
-use crate::brick::volume::State;
+use crate::brick::volume::{State, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
-use brickfs_common::replicate::space::Growth;
+use brickfs_common::replicate::space::{FsLimits, Growth};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,11 +16,140 @@ use tokio::time::Instant;
 /// Figures are at most this old, or this many written bytes.
 const AGE: Duration = Duration::from_secs(1);
 const WRITTEN_BYTES: u64 = 4 << 20;
+/// What a new object is thought to take of its brick, in bytes.
+pub const OBJECT_BYTES: u64 = 4096;
+/// The same in inodes: itself, the handle of a directory, a transaction record and a directory for handles.
+const OBJECT_INODES: u64 = 4;
+/// With less than this above its reserve, a set could create a file but hardly write to it.
+const TIGHT_BYTES: u64 = 1 << 20;
+/// New claims and directory copies leave this much to the transactions that are under way.
+pub const RECORD_INODES: u64 = 16;
+const RECORD_BYTES: u64 = 256 << 10;
+
+/// How well a set can take new objects, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Level {
+    /// It has reached its reserve of bytes or inodes.
+    Full,
+    /// It is about to.
+    Tight,
+    /// It has less than `min-free-disk`.
+    Low,
+    /// It has at least that.
+    Ample,
+}
+
+/// The room of a set. Each figure is that of the replica which has the least. It travels as postcard.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Capacity {
+    /// The size of the primary's file system.
+    pub total_bytes: u64,
+    /// Available bytes, the reserve included.
+    pub available_bytes: u64,
+    /// Bytes above the reserve.
+    pub spare_bytes: u64,
+    /// Free inodes, the reserve included.
+    pub free_inodes: u64,
+    /// The same in percent.
+    pub inode_percent: u64,
+    /// Inodes above the reserve, including those that transaction records are about to give back.
+    pub spare_inodes: u64,
+    /// The largest objects that it stores.
+    pub limits: FsLimits,
+}
+
+impl Capacity {
+    fn of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> Capacity {
+        let (member, own) = (engine.replica.as_ref().map(|replica| &replica.member), engine.store.limits());
+        let others = member.into_iter().flat_map(|it| it.disks_of_others()).map(|(_, it)| (it.free, it.total_inodes));
+        let records = (engine.held.len() + engine.committed.len()) as u64;
+        let mut it = Capacity::of_bytes(space.total_bytes, space.available_bytes.min(engine.least_free_of_others()));
+        it.limits = member.map_or(own, |member| member.limits_of_others().shared_with(own));
+        for (free, total_inodes) in others.chain([(space.free(reserve_percent, member.is_some()), space.total_inodes)])
+        {
+            it.spare_bytes = it.spare_bytes.min(free.bytes.saturating_sub(free.reserve_bytes));
+            it.free_inodes = it.free_inodes.min(free.inodes);
+            let inodes = free.inodes.saturating_add(records);
+            it.inode_percent = it.inode_percent.min(percent_of(inodes, total_inodes));
+            it.spare_inodes = it.spare_inodes.min(inodes.saturating_sub(free.reserve_inodes));
+        }
+        it
+    }
+
+    /// The capacity of a set of which only the bytes are known.
+    pub fn of_bytes(total_bytes: u64, available_bytes: u64) -> Capacity {
+        let (spare_bytes, free_inodes, spare_inodes) = (available_bytes, u64::MAX, u64::MAX);
+        Capacity {
+            total_bytes,
+            available_bytes,
+            spare_bytes,
+            free_inodes,
+            inode_percent: 100,
+            spare_inodes,
+            limits: FsLimits::NONE,
+        }
+    }
+
+    /// The free share of bytes or of inodes, whichever is less.
+    pub fn free_percent(&self) -> u64 {
+        percent_of(self.available_bytes, self.total_bytes).min(self.inode_percent)
+    }
+
+    /// The level under a `min-free-disk` of this many percent.
+    pub fn level(&self, min_free_percent: u8) -> Level {
+        match self.spare_bytes {
+            _ if self.spare_inodes == 0 => Level::Full,
+            _ if self.total_bytes == 0 => Level::Ample,
+            ..OBJECT_BYTES => Level::Full,
+            OBJECT_BYTES..TIGHT_BYTES => Level::Tight,
+            _ if self.free_percent() < u64::from(min_free_percent) => Level::Low,
+            _ => Level::Ample,
+        }
+    }
+
+    /// What is left once the set has taken an object of this size.
+    pub fn after(self, bytes: u64) -> Capacity {
+        Capacity {
+            available_bytes: self.available_bytes.saturating_sub(bytes),
+            spare_bytes: self.spare_bytes.saturating_sub(bytes),
+            spare_inodes: self.spare_inodes.saturating_sub(1),
+            ..self
+        }
+    }
+}
+
+/// Lets the bricks save inodes on claims, once no older release can open them any more.
+pub fn allow_packed_claims(volume: &Volume) {
+    if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
+        volume.lock().bricks().for_each(|engine| engine.store.allow_packed_claims());
+    }
+}
+
+/// Whether the next barriers will delete transaction records of this set.
+fn frees_records(engine: &SetEngine) -> bool {
+    let is_finished = |(tx, _): &(_, _)| engine.held.get(tx).is_some_and(|holding| holding.is_finished);
+    !engine.committed.is_empty() || engine.held.decided_elsewhere(engine.id).iter().any(is_finished)
+}
+
+/// Checks that a set has room for claims or directory copies, which may use the reserve. The caller has to wait
+/// (EHOSTDOWN) if records of earlier transactions take up that room.
+pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Errno> {
+    let space = engine.store.space()?;
+    let lacks_inodes = Capacity::of(engine, &space, 0).free_inodes < RECORD_INODES / 2 + inodes;
+    let lacks_bytes = space.total_bytes > 0 && space.free_bytes.min(engine.least_free_of_others()) < RECORD_BYTES;
+    match lacks_inodes || lacks_bytes {
+        true if frees_records(engine) => Err(Errno::EHOSTDOWN),
+        true if lacks_inodes => Err(Errno::ENOSPC),
+        _ => Ok(()),
+    }
+}
 
 /// What is known of one file system.
 struct Figures {
     at: Instant,
     written: u64,
+    /// How many inodes may be taken before the figures are read again.
+    inodes_left: u64,
     space: Space,
 }
 
@@ -33,12 +165,12 @@ impl Figures {
     fn takes(&self, bytes: u64, reserve_percent: u8, is_replica: bool) -> bool {
         let free = self.space.free(reserve_percent, is_replica);
         let left = free.bytes.saturating_sub(self.written).saturating_sub(bytes);
-        left >= free.reserve_bytes && free.inodes > free.reserve_inodes
+        left >= free.reserve_bytes
     }
 }
 
 /// A file system without a size counts as empty.
-pub fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
+fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
     (u128::from(available_bytes) * 100).checked_div(u128::from(total_bytes)).map_or(100, |percent| percent as u64)
 }
 
@@ -49,21 +181,52 @@ impl State {
         let is_fresh = self.room.0.get(&device).is_some_and(Figures::is_fresh);
         if !is_fresh {
             let space = self.set(set)?.store.space()?;
-            self.room.0.insert(device, Figures { at: Instant::now(), written: 0, space });
+            let free = space.free(self.options.reserve_percent, false);
+            let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
+            self.room.0.insert(device, Figures { at: Instant::now(), written: 0, inodes_left, space });
         }
         self.room.0.get_mut(&device).ok_or(Errno::EIO)
     }
 
-    /// The share of free space on the fullest replica of a set, in percent of this brick's size.
-    pub fn free_percent(&mut self, set: SetId) -> Result<u64, Errno> {
-        let of_others = self.set(set)?.least_free_of_others();
-        let Space { total_bytes, available_bytes, .. } = self.figures(set)?.space;
-        Ok(percent_of(available_bytes.min(of_others), total_bytes))
+    fn forget_figures(&mut self, set: SetId) -> Result<(), Errno> {
+        let device = self.set(set)?.store.device();
+        self.room.0.remove(&device);
+        Ok(())
     }
 
-    /// Refuses a change that would leave less than the reserve on any replica.
+    /// The room of a set, from the cached figures.
+    pub fn capacity(&mut self, set: SetId) -> Result<Capacity, Errno> {
+        let Figures { space, written, .. } = *self.figures(set)?;
+        let space = Space { available_bytes: space.available_bytes.saturating_sub(written), ..space };
+        let reserve_percent = self.options.reserve_percent;
+        Ok(Capacity::of(self.set(set)?, &space, reserve_percent))
+    }
+
+    /// The same from new figures.
+    pub fn measure_capacity(&mut self, set: SetId) -> Result<Capacity, Errno> {
+        self.forget_figures(set)?;
+        self.capacity(set)
+    }
+
+    /// Refuses a new object that would leave less than the reserve of bytes or inodes on any replica.
+    pub fn check_object_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
+        if self.figures(set)?.inodes_left == 0 {
+            self.forget_figures(set)?;
+        }
+        let others = self.set(set)?.replica.as_ref().map(|replica| &replica.member);
+        let others_have_room = others.is_none_or(|member| member.others_have_room(Growth { bytes: 0, inodes: 1 }));
+        let figures = self.figures(set)?;
+        if !others_have_room || figures.inodes_left == 0 {
+            let will_have_room = self.capacity(set)?.spare_inodes > 0 && frees_records(self.set(set)?);
+            return Err(if will_have_room { Errno::EHOSTDOWN } else { Errno::ENOSPC });
+        }
+        figures.inodes_left = figures.inodes_left.saturating_sub(OBJECT_INODES);
+        self.check_space(set, bytes)
+    }
+
+    /// Refuses a change that would leave less than the reserve of bytes on any replica.
     pub fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
-        let (reserve_percent, growth) = (self.options.reserve_percent, Growth { bytes: bytes.max(1), inodes: 1 });
+        let (reserve_percent, growth) = (self.options.reserve_percent, Growth { bytes: bytes.max(1), inodes: 0 });
         let others_have_room = self.set(set)?.replica.as_ref().map(|replica| replica.member.others_have_room(growth));
         let figures = self.figures(set)?;
         if others_have_room == Some(false) || !figures.takes(bytes, reserve_percent, others_have_room.is_some()) {
@@ -81,13 +244,21 @@ mod tests {
     #[test] // PROTOCOL 22
     fn the_reserve_stays_free() {
         let space = Space { total_bytes: 1000, available_bytes: 300, total_inodes: 9, free_inodes: 1, free_bytes: 300 };
-        let mut figures = Figures { at: Instant::now(), written: 0, space };
+        let mut figures = Figures { at: Instant::now(), written: 0, inodes_left: 0, space };
         assert!(figures.takes(100, 20, false) && !figures.takes(101, 20, false));
         figures.written = 60;
         assert!(figures.takes(40, 20, false) && !figures.takes(41, 20, false));
         figures.space.free_inodes = 0;
-        assert!(!figures.takes(0, 20, false));
-        figures.space.total_inodes = 0;
-        assert!(figures.takes(0, 20, false), "file systems without a fixed number of inodes report none");
+        assert!(figures.takes(40, 20, false), "data needs no inodes");
+    }
+
+    #[test]
+    fn the_scarcer_of_bytes_and_inodes_decides_the_level() {
+        let half = Capacity::of_bytes(1 << 30, 1 << 29);
+        assert_eq!((half.level(50), half.level(51)), (Level::Ample, Level::Low));
+        assert_eq!(Capacity { inode_percent: 9, ..half }.level(10), Level::Low);
+        assert_eq!(Capacity { spare_inodes: 1, ..half }.after(0).level(0), Level::Full);
+        assert_eq!(half.after((1 << 29) - OBJECT_BYTES).level(0), Level::Tight);
+        assert_eq!(half.after(1 << 29).level(0), Level::Full);
     }
 }

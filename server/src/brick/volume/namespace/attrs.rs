@@ -4,7 +4,7 @@
 use super::inheritance;
 use super::inheritance::DEFAULT_ACL;
 use crate::brick::effect::{Outcome, Step};
-use crate::brick::replica::capacity::check_xattr;
+use crate::brick::replica::capacity::{check_xattr, check_xattr_total};
 use crate::brick::set::Asker;
 use crate::brick::store::xattrs;
 use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
@@ -170,6 +170,7 @@ pub fn set_xattr(
     if let Some(value) = value {
         state.check_space(object.home, 0)?;
         let engine = state.set(object.home)?;
+        check_xattr_total(&mut *engine.store, &object.gfid, (name, value))?;
         if let Some(replica) = &engine.replica {
             check_xattr(&mut *engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
         }

@@ -16,6 +16,10 @@ use std::collections::HashSet;
 
 /// Deepest path that a copy is made for; a bound for damaged handles, not for users.
 const DEPTH_MAX: usize = 100_000;
+/// Most bytes of log records that one `MakeCopies` causes. The log is rotated only between calls.
+const COPIES_BYTES_MAX: usize = 256 << 10;
+/// The size of such a record without the default ACL, at most.
+const COPY_BYTES: usize = 512;
 
 /// How an attempt to bring a directory to a set ended.
 enum Ensured {
@@ -73,10 +77,13 @@ async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<E
     }
     let Some(closings) = asked_at else { return Ok(Ensured::There) };
     copies.reverse();
-    match volume.peer(set, PeerCall::MakeCopies { closings, copies }).await? {
-        PeerReply::Done => Ok(Ensured::There),
-        _ => Ok(Ensured::Disturbed),
+    let largest_acl = copies.iter().filter_map(|(_, copy)| copy.default_acl.as_ref()).map(Vec::len).max();
+    for some in copies.chunks((COPIES_BYTES_MAX / (COPY_BYTES + largest_acl.unwrap_or(0))).max(1)) {
+        let PeerReply::Done = volume.peer(set, PeerCall::MakeCopies { closings, copies: some.to_vec() }).await? else {
+            return Ok(Ensured::Disturbed);
+        };
     }
+    Ok(Ensured::There)
 }
 
 /// Tells the homes of directories that are homed elsewhere of an effect that changed entries of them

@@ -3,6 +3,7 @@
 
 use super::lookup;
 use crate::brick::effect::Place;
+use crate::brick::set::SetEngine;
 use crate::brick::store::NameReader;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
@@ -249,7 +250,7 @@ fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) ->
 /// store has reported).
 fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Errno> {
     let Page { set, directory: parent, plus, .. } = *page;
-    let store = &mut state.set(set)?.store;
+    let SetEngine { store, transit, held, .. } = state.set(set)?;
     let meta = match store.entry(&parent, name) {
         Err(Errno::EIO) => {
             page.has_gaps = true;
@@ -259,7 +260,9 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
     };
     let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
-    let attr = if plus { store.attr(&meta.gfid).ok() } else { None };
+    // While the names of a file are moving, neither set has its link count.
+    let is_moving = transit.may_have_left(&meta.gfid) || held.brings(&meta.gfid);
+    let attr = if plus && !is_moving { store.attr(&meta.gfid).ok() } else { None };
     if state.is_without_lease && is_replaced(state, meta.gfid, &name, parent) {
         return Ok(None);
     }

@@ -6,10 +6,11 @@ use super::transaction::ATTEMPTS_MAX;
 use super::{directories, lookup};
 use crate::brick::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::Look;
+use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
-use crate::brick::volume::{Ask, Ran, Retry, State, Volume, done, known};
+use crate::brick::volume::{Ask, Ran, Retry, State, Stop, Volume, done, known};
 use brickfs_common::acl::compute_inherited;
 use brickfs_common::attr::{Kind, without_suidgid};
 use brickfs_common::errno::Errno;
@@ -20,8 +21,8 @@ use brickfs_common::stripes::is_partial;
 
 /// A setgid directory hands its group on.
 const SETGID: u32 = 0o2000;
-/// What a new object is thought to take of its brick, in bytes.
-pub const OBJECT_BYTES: u64 = 4096;
+/// How often another set is chosen for an object because the last choice has filled up.
+const CHOICES_MAX: usize = 4;
 
 /// What is to be made.
 pub struct Order<'a> {
@@ -53,30 +54,45 @@ pub async fn make(
     }
     let set = owner_of(volume, parent.gfid, name).await?;
     let order = Order { ask: &ask, parent, name, making: &making, perm, umask };
-    let is_file = matches!(making, Making::File { .. });
-    let is_asked = lookup::check_asked(volume, &ask, set).is_ok();
-    let home = match (is_asked, is_file) {
-        (true, true) => overflow::choose(volume, set).await?,
-        (false, true) => {
-            let state = volume.lock();
-            (state.overflow.is_full(set) && overflow::takes_files(&state.map, ask.set)).then_some(ask.set)
+    let (is_asked, may_overflow) =
+        (lookup::check_asked(volume, &ask, set).is_ok(), overflow::applies_to(volume, &making));
+    for _ in 0..CHOICES_MAX {
+        let home = match (is_asked, may_overflow) {
+            (true, true) => overflow::choose(volume, set).await?,
+            (false, true) => {
+                let state = volume.lock();
+                (state.overflow.is_full(set) && overflow::takes_files(&state.map, ask.set)).then_some(ask.set)
+            }
+            (_, false) => None,
+        };
+        let ran = match is_asked && home.is_none() {
+            true => make_on_owner(volume, &order, set).await,
+            false => Box::pin(make_elsewhere(volume, &order, set, home.filter(|home| *home != set))).await,
+        };
+        if !matches!(ran, Err(Stop::Failed(Errno::ENOSPC)))
+            || !Box::pin(overflow::reconsider(volume, (set, home.unwrap_or(set)))).await
+        {
+            return ran;
         }
-        (_, false) => None,
-    };
-    if !is_asked || home.is_some() {
-        return Box::pin(make_elsewhere(volume, &order, set, home.filter(|home| *home != set))).await;
+        lookup::check_asked(volume, &ask, set)?;
     }
+    Err(Errno::ENOSPC.into())
+}
+
+/// Makes the object on the dentry set of its name.
+async fn make_on_owner(volume: &Volume, order: &Order<'_>, set: SetId) -> Ran {
+    let Order { ask, parent, name, making, .. } = *order;
     let mut denied = None;
     loop {
         directories::ensure_dir(volume, set, parent).await?;
-        let attempt = try_make(&mut volume.lock(), set, &order, denied)?;
+        let attempt = try_make(&mut volume.lock(), set, order, denied)?;
         match attempt {
             Attempt::Made(effect, object) => {
                 let fresh = directories::send_touches(volume, set, &effect).await;
-                return Ok(volume.reply_names(&ask, Some(object), parent, None, &fresh).await);
+                return Ok(volume.reply_names(ask, Some(object), parent, None, &fresh).await);
             }
             Attempt::InTheWay => match lookup::see(volume, parent.gfid, name, true).await? {
-                Seen::Found(found) => return make_existing(volume, &ask, parent, &found, &making).await,
+                Seen::Found(found) => return make_existing(volume, ask, parent, &found, making).await,
                 Seen::Absent(claim) => denied = claim,
             },
         }
@@ -90,7 +106,7 @@ async fn make_elsewhere(volume: &Volume, order: &Order<'_>, owner: SetId, home: 
         if let Seen::Found(found) = lookup::see(volume, order.parent.gfid, order.name, true).await? {
             return make_existing(volume, order.ask, order.parent, &found, order.making).await;
         }
-        let Some(home) = home else { return Err(crate::brick::volume::Stop::Redirect(owner)) };
+        let Some(home) = home else { return Err(Stop::Redirect(owner)) };
         lookup::check_asked(volume, order.ask, home)?;
         if let Some(reply) = overflow::make(volume, order, (owner, home), attempt).await? {
             return Ok(reply);
@@ -146,7 +162,7 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(Attempt::InTheWay),
     }
     let is_record = matches!(order.making, Making::Record(..));
-    state.check_space(set, if is_record { 0 } else { OBJECT_BYTES })?;
+    state.check_object_space(set, if is_record { 0 } else { OBJECT_BYTES })?;
     let object = choose_object(state, set, order)?;
     let made = ObjectRef { gfid: Gfid(object.gfid), home: set };
     let subdirs_delta = i32::from(object.kind == Kind::Directory);

@@ -342,6 +342,7 @@ impl SetEngine {
         is_committed: bool,
         items: &[Item],
     ) -> Result<(), Errno> {
+        let is_committed = is_committed || arrival::has_names(self, tx);
         if is_committed {
             self.hold_lost_parts(context, tx, items)?;
         } else if self.is_final(tx) {

@@ -14,6 +14,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE.
 const PUNCH_HOLE: i32 = 3;
@@ -49,7 +50,7 @@ pub(super) fn stage(
         Ok(_) | Err(Errno::ESTALE) => {}
         Err(error) => return Err(error),
     }
-    state.check_space(site.set, bytes)?;
+    state.check_object_space(site.set, bytes)?;
     let engine = state.set(site.set)?;
     steps::apply(engine, now, [HandoverStep::Stage { gfid, kind, from, target: target.to_vec() }])?;
     engine.held.hold(tx, from, vec![Item::Handover { gfid: gfid.0, role: Role::Receiving }], 0);
@@ -71,6 +72,9 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
             engine.commit(None, now, vec![step], Outcome::default())?;
         }
         Edit::Fill(piece) => fill(&mut state, site.set, gfid, piece)?,
+        Edit::Reserve { size, ranges } => {
+            ranges.iter().try_for_each(|range| reserve(&mut state, site.set, (gfid, *size), range))?
+        }
         Edit::Replace(piece) => {
             let length = piece.end.saturating_sub(piece.start);
             if piece.data_bytes() < length {
@@ -81,6 +85,22 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
         }
     }
     Ok(Reply::Done)
+}
+
+fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Range<u64>) -> Result<(), Errno> {
+    let length = range.end.saturating_sub(range.start);
+    if let Err(full) = state.check_space(set, length) {
+        // An earlier round may have reserved it.
+        let reserved = state.set(set)?.store.open_file(&gfid)?.reserved(range.clone())?;
+        return if reserved.bytes() == length { Ok(()) } else { Err(full) };
+    }
+    let (now, mode) = (state.now(), if range.end > size { libc::FALLOC_FL_KEEP_SIZE } else { 0 });
+    let step = Step::Fallocate { gfid: gfid.0, mode, offset: range.start, length };
+    match state.set(set)?.commit(None, now, vec![step], Outcome::default()) {
+        // This file system cannot reserve space beyond the end of a file.
+        Ok(_) | Err(Errno::EOPNOTSUPP) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Errno> {
@@ -173,6 +193,14 @@ pub(super) fn follow(
     Ok(Reply::Done)
 }
 
+/// Whether the staged file of a handover has been given names. The handover was committed then, even if its source
+/// has been lost since.
+pub fn has_names(engine: &mut SetEngine, tx: &TxId) -> bool {
+    let holding = engine.held.get(tx).filter(|holding| !holding.is_finished);
+    let arrival = holding.and_then(|holding| holding.items.iter().find_map(Item::arrival));
+    arrival.is_some_and(|(gfid, it)| it.kind != Kind::Directory && engine.store.link_count(&gfid).is_ok_and(|n| n > 0))
+}
+
 /// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
 pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Errno> {
     let mut steps = Vec::new();
@@ -197,7 +225,7 @@ pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Ste
                     steps.push(HandoverStep::Restore { gfid, mtime: Some(mtime), subdirs: None });
                 }
                 steps.push(HandoverStep::Arrive { gfid, places: arrival.places.clone() });
-                steps.extend(restore_parents(engine, arrival, 1)?);
+                steps.extend(restore_parents(engine, (arrival.kind, &arrival.places), 1)?);
             }
         }
     }
@@ -208,16 +236,16 @@ pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Ste
 /// comes (`change` is 1) or goes (-1).
 pub(super) fn restore_parents(
     engine: &mut SetEngine,
-    arrival: &Arrival,
+    (kind, places): (Kind, &[Place]),
     change: i32,
 ) -> Result<Vec<HandoverStep>, Errno> {
     let mut steps = Vec::new();
-    for gfid in arrival.places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
+    for gfid in places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
         if !engine.store.has_dir(&gfid)? {
             continue;
         }
         let meta = engine.store.meta(&gfid)?;
-        if arrival.kind == Kind::Directory {
+        if kind == Kind::Directory {
             let subdirs = Some(meta.subdirs.saturating_add_signed(change));
             steps.push(HandoverStep::Restore { gfid, mtime: None, subdirs });
         } else if meta.home == engine.id {

@@ -1,10 +1,11 @@
 //! What sets ask each other when a volume is resized. It travels as postcard, so the order of variants and fields is the
 //! format. A set that is asked never asks a third one.
 
-use super::{Site, agreement, arrival, inquiry, locate, overflow, owner, parts, steps, sweep};
+use super::{Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, steps, sweep, xattrs};
 use crate::brick::effect::{Item, Old, Place};
-use crate::brick::handover::{Image, Piece};
+use crate::brick::handover::{Image, Piece, Xattrs};
 use crate::brick::meta::Position;
+use crate::brick::volume::data::space::Capacity;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};
 use brickfs_common::errno::Errno;
@@ -12,6 +13,7 @@ use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::generation::Layout;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 pub use super::walk::Cursor;
 
@@ -50,6 +52,14 @@ pub enum Call {
     Parts { after: Option<Gfid> },
     /// Whether any in-sync replica has a file. `Presence::Copy` means that only backups do. Since peer protocol 3.
     LocateOnReplicas { gfid: Gfid },
+    /// The set's bytes, inodes and limits; `full` as in `Facts`. This and the later calls need cluster version 7.
+    Capacity { full: Option<SetId> },
+    /// Whether the set has reported how much it has to move in `step`. `Busy` if not.
+    HasCounted { step: u64 },
+    /// Moves some names of a file whose handover is committed.
+    Relink(relink::Order),
+    /// Extended attributes that did not fit into an image.
+    Xattrs { of: xattrs::Owner, xattrs: Xattrs },
 }
 
 /// A change of a staged file's data.
@@ -61,6 +71,8 @@ pub enum Edit {
     Fill(Piece),
     /// Replaces a range, holes included.
     Replace(Piece),
+    /// Reserves space in a file of this size, or beyond its end. Needs cluster version 7.
+    Reserve { size: u64, ranges: Vec<Range<u64>> },
 }
 
 /// Where an object is, as one set sees it.
@@ -101,12 +113,18 @@ pub enum Reply {
     StripedFiles(Vec<(Gfid, String)>, Option<Cursor>),
     /// To `Parts`.
     Parts(Vec<(Gfid, u64)>),
+    /// To `Capacity`.
+    Capacity(Capacity),
 }
 
 impl Call {
     /// The version of the peer protocol that introduced the call.
     pub fn version(&self) -> u32 {
-        if matches!(self, Call::LocateOnReplicas { .. }) { 3 } else { 2 }
+        match self {
+            Call::LocateOnReplicas { .. } | Call::Capacity { .. } | Call::HasCounted { .. } => 3,
+            Call::Relink(_) | Call::Xattrs { .. } | Call::Edit { edit: Edit::Reserve { .. }, .. } => 3,
+            _ => 2,
+        }
     }
 
     /// Whether the answer takes a walk over the brick, which must not run on the thread that serves clients.
@@ -137,6 +155,10 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Errno> {
         Call::Survey { from, layout, is_leaving } => inquiry::survey_page(site, *from, layout, *is_leaving),
         Call::StripedFiles { from } => parts::files_page(site, *from),
         Call::Parts { after } => parts::parts_page(site, *after),
+        Call::Capacity { full } => overflow::answer_capacity(site, *full).map(Reply::Capacity),
+        Call::HasCounted { step } => Ok(if driver::has_counted(site, *step)? { Reply::Done } else { Reply::Busy }),
+        Call::Relink(order) => relink::serve(site, order).map(|()| Reply::Done),
+        Call::Xattrs { of, xattrs } => xattrs::add(site, *of, xattrs).map(|()| Reply::Done),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }
 }

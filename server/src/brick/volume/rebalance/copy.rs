@@ -1,11 +1,12 @@
 //! Copies the data of a file to its staged copy while the file stays in use. The first round copies everything, and each
-//! later round what was changed during the one before.
+//! later round what was changed during the one before. Space that fallocate(2) has reserved is reserved again.
 
 use super::agreement::DataCheck;
 use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
-use super::{Site, ask};
+use super::{Site, ask, deliver, is_upgraded};
 use crate::brick::handover::PieceReader;
+use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -16,8 +17,6 @@ use std::time::Duration;
 
 /// Pieces of one file in flight on a short path. A longer path adds what `PathWindow` measures.
 const PIECES_AT_ONCE: usize = 8;
-/// How often a piece is sent before the copy is given up.
-const ATTEMPTS_MAX: usize = 8;
 /// The destination is flushed after this many bytes, so that the last flush, for which programs wait, is short.
 const FLUSH_BYTES: u64 = 128 << 20;
 /// Rounds after which a file that keeps changing is sealed anyway, if little enough is left.
@@ -26,6 +25,35 @@ const ROUNDS_MAX: usize = 6;
 const SETTLED_BYTES: u64 = 2 << 20;
 /// Most that is copied while the file is sealed.
 const SEALED_BYTES_MAX: u64 = 64 << 20;
+/// Rounds with throttled writers. Each halves what is left.
+const THROTTLED_ROUNDS_MAX: usize = 32;
+
+/// Lets the writers of a file change half as much as is copied. It never rests, because they would have to rest too.
+struct WriterThrottle<'a> {
+    site: Site<'a>,
+    gfid: Gfid,
+}
+
+impl WriterThrottle<'_> {
+    /// False if the file is not leaving any more.
+    fn allow(&self, change: impl FnOnce(u64) -> Option<u64>) -> bool {
+        let changed = self.site.with(|engine, _| {
+            let leaving = engine.transit.leaving.get_mut(&self.gfid).ok_or(Errno::EHOSTDOWN)?;
+            leaving.allowance = change(leaving.allowance.unwrap_or(0));
+            Ok(())
+        });
+        changed.is_ok()
+    }
+}
+
+impl Pace for WriterThrottle<'_> {
+    fn proceed(&self, bytes: u64) -> futures::future::BoxFuture<'_, bool> {
+        let is_running = self.site.map().run().is_some_and(|run| run.state == RunState::Running);
+        Box::pin(std::future::ready(
+            is_running && self.allow(|left| Some((left + bytes / 2).min(SEALED_BYTES_MAX / 4))),
+        ))
+    }
+}
 
 /// The copying of one file.
 pub struct DataCopy {
@@ -48,24 +76,42 @@ impl DataCopy {
         self.unflushed
     }
 
-    /// Copies until so little is left that the file can be sealed.
+    /// Copies until little is left, or until it is clear that the writers are faster.
     pub async fn converge(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
         let size = site.with(|engine, _| Ok(engine.store.attr(&self.gfid)?.size))?;
         self.send(site, vec![(0, size)], false, Some(pace)).await?;
+        self.reserve(site, size, vec![(0, u64::MAX)], Some(pace)).await?;
+        let mut before = u64::MAX;
         for _ in 0..ROUNDS_MAX {
-            if self.left(site)? <= SETTLED_BYTES {
-                return Ok(());
+            let left = self.left(site)?;
+            if left <= SETTLED_BYTES || left >= std::mem::replace(&mut before, left) {
+                break;
             }
             self.catch_up(site, Some(pace)).await?;
         }
-        if self.left(site)? <= SEALED_BYTES_MAX { Ok(()) } else { Err(Refused::WrittenTooFast) }
+        Ok(())
     }
 
-    /// Bytes that have changed since they were copied.
+    /// Slows the file's writers down until it can be sealed, as the live migration of a virtual machine does.
+    pub async fn outrun_writers(&mut self, site: Site<'_>) -> Result<(), Refused> {
+        let (throttle, mut result) = (WriterThrottle { site, gfid: self.gfid }, Ok(()));
+        for _ in 0..THROTTLED_ROUNDS_MAX {
+            if result.is_err() || !self.left(site).is_ok_and(|left| left > SEALED_BYTES_MAX / 2) {
+                break;
+            }
+            throttle.allow(Some);
+            result = self.catch_up(site, Some(&throttle)).await;
+        }
+        throttle.allow(|_| None);
+        result
+    }
+
+    /// Bytes that have changed since they were copied. Holes do not count.
     fn left(&self, site: Site<'_>) -> Result<u64, Errno> {
         site.with(|engine, _| {
-            let size = engine.store.attr(&self.gfid)?.size;
-            Ok(engine.transit.leaving.get(&self.gfid).ok_or(Errno::EHOSTDOWN)?.dirty.bytes(size))
+            let attr = engine.store.attr(&self.gfid)?;
+            let changed = engine.transit.leaving.get(&self.gfid).ok_or(Errno::EHOSTDOWN)?.dirty.bytes(attr.size);
+            Ok(changed.min(attr.blocks.saturating_mul(512)))
         })
     }
 
@@ -86,7 +132,43 @@ impl DataCopy {
             ask(site.volume, self.to, self.call(Edit::Truncate(from))).await?;
             self.send(site, vec![(from, size)], false, pace).await?;
         }
-        self.send(site, dirty.ranges(size), true, pace).await
+        self.send(site, dirty.ranges(size), true, pace).await?;
+        // Reservations also lie beyond the end of the file.
+        let tail = dirty.from.map(|from| from.min(size));
+        let mut changed = dirty.ranges(tail.unwrap_or(u64::MAX));
+        changed.extend(tail.map(|from| (from, u64::MAX)));
+        self.reserve(site, size, changed, pace).await
+    }
+
+    /// Reserves at the destination what is reserved in these ranges, as one round.
+    async fn reserve(
+        &mut self,
+        site: Site<'_>,
+        size: u64,
+        ranges: Vec<(u64, u64)>,
+        pace: Option<&dyn Pace>,
+    ) -> Result<(), Refused> {
+        if ranges.is_empty() || !is_upgraded(site.volume) {
+            return Ok(());
+        }
+        self.round += 1;
+        let file = site.with(|engine, _| engine.store.open_file(&self.gfid))?;
+        for (mut start, end) in ranges {
+            while start < end {
+                let found = file.reserved(start..end)?;
+                let bytes = found.bytes();
+                start = found.end;
+                if bytes > 0 {
+                    self.deliver(site, Edit::Reserve { size, ranges: found.ranges }).await?;
+                    if let Some(pace) = pace
+                        && !pace.proceed(bytes).await
+                    {
+                        return Err(Refused::Stopped);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Completes the comparison with the other replicas. The file is sealed.
@@ -98,16 +180,9 @@ impl DataCopy {
         Call::Edit { tx: self.tx, gfid: self.gfid, round: self.round, edit }
     }
 
-    /// Sends one piece. A destination whose replication window is full refuses it, and has room again after a flush.
-    /// Repeating a piece within its round changes nothing.
+    /// Repeating an edit within its round changes nothing.
     async fn deliver(&self, site: Site<'_>, edit: Edit) -> Result<(), Errno> {
-        for _ in 1..ATTEMPTS_MAX {
-            match ask(site.volume, self.to, self.call(edit.clone())).await {
-                Err(Errno::EHOSTDOWN) => super::flush(site.volume, self.to).await?,
-                other => return other.map(drop),
-            };
-        }
-        ask(site.volume, self.to, self.call(edit)).await.map(drop)
+        deliver(site.volume, self.to, self.call(edit)).await
     }
 
     /// Sends ranges that do not overlap, as one round.

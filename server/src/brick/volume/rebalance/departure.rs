@@ -2,11 +2,11 @@
 //! the others may learn of it. A restart or a failover repeats this until the transaction is flushed everywhere.
 
 use super::calls::{Call, Reply};
-use super::{Site, arrival, ask, flush, steps};
+use super::{Site, arrival, ask, flush, relink, steps};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Stage};
-use crate::brick::transit::{Dirty, Leaving, Transit, Withheld};
+use crate::brick::transit::{Leaving, Transit, Withheld};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
@@ -16,7 +16,7 @@ pub fn restore(engine: &mut SetEngine) {
     let mut transit = Transit { map: engine.transit.map.take(), has_garbage: true, ..Transit::default() };
     for (tx, committed) in engine.committed.iter().filter(|(_, it)| it.stage == Stage::Finishing) {
         if let Some((_, gfid, _)) = committed.commitment.handover() {
-            transit.leaving.insert(gfid, Leaving { tx: *tx, is_sealed: true, dirty: Dirty::default() });
+            transit.leaving.insert(gfid, Leaving::new(*tx, true));
             transit.withheld.insert(*tx, Withheld::Recovered);
         }
     }
@@ -29,11 +29,16 @@ pub fn restore(engine: &mut SetEngine) {
     engine.transit = transit;
 }
 
-/// Removes the object of a commit that is on the disk, and lets the others learn of the commit.
+/// Removes the object of a commit that is on the disk, and lets the others learn of the commit. A file with very many
+/// names is left to `relink` first.
 pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Errno> {
     let committed = engine.committed.get(tx).filter(|_| engine.transit.withheld.contains_key(tx));
     let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
     let arrival = arrival.clone();
+    if relink::is_due(engine, &gfid, &arrival)? {
+        engine.transit.withheld.insert(*tx, Withheld::Relinking { is_running: false });
+        return Ok(());
+    }
     let step = match arrival.kind {
         Kind::Directory if engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) => {
             Some(HandoverStep::Redirect { gfid, home })
@@ -42,7 +47,7 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
     };
     if let Some(step) = step {
-        let restored = arrival::restore_parents(engine, &arrival, -1)?;
+        let restored = arrival::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
         steps::apply(engine, now, std::iter::once(step).chain(restored))?;
     }
     engine.transit.leaving.remove(&gfid);
@@ -52,6 +57,12 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
 
 /// Ends the departures that a restart, a failover or a failed flush has interrupted.
 pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
+    let withheld = site.with(|engine, _| Ok(engine.transit.withheld.clone()))?;
+    for (tx, _) in withheld.into_iter().filter(|(_, why)| *why == Withheld::Relinking { is_running: false }) {
+        let (volume, set) = (site.volume.for_background(), site.set);
+        let task = async move { relink::run(Site { volume: &volume, set }, tx, None).await };
+        site.volume.world().run_apart("brick-relink", Box::pin(task));
+    }
     let interrupted: Vec<(TxId, SetId)> = site.with(|engine, _| {
         let recovered = engine.transit.withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
         Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.committed.get(tx)?.commitment.handover()?.0))).collect())
@@ -69,9 +80,13 @@ pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
 
 /// The destination keeps its record until this set has flushed the departure. If it has none, it was given up or reset,
 /// and the object here is the only one.
-async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Errno> {
-    let is_lost =
-        site.map().is_retired(to) || matches!(ask(site.volume, to, Call::Holds { tx }).await?, Reply::Holds(false));
+pub(super) async fn is_lost(site: Site<'_>, tx: TxId, to: SetId) -> Result<bool, Errno> {
+    Ok(site.map().is_retired(to) || matches!(ask(site.volume, to, Call::Holds { tx }).await?, Reply::Holds(false)))
+}
+
+/// Departs, or cancels the handover if its destination is lost. This set must have been flushed.
+pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Errno> {
+    let is_lost = is_lost(site, tx, to).await?;
     site.with(|engine, now| {
         let committed = engine.committed.get(&tx).filter(|_| engine.transit.withheld.contains_key(&tx));
         let Some((_, gfid, _)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };

@@ -1,8 +1,9 @@
 //! Runs the steps of layout changes and runs on real bricks: one thread for each set that is led here and has not
 //! acknowledged the current step. The threads keep nothing, so a restart or a failover just starts another.
 
+use super::calls::{Call, Reply};
 use super::worker::{Pace, Worked, Worker};
-use super::{Site, arrival, holders, steps};
+use super::{Site, arrival, ask, holders, is_upgraded, steps};
 use crate::brick::volume::Volume;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::world::AskResize;
@@ -13,7 +14,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use brickfs_common::volume_spec;
 use futures::FutureExt as _;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -41,6 +42,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 pub struct Jobs {
     /// The sets that have a thread.
     running: Mutex<BTreeSet<SetId>>,
+    /// The last step for which each set has reported how much it has to move.
+    counted: Mutex<BTreeMap<SetId, u64>>,
     /// The step of the freeze that was seen last, and when to ask for it to be lifted.
     thaw_at: Mutex<Option<(u64, Instant)>>,
     /// Held by the thread that passes the volume's barriers.
@@ -79,6 +82,12 @@ pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
         volume.world().run_apart(THREAD, Box::pin(resize(map.id, ResizeAction::Thaw { step }).map(drop)));
     }
     has_news
+}
+
+/// Whether a set has reported how much it has to move in a step.
+pub(super) fn has_counted(site: Site<'_>, step: u64) -> Result<bool, Errno> {
+    site.with(|_, _| Ok(()))?;
+    Ok(lock(&site.volume.shared.jobs.counted).get(&site.set) >= Some(&step))
 }
 
 fn is_thaw_due(jobs: &Jobs, map: &VolumeMap, step: u64) -> bool {
@@ -174,11 +183,33 @@ impl Job {
         self.rest(WAIT).await;
     }
 
+    /// Reports how much this set has to move, and waits until the others have, so that progress starts with its total.
+    /// A set that is down or cannot count holds up nobody.
+    async fn count_with_others(&self, worker: &mut Worker, meter: &Meter<'_>) {
+        if worker.count(self.site()).await.is_ok() {
+            meter.take(&worker.report);
+            meter.report().await;
+        }
+        lock(&self.volume.shared.jobs.counted).insert(self.set, self.step);
+        let sets = self.map().filter(|_| is_upgraded(&self.volume)).map(|map| map.awaited_sets());
+        let mut pause = WAIT;
+        for set in sets.unwrap_or_default() {
+            while self.map().is_some_and(|map| map.awaited_sets().contains(&set))
+                && matches!(ask(&self.volume, set, Call::HasCounted { step: self.step }).await, Ok(Reply::Busy))
+            {
+                self.rest(pause).await;
+                pause = (pause * 2).min(RETRY);
+            }
+        }
+        lock(&meter.readings).working_since = Instant::now();
+    }
+
     /// False if the job ended first.
     async fn move_files(&self, is_leaving: bool) -> bool {
         let mut worker = Worker::new(u128::from_le_bytes(self.volume.world().random_id()) as u64, is_leaving);
         let meter = Meter { job: self, readings: Mutex::new(Readings::new(worker.report.clone())) };
         let (mut idle, mut warned) = (IDLE_FIRST, Instant::now());
+        self.count_with_others(&mut worker, &meter).await;
         while meter.proceed(0).await {
             let worked = worker.work(self.site(), &meter).await;
             meter.take(&worker.report);

@@ -1,19 +1,37 @@
 //! Refuses calls from other sets that a layout change or a handover has made premature or out of date. The answer is
-//! always EHOSTDOWN, so the operation behind the call starts again with what is true by then.
+//! EHOSTDOWN, so the operation behind the call starts again with what is true by then. Also refuses claims and directory
+//! copies for which a full set has no room.
 
+use crate::brick::effect::Item;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::PeerCall;
+use crate::brick::volume::data::space::check_records;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 
 /// Checks a call before the set answers it.
 pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
+    match call {
+        PeerCall::Prepare { items, .. } if items.iter().any(|item| renames_sealed(engine, item)) => {
+            return Err(Errno::EHOSTDOWN);
+        }
+        // The record, the claim and the directory of the claim.
+        PeerCall::Prepare { items, .. } if items.iter().any(|item| matches!(item, Item::Name { new: Some(_), .. })) => {
+            check_records(engine, 3)?
+        }
+        // Each copy has a handle.
+        PeerCall::MakeCopies { copies, .. } => check_records(engine, 2 * copies.len() as u64)?,
+        _ => {}
+    }
     let (transit, held) = (&engine.transit, &engine.held);
     let Some(map) = &transit.map else { return Ok(()) };
     let mut home_of = |dir: &Gfid| engine.store.meta(dir).ok().filter(|_| map.has_moves()).map(|meta| meta.home);
     let is_refused = match call {
         PeerCall::Look { place } | PeerCall::Reclaim { place, .. } => return transit.check_owner(engine.id, place),
-        PeerCall::Confirm { gfid, .. } => transit.may_have_left(gfid),
+        // The question waits for a name that the handover lists. Other names may be on their way too.
+        PeerCall::Confirm { gfid, place } => {
+            transit.may_have_left(gfid) || held.brings(gfid) && held.mover(gfid, place).is_none()
+        }
         PeerCall::GetAttr { gfid } => transit.may_have_left(gfid) || held.brings(gfid),
         PeerCall::Describe { dir, .. } => transit.is_sealed(dir) || held.brings(dir),
         PeerCall::Touch { dir: Gfid::ROOT, .. } => transit.is_root_closed(engine.id),
@@ -28,4 +46,16 @@ pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
         _ => false,
     };
     if is_refused { Err(Errno::EHOSTDOWN) } else { Ok(()) }
+}
+
+/// Whether an item takes a name from an object that is about to leave. Its handover does not hold the names that this
+/// set owns, nor those that `relink` moves.
+fn renames_sealed(engine: &mut SetEngine, item: &Item) -> bool {
+    let gfid = match item {
+        _ if engine.transit.leaving.is_empty() => None,
+        Item::Drop { gfid, .. } | Item::Move { gfid, .. } => Some(Gfid(*gfid)),
+        Item::Name { place, .. } => engine.native(&place.parent(), &place.name).ok().flatten().map(|meta| meta.gfid),
+        Item::Close { .. } | Item::Handover { .. } => None,
+    };
+    gfid.and_then(|gfid| engine.transit.leaving.get(&gfid)).is_some_and(|leaving| leaving.is_sealed)
 }

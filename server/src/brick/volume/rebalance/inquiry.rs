@@ -1,11 +1,12 @@
 //! Questions that the operator's commands put to all sets of a volume. None of them changes anything.
 
 use super::calls::{Call, Reply};
+use super::placement::{is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, ask, live_sets, overflow};
+use super::{Site, ask, is_upgraded, live_sets, overflow};
 use crate::brick::effect::Place;
 use crate::brick::volume::Volume;
-use brickfs_common::attr::Kind;
+use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, SetFacts, Skipped, Survey};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -34,7 +35,9 @@ pub async fn facts(volume: &Volume) -> Answered<BTreeMap<SetId, SetFacts>> {
 /// What every set would move under a layout.
 pub async fn survey(volume: &Volume, layout: &Layout, leaving: &BTreeSet<SetId>) -> Answered<BTreeMap<SetId, Survey>> {
     let of_set = async |set| {
-        let mut survey = survey_set(volume, set, layout, leaving.contains(&set)).await.map_err(|error| (set, error))?;
+        let (is_leaving, failed) = (leaving.contains(&set), |error| (set, error));
+        let mut survey = survey_set(volume, set, layout, is_leaving).await.map_err(failed)?;
+        super::parts::survey(volume, (set, is_leaving), layout, &mut survey).await.map_err(failed)?;
         if !leaving.is_empty() && !leaving.contains(&set) {
             (survey.moves, survey.hard_linked) = Default::default();
         }
@@ -43,6 +46,7 @@ pub async fn survey(volume: &Volume, layout: &Layout, leaving: &BTreeSet<SetId>)
     Ok(try_join_all(live_sets(volume).into_iter().map(of_set)).await?.into_iter().collect())
 }
 
+/// What one set would move, without the parts of striped files.
 pub(super) async fn survey_set(
     volume: &Volume,
     set: SetId,
@@ -58,7 +62,6 @@ pub(super) async fn survey_set(
         sum.hard_linked += page.hard_linked;
         page.moves.into_iter().for_each(|(to, amount)| *sum.moves.entry(to).or_default() += amount);
     }
-    Box::pin(super::parts::survey(volume, (set, is_leaving), layout, &mut sum)).await?;
     Ok(sum)
 }
 
@@ -67,24 +70,44 @@ pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leav
         return Err(Errno::EPROTO);
     }
     let SetFacts { total_bytes, available_bytes, .. } = overflow::answer_facts(site, None)?;
-    let (mut survey, mut walk) = (Survey { total_bytes, available_bytes, ..Survey::default() }, Walk::from(from));
+    let (mut stored, mut moves, mut hard_linked) = (Shares::default(), BTreeMap::<SetId, Shares>::new(), 0);
+    let (mut walk, mut next) = (Walk::from(from), None);
     for _ in 0..PAGE_TURNS {
-        let Some(found) = walk.next(site)? else { return Ok(Reply::Survey(survey, None)) };
-        for (place, attr) in found.into_iter().filter_map(|found| Some((found.place, found.attr.ok()?))) {
-            let is_dir = attr.kind == Kind::Directory;
-            // Each name of a file counts its share of the bytes.
-            let names = if is_dir { 1 } else { u64::from(attr.nlink.max(1)) };
-            let amount = Amount { files: 1, bytes: amount_of(&attr).bytes / names };
-            survey.stored += amount;
-            let owner = layout.dentry_set(&place.parent(), &Name::new(place.name)?);
-            match (is_leaving, owner == site.set || is_dir, names) {
-                (false, true, _) => {}
-                (false, false, 2..) => survey.hard_linked += 1,
-                (true, ..) | (false, false, _) => *survey.moves.entry(owner).or_default() += amount,
+        let found = walk.next(site)?;
+        next = found.is_some().then(|| walk.cursor());
+        for (place, attr) in found.into_iter().flatten().filter_map(|found| Some((found.place, found.attr.ok()?))) {
+            stored.add(&attr);
+            let to = proper_set(layout, &attr, &place)?;
+            match is_leaving {
+                false if to == site.set || attr.kind == Kind::Directory => {}
+                false if is_linked(&attr) && !is_upgraded(site.volume) => hard_linked += 1,
+                _ => moves.entry(to).or_default().add(&attr),
             }
         }
     }
-    Ok(Reply::Survey(survey, Some(walk.cursor())))
+    let moves = moves.into_iter().map(|(to, shares)| (to, shares.amount())).collect();
+    Ok(Reply::Survey(Survey { total_bytes, available_bytes, stored: stored.amount(), moves, hard_linked }, next))
+}
+
+/// An amount to which each name adds its share of its file, as fixed-point numbers.
+#[derive(Default)]
+struct Shares {
+    files: u128,
+    bytes: u128,
+}
+
+impl Shares {
+    const ONE: u128 = 1 << 32;
+
+    fn add(&mut self, attr: &Attr) {
+        let names = if is_linked(attr) { u128::from(attr.nlink) } else { 1 };
+        self.files += Shares::ONE / names;
+        self.bytes += Shares::ONE * u128::from(amount_of(attr).bytes) / names;
+    }
+
+    fn amount(&self) -> Amount {
+        Amount { files: self.files.div_ceil(Shares::ONE) as u64, bytes: self.bytes.div_ceil(Shares::ONE) as u64 }
+    }
 }
 
 /// How many names the other sets know to lead to these sets, and the first of them.

@@ -5,9 +5,11 @@
 //! |---|---|
 //! | `steps`, `sweep` | what a set does for each step of a layout change |
 //! | `owner` | finds the dentry set of a name, with the fallback to the previous layout |
-//! | `walk`, `worker` | find the objects that have to move, pass after pass |
+//! | `walk`, `links`, `worker` | find the objects that have to move, pass after pass |
 //! | `mover`, `copy`, `departure` | the source's side of a handover |
 //! | `agreement` | compares the source's replicas before a move deletes them |
+//! | `placement` | chooses a destination that has room |
+//! | `relink`, `xattrs` | move the names and extended attributes that do not fit into one record |
 //! | `arrival` | the side of the destination and the other participants |
 //! | `locate`, `holders` | tell clients where an object has gone |
 //! | `gate` | refuses calls from other sets that are premature or out of date |
@@ -29,16 +31,20 @@ pub mod driver;
 pub(super) mod gate;
 pub mod holders;
 pub mod inquiry;
+mod links;
 pub mod locate;
 mod mover;
 pub(super) mod overflow;
 pub(super) mod owner;
 pub(super) mod parts;
+mod placement;
+mod relink;
 pub(super) mod retired;
 pub(super) mod steps;
 mod sweep;
 mod walk;
 pub(super) mod worker;
+mod xattrs;
 
 use super::{PeerCall, PeerReply, Volume};
 use crate::brick::set::SetEngine;
@@ -46,8 +52,14 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use calls::{Call, Reply};
 use std::sync::Arc;
+
+/// Most bytes of names or extended attributes in one log record.
+const RECORD_BYTES_MAX: usize = 400 << 10;
+/// How often `deliver` sends a call.
+const DELIVERIES_MAX: usize = 8;
 
 /// A set that is led on this node, as the work for it sees it.
 pub struct Site<'a> {
@@ -83,6 +95,34 @@ async fn ask(volume: &Volume, to: SetId, call: Call) -> Result<Reply, Errno> {
         PeerReply::Elastic(reply) => Ok(*reply),
         _ => Err(Errno::EPROTO),
     }
+}
+
+/// Sends a call that may be repeated. A set whose replication window is full refuses it, and has room again after a flush.
+async fn deliver(volume: &Volume, to: SetId, call: Call) -> Result<(), Errno> {
+    for _ in 1..DELIVERIES_MAX {
+        match ask(volume, to, call.clone()).await {
+            Err(Errno::EHOSTDOWN) => flush(volume, to).await?,
+            other => return other.map(drop),
+        };
+    }
+    ask(volume, to, call).await.map(drop)
+}
+
+/// Splits items into groups of at most `max_bytes`. A larger item is a group of its own.
+fn groups<T>(mut items: &[T], max_bytes: usize, bytes: impl Fn(&T) -> usize) -> Vec<&[T]> {
+    let mut groups = Vec::new();
+    while !items.is_empty() {
+        let fitting = items.iter().scan(max_bytes, |left, item| left.checked_sub(bytes(item)).map(|rest| *left = rest));
+        let (group, rest) = items.split_at(fitting.count().max(1));
+        groups.push(group);
+        items = rest;
+    }
+    groups
+}
+
+/// Whether all nodes understand the calls and steps of release 0.3.0.
+fn is_upgraded(volume: &Volume) -> bool {
+    volume.world().cluster_version() >= CLUSTER_VERSION_0_3
 }
 
 /// Flushes a set on all its replicas. Returns the set's life, which changes when it may have lost unflushed changes.

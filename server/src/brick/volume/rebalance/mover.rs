@@ -11,12 +11,12 @@
 
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
-use super::{Site, agreement, ask, departure, flush, live_sets, owner, steps};
+use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, relink, steps, xattrs};
 use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
 use crate::brick::handover::{Arrival, Image, Role};
 use crate::brick::set::{Committed, SetEngine, Stage};
 use crate::brick::stripe_record::IS_RESIZING;
-use crate::brick::transit::{Dirty, Leaving, Withheld};
+use crate::brick::transit::{Leaving, Withheld};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
 use crate::brick::volume::recovery::outbox;
@@ -30,10 +30,6 @@ use brickfs_common::name::Name;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most bytes of an object's names, or of its extended attributes. One log record has to hold them.
-const RECORD_BYTES_MAX: usize = 400 << 10;
-/// What a name takes in a record besides its own bytes. It stands there up to three times.
-const NAME_OVERHEAD_BYTES: usize = 192;
 /// With more than this copied, the destinations are flushed before the files are sealed.
 const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 
@@ -65,11 +61,13 @@ pub enum Refused {
     WrittenTooFast,
     #[error("its destination or the owner of its name is down, recovering or being healed")]
     Unavailable,
-    #[error("the destination does not have enough free space")]
+    #[error("the destination does not have enough free space or inodes")]
     NoSpace,
-    #[error("it has several names, and a rebalance leaves such files in place")]
+    #[error("it has several names; upgrade brickd on all nodes to let a rebalance move it")]
     HardLinked,
-    #[error("its names or extended attributes take more than 400 KiB; copy it to a new name and remove it")]
+    #[error("the destination's file system cannot store its extended attributes, link target or size")]
+    Unsupported,
+    #[error("its names or extended attributes take more than 400 KiB; upgrade brickd on all nodes to move it")]
     TooLarge,
     #[error(
         "its replicas differ: see 'brickctl volume heal VOLUME check', repair with 'brickctl volume heal VOLUME full \
@@ -94,8 +92,8 @@ impl From<Errno> for Refused {
 }
 
 /// One object on its way.
-struct Handover<'a> {
-    what: &'a Candidate,
+struct Handover {
+    what: Candidate,
     tx: Tx,
     copy: Option<DataCopy>,
     holders: Vec<ClientId>,
@@ -113,11 +111,15 @@ struct Handover<'a> {
 
 /// Moves a batch of objects. Returns what became of each.
 pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> Vec<Result<(), Refused>> {
-    let mut begun: Vec<Result<Handover<'_>, Refused>> = batch.iter().map(|what| Handover::begin(site, what)).collect();
-    let mut all: Vec<&mut Handover<'_>> = begun.iter_mut().flatten().collect();
+    let mut begun: Vec<Result<Handover, Refused>> = batch.iter().map(|what| Handover::begin(site, what)).collect();
+    let mut all: Vec<&mut Handover> = begun.iter_mut().flatten().collect();
     join_all(going(&mut all).map(|it| async move { it.outcome = it.stage(site, pace).await })).await;
     if going(&mut all).filter_map(|it| it.copy.as_ref()).map(DataCopy::unflushed).sum::<u64>() > EARLY_FLUSH_BYTES {
         flush_all(site, going(&mut all).map(|it| it.what.to).collect()).await;
+    }
+    // A rebalance rather leaves a file than slows its writers down.
+    if site.map().is_leaving(site.set) {
+        join_all(going(&mut all).map(|it| async move { it.outcome = it.outrun_writers(site).await })).await;
     }
     join_all(going(&mut all).map(|it| async move { it.outcome = it.prepare(site).await })).await;
     // Programs do not have to wait for the flushes where the handover has failed already.
@@ -129,6 +131,7 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
         let flushed = flush(site.volume, site.set).await.map(drop);
         going(&mut all).for_each(|it| it.depart(site, flushed));
         join_all(going(&mut all).map(|it| transaction::finish_now(site.volume, site.set, it.tx.id))).await;
+        join_all(going(&mut all).map(|it| relink::run(site, it.tx.id, Some(relink::split(&it.what.places).1)))).await;
     }
     let unclaimed = all.iter().filter(|it| it.lacks_claim);
     // The next pass tries again if this fails.
@@ -136,7 +139,7 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
     begun.into_iter().map(|it| it.and_then(|it| it.outcome)).collect()
 }
 
-fn going<'a, 'b>(all: &'b mut [&mut Handover<'a>]) -> impl Iterator<Item = &'b mut Handover<'a>> {
+fn going<'b>(all: &'b mut [&mut Handover]) -> impl Iterator<Item = &'b mut Handover> {
     all.iter_mut().map(|it| &mut **it).filter(|it| it.outcome.is_ok())
 }
 
@@ -159,6 +162,18 @@ fn source(state: &mut State, set: SetId) -> Result<&mut SetEngine, Refused> {
     if is_grace || engine.in_doubt { Err(Refused::Unavailable) } else { Ok(engine) }
 }
 
+/// Brings the names of a followed object up to date.
+fn refresh_names(engine: &mut SetEngine, what: &mut Candidate) -> Result<(), Refused> {
+    let Some(mut names) = engine.transit.followed.get(&what.gfid).cloned() else { return Ok(()) };
+    names.extend(what.places.drain(..));
+    for place in names {
+        if engine.store.bears(&what.gfid, &place.parent(), &place.name)? {
+            what.places.push(place);
+        }
+    }
+    if what.places.is_empty() && !engine.store.is_orphan(&what.gfid) { Err(Refused::Busy) } else { Ok(()) }
+}
+
 /// Checks that the object has exactly the candidate's names, and that no transaction can change them.
 fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
     if engine.store.meta(&what.gfid)?.home != engine.id {
@@ -173,23 +188,21 @@ fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> 
     if is_same && !is_used { Ok(()) } else { Err(Refused::Busy) }
 }
 
-impl<'a> Handover<'a> {
+impl Handover {
     /// Starts to note changes of the object.
-    fn begin(site: Site<'_>, what: &'a Candidate) -> Result<Handover<'a>, Refused> {
-        let name_bytes = |place: &Place| 3 * place.name.len() + NAME_OVERHEAD_BYTES;
-        if what.places.iter().map(name_bytes).sum::<usize>() > RECORD_BYTES_MAX {
-            return Err(Refused::TooLarge);
-        }
+    fn begin(site: Site<'_>, what: &Candidate) -> Result<Handover, Refused> {
+        let mut what = what.clone();
         let tx = transaction::begin(site.volume, site.set, 0)?;
-        let watch = || {
+        let mut watch = || {
             let mut state = site.volume.lock();
             let engine = source(&mut state, site.set)?;
-            check_names(engine, what)?;
+            refresh_names(engine, &mut what)?;
+            check_names(engine, &what)?;
             if engine.transit.leaving.contains_key(&what.gfid) || engine.transit.is_sealed(&what.gfid) {
                 return Err(Refused::Busy);
             }
             let reader = (what.kind == Kind::File).then(|| engine.store.reader(&what.gfid)).transpose()?;
-            engine.transit.leaving.insert(what.gfid, Leaving { tx: tx.id, is_sealed: false, dirty: Dirty::default() });
+            engine.transit.leaving.insert(what.gfid, Leaving::new(tx.id, false));
             Ok(reader.map(|reader| DataCopy::new(tx.id, what.gfid, what.to, reader)))
         };
         let (copy, outcome) = watch().map_or_else(|why| (None, Err(why)), |copy| (copy, Ok(())));
@@ -213,9 +226,12 @@ impl<'a> Handover<'a> {
         self.asked.insert(set);
     }
 
-    /// Gives the destination the directories and the data.
-    async fn stage(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
-        let Candidate { gfid, kind, to, amount, .. } = *self.what;
+    /// Gives the destination the directories in which the object has names.
+    async fn ensure_dirs(&self, site: Site<'_>) -> Result<(), Refused> {
+        let Candidate { gfid, kind, to, .. } = self.what;
+        if !is_upgraded(site.volume) && !relink::split(&self.what.places).1.is_empty() {
+            return Err(Refused::TooLarge);
+        }
         let mut dirs: BTreeSet<Gfid> = self.what.places.iter().map(Place::parent).collect();
         dirs.extend((kind == Kind::Directory).then_some(gfid));
         for dir in dirs.into_iter().filter(|dir| *dir != Gfid::ROOT) {
@@ -224,6 +240,13 @@ impl<'a> Handover<'a> {
             let ensured = directories::ensure_dir(site.volume, to, ObjectRef { gfid: dir, home }).await;
             ensured.map_err(|error| if error == Errno::ESTALE { Refused::Busy } else { error.into() })?;
         }
+        Ok(())
+    }
+
+    /// Gives the destination the directories and the data.
+    async fn stage(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
+        let Candidate { gfid, kind, to, amount, .. } = self.what;
+        self.ensure_dirs(site).await?;
         if kind == Kind::Directory {
             return Ok(());
         }
@@ -242,20 +265,23 @@ impl<'a> Handover<'a> {
         }
     }
 
+    async fn outrun_writers(&mut self, site: Site<'_>) -> Result<(), Refused> {
+        let Some(copy) = &mut self.copy else { return Ok(()) };
+        copy.outrun_writers(site).await
+    }
+
     /// From now on nothing changes the object, opens it or locks it.
     fn seal(&mut self, site: Site<'_>) -> Result<Image, Refused> {
         let (gfid, mut state) = (self.what.gfid, site.volume.lock());
         let engine = source(&mut state, site.set)?;
-        check_names(engine, self.what)?;
+        refresh_names(engine, &mut self.what)?;
+        check_names(engine, &self.what)?;
         if engine.store.meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0) {
             // The truncation's result stays on this set, which would answer its retry before all parts are truncated.
             engine.store.note_if_resizing(gfid);
             return Err(Refused::Busy);
         }
         let image = steps::image_of(engine, &gfid)?;
-        if image.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > RECORD_BYTES_MAX {
-            return Err(Refused::TooLarge);
-        }
         let leaving = engine.transit.leaving.get_mut(&gfid).filter(|leaving| leaving.tx == self.tx.id);
         leaving.ok_or(Refused::Unavailable)?.is_sealed = true;
         self.holders = state.clients.holders_of(&gfid);
@@ -269,13 +295,25 @@ impl<'a> Handover<'a> {
         if !self.copy.as_ref().map_or(Ok(true), |copy| copy.may_be_sealed(site))? {
             return Err(Refused::WrittenTooFast);
         }
-        let image = self.seal(site)?;
+        let mut image = self.seal(site)?;
+        let more_xattrs = xattrs::split_off(&mut image);
+        if !more_xattrs.is_empty() && !is_upgraded(site.volume) {
+            return Err(Refused::TooLarge);
+        }
         if let Some(copy) = &mut self.copy {
             copy.catch_up(site, None).await?;
             copy.finish_check(site).await?;
         }
         agreement::check_object(site, self.what.gfid, &self.what.places).await?;
         let parts = self.parts(site, &image)?;
+        if site.with(|engine, _| Ok(engine.transit.followed.contains_key(&self.what.gfid)))? {
+            self.ensure_dirs(site).await?;
+            // The last rename before the seal may still hold a name.
+            for (set, items) in &parts {
+                let items = items.iter().filter(|item| matches!(item, Item::Name { .. })).cloned().collect();
+                site.volume.peer(*set, PeerCall::Await { tx: self.tx.id, items }).await?;
+            }
+        }
         parts.keys().for_each(|set| self.note_asked(site, *set));
         let hold = |(set, items): (&SetId, &Vec<Item>)| {
             let image = (*set == self.what.to).then(|| image.clone());
@@ -299,13 +337,14 @@ impl<'a> Handover<'a> {
         }
         // The destination is finished first, so that a claim never leads to a set that has not got the object.
         self.participants.sort_by_key(|(set, _)| *set != self.what.to);
-        Ok(())
+        Ok(xattrs::send(site, self.what.to, xattrs::Owner::Prepared(self.tx.id, self.what.gfid), &more_xattrs).await?)
     }
 
     /// What each set has to do.
     fn parts(&self, site: Site<'_>, image: &Image) -> Result<BTreeMap<SetId, Vec<Item>>, Refused> {
-        let Candidate { gfid, kind, to, .. } = *self.what;
-        let (places, holders) = (self.what.places.clone(), self.holders.clone());
+        let Candidate { gfid, kind, to, .. } = self.what;
+        let (listed, _) = relink::split(&self.what.places);
+        let (places, holders) = (listed.to_vec(), self.holders.clone());
         let role = Role::Arrive(Arrival { kind, places, holders, mtime: image.mtime });
         let mut parts = BTreeMap::from([(to, vec![Item::Handover { gfid: gfid.0, role }])]);
         if kind == Kind::Directory {
@@ -314,10 +353,11 @@ impl<'a> Handover<'a> {
             }
         }
         let map = site.map();
-        for place in &self.what.places {
+        for place in listed {
             let owner = map.layout.dentry_set(&place.parent(), &Name::new(place.name.clone())?);
             if owner == site.set {
-                return Err(Refused::Busy);
+                // The seal protects such a name, and the commit gives it a claim.
+                continue;
             }
             let new = (owner != to).then_some(Claim { gfid: gfid.0, home: to });
             let old = Old::Claim(Claim { gfid: gfid.0, home: site.set });
@@ -338,7 +378,12 @@ impl<'a> Handover<'a> {
         let now = state.now();
         let engine = source(&mut state, site.set)?;
         engine.check_undecided(&tx)?;
-        check_names(engine, self.what)?;
+        check_names(engine, &self.what)?;
+        for place in relink::split(&self.what.places).0 {
+            if engine.transit.check_owner(site.set, place).is_ok() {
+                relink::redirect(engine, now, place, Claim { gfid: self.what.gfid.0, home: self.what.to })?;
+            }
+        }
         let commitment = Commitment { participants: self.participants.clone(), change: None };
         self.may_abort = false;
         engine.commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())?;
@@ -356,9 +401,11 @@ impl<'a> Handover<'a> {
             let departed = flushed.and_then(|()| match engine.transit.withheld.get(&tx) {
                 Some(Withheld::Flushing) => departure::depart(engine, now, &tx),
                 // This member has lost and regained the lead since the commit.
-                Some(Withheld::Recovered) | None => Ok(()),
+                Some(Withheld::Recovered | Withheld::Relinking { .. }) | None => Ok(()),
             });
-            engine.transit.withheld.entry(tx).and_modify(|why| *why = Withheld::Recovered);
+            if let Some(why @ Withheld::Flushing) = engine.transit.withheld.get_mut(&tx) {
+                *why = Withheld::Recovered;
+            }
             departed
         });
         if let Err(error) = departed {

@@ -1,16 +1,16 @@
-//! `min-free-disk`: a set that is nearly full has its new files made on the set with the most free space, and keeps a
-//! claim for each. Files that exist stay where they are.
+//! `min-free-disk`: a set that is short of bytes or inodes has its new objects made on a set with more room, and keeps a
+//! claim for each. Objects that exist stay where they are.
 
 use super::calls::{Call, Reply};
-use super::{Site, ask, live_sets};
+use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
-use crate::brick::volume::data::space::percent_of;
+use crate::brick::volume::data::space::{Capacity, Level, OBJECT_BYTES};
 use crate::brick::volume::namespace::lookup::Seen;
-use crate::brick::volume::namespace::make::{OBJECT_BYTES, Order};
+use crate::brick::volume::namespace::make::Order;
 use crate::brick::volume::namespace::rename::name_item;
 use crate::brick::volume::namespace::transaction::{NotPrepared, Tx};
 use crate::brick::volume::namespace::{directories, lookup, make, transaction};
-use crate::brick::volume::{Stop, Volume, known};
+use crate::brick::volume::{State, Stop, Volume, known};
 use brickfs_common::cluster::elastic::SetFacts;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -30,8 +30,8 @@ const FULL_AGE: Duration = Duration::from_secs(10);
 /// What this node knows of the free space of other sets.
 #[derive(Default)]
 pub struct Overflow {
-    /// For each full set that is led here: when it last chose, and the set that takes its files.
-    choices: BTreeMap<SetId, (Instant, Option<SetId>)>,
+    /// For each full set that is led here: when it last chose, its level then, and the set that takes its objects.
+    choices: BTreeMap<SetId, (Instant, Level, Option<SetId>)>,
     /// When other sets last said that they are full.
     full: BTreeMap<SetId, Instant>,
 }
@@ -43,15 +43,25 @@ impl Overflow {
     }
 }
 
-pub(super) fn free_percent(facts: &SetFacts) -> u64 {
-    percent_of(facts.available_bytes, facts.total_bytes)
+/// Notes that a set sends its new objects elsewhere. The set itself chooses again where.
+fn note_full(state: &mut State, site: Site<'_>, full: Option<SetId>) {
+    if let Some(full) = full.filter(|set| usize::from(set.0) < state.map.sets.len()) {
+        state.overflow.full.insert(full, Instant::now());
+        if full == site.set {
+            state.overflow.choices.remove(&full);
+        }
+    }
+}
+
+pub(super) fn answer_capacity(site: Site<'_>, full: Option<SetId>) -> Result<Capacity, Errno> {
+    let mut state = site.volume.lock();
+    note_full(&mut state, site, full);
+    state.measure_capacity(site.set)
 }
 
 pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Errno> {
     let mut state = site.volume.lock();
-    if let Some(full) = full.filter(|set| usize::from(set.0) < state.map.sets.len()) {
-        state.overflow.full.insert(full, Instant::now());
-    }
+    note_full(&mut state, site, full);
     let old_mounts = state.clients.by_id.values().filter(|client| client.session > 0 && client.is_too_old).count();
     let engine = state.set(site.set)?;
     let (space, device) = (engine.store.space()?, engine.store.device());
@@ -59,35 +69,62 @@ pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFac
     Ok(SetFacts { total_bytes: space.total_bytes, available_bytes, old_mounts: old_mounts as u64, device })
 }
 
-/// The facts of the sets that answer.
-pub(super) async fn ask_all(volume: &Volume, full: Option<SetId>) -> BTreeMap<SetId, SetFacts> {
-    let sets = live_sets(volume);
-    let answers = join_all(sets.iter().map(|set| ask(volume, *set, Call::Facts { full }))).await;
-    let facts = |(set, answer)| if let Ok(Reply::Facts(facts)) = answer { Some((set, facts)) } else { None };
-    sets.into_iter().zip(answers).filter_map(facts).collect()
+/// The room of the sets that answer.
+pub(super) async fn ask_all(volume: &Volume, full: Option<SetId>) -> BTreeMap<SetId, Capacity> {
+    let (sets, call) =
+        (live_sets(volume), if is_upgraded(volume) { Call::Capacity { full } } else { Call::Facts { full } });
+    let answers = join_all(sets.iter().map(|set| ask(volume, *set, call.clone()))).await;
+    let capacity = |(set, answer)| match answer {
+        Ok(Reply::Capacity(capacity)) => Some((set, capacity)),
+        Ok(Reply::Facts(facts)) => Some((set, Capacity::of_bytes(facts.total_bytes, facts.available_bytes))),
+        _ => None,
+    };
+    sets.into_iter().zip(answers).filter_map(capacity).collect()
 }
 
-/// The set that takes new files in place of `owner`, which is led here. `None` if that has room, or no other one has.
+/// Whether an object of this kind may be made on another set than its name's. Older releases accept only files.
+pub fn applies_to(volume: &Volume, making: &Making) -> bool {
+    matches!(making, Making::File { .. }) || is_upgraded(volume)
+}
+
+/// The set with the most room, if it is at a better level than `than`.
+fn better_set(map: &VolumeMap, room: &BTreeMap<SetId, Capacity>, than: SetId) -> Option<SetId> {
+    let least = volume_spec::min_free_percent(&map.options);
+    let level = room.get(&than)?.level(least);
+    let better = room.iter().filter(|(set, it)| takes_files(map, **set) && it.level(least) > level);
+    better.max_by_key(|(_, it)| (it.level(least), it.spare_bytes)).map(|(set, _)| *set)
+}
+
+/// The set that takes new objects in place of `owner`, which is led here. `None` if no other one is better off.
 pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Errno> {
-    let least = {
+    let level = {
         let mut state = volume.lock();
         let least = volume_spec::min_free_percent(&state.map.options);
-        if state.map.sets.len() == 1 || state.free_percent(owner)? >= u64::from(least) {
+        let level = if state.map.sets.len() == 1 { Level::Ample } else { state.capacity(owner)?.level(least) };
+        if level == Level::Ample {
             return Ok(None);
         }
         let last = state.overflow.choices.get(&owner).copied();
-        if let Some((_, choice)) = last.filter(|(at, _)| at.elapsed() < CHOICE_AGE) {
+        if let Some((.., choice)) = last.filter(|(at, then, _)| at.elapsed() < CHOICE_AGE && *then <= level) {
             return Ok(choice.filter(|set| !state.map.is_leaving(*set) && !state.map.is_retired(*set)));
         }
-        least
+        level
     };
     let room = Box::pin(ask_all(volume, Some(owner))).await;
     let mut state = volume.lock();
-    let takes_files = |set: SetId| set != owner && takes_files(&state.map, set);
-    let others = room.iter().filter(|(set, facts)| takes_files(**set) && free_percent(facts) >= u64::from(least));
-    let choice = others.max_by_key(|(_, facts)| facts.available_bytes).map(|(set, _)| *set);
-    state.overflow.choices.insert(owner, (Instant::now(), choice));
+    let choice = better_set(&state.map, &room, owner);
+    state.overflow.choices.insert(owner, (Instant::now(), level, choice));
     Ok(choice)
+}
+
+/// `home` has refused an object of `owner` for lack of space. Returns whether `owner` will now choose a better set.
+pub async fn reconsider(volume: &Volume, (owner, home): (SetId, SetId)) -> bool {
+    if !is_upgraded(volume) {
+        return false;
+    }
+    let room = ask_all(volume, Some(owner)).await;
+    let is_short = room.get(&home).is_some_and(|it| it.level(0) <= Level::Tight);
+    is_short && better_set(&volume.lock().map, &room, home).is_some()
 }
 
 /// A set without slots is not part of the volume yet, or is being drained.
@@ -95,7 +132,7 @@ pub fn takes_files(map: &VolumeMap, set: SetId) -> bool {
     map.layout.runs.iter().any(|(_, owner)| *owner == set)
 }
 
-/// Makes a file on `home`, which is led here, with a claim on `owner`. `None`: the name was taken or in use.
+/// Makes an object on `home`, which is led here, with a claim on `owner`. `None`: the name was taken or in use.
 pub(in crate::brick::volume) async fn make(
     volume: &Volume,
     order: &Order<'_>,
@@ -137,8 +174,8 @@ async fn prepare_and_commit(
         return Err(NotPrepared::Busy(owner, Vec::new()));
     }
     engine.check_way(&place, &[])?;
-    let touches = engine.touch_steps(&[(parent, 0)])?;
-    state.check_space(home, OBJECT_BYTES)?;
+    let touches = engine.touch_steps(&[(parent, i32::from(matches!(order.making, Making::Directory)))])?;
+    state.check_object_space(home, OBJECT_BYTES)?;
     let object = NewObject { gfid: gfid.0, ..make::choose_object(&mut state, home, order)? };
     let made = ObjectRef { gfid: Gfid(object.gfid), home };
     let steps = std::iter::once(Step::Make { place, object }).chain(touches).collect();

@@ -71,6 +71,21 @@ pub(super) async fn survey(
     Ok(())
 }
 
+/// The parts on a set that are not where they belong. One whose file cannot be found now counts too.
+pub(super) async fn count_misplaced(site: Site<'_>, map: &VolumeMap) -> Result<Amount, Errno> {
+    let (mut misplaced, mut after) = (Amount::default(), None);
+    loop {
+        let page = ask_parts(site.volume, site.set, after).await?;
+        let Some((last, _)) = page.last() else { return Ok(misplaced) };
+        after = Some(*last);
+        for (gfid, bytes) in page {
+            if !destination(site, map, gfid).await.is_ok_and(|to| to.is_none_or(|to| to == site.set)) {
+                misplaced += Amount { files: 1, bytes };
+            }
+        }
+    }
+}
+
 /// A page of the striped files that are homed on a set, with their paths, and where the next page starts.
 pub async fn ask_files(
     volume: &Volume,

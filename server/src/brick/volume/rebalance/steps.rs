@@ -2,7 +2,7 @@
 //! step can be run again from its start, and an error means that it has to be.
 
 use super::calls::{Call, Reply};
-use super::{Site, ask, flush, sweep};
+use super::{Site, ask, flush, is_upgraded, sweep, xattrs};
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::{HandoverStep, Image};
 use crate::brick::meta::Meta;
@@ -62,7 +62,7 @@ async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(),
         hand_over_root(site, step, root_home).await?;
     } else if map.is_retired(map.root_home) && root_home == site.set {
         let image = site.with(|engine, _| engine.store.image(&Gfid::ROOT))?;
-        take_root(site, step, &image)?;
+        send_root(site, step, site.set, image).await?;
     }
     if flush(site.volume, site.set).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
 }
@@ -72,8 +72,19 @@ async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(),
 async fn hand_over_root(site: Site<'_>, step: u64, to: SetId) -> Result<(), Errno> {
     let image = site.with(|engine, _| image_of(engine, &Gfid::ROOT))?;
     let life = flush(site.volume, to).await?;
-    ask(site.volume, to, Call::TakeRoot { step, image }).await?;
+    send_root(site, step, to, image).await?;
     if flush(site.volume, to).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+}
+
+async fn send_root(site: Site<'_>, step: u64, to: SetId, mut image: Image) -> Result<(), Errno> {
+    let more = if is_upgraded(site.volume) { xattrs::split_off(&mut image) } else { Vec::new() };
+    ask(site.volume, to, Call::TakeRoot { step, image }).await?;
+    xattrs::send(site, to, xattrs::Owner::Root(step), &more).await
+}
+
+/// Whether the set's map is at this step.
+pub(super) fn is_at(engine: &SetEngine, step: u64) -> bool {
+    engine.transit.map.as_ref().and_then(|map| map.elastic.as_ref()).is_some_and(|elastic| elastic.step == step)
 }
 
 /// The image of an object as its next home needs it.
@@ -89,8 +100,7 @@ pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Err
 
 pub(super) fn take_root(site: Site<'_>, step: u64, image: &Image) -> Result<Reply, Errno> {
     site.with(|engine, now| {
-        let elastic = engine.transit.map.as_ref().and_then(|map| map.elastic.as_ref());
-        if elastic.is_none_or(|elastic| elastic.step != step) {
+        if !is_at(engine, step) {
             return Err(Errno::EHOSTDOWN);
         }
         let settle = HandoverStep::Settle { gfid: Gfid::ROOT, image: Box::new(image.clone()) };

@@ -1,34 +1,38 @@
 //! Finds the objects of one set that have to move, and moves them batch by batch. There is no work list: a pass walks
 //! the brick, and a worker that starts after a crash simply walks it again.
 //!
-//! A rebalance moves each file with one name to its dentry set. A leaving set also moves files with several names, then
-//! its directories, then files that are unlinked but open. In a striped volume a second worker then moves the parts.
+//! A rebalance moves each file to the set that `placement` names. A leaving set then also moves its directories, and then
+//! files that are unlinked but open. In a striped volume a second worker then moves the parts.
 
+use super::links::Links;
 use super::mover::{Candidate, Refused, move_all};
+use super::placement::{Destinations, is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, flush, inquiry, overflow, parts, steps};
+use super::{Site, flush, inquiry, is_upgraded, parts, steps};
 use crate::brick::effect::Place;
+use crate::brick::volume::data::space::RECORD_INODES;
 use brickfs_common::attr::{Attr, Kind};
-use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, SetFacts, Skipped};
+use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::name::Name;
+use brickfs_common::ids::Gfid;
 use brickfs_common::stripes::is_partial;
-use brickfs_common::volume_spec;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 pub use super::mover::Pace;
 
 /// Most objects and bytes of one batch. They are sealed together for the time of two flushes.
 const BATCH_FILES: usize = 128;
 const BATCH_BYTES: u64 = 16 << 20;
+const BATCH_NAMES: usize = 4096;
 /// Turns of the walk after which a batch goes as it is, so that the caller can throttle the walk too.
 const BATCH_TURNS: usize = 256;
 /// No further batch starts while this many transactions wait for their barriers.
 const UNFLUSHED_MAX: usize = 8192;
-/// Most names of hard-linked files that a pass collects. The other files wait for the next pass.
-const LINKS_MAX: usize = 1 << 20;
+/// Most refused objects that a pass remembers.
+const REFUSED_MAX: usize = 1 << 20;
+/// Most objects whose changes of names a pass follows.
+const FOLLOWED_MAX: usize = 256;
 /// Passes after which a rebalance gives up on files that stay busy.
 const BUSY_PASSES_MAX: u32 = 4;
 
@@ -46,22 +50,30 @@ pub enum Worked {
 }
 
 /// Where a pass is.
+#[derive(Default)]
 enum Scan {
     Names(Walk),
+    /// The last files of the walk are moving.
+    Walked,
     /// The next bucket of handles. These show everything that is left, also what a rename has hidden from the walk.
     Handles(u8),
     Orphans,
+    #[default]
     End,
 }
 
 /// One walk over the brick.
+#[derive(Default)]
 struct Pass {
     scan: Scan,
     /// `SetEngine::name_changes` at its start.
     name_changes: u64,
     queue: VecDeque<Candidate>,
-    links: BTreeMap<Gfid, Vec<Place>>,
-    links_count: usize,
+    links: Links,
+    /// Objects that were busy in the previous pass. See `Transit::followed`.
+    followed: BTreeSet<Gfid>,
+    /// The same of this pass.
+    busy: BTreeSet<Gfid>,
     /// Objects that were tried or skipped, as far as they are listed.
     refused: BTreeSet<Gfid>,
     skipped: Vec<Skipped>,
@@ -76,6 +88,10 @@ pub struct Worker {
     is_leaving: bool,
     pass: Option<Pass>,
     passes: u32,
+    /// The objects that the next pass follows.
+    busy: BTreeSet<Gfid>,
+    /// An estimate of the parts of striped files that the next worker will move.
+    parts: Amount,
     /// What the run's status shows of this set.
     pub report: Report,
 }
@@ -83,7 +99,27 @@ pub struct Worker {
 impl Worker {
     /// `id` tells this worker's reports from those of earlier ones.
     pub fn new(id: u64, is_leaving: bool) -> Worker {
-        Worker { is_leaving, pass: None, passes: 0, report: Report { worker: id, ..Report::default() } }
+        let (busy, parts) = Default::default();
+        Worker { is_leaving, pass: None, passes: 0, busy, parts, report: Report { worker: id, ..Report::default() } }
+    }
+
+    /// Counts what has to move, unless that has been done.
+    pub async fn count(&mut self, site: Site<'_>) -> Result<(), Errno> {
+        if self.passes > 0 {
+            return Ok(());
+        }
+        let map = site.map();
+        let mut survey = inquiry::survey_set(site.volume, site.set, &map.layout, self.is_leaving).await?;
+        let mut left: Amount = survey.moves.values().copied().sum();
+        if moves_parts(&map) {
+            left += Box::pin(parts::count_misplaced(site, &map)).await?;
+        } else {
+            Box::pin(parts::survey(site.volume, (site.set, self.is_leaving), &map.layout, &mut survey)).await?;
+            let all: Amount = survey.moves.into_values().sum();
+            (self.parts, left) = (Amount { files: all.files - left.files, bytes: all.bytes - left.bytes }, all);
+        }
+        (self.report.left, self.passes) = (left, 1);
+        Ok(())
     }
 
     /// Moves one batch. After an error it can be called again.
@@ -93,21 +129,17 @@ impl Worker {
             return Ok(Worked::Blocked);
         }
         let map = site.map();
-        if self.passes == 0 {
-            let survey = inquiry::survey_set(site.volume, site.set, &map.layout, self.is_leaving).await?;
-            survey.moves.into_values().for_each(|amount| self.report.left += amount);
-            self.passes = 1;
-        }
+        self.count(site).await?;
         let pass = match &mut self.pass {
             Some(pass) => pass,
-            none => none.insert(Pass::new(site.with(|engine, _| Ok(engine.name_changes))?)),
+            none => none.insert(Pass::new(site, std::mem::take(&mut self.busy))?),
         };
         for _ in 0..BATCH_TURNS {
             if pass.queue.len() < BATCH_FILES {
                 pass.scan(site, &map, self.is_leaving)?;
             }
         }
-        let batch = pass.take_batch(site, &map, self.is_leaving).await;
+        let Some(batch) = pass.take_batch(site, &map, self.is_leaving).await? else { return Ok(Worked::Blocked) };
         for (what, outcome) in batch.iter().zip(move_all(site, &batch, pace).await) {
             match outcome {
                 Ok(()) => {
@@ -115,6 +147,12 @@ impl Worker {
                     self.report.moved += what.amount;
                     self.report.left.files = self.report.left.files.saturating_sub(1);
                     self.report.left.bytes = self.report.left.bytes.saturating_sub(what.amount.bytes);
+                }
+                // What was missing may have been a directory, and a leaving set must not overlook the object.
+                Err(Refused::Gone)
+                    if site.with(|engine, _| engine.store.meta(&what.gfid)).is_ok_and(|it| it.home == site.set) =>
+                {
+                    pass.skip(site, what, Refused::Busy)
                 }
                 Err(why) => pass.skip(site, what, why),
             }
@@ -134,6 +172,8 @@ impl Worker {
         self.passes = self.passes.saturating_add(1);
         (self.report.skipped_count, self.report.skipped) = (pass.left.files, pass.skipped);
         self.report.left = if may_move_later || self.is_leaving { pass.left } else { Amount::default() };
+        self.report.left += self.parts;
+        self.busy = pass.busy;
         if pass.moved_count > 0 && (may_move_later || self.is_leaving) {
             return Ok(Worked::More);
         }
@@ -150,7 +190,8 @@ impl Worker {
         })?;
         if !is_quiet {
             // A rebalance only has to wait. A leaving set has to be seen empty after the last transaction.
-            self.pass = (!is_empty).then(|| Pass { skipped: self.report.skipped.clone(), ..Pass::ended(pass.left) });
+            self.pass =
+                (!is_empty).then(|| Pass { skipped: self.report.skipped.clone(), left: pass.left, ..Pass::default() });
             return Ok(Worked::Blocked);
         }
         flush(site.volume, site.set).await?;
@@ -160,27 +201,12 @@ impl Worker {
 }
 
 impl Pass {
-    fn new(name_changes: u64) -> Pass {
-        Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, ..Pass::ended(Amount::default()) }
-    }
-
-    fn ended(left: Amount) -> Pass {
-        let (queue, links, refused, skipped) = Default::default();
-        let (has_busy, has_unavailable) = (false, false);
-        let (name_changes, links_count, moved_count) = (0, 0, 0);
-        Pass {
-            scan: Scan::End,
-            name_changes,
-            queue,
-            links,
-            links_count,
-            refused,
-            skipped,
-            left,
-            moved_count,
-            has_busy,
-            has_unavailable,
-        }
+    fn new(site: Site<'_>, followed: BTreeSet<Gfid>) -> Result<Pass, Errno> {
+        let name_changes = site.with(|engine, _| {
+            engine.transit.followed = followed.iter().map(|gfid| (*gfid, BTreeSet::new())).collect();
+            Ok(engine.name_changes)
+        })?;
+        Ok(Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, followed, ..Pass::default() })
     }
 
     /// Looks at a few more objects. A stage begins only when the one before has moved all that it found.
@@ -191,19 +217,28 @@ impl Pass {
                     for found in found {
                         match found.attr {
                             Ok(attr) => self.see_name(site, map, (found.place, &attr), is_leaving)?,
+                            Err(_) if self.links.is_repeating() => {}
                             Err(error) => self.skip(site, &unreadable(site, found.place), Refused::Failed(error)),
                         }
                     }
                 }
                 None if self.queue.is_empty() => {
-                    self.scan = match is_leaving {
-                        true => Scan::Handles(0),
-                        false if moves_parts(map) => Scan::Orphans,
-                        false => Scan::End,
+                    // The mover finds out whether they lack a name.
+                    self.queue.extend(self.links.end_walk());
+                    self.scan = match self.links.is_repeating() {
+                        true => Scan::Names(Walk::from(Cursor::START)),
+                        false => Scan::Walked,
                     }
                 }
                 None => {}
             },
+            Scan::Walked if self.queue.is_empty() => {
+                self.scan = match is_leaving {
+                    true => Scan::Handles(0),
+                    false if moves_parts(map) => Scan::Orphans,
+                    false => Scan::End,
+                }
+            }
             Scan::Handles(bucket) => {
                 let bucket = *bucket;
                 for (gfid, _) in site.with(|engine, _| engine.store.handles(bucket))? {
@@ -217,7 +252,7 @@ impl Pass {
                 }
                 self.scan = Scan::End;
             }
-            Scan::Orphans | Scan::End => {}
+            Scan::Walked | Scan::Orphans | Scan::End => {}
         }
         Ok(())
     }
@@ -230,22 +265,14 @@ impl Pass {
         is_leaving: bool,
     ) -> Result<(), Errno> {
         let what = candidate(map, attr, vec![place])?;
-        match (attr.kind, attr.nlink) {
-            (Kind::Directory, _) => {}
-            _ if what.to == site.set => {}
-            (_, 0 | 1) => self.queue.push_back(what),
-            _ if !is_leaving => self.skip(site, &what, Refused::HardLinked),
-            _ if self.links_count >= LINKS_MAX && !self.links.contains_key(&attr.gfid) => {}
-            (_, names) => {
-                let places = self.links.entry(attr.gfid).or_default();
-                places.extend(what.places.iter().cloned());
-                self.links_count += 1;
-                if places.len() >= names as usize {
-                    let places = self.links.remove(&attr.gfid).unwrap_or_default();
-                    self.links_count -= places.len();
-                    self.queue.push_back(Candidate { places, ..what });
-                }
-            }
+        match is_linked(attr) {
+            _ if attr.kind == Kind::Directory || what.to == site.set || self.refused.contains(&attr.gfid) => {}
+            // The link count of a followed file says nothing about the names that the walk has yet to reach.
+            _ if self.followed.contains(&attr.gfid) => self.queue.extend(self.links.add(what, usize::MAX)),
+            false => self.queue.extend((!self.links.is_repeating()).then_some(what)),
+            // After a failover, an older release would not protect the names that the source itself owns.
+            true if !is_leaving && !is_upgraded(site.volume) => self.skip(site, &what, Refused::HardLinked),
+            true => self.queue.extend(self.links.add(what, attr.nlink as usize)),
         }
         Ok(())
     }
@@ -260,7 +287,8 @@ impl Pass {
             // Without a name it is what a crash left of a file that was being made or removed.
             (Ok(attr), None) if attr.nlink == 0 => {}
             // It was refused for a reason that is known, unless too many were for all to be remembered.
-            (Ok(_), None) if self.refused.contains(&gfid) || self.refused.len() >= LINKS_MAX => {}
+            (Ok(_), None) if self.refused.contains(&gfid) || self.refused.len() >= REFUSED_MAX => {}
+            (Ok(attr), None) if self.followed.remove(&gfid) => self.queue.push_back(candidate(map, &attr, Vec::new())?),
             (Ok(attr), None) => self.skip(site, &candidate(map, &attr, Vec::new())?, Refused::Busy),
             (Err(Errno::ESTALE | Errno::ENOENT), _) => {}
             (Err(error), _) => {
@@ -303,34 +331,36 @@ impl Pass {
         (to != site.set).then_some(Candidate { to, ..what })
     }
 
-    /// The next objects, each with a destination that has room for it.
-    async fn take_batch(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Vec<Candidate> {
+    /// The next objects, each with a destination that has room for it. `None` while the records of earlier moves take up
+    /// the last inodes.
+    async fn take_batch(
+        &mut self,
+        site: Site<'_>,
+        map: &VolumeMap,
+        is_leaving: bool,
+    ) -> Result<Option<Vec<Candidate>>, Errno> {
         if self.queue.is_empty() {
-            return Vec::new();
+            return Ok(Some(Vec::new()));
         }
-        let mut room = overflow::ask_all(site.volume, None).await;
-        let own = room.remove(&site.set).unwrap_or_default();
-        // A move to a set that lacks a replica would leave the object with fewer copies than it has.
-        room.retain(|set, _| {
-            map.sets.get(usize::from(set.0)).is_some_and(|set| set.is_whole()) && !map.is_leaving(*set)
-        });
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        for _ in 0..BATCH_FILES {
-            let Some(what) = (bytes < BATCH_BYTES).then(|| self.queue.pop_front()).flatten() else { break };
+        let mut destinations = Destinations::ask(site, map, is_leaving).await?;
+        let inodes = destinations.least_free_inodes();
+        if inodes < RECORD_INODES / 2 && site.with(|engine, _| Ok(!engine.committed.is_empty()))? {
+            return Ok(None);
+        }
+        let (mut batch, mut bytes, mut names) = (Vec::new(), 0, 0);
+        for _ in 0..(inodes / 4).clamp(1, BATCH_FILES as u64) {
+            let has_room = bytes < BATCH_BYTES && names < BATCH_NAMES;
+            let Some(what) = has_room.then(|| self.queue.pop_front()).flatten() else { break };
             let Some(what) = Box::pin(self.place(site, map, what)).await else { continue };
-            match destination(map, &room, (&own, is_leaving), &what) {
+            match destinations.choose(site, &what) {
                 Ok(to) => {
-                    let take = |facts: &mut SetFacts| {
-                        facts.available_bytes = facts.available_bytes.saturating_sub(what.amount.bytes);
-                    };
-                    room.entry(to).and_modify(take);
-                    bytes += what.amount.bytes;
+                    (bytes, names) = (bytes + what.amount.bytes, names + what.places.len());
                     batch.push(Candidate { to, ..what });
                 }
                 Err(why) => self.skip(site, &what, why),
             }
         }
-        batch
+        Ok(Some(batch))
     }
 
     fn skip(&mut self, site: Site<'_>, what: &Candidate, why: Refused) {
@@ -339,8 +369,11 @@ impl Pass {
         if why == Refused::Gone {
             return;
         }
-        if self.refused.len() < LINKS_MAX {
+        if self.refused.len() < REFUSED_MAX {
             self.refused.insert(what.gfid);
+        }
+        if why == Refused::Busy && self.busy.len() < FOLLOWED_MAX && site.map().is_leaving(site.set) {
+            self.busy.insert(what.gfid);
         }
         self.left += what.amount;
         let is_lasting = !matches!(why, Refused::Busy | Refused::Unavailable | Refused::Stopped);
@@ -363,10 +396,10 @@ fn moves_parts(map: &VolumeMap) -> bool {
     map.run().is_some_and(|run| run.moves_parts)
 }
 
-/// An object with the dentry set of its first name as its destination.
+/// An object with its proper set as its destination.
 fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candidate, Errno> {
     let to = match places.first() {
-        Some(place) => map.layout.dentry_set(&place.parent(), &Name::new(place.name.clone())?),
+        Some(place) => proper_set(&map.layout, attr, place)?,
         None => map.root_home,
     };
     Ok(Candidate { gfid: attr.gfid, kind: attr.kind, places, amount: amount_of(attr), to })
@@ -376,23 +409,4 @@ fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candida
 fn unreadable(site: Site<'_>, place: Place) -> Candidate {
     let amount = Amount { files: 1, bytes: 0 };
     Candidate { gfid: place.parent(), kind: Kind::File, places: vec![place], amount, to: site.set }
-}
-
-/// The dentry set takes the object if it keeps `min-free-disk`, or stays emptier than the source. Otherwise a leaving
-/// set sends it to the set with the most room, and a rebalance leaves it.
-fn destination(
-    map: &VolumeMap,
-    room: &BTreeMap<SetId, SetFacts>,
-    (own, is_leaving): (&SetFacts, bool),
-    what: &Candidate,
-) -> Result<SetId, Refused> {
-    let facts = room.get(&what.to).ok_or(Refused::Unavailable)?;
-    let after = SetFacts { available_bytes: facts.available_bytes.saturating_sub(what.amount.bytes), ..*facts };
-    let least = u64::from(volume_spec::min_free_percent(&map.options));
-    let least = if is_leaving { least } else { least.min(overflow::free_percent(own)) };
-    if what.amount.bytes == 0 || overflow::free_percent(&after) >= least {
-        return Ok(what.to);
-    }
-    let roomiest = room.iter().max_by_key(|(set, facts)| (facts.available_bytes, **set == what.to));
-    roomiest.filter(|_| is_leaving).map(|(set, _)| *set).ok_or(Refused::NoSpace)
 }

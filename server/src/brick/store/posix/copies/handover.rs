@@ -29,6 +29,15 @@ pub(in crate::brick::store::posix) fn apply_handover(
         HandoverStep::Settle { gfid, image } => settle(store, gfid, image, at),
         HandoverStep::Arrive { gfid, places } => arrive(store, gfid, places, at),
         HandoverStep::Depart { gfid, places } => depart(store, gfid, places, at),
+        HandoverStep::AddNames { gfid, places } => add_names(store, gfid, places).map(drop),
+        HandoverStep::DropNames { gfid, places } => drop_names(store, gfid, places),
+        HandoverStep::AddXattrs { gfid, xattrs } => {
+            let reached = object::reach(store, gfid)?.ok_or(Errno::ESTALE)?;
+            let set = |(name, value): &(Vec<u8>, Vec<u8>)| {
+                rustix::fs::lsetxattr(&reached.path, name, value, XattrFlags::empty())
+            };
+            xattrs.iter().try_for_each(set).map_err(errno)
+        }
         // The position is the old home's, and means nothing to the new one.
         HandoverStep::Redirect { gfid, home } if store.has_dir(gfid)? => store.rewrite_meta(gfid, |meta| {
             (meta.home, meta.position, meta.spread) = (*home, Position::default(), Vec::new());
@@ -120,11 +129,12 @@ fn settle(store: &mut PosixStore, gfid: &Gfid, image: &Image, at: &Stamp) -> Res
     object::settle_attributes(store, &meta, &state)
 }
 
-fn arrive(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+/// Returns whether the object is still staged.
+fn add_names(store: &mut PosixStore, gfid: &Gfid, places: &[Place]) -> Result<bool, Errno> {
     let meta = match store.meta(gfid) {
         Ok(meta) if meta.home != store.set => meta,
         // It has arrived, and may have been renamed or removed since.
-        Ok(_) | Err(Errno::ESTALE) => return Ok(()),
+        Ok(_) | Err(Errno::ESTALE) => return Ok(false),
         Err(error) => return Err(error),
     };
     if meta.kind != Kind::Directory && !places.is_empty() {
@@ -134,11 +144,18 @@ fn arrive(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> 
         store.orphaned.remove(gfid);
         places.iter().try_for_each(|place| store.link_handle(&handle, place, *gfid))?;
     }
+    Ok(true)
+}
+
+fn arrive(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    if !add_names(store, gfid, places)? {
+        return Ok(());
+    }
     let home = store.set;
     store.rewrite_meta(gfid, |meta| (meta.home, meta.position) = (home, at.position))
 }
 
-fn depart(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+fn drop_names(store: &mut PosixStore, gfid: &Gfid, places: &[Place]) -> Result<(), Errno> {
     for place in places {
         if store.bears(gfid, &place.parent(), &place.name)? {
             let parent = store.dir(&place.parent())?;
@@ -146,6 +163,11 @@ fn depart(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> 
             unless(rustix::fs::unlinkat(&*parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
         }
     }
+    Ok(())
+}
+
+fn depart(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> Result<(), Errno> {
+    drop_names(store, gfid, places)?;
     store.settle_rest(gfid, Rest::Gone, at)?;
     store.delete_orphan(gfid)
 }

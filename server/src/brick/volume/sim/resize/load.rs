@@ -68,7 +68,7 @@ fn usual_set(cluster: &Cluster, fop: &Fop) -> SetId {
 }
 
 impl Load {
-    /// Makes and flushes a tree with nested directories, files and a hard link.
+    /// Makes and flushes a tree with nested directories, files and hard links, some of which do not fit into one record.
     pub fn new(cluster: &mut Cluster, changes_names: bool) -> Load {
         let mut requests = 0;
         let mut run = |fop: Fop| {
@@ -85,14 +85,16 @@ impl Load {
             dirs.push(object);
             fixed.push(Fixed { parent, text, object });
         }
-        for (number, stem) in ["file"; 8].into_iter().chain(["linked"; 2]).enumerate() {
+        for (number, links) in [0; 8].into_iter().chain([1, 4, 4, 4]).enumerate() {
+            let stem = if links == 0 { "file" } else { "linked" };
             let (parent, text) = (dirs[number % dirs.len()], format!("{stem}{number}"));
             let (object, data) = (run(make(parent, &text, FILE)).unwrap(), vec![number as u8 + 1; number]);
             run(write(object, 0, &data));
             contents.push((object, data));
-            if stem == "linked" {
-                run(link(object, dirs[1], &format!("link{number}")));
-                fixed.push(Fixed { parent: dirs[1], text: format!("link{number}"), object });
+            for (at, dir) in dirs.iter().enumerate().skip(1).take(links) {
+                let text = format!("link{number}-{at}");
+                run(link(object, *dir, &text));
+                fixed.push(Fixed { parent: *dir, text, object });
             }
             fixed.push(Fixed { parent, text, object });
         }

@@ -260,7 +260,7 @@ fn touches_of_a_directory_may_come_in_any_order() {
 fn space_is_what_everybody_may_use() {
     let brick = brick();
     let (space, free) = (brick.store.space().unwrap(), brick.store.space().unwrap().free(5, true));
-    assert_eq!((free.reserve_bytes, free.reserve_inodes), (space.total_bytes / 20, 64));
+    assert_eq!((free.reserve_bytes, free.reserve_inodes), (space.total_bytes / 20, (space.total_inodes / 20).max(64)));
     assert!(free.bytes <= space.free_bytes && free.inodes > 0);
 }
 

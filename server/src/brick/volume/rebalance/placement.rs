@@ -1,0 +1,90 @@
+//! Chooses the set to which an object moves.
+
+use super::mover::{Candidate, Refused};
+use super::{Site, overflow};
+use crate::brick::effect::Place;
+use crate::brick::replica::capacity::can_store;
+use crate::brick::volume::data::space::Capacity;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::SetId;
+use brickfs_common::layout::generation::Layout;
+use brickfs_common::name::Name;
+use brickfs_common::volume_spec;
+use std::collections::BTreeMap;
+
+/// Whether an object has several names.
+pub fn is_linked(attr: &Attr) -> bool {
+    attr.kind != Kind::Directory && attr.nlink > 1
+}
+
+/// The set on which an object with this name belongs: the name's dentry set. A hard-linked file goes by its gfid instead,
+/// so that all its names agree, and it stays put while backups that link to it come and go.
+pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, Errno> {
+    let (dir, name) =
+        if is_linked(attr) { (attr.gfid, b"links".to_vec()) } else { (place.parent(), place.name.clone()) };
+    Ok(layout.dentry_set(&dir, &Name::new(name)?))
+}
+
+/// The room that the sets have for one batch.
+pub struct Destinations {
+    own: Capacity,
+    others: BTreeMap<SetId, Capacity>,
+    min_free_percent: u64,
+    is_leaving: bool,
+}
+
+impl Destinations {
+    pub async fn ask(site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<Destinations, Errno> {
+        let mut others = overflow::ask_all(site.volume, None).await;
+        let own = others.remove(&site.set).ok_or(Errno::EHOSTDOWN)?;
+        // A move to a set that lacks a replica would leave the object with fewer copies than it has.
+        others.retain(|set, _| {
+            map.sets.get(usize::from(set.0)).is_some_and(|set| set.is_whole()) && !map.is_leaving(*set)
+        });
+        Ok(Destinations {
+            own,
+            others,
+            min_free_percent: volume_spec::min_free_percent(&map.options).into(),
+            is_leaving,
+        })
+    }
+
+    /// The free inodes of the source, or of a possible destination that has fewer. Each move takes some for its records.
+    pub fn least_free_inodes(&self) -> u64 {
+        let open = self.others.values().filter(|it| it.spare_inodes > 0);
+        open.map(|it| it.free_inodes).fold(self.own.free_inodes, u64::min)
+    }
+
+    /// The proper set takes the object if it keeps `min-free-disk`, or stays emptier than the source. Otherwise a leaving
+    /// set sends it to the set with the most room that can store it, and a rebalance leaves it.
+    pub fn choose(&mut self, site: Site<'_>, what: &Candidate) -> Result<SetId, Refused> {
+        let (proper, bytes) = (self.others.get(&what.to).ok_or(Refused::Unavailable)?, what.amount.bytes);
+        let is_like_source = |it: &Capacity| it.limits.shared_with(self.own.limits) == self.own.limits;
+        let image = match self.others.values().all(is_like_source) {
+            true => None,
+            false => Some(site.with(|engine, _| engine.store.image(&what.gfid))?),
+        };
+        let supports = |it: &Capacity| {
+            is_like_source(it) || image.iter().all(|image| can_store(it.limits, image, what.places.len()))
+        };
+        let least =
+            if self.is_leaving { self.min_free_percent } else { self.min_free_percent.min(self.own.free_percent()) };
+        let fits = |it: &Capacity| it.spare_inodes > 0 && (it.spare_bytes >= bytes.max(1) || it.total_bytes == 0);
+        let left_percent = if bytes == 0 { proper.inode_percent } else { proper.after(bytes).free_percent() };
+        let to = if supports(proper) && fits(proper) && left_percent >= least {
+            what.to
+        } else if self.is_leaving {
+            let able = self.others.iter().filter(|(_, it)| supports(it));
+            let rank = |(set, it): &(&SetId, &Capacity)| {
+                (fits(it), it.inode_percent >= least, it.spare_bytes, **set == what.to)
+            };
+            *able.max_by_key(rank).ok_or(Refused::Unsupported)?.0
+        } else {
+            return Err(if supports(proper) { Refused::NoSpace } else { Refused::Unsupported });
+        };
+        self.others.entry(to).and_modify(|it| *it = it.after(bytes));
+        Ok(to)
+    }
+}

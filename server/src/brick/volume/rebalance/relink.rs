@@ -1,0 +1,198 @@
+//! Moves the names of a file that do not fit into the records of its handover. A file can have 17 MiB of names.
+//!
+//! These names move after the commit is on the disk and before anybody learns of it, so the work only goes forward and
+//! nobody can use the file meanwhile. The names that are left on the source are the list of what remains to be done.
+//!
+//! ```text
+//! link them at the destination ─▶ change their claims ─▶ flush ─▶ unlink them here ─▶ flush ─▶ depart as usual
+//! ```
+
+use super::calls::Call;
+use super::walk::{Cursor, Walk};
+use super::{RECORD_BYTES_MAX, Site, arrival, deliver, departure, flush, groups, steps};
+use crate::brick::effect::{Claim, Item, Old, Outcome, Place, Step};
+use crate::brick::handover::{Arrival, HandoverStep};
+use crate::brick::set::SetEngine;
+use crate::brick::transit::Withheld;
+use crate::brick::volume::namespace::transaction;
+use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::name::Name;
+use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most bytes of names in one record. In the simulators that is two names, so that their files need several records.
+const NAMES_BYTES_MAX: usize = if cfg!(test) { 500 } else { RECORD_BYTES_MAX };
+/// Names in one `Order`. Other calls to the set wait while it is applied.
+const NAMES_AT_ONCE: usize = if cfg!(test) { 2 } else { 256 };
+const NAME_MAX: usize = 255;
+
+/// What a set is to do with some names.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+enum Action {
+    Link,
+    Claim,
+    Unlink,
+}
+
+/// One step of the work. Repeating it changes nothing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    tx: TxId,
+    gfid: Gfid,
+    from: SetId,
+    to: SetId,
+    /// The layout's generation. In a later run, the file may be back on `from`.
+    generation: u64,
+    action: Action,
+    places: Vec<Place>,
+}
+
+/// What a name of this length takes in a record, where it stands up to three times.
+fn record_bytes(length: usize) -> usize {
+    3 * length + 192
+}
+
+/// The names that the records of a handover list, and the others.
+pub fn split(places: &[Place]) -> (&[Place], &[Place]) {
+    let records = groups(places, NAMES_BYTES_MAX, |place| record_bytes(place.name.len()));
+    places.split_at(records.first().map_or(0, |first| first.len()))
+}
+
+/// Whether a file has names on its source that its commit does not list.
+pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<bool, Errno> {
+    let listed: usize = arrival.places.iter().map(|place| record_bytes(place.name.len())).sum();
+    if arrival.kind == Kind::Directory || listed + record_bytes(NAME_MAX) <= NAMES_BYTES_MAX {
+        return Ok(false);
+    }
+    match engine.store.link_count(gfid) {
+        Err(Errno::ESTALE) => Ok(false),
+        count => Ok(count? as usize > arrival.places.len()),
+    }
+}
+
+/// Moves the names and completes the handover, unless that is not due or another task is doing it. Names that are not
+/// `known` are found by a walk over the brick. After an error, `departure::resume` tries again.
+pub async fn run(site: Site<'_>, tx: TxId, known: Option<&[Place]>) {
+    let [waiting, running] = [false, true].map(|is_running| Withheld::Relinking { is_running });
+    let switch = |from: Withheld, to: Withheld| {
+        site.with(|engine, _| Ok(engine.transit.withheld.get_mut(&tx).filter(|why| **why == from).map(|why| *why = to)))
+            .is_ok_and(|switched| switched.is_some())
+    };
+    if !switch(waiting, running) {
+        return;
+    }
+    match move_names(site, tx, known).await {
+        Ok(()) => transaction::finish_now(site.volume, site.set, tx).await,
+        Err(Errno::EHOSTDOWN) => tracing::debug!(set = %site.set, %tx, "the names of a file wait for another set"),
+        Err(error) => tracing::warn!(set = %site.set, %tx, "the names of a file cannot be moved yet: {error}"),
+    }
+    switch(running, waiting);
+}
+
+async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result<(), Errno> {
+    let (to, gfid, listed) = site.with(|engine, _| {
+        let handover = engine.committed.get(&tx).and_then(|it| it.commitment.handover());
+        handover.map(|(to, gfid, arrival)| (to, gfid, arrival.places.clone())).ok_or(Errno::EHOSTDOWN)
+    })?;
+    if departure::is_lost(site, tx, to).await? {
+        return departure::resume_one(site, tx, to).await;
+    }
+    let places = known.map_or_else(|| find_names(site, gfid, &listed), |known| Ok(known.to_vec()))?;
+    let (map, mut by_owner) = (site.map(), BTreeMap::<SetId, Vec<Place>>::new());
+    for place in &places {
+        let owner = map.layout.dentry_set(&place.parent(), &Name::new(place.name.clone())?);
+        by_owner.entry(owner).or_default().push(place.clone());
+    }
+    // The sweep that follows the loss of a set gives its names to their new owners.
+    by_owner.retain(|owner, _| !map.is_retired(*owner));
+    let sets: BTreeSet<SetId> = by_owner.keys().copied().chain([site.set, to]).collect();
+    let (from, generation) = (site.set, map.layout.generation);
+    let order = |action, places: &[Place]| Order { tx, gfid, from, to, generation, action, places: places.to_vec() };
+    let lives = flush_all(site, &sets).await?;
+    send(site, to, order(Action::Link, &places)).await?;
+    for (owner, places) in &by_owner {
+        send(site, *owner, order(Action::Claim, places)).await?;
+    }
+    if flush_all(site, &sets).await? != lives {
+        return Err(Errno::EHOSTDOWN);
+    }
+    send(site, site.set, order(Action::Unlink, &places)).await?;
+    // A name that a power loss brought back would be moved again, although a program may have removed it since.
+    flush(site.volume, site.set).await?;
+    departure::resume_one(site, tx, to).await
+}
+
+async fn flush_all(site: Site<'_>, sets: &BTreeSet<SetId>) -> Result<Vec<u64>, Errno> {
+    try_join_all(sets.iter().map(|set| flush(site.volume, *set))).await
+}
+
+async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Errno> {
+    for places in all.places.chunks(NAMES_AT_ONCE) {
+        deliver(site.volume, set, Call::Relink(Order { places: places.to_vec(), ..all })).await?;
+    }
+    Ok(())
+}
+
+fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>, Errno> {
+    let count = (site.with(|engine, _| engine.store.link_count(&gfid))? as usize).saturating_sub(listed.len());
+    let (listed, mut walk, mut places) = (BTreeSet::from_iter(listed), Walk::from(Cursor::START), Vec::new());
+    while places.len() < count {
+        let found = walk.next(site)?.ok_or(Errno::ENOENT)?.into_iter();
+        let own = found.filter(|found| found.attr.as_ref().is_ok_and(|attr| attr.gfid == gfid));
+        places.extend(own.map(|found| found.place).filter(|place| !listed.contains(place)));
+    }
+    Ok(places)
+}
+
+/// Carries out an order. A freeze does not stop it, because the freeze waits for the end of the handover.
+pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Errno> {
+    let (Order { tx, gfid, .. }, generation) = (order, site.map().layout.generation);
+    site.with(|engine, now| {
+        let places = order.places.clone();
+        let step = match order.action {
+            _ if engine.is_asking() || generation != order.generation => return Err(Errno::EHOSTDOWN),
+            Action::Claim => return change_claims(engine, now, order),
+            Action::Link if engine.held.object_holder(gfid) == Some(*tx) => {
+                places.iter().try_for_each(|place| engine.check_way(place, &[*gfid]))?;
+                engine.transit.grown.extend(places.iter().map(Place::parent));
+                HandoverStep::AddNames { gfid: *gfid, places }
+            }
+            Action::Unlink if engine.transit.withheld.contains_key(tx) => {
+                HandoverStep::DropNames { gfid: *gfid, places }
+            }
+            Action::Link | Action::Unlink => return Err(Errno::EHOSTDOWN),
+        };
+        let restored = arrival::restore_parents(engine, (Kind::File, &order.places), 0)?;
+        steps::apply(engine, now, std::iter::once(step).chain(restored))
+    })
+}
+
+fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Result<(), Errno> {
+    let Order { gfid, from, to, .. } = *order;
+    for place in &order.places {
+        let leads_to_source = match engine.id == from {
+            true => engine.store.bears(&gfid, &place.parent(), &place.name)?,
+            false => engine.store.claim(&place.parent(), &place.name)? == Some(Claim { gfid: gfid.0, home: from }),
+        };
+        if leads_to_source {
+            redirect(engine, now, place, Claim { gfid: gfid.0, home: to })?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a name that this set owns lead to the next home of its object. As long as the object bears the name here,
+/// the claim is not used.
+pub fn redirect(engine: &mut SetEngine, now: Timestamp, place: &Place, claim: Claim) -> Result<(), Errno> {
+    if engine.held.name_holder(place).is_some() {
+        return Err(Errno::EHOSTDOWN);
+    }
+    let new = (claim.home != engine.id).then_some(claim);
+    let (tx, items) = (TxId([0; 16]), vec![Item::Name { place: place.clone(), new, old: Old::Absent }]);
+    let step = Step::Finish { tx, is_committed: true, items, rests: vec![None], parts: 0, is_parked: false };
+    engine.name_changes += 1;
+    engine.commit(None, now, vec![step], Outcome::default()).map(drop)
+}

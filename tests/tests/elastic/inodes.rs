@@ -1,0 +1,105 @@
+//! Bricks that run out of inodes, and the creation of objects whose names belong to a full set.
+
+use crate::pool::{PATIENCE, Pool, make_files, moved, with};
+use anyhow::ensure;
+use brickfs_tests::at::At as _;
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::eventually::eventually;
+use brickfs_tests::needs::{LOOP_MOUNT, MOUNT};
+use brickfs_tests::run::shell;
+use rustix::fs::{CWD, FileType, Mode};
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::Path;
+
+/// Two nodes. Set 0 is on an ext4 with 800 inodes, and set 1 on one of the same size with plenty.
+fn few_inodes(case: &Case, sets: usize) -> anyhow::Result<Pool> {
+    let dir = case.in_memory()?;
+    let script = r#"PATH=$PATH:/usr/sbin; mkdir "$1" && mkfs.ext4 -q -b 4096 -N "$2" "$1.img" 128M && mount -o loop "$1.img" "$1""#;
+    for (name, inodes) in [("disk-0", "800"), ("disk-1", "20000")] {
+        shell(script, &[&dir.join(name), &inodes])?.ok()?;
+    }
+    Pool::start_in(dir, 2, sets, (1, 1))
+}
+
+/// Creates empty files until ENOSPC. Returns their number.
+fn use_up_inodes(dir: &Path, stem: &str) -> anyhow::Result<usize> {
+    let refused =
+        (0..2000).find_map(|number| Some((number, fs::write(dir.join(format!("{stem}{number}")), "").err()?)));
+    ensure!(refused.as_ref().and_then(|(_, error)| error.raw_os_error()) == Some(libc::ENOSPC), "{refused:?}");
+    Ok(refused.map_or(0, |(count, _)| count))
+}
+
+/// Creates `count` objects of each kind in a new directory, and finds them through another mount.
+fn create_all_kinds(pool: &Pool, root: &Path, count: u64) -> anyhow::Result<()> {
+    let dir = root.join("new");
+    fs::create_dir(&dir).at(&dir)?;
+    for number in 0..count {
+        let [file, sub, link, fifo] = ["file", "dir", "link", "fifo"].map(|stem| dir.join(format!("{stem}{number}")));
+        fs::write(&file, "data").at(&file)?;
+        fs::create_dir(&sub).at(&sub)?;
+        symlink("target", &link).at(&link)?;
+        rustix::fs::mknodat(CWD, &fifo, FileType::Fifo, Mode::RUSR, 0).at(&fifo)?;
+    }
+    let other = pool.mount("other")?;
+    let dir = other.path().join("new");
+    for (stem, number) in ["file", "dir", "link", "fifo"].into_iter().flat_map(|it| (0..count).map(move |n| (it, n))) {
+        fs::symlink_metadata(dir.join(format!("{stem}{number}"))).at(&dir)?;
+    }
+    ensure!(fs::metadata(&dir).at(&dir)?.nlink() == 2 + count);
+    other.unmount()
+}
+
+#[test]
+fn a_set_without_inodes_takes_more_names_than_it_has_inodes_left() {
+    case(LOOP_MOUNT, |case| {
+        let mut pool = few_inodes(case, 1)?;
+        let mount = pool.mount("m")?;
+        let count = use_up_inodes(mount.path(), "old")?;
+        fs::write(mount.path().join("old0"), "data needs no inode").at(mount.path())?;
+        pool.add_set()?;
+        // About 100 of these names belong to set 0, which has 64 inodes left.
+        create_all_kinds(&pool, mount.path(), 50)?;
+        fs::remove_dir_all(mount.path().join("new")).at(mount.path())?;
+        pool.check_bricks(count)
+    });
+}
+
+#[test]
+fn a_rebalance_relieves_a_brick_whose_inodes_another_program_has_taken() {
+    case(LOOP_MOUNT, |case| {
+        let mut pool = few_inodes(case, 1)?;
+        make_files(pool.mount("m")?.path(), "files", 50, 10)?;
+        let tree = pool.tree()?;
+        // Otherwise the filler could take the spare inodes as well.
+        pool.nodes.pause(1)?;
+        use_up_inodes(&pool.dir.join("disk-0"), "filler")?;
+        pool.nodes.resume(1)?;
+        let has_inodes = || rustix::fs::statvfs(pool.path(0, 0)).is_ok_and(|fs| fs.f_ffree > 0);
+        eventually("the brick releases its spare inodes", PATIENCE, has_inodes)?;
+        pool.add_set()?;
+        let status = pool.rebalance()?;
+        ensure!(moved(&status) > 0 && status["skipped_count"] == 0, "{status:#}");
+        tree.must_equal(&pool.tree()?)
+    });
+}
+
+#[test]
+fn a_removal_is_refused_if_the_other_bricks_lack_inodes() {
+    case(LOOP_MOUNT, |case| {
+        let pool = few_inodes(case, 2)?;
+        make_files(pool.mount_with("m", &[])?.path(), "files", 900, 0)?;
+        pool.must_refuse("remove-brick", &with(&pool.bricks(1), &["start"]), "lack inodes")
+    });
+}
+
+#[test]
+fn everything_can_be_created_while_one_set_has_any_room() {
+    case(MOUNT, |case| {
+        let pool = Pool::on_small_disks(case, 2, &[128, 128])?;
+        // Set 0 is within its reserve, and set 1 is below min-free-disk.
+        pool.fill_disk(0, 1 << 10)?;
+        pool.fill_disk(1, 8 << 10)?;
+        create_all_kinds(&pool, pool.mount("m")?.path(), 25)
+    });
+}
