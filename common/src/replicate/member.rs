@@ -31,7 +31,7 @@ use crate::membership::lease::Lease;
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// What a process knows when it starts.
@@ -62,6 +62,8 @@ pub struct Member {
     primary: Option<Primary>,
     /// The last report of each other member. Backups keep them too, for the time after a failover.
     disks: BTreeMap<BrickId, DiskReport>,
+    /// The members that have sent `Message::CopiedOnWrite` since they were last above their reserve.
+    copying: BTreeSet<BrickId>,
     /// Where its log ended when this process started, if it has been complete and in sync ever since.
     started_at: Option<Position>,
 }
@@ -90,7 +92,14 @@ impl Member {
         base.journal.restart_lowest();
         let started_at = claimed_end(&base.report()).filter(|_| base.is_in_sync());
         let primary = (base.map.primary == me).then(|| Primary::new(&mut base, now_ms));
-        Member { base, backup: Backup::default(), primary, disks: BTreeMap::new(), started_at }
+        Member {
+            base,
+            backup: Backup::default(),
+            primary,
+            disks: BTreeMap::new(),
+            copying: BTreeSet::new(),
+            started_at,
+        }
     }
 
     /// What is to be done since the last call.
@@ -189,8 +198,15 @@ impl Member {
                 if let Some(stream) = self.primary.as_mut().and_then(|primary| primary.streams.get_mut(&from)) {
                     stream.free = report.free;
                 }
+                if report.free.bytes >= report.free.reserve_bytes {
+                    self.copying.remove(&from);
+                }
                 self.disks.insert(from, report);
                 self.disks.retain(|brick, _| self.base.map.member(*brick).is_some());
+            }
+            Message::CopiedOnWrite => {
+                self.copying.insert(from);
+                self.copying.retain(|brick| self.base.map.member(*brick).is_some());
             }
             // The driver acts on it, see `find_rollback`.
             Message::RolledBack(_) => (),
@@ -274,6 +290,11 @@ impl Member {
     /// Whether all other members that must apply a change have room for it (PROTOCOL 22).
     pub fn others_have_room(&self, growth: Growth) -> bool {
         self.space_of_others().all(|(_, free)| !free.is_short(growth))
+    }
+
+    /// Whether a member that must apply a change is using up its reserve with overwrites.
+    pub fn backup_copies_on_write(&self) -> bool {
+        self.space_of_others().any(|(brick, _)| self.copying.contains(&brick))
     }
 
     /// Counts the growth of a committed effect against the space of each member until that member answers it.

@@ -311,6 +311,8 @@ pub enum Message {
     Disk(DiskReport),
     /// The report that a member gave in this stream lacks an acked effect (`rollback`).
     RolledBack(Stream),
+    /// A backup needed space from its reserve for an overwrite.
+    CopiedOnWrite,
 }
 
 /// Names a reply that waits with who drives the machine.

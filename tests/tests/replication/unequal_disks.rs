@@ -144,3 +144,41 @@ fn the_private_acl_attributes_of_xfs_are_neither_shown_nor_compared() {
         pair.end()
     });
 }
+
+/// Shares the blocks of a file on one replica's disk, fills that disk up to its reserve, and overwrites the file.
+fn overwrite_shared_blocks(case: &Case, replica: usize) -> anyhow::Result<()> {
+    let pair = Pair::start(case, (Kind::Xfs, 320), (Kind::Xfs, 320))?;
+    pair.volume.nodes.brickctl(3, &["volume", "set", VOLUME, "reserve", "20%"])?.ok()?;
+    let (disk, block) = (pair.disks[replica].path(), vec![1; MIB as usize]);
+    let fill = |file: &File, mib: u64| {
+        (0..mib).try_for_each(|at| file.write_all_at(&block, at * MIB).and_then(|()| file.sync_data()))
+    };
+    let [shared, own, reserved] = ["shared", "own", "reserved"].map(|name| File::create(pair.mount.path().join(name)));
+    let (shared, own, reserved) = (shared?, own?, reserved?);
+    fill(&shared, 40).and_then(|()| fill(&own, 2))?;
+    own.set_len(100 * MIB)?;
+    fallocate(&reserved, FallocateFlags::KEEP_SIZE, 0, 2 * MIB)?;
+    shell(r#"cp --reflink=always "$1/shared" "$2""#, &[&pair.volume.members(0)[replica].1, &disk])?.ok()?;
+    let available = || statvfs(disk).map(|stat| stat.f_bavail * stat.f_frsize);
+    fallocate(File::create(disk.join("filler"))?, FallocateFlags::empty(), 0, available()? - 45 * MIB)?;
+    pair.wait_for_available(|bytes| bytes == 0)?;
+
+    fill(&own, 2)?;
+    fallocate(&shared, FallocateFlags::empty(), 0, 40 * MIB)?;
+    fails_with(fill(&shared, 40), Errno::NOSPC)?;
+    ensure!(available()? > 35 * MIB, "{} bytes of the reserve are left", available()?);
+    fill(&reserved, 2)?;
+    fs::remove_file(disk.join("filler")).at(disk)?;
+    drop((shared, own, reserved));
+    pair.end()
+}
+
+#[test]
+fn overwrites_of_shared_blocks_leave_the_primarys_reserve() {
+    case(LOOP_MOUNT, |case| overwrite_shared_blocks(case, 0));
+}
+
+#[test]
+fn overwrites_of_shared_blocks_leave_a_backups_reserve() {
+    case(LOOP_MOUNT, |case| overwrite_shared_blocks(case, 1));
+}

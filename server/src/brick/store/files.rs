@@ -83,12 +83,25 @@ impl Reserved {
     }
 }
 
+/// What a write finds on the disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Blocks {
+    /// Blocks that are allocated and not yet written.
+    Reserved,
+    /// Blocks that are overwritten in place.
+    Own,
+    /// Blocks that the write replaces with new ones: shared ones on XFS, and all written ones on btrfs.
+    CopyOnWrite,
+    /// A hole, or the end of the file.
+    Missing,
+}
+
 /// The operations on an open file.
 pub trait DataFile: Send + Sync {
     /// The size in bytes.
     fn size(&self) -> Result<u64, Errno>;
-    /// Whether a range lies within a file without holes, so that writing it needs no space.
-    fn has_blocks(&self, offset: u64, length: u64) -> Result<bool, Errno>;
+    /// The blocks of a range. Where they differ, the kind that sorts last counts.
+    fn blocks(&self, range: Range<u64>) -> Result<Blocks, Errno>;
     /// The modification time.
     fn mtime(&self) -> Result<Timestamp, Errno>;
     /// The first reservations in a range, which may reach beyond the end of the file. May wait for the disk.

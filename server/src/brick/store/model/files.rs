@@ -4,7 +4,7 @@ use super::ModelStore;
 use super::content::{Change, Content, PAGE_BYTES};
 use super::disk::{Process, SharedDisks};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, ShortWrite};
+use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, ShortWrite};
 use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -57,8 +57,8 @@ impl DataFile for ModelFile {
         Ok(self.content(|content| content.size))
     }
 
-    fn has_blocks(&self, _offset: u64, _length: u64) -> Result<bool, Errno> {
-        Ok(false)
+    fn blocks(&self, _range: std::ops::Range<u64>) -> Result<Blocks, Errno> {
+        Ok(Blocks::Missing)
     }
 
     fn mtime(&self) -> Result<Timestamp, Errno> {

@@ -19,7 +19,7 @@ pub const EXTENTS_MAX: usize = 256;
 const RESERVED_BYTES_MAX: u64 = 64 << 20;
 
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
-const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+pub const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
 /// `struct fsxattr`, which starts with the flags.
 type FsXattr = [u32; 7];
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<FsXattr>(b'X', 31);

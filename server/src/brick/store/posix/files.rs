@@ -2,7 +2,7 @@
 
 use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::files::{Allocation, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
+use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
 use crate::brick::store::xattrs;
 use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -20,10 +20,8 @@ impl DataFile for OwnedFd {
         Ok(rustix::fs::fstat(self).map_err(errno)?.st_size as u64)
     }
 
-    fn has_blocks(&self, offset: u64, length: u64) -> Result<bool, Errno> {
-        let stat = rustix::fs::fstat(self).map_err(errno)?;
-        let size = stat.st_size as u64;
-        Ok(offset.saturating_add(length) <= size && stat.st_blocks as u64 * 512 >= size)
+    fn blocks(&self, range: std::ops::Range<u64>) -> Result<Blocks, Errno> {
+        super::blocks::blocks(self, range)
     }
 
     fn mtime(&self) -> Result<Timestamp, Errno> {

@@ -23,6 +23,7 @@ mod apply;
 mod attributes;
 pub mod bad_copy;
 mod ballast;
+mod blocks;
 mod changes;
 mod claims;
 mod condition;

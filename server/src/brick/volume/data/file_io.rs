@@ -148,18 +148,14 @@ pub fn write(
     flags: WriteFlags,
 ) -> Result<FopReply, Errno> {
     let file = state.set(object.home)?.store.open_file(&object.gfid)?;
-    if let Err(full) = state.check_space(object.home, data.len() as u64)
-        && (flags.append || !file.has_blocks(offset, data.len() as u64)?)
-    {
-        return Err(full);
-    }
-    if flags.kill_priv {
-        kill_priv(state, object, asker)?;
-    }
     let offset = match flags.append {
         true => file.size()?,
         false => offset,
     };
+    super::full_writes::check(state, object, offset, data.len() as u64)?;
+    if flags.kill_priv {
+        kill_priv(state, object, asker)?;
+    }
     if offset.saturating_add(data.len() as u64) > FILE_SIZE_MAX {
         return Err(Errno::EFBIG);
     }

@@ -50,13 +50,12 @@ pub fn fallocate(
     if offset.saturating_add(length) > FILE_SIZE_MAX {
         return Err(Errno::EFBIG);
     }
-    let file = state.set(object.home)?.store.open_file(&object.gfid)?;
+    state.set(object.home)?.store.open_file(&object.gfid)?;
     // All of it, also where it is done in pieces: who is refused has changed nothing.
-    if allocation.takes_space()
-        && let Err(full) = state.check_space(object.home, length)
-        && !file.has_blocks(offset, length)?
-    {
-        return Err(full);
+    match allocation {
+        Allocation::Reserve { .. } => super::full_writes::check_reservation(state, object, offset, length)?,
+        Allocation::Zero { .. } => super::full_writes::check(state, object, offset, length)?,
+        Allocation::Punch => {}
     }
     if ask.uid != 0 {
         file_io::kill_priv(state, object, ask.asker)?;
@@ -78,7 +77,8 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     if source.object.home != target.object.home {
         return Err(Errno::EOPNOTSUPP);
     }
-    let (from, to) = (file_to_copy(state, source.object)?, file_to_copy(state, target.object)?);
+    let from = file_to_copy(state, source.object)?;
+    file_to_copy(state, target.object)?;
     let size = from.size()?;
     let length = length.min(size.saturating_sub(source.offset));
     if source.object == target.object && source.offset.abs_diff(target.offset) < length {
@@ -91,11 +91,7 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     if length == 0 {
         return copied(state, ask, target, 0);
     }
-    if let Err(full) = state.check_space(target.object.home, length)
-        && !to.has_blocks(target.offset, length)?
-    {
-        return Err(full);
-    }
+    super::full_writes::check(state, target.object, target.offset, length)?;
     if ask.uid != 0 {
         file_io::kill_priv(state, target.object, ask.asker)?;
     }

@@ -11,7 +11,7 @@ use crate::brick::set::effects::Write;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::State;
-use crate::brick::volume::data::writeback;
+use crate::brick::volume::data::{full_writes, writeback};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
@@ -113,6 +113,7 @@ fn perform_on_effects(state: &mut State, set: SetId, action: Action) -> Result<(
             #[cfg(test)]
             let result = result.filter(|_| !Mistake::BackupDropsResult.is_planted());
             let Some(effect) = result else { return Ok(()) };
+            full_writes::report_copy(engine, from, &effect, free);
             state.clients.remember(set, &effect);
             if !is_dropped {
                 writeback::follow_stream(state, set, &effect);
