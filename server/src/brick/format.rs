@@ -74,6 +74,8 @@ const ELASTIC: &str = "elastic";
 const COMPACT_META: &str = "compact-meta";
 /// The feature of a brick whose orphans may be parts of striped files, which must not be deleted.
 const STRIPES: &str = "stripes";
+/// The feature of a brick that has been served at cluster version 7, and so may have its steps and records.
+const CLUSTER_7: &str = "cluster-7";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -86,7 +88,7 @@ struct NotedLayout {
 /// a layout change, such as that of an old backup, under which files would be missing.
 pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
     let dot = brick_dir.join(DOT_DIR);
-    let mut file: FormatFile = serde_json::from_slice(&std::fs::read(dot.join("format"))?)?;
+    let (mut file, _lock) = read_for_update(&dot)?;
     let retired: Vec<SetId> = map.sets.iter().filter(|set| set.is_retired()).map(|set| set.id).collect();
     let digest = crc32c::crc32c(&postcard::to_allocvec(&(&map.layout.runs, retired, map.has_moves()))?);
     let layout = NotedLayout { generation: map.layout.generation, digest };
@@ -107,6 +109,25 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
     }
     write_file(&dot, &file)?;
     Ok(std::fs::File::open(&dot)?.sync_all()?)
+}
+
+/// Marks a brick so that releases before 0.3.0 refuse it, even with a cluster state that was restored from their time.
+pub fn note_cluster_7(brick_dir: &Path) -> anyhow::Result<()> {
+    let dot = brick_dir.join(DOT_DIR);
+    let (mut file, _lock) = read_for_update(&dot)?;
+    if file.features.iter().any(|known| known == CLUSTER_7) {
+        return Ok(());
+    }
+    file.features.push(CLUSTER_7.to_owned());
+    write_file(&dot, &file)?;
+    Ok(std::fs::File::open(&dot)?.sync_all()?)
+}
+
+/// Reads `format` under a lock that keeps other updates out. The lock is on `log`, because an update replaces the file.
+fn read_for_update(dot: &Path) -> anyhow::Result<(FormatFile, std::fs::File)> {
+    let lock = std::fs::File::open(dot.join("log")).with_context(|| format!("cannot open {}/log", dot.display()))?;
+    lock.lock()?;
+    Ok((serde_json::from_slice(&std::fs::read(dot.join("format"))?)?, lock))
 }
 
 /// Whether the brick's format allows compact metadata. The full form is valid on every brick, so any doubt means no.
@@ -211,7 +232,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
     if let Some(feature) =
-        file.features.iter().find(|feature| ![ELASTIC, COMPACT_META, STRIPES].contains(&feature.as_str()))
+        file.features.iter().find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7].contains(&feature.as_str()))
     {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }

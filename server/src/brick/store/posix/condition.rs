@@ -29,7 +29,11 @@ impl BrickCondition for PosixStore {
     }
 
     fn allow_packed_claims(&mut self) {
-        self.claims.allow_packs();
+        if self.claims.allow_packs()
+            && let Err(error) = crate::brick::format::note_cluster_7(&self.path)
+        {
+            tracing::warn!(brick = %self.path.display(), "cannot mark the brick for older releases to refuse: {error:#}");
+        }
     }
 
     fn lost_power(&self) -> bool {
