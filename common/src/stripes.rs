@@ -25,6 +25,14 @@ pub const BLOCK_BYTES: RangeInclusive<u64> = 64 << 10..=64 << 20;
 /// The largest file, in bytes: what ext4 with 4 KiB blocks takes.
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 
+/// A mode of `Fop::Fallocate` on a striped volume, which the kernel never sends. It cuts a piece at the start of the range,
+/// and fails with EBUSY if the piece goes on beyond the range.
+pub const DISCARD_TAIL: i32 = 1 << 16;
+/// As `DISCARD_TAIL`, but it also fails unless the range reads as zeros.
+pub const DISCARD_ZERO_TAIL: i32 = 1 << 17;
+/// Feature of a client: it repeats a truncation during which a set has lost power, so the truncation need not be synced.
+pub const FEATURE_UNSYNCED_TRUNCATION: u64 = 256;
+
 /// The byte of a gfid that has the piece's number, and its bits there. The inode number does not depend on it.
 const PIECE_AT: usize = 7;
 const PIECE_BITS: u8 = 0x3f;

@@ -11,6 +11,7 @@ use brickfs_common::fop::{
     Hello, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
+use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
 use brickfs_common::versions::MOUNT_VERSIONS;
 use brickfs_proto::v1;
 use futures::future::AbortHandle;
@@ -53,7 +54,13 @@ impl Shared {
         let hello = Hello {
             protocol_min: MOUNT_VERSIONS.min,
             protocol_max: MOUNT_VERSIONS.max,
-            features: FEATURE_LENT_DATA | FEATURE_RINGS | FEATURE_ELASTIC | FEATURE_STRIPES | stand_in | no_locks,
+            features: FEATURE_LENT_DATA
+                | FEATURE_RINGS
+                | FEATURE_ELASTIC
+                | FEATURE_STRIPES
+                | FEATURE_UNSYNCED_TRUNCATION
+                | stand_in
+                | no_locks,
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),

@@ -89,8 +89,18 @@ impl File<'_> {
         self.gather(head, None).await.map_or_else(|errno| FopReply::failed(0, errno), |gathered| gathered.reply)
     }
 
-    /// Asks the parts, and the head unless its reply is given.
-    pub(super) async fn gather(&self, head: Option<FopReply>, limit: Option<Duration>) -> Result<Gathered, Errno> {
+    /// Asks the parts, and the head unless its reply is given. A size that is about to be rolled back is not reported.
+    pub(super) async fn gather(&self, mut head: Option<FopReply>, limit: Option<Duration>) -> Result<Gathered, Errno> {
+        while let Some(attempt) = self.striper.growth.rollback_attempt(&self.object.gfid) {
+            // While a set is down, this is the call that times out or is interrupted.
+            self.gather_now(None, limit).await?;
+            attempt.await.ok();
+            head.iter_mut().flat_map(|head| &mut head.attr).for_each(|attr| attr.rdev = Marker::Resizing as u32);
+        }
+        self.gather_now(head, limit).await
+    }
+
+    async fn gather_now(&self, head: Option<FopReply>, limit: Option<Duration>) -> Result<Gathered, Errno> {
         let limit = limit.map_or(Limit::None, Limit::Answer);
         let ask = |piece| self.striper.call_at(None, self.caller, Fop::GetAttr { object: self.piece(piece) }, limit);
         let ask_parts = || join_all(self.striper.stripes.parts().map(ask));
@@ -106,8 +116,22 @@ impl File<'_> {
         combine(self.striper.stripes, head, &parts)
     }
 
-    /// Changes attributes at the home, and then the times of the parts.
+    /// Changes attributes. A truncation is repeated if a set has lost power meanwhile: it may have lost its share, and
+    /// a later fsync reports only the losses after this reply.
     pub(super) async fn set_attr(&self, set: SetAttr) -> FopReply {
+        loop {
+            let losses = self.striper.links.first().told.losses_count();
+            let reply = self.set_attr_once(set).await;
+            let has_cut_pieces =
+                set.size.is_some() && reply.result.is_ok() && self.striper.is_striped(&self.object.gfid);
+            if !has_cut_pieces || reply.loss == losses {
+                return reply;
+            }
+        }
+    }
+
+    /// Changes attributes at the home, and then the times of the parts.
+    async fn set_attr_once(&self, set: SetAttr) -> FopReply {
         let head = self.call(Fop::SetAttr { object: self.object, set }).await;
         if head.result.is_err() || !self.is_marked(&head) {
             return head;

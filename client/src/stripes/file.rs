@@ -1,15 +1,16 @@
 //! The data of one file in a striped volume. Until the file is known to be striped, a call goes to its home as it is. The
 //! home runs it, or says that the file is striped: with EREMOTE for a change, and with the head's attributes otherwise.
 
-use super::Striper;
+use super::{Striper, rollback};
 use crate::pending::Limit;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::stripes::{Extent, FILE_BYTES_MAX, Piece, is_partial};
+use brickfs_common::stripes::{DISCARD_ZERO_TAIL, Extent, FILE_BYTES_MAX, Piece, Stripes, is_partial};
 use bytes::{Bytes, BytesMut};
 use futures::future::{join_all, try_join_all};
 use std::future::Future;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Locks are kept at the home, and the parts know nothing of them. So a change under a lock is sent to a part only within
@@ -134,11 +135,43 @@ impl File<'_> {
         if offset.saturating_add(length) > FILE_BYTES_MAX {
             return FopReply::failed(0, Errno::EFBIG);
         }
-        match self.change_pieces(fop, flags.kill_priv).await {
+        let changed = match *fop {
+            Fop::Fallocate { mode, .. } if mode & libc::FALLOC_FL_KEEP_SIZE == 0 => {
+                self.allocate_up_to(offset + length, fop, flags.kill_priv).await
+            }
+            _ => self.change_pieces(fop, flags.kill_priv).await,
+        };
+        match changed {
             Ok(loss) if matches!(fop, Fop::Fallocate { .. }) => FopReply { loss, ..FopReply::done(0) },
             Ok(loss) => FopReply { loss, ..answered(Answer::Written { count: length as u32, offset }) },
             Err(errno) => FopReply::failed(0, self.explain(errno).await),
         }
+    }
+
+    /// Runs an fallocate that may extend the file. If one piece refuses it, the others give their share back.
+    async fn allocate_up_to(&self, end: u64, fop: &Fop, kill_priv: bool) -> Result<u64, Errno> {
+        let size = self.gather(None, None).await?.reply.attr.ok_or(Errno::EIO)?.size;
+        let allocated = self.change_pieces(fop, kill_priv).await;
+        if allocated.is_ok() {
+            self.striper.growth.note_size(self.object.gfid, size.max(end));
+        } else if let Err(error) = rollback::discard(*self, self.striper.stripes, size..end, DISCARD_ZERO_TAIL).await {
+            tracing::warn!(gfid = %self.object.gfid, "a failed fallocate may have extended this file: {error}");
+        }
+        allocated
+    }
+
+    /// One fallocate for each piece that holds some of the range.
+    pub(super) fn allocations(&self, geometry: Stripes, range: Range<u64>, mode: i32) -> Vec<Fop> {
+        let allocate = |piece| {
+            let (start, end) = (geometry.share(piece, range.start), geometry.share(piece, range.end));
+            (start < end).then(|| Fop::Fallocate {
+                object: self.piece(piece),
+                mode,
+                offset: start,
+                length: end - start,
+            })
+        };
+        geometry.pieces().filter_map(allocate).collect()
     }
 
     /// The home has changed a striped file. It has synced only the head.
@@ -164,14 +197,7 @@ impl File<'_> {
                 };
                 stripes.split(offset, data.len() as u64).map(write).collect()
             }
-            Fop::Fallocate { mode, offset, length, .. } => {
-                let allocate = |piece| {
-                    let (start, end) = (stripes.share(piece, offset), stripes.share(piece, offset + length));
-                    let object = self.piece(piece);
-                    (start < end).then_some(Fop::Fallocate { object, mode, offset: start, length: end - start })
-                };
-                stripes.pieces().filter_map(allocate).collect()
-            }
+            Fop::Fallocate { mode, offset, length, .. } => self.allocations(stripes, offset..offset + length, mode),
             _ => return Err(Errno::EINVAL),
         };
         // All are waited for, also after an error: the next change of this range must not overtake one of them.
@@ -207,7 +233,7 @@ impl File<'_> {
         Err(Errno::EIO)
     }
 
-    fn lock_losses(&self) -> Option<u64> {
+    pub(super) fn lock_losses(&self) -> Option<u64> {
         self.striper.files().locked.get(&self.object.gfid).copied()
     }
 

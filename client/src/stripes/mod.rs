@@ -6,21 +6,28 @@
 //! | `order` | keeps the operations on one file in the order that their callers rely on |
 //! | `file` | reads, writes, allocates, seeks and syncs across the pieces |
 //! | `attrs` | combines the attributes of the pieces |
+//! | `growth` | answers the writes that extend a file in ascending order |
+//! | `rollback` | removes what lies beyond a failed write |
 //! | `task` | runs these futures on the threads that deliver replies |
 
 mod attrs;
 mod file;
+mod growth;
 mod order;
+mod rollback;
 mod task;
 
 use crate::links::Links;
 use crate::pending::Limit;
 use crate::volume::{Caller, Done};
+use brickfs_common::attr::{self, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::stripes::Stripes;
+use brickfs_common::stripes::{Stripes, is_partial};
+use bytes::Bytes;
 use futures::channel::oneshot;
+use growth::Growth;
 use order::{Kind, Lanes};
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -37,6 +44,7 @@ pub(crate) struct Striper {
     /// How long an operation waits for its sets; `None` for ever.
     timeout: Option<Duration>,
     lanes: Lanes,
+    growth: Growth,
     /// Held for a few lines, and no other lock is taken under it.
     files: Mutex<Files>,
 }
@@ -53,7 +61,14 @@ struct Files {
 
 impl Striper {
     pub fn new(links: Arc<Links>, stripes: Stripes, timeout: Option<Duration>) -> Arc<Striper> {
-        Arc::new(Striper { links, stripes, timeout, lanes: Lanes::default(), files: Mutex::default() })
+        Arc::new(Striper {
+            links,
+            stripes,
+            timeout,
+            lanes: Lanes::default(),
+            growth: Growth::default(),
+            files: Mutex::default(),
+        })
     }
 
     fn files(&self) -> MutexGuard<'_, Files> {
@@ -126,10 +141,18 @@ impl Striper {
         Some((gfid, kind))
     }
 
-    async fn run(&self, set: Option<SetId>, caller: Caller, fop: Fop) -> FopReply {
+    async fn run(self: &Arc<Self>, set: Option<SetId>, caller: Caller, fop: Fop) -> FopReply {
         let object = fop.objects()[0];
+        if let Some(file) = self.on_file(caller, &fop)
+            && let Err(errno) = self.follow_failed_writes(file, &fop).await
+        {
+            return FopReply::failed(0, errno);
+        }
         let mut reply = match (self.on_file(caller, &fop), &fop) {
             (Some(file), Fop::Read { offset, size, .. }) => file.read(*offset, *size).await,
+            (Some(file), Fop::Write { offset, data, flags, .. }) if !flags.append => {
+                self.write(file, &fop, *offset, data).await
+            }
             (Some(file), Fop::Write { .. } | Fop::Fallocate { .. }) => file.change(&fop).await,
             (Some(file), Fop::Seek { offset, whence, .. }) => file.seek(*offset, *whence).await,
             (Some(file), Fop::Fsync { data_only, .. }) => file.fsync(*data_only).await,
@@ -142,9 +165,48 @@ impl Striper {
         };
         if let Some(object) = object.filter(|it| matches!(fop, Fop::Release { .. }) && !self.links.is_open(&it.gfid)) {
             self.files().locked.remove(&object.gfid);
+            self.growth.stop_refusing(&object.gfid);
+        }
+        if let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == attr::Kind::File && !is_partial(attr)) {
+            self.growth.note_size(attr.gfid, attr.size);
         }
         reply.descriptor = None;
         reply
+    }
+
+    /// Lets a change of the size wait for a rollback of its file.
+    async fn follow_failed_writes(&self, file: file::File<'_>, fop: &Fop) -> Result<(), Errno> {
+        let resizes = match fop {
+            Fop::Write { flags, .. } => flags.append,
+            Fop::Open { truncate, .. } => *truncate,
+            Fop::SetAttr { set: SetAttr { size, .. }, .. } => size.is_some(),
+            other => matches!(other, Fop::Fallocate { .. } | Fop::CopyRange { .. }),
+        };
+        if resizes && self.growth.rollback_attempt(&file.object.gfid).is_some() {
+            file.gather(None, None).await?;
+        }
+        if resizes || matches!(fop, Fop::Fsync { .. }) {
+            self.growth.stop_refusing(&file.object.gfid);
+        }
+        Ok(())
+    }
+
+    /// Runs a write that is not an append.
+    async fn write(self: &Arc<Self>, file: file::File<'_>, fop: &Fop, offset: u64, data: &Bytes) -> FopReply {
+        let ticket = match self.growth.begin(file.object.gfid, offset, data, file.caller.pid == 0) {
+            Ok(ticket) => ticket,
+            Err(errno) => return FopReply::failed(0, errno),
+        };
+        let reply = file.change(fop).await;
+        let Some(ticket) = ticket else { return reply };
+        let (verdict, failure) = self.growth.end(file.object.gfid, ticket, reply.result.clone().map(drop));
+        if let Some(failure) = failure {
+            task::spawn(rollback::run(self.clone(), file.caller, file.object, failure));
+        }
+        match verdict.await {
+            Ok(errno) if reply.result.is_ok() => FopReply::failed(reply.request, errno),
+            _ => reply,
+        }
     }
 
     fn on_file(&self, caller: Caller, fop: &Fop) -> Option<file::File<'_>> {

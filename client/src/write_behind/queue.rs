@@ -272,7 +272,7 @@ impl<A> Queue<A> {
     fn send_writes(&mut self, may_hold: bool, end: u64, actions: &mut Vec<Action<A>>) {
         let mut index = 0;
         while let Some(next) = self.waiting.get(index).filter(|next| next.number < end) {
-            let is_followed = self.changes.next_number().is_some();
+            let is_followed = self.changes.next_number().is_some() || index + 1 < self.waiting.len();
             let is_held =
                 may_hold && next.follows && next.data.len() < HELD_BYTES && !self.flights.is_empty() && !is_followed; // nothing is merged into it any more
             let overlaps_older = || self.waiting.iter().take(index).any(|older| older.range.overlaps(&next.range));

@@ -46,9 +46,21 @@ impl Record {
 
     /// The step that stores it.
     pub fn step(&self, gfid: Gfid) -> Result<Step, Errno> {
-        let value = postcard::to_allocvec(self).map_err(|_| Errno::EIO)?;
+        self.step_with(gfid, None)
+    }
+
+    /// The same. An intent that is not synced is followed by the number of its set's last power loss.
+    pub fn step_with(&self, gfid: Gfid, unsynced_in: Option<u64>) -> Result<Step, Errno> {
+        let mut value = postcard::to_allocvec(self).map_err(|_| Errno::EIO)?;
+        value.extend(unsynced_in.into_iter().flat_map(u64::to_le_bytes));
         Ok(Step::Xattr { gfid: gfid.0, name: STRIPE_XATTR.to_vec(), value: Some(value) })
     }
+}
+
+/// The number that `Record::step_with` has put behind a record.
+pub fn unsynced_in(bytes: &[u8]) -> Option<u64> {
+    let (_, rest) = postcard::take_from_bytes::<Record>(bytes).ok()?;
+    rest.try_into().ok().map(u64::from_le_bytes)
 }
 
 /// An object's flags after an extended attribute has been set. The flags spare other calls a look at the record.
@@ -78,6 +90,9 @@ mod tests {
         let intent = Some(Intent { size: 300, mtime: Timestamp { sec: 1, nsec: 2 } });
         let resizing = [3, 4, 2, 1, 0xac, 2, 2, 2];
         assert_eq!(Record::decode(&resizing), Ok(Record { number: 3, append_end: 4, abandoned: 2, intent }));
+        let unsynced = [&resizing[..], &[9, 0, 0, 0, 0, 0, 0, 0]].concat();
+        assert_eq!(Record::decode(&unsynced), Record::decode(&resizing));
+        assert_eq!((unsynced_in(&resizing), unsynced_in(&unsynced)), (None, Some(9)));
         let flags = flags_after(1, STRIPE_XATTR, Some(&resizing));
         assert_eq!(marker_of(flags), Marker::Resizing);
         assert_eq!(flags_after(flags, b"user.x", Some(&[3, 4, 2, 0])), flags);

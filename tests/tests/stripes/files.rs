@@ -139,7 +139,8 @@ fn appends_from_two_mounts_never_overlap_or_show_zeros_while_the_home_is_killed(
         const RECORD: usize = 9000;
         let mut volume = Striped::start(case, 2, 2)?;
         let mounts = [volume.mount("one")?, volume.mount("two")?, volume.mount("reader")?];
-        let name = volume.create_on(mounts[0].path(), 1, &vec![9; 8 * RECORD])?;
+        // The appends widen the file.
+        let name = volume.create_on(mounts[0].path(), 1, &vec![9; 2 * RECORD])?;
         let append = |writer: u8| {
             let mut file = File::options().append(true).open(mounts[usize::from(writer) - 1].path().join(&name))?;
             (0..150).try_for_each(|_| file.write_all(&[writer; RECORD])).and_then(|()| close(file))
@@ -163,7 +164,7 @@ fn appends_from_two_mounts_never_overlap_or_show_zeros_while_the_home_is_killed(
             ensure!(record == [record[0]; RECORD], "a record is torn");
             *counts.entry(record[0]).or_insert(0) += 1;
         }
-        ensure!(counts == BTreeMap::from([(1, 150), (2, 150), (9, 8)]), "{counts:?}");
+        ensure!(counts == BTreeMap::from([(1, 150), (2, 150), (9, 2)]), "{counts:?}");
         volume.nodes.start(volume.node_of(1))?;
         mounts.into_iter().try_for_each(|mount| mount.unmount())?;
         volume.must_hold(1)

@@ -5,5 +5,7 @@ mod conformance;
 mod failures;
 mod files;
 mod power_loss;
+mod space;
 mod speed;
 mod striped;
+mod truncation;

@@ -3,6 +3,7 @@
 mod changes;
 
 use super::*;
+use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -166,6 +167,15 @@ fn overlapping_writes_are_never_in_flight_together() {
     assert_eq!(rig.offsets(), [(500, 10), (50, 100)]);
     rig.brick_answers(1, Ok(100));
     assert_eq!(rig.offsets(), [(500, 10), (120, 10)]);
+}
+
+#[test]
+fn a_small_write_is_not_overtaken_by_the_next_one() {
+    let mut rig = Rig::new();
+    for (offset, size) in [(0, 10), (10, 10), (20, PIECE_BYTES)] {
+        rig.push(write(1, offset, size, "w"));
+    }
+    assert_eq!(rig.offsets(), [(0, 10), (10, 10), (20, PIECE_BYTES)]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use brickfs_common::fop::{
     CallHeader, FEATURE_ELASTIC, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION,
 };
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -232,7 +233,7 @@ impl Client {
         let hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
-            features: FEATURE_ELASTIC | FEATURE_STRIPES,
+            features: FEATURE_ELASTIC | FEATURE_STRIPES | FEATURE_UNSYNCED_TRUNCATION,
             cluster: None,
             volume: String::new(),
             volume_id: Some(VOLUME),

@@ -66,6 +66,7 @@ struct Shared {
     /// `VolumeMap::stripes`, which never changes.
     stripes: Option<Stripes>,
     stripe_turns: stripes::Turns,
+    unsynced_tails: stripes::UnsyncedTails,
 }
 
 impl Volume {
@@ -87,6 +88,7 @@ impl Volume {
             jobs: Default::default(),
             stripes,
             stripe_turns: Default::default(),
+            unsynced_tails: Default::default(),
         };
         Volume { shared: Arc::new(shared), is_without_lease: false }
     }

@@ -92,6 +92,7 @@ impl Volume {
     /// Answers a call to a set of this node.
     async fn serve_here(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
         if matches!(call, PeerCall::Barrier) {
+            self.shared.unsynced_tails.end_all(to);
             return match self.is_here(to) {
                 true => transactions::flush_own(self, to).await.map(|life| PeerReply::DoneIn { life }),
                 // Another member leads it, or soon will.

@@ -1,6 +1,7 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
+use super::data::disks::SetDisks;
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
 use crate::brick::effect::{Claim, CopyOf, Item, Old, Place};
@@ -144,4 +145,6 @@ pub enum PeerReply {
     Piece(Box<pieces::Found>),
     /// To `AccessAcl`: the value of the extended attribute, if the object has it.
     AccessAcl(Option<Vec<u8>>),
+    /// To `Stripe`: the file systems of the set's replicas.
+    Disks(SetDisks),
 }

@@ -59,6 +59,7 @@ pub fn version_of_message(message: &Message) -> u32 {
 /// The version that introduced a request between sets.
 pub fn version_of_call(call: &PeerCall) -> u32 {
     match call {
+        PeerCall::Stripe(call) => call.action.version(),
         PeerCall::Look { .. } | PeerCall::Describe { .. } | PeerCall::HasDir { .. } | PeerCall::MakeCopies { .. } => 1,
         PeerCall::Confirm { .. } | PeerCall::Await { .. } | PeerCall::Prepare { .. } | PeerCall::Finish { .. } => 1,
         PeerCall::Release { .. } | PeerCall::LockRenames { .. } | PeerCall::UnlockRenames { .. } => 1,
@@ -66,7 +67,7 @@ pub fn version_of_call(call: &PeerCall) -> u32 {
         PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => 1,
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => 1,
         PeerCall::Elastic(call) => call.version(),
-        PeerCall::Stripe(_) | PeerCall::AccessAcl { .. } => 2,
+        PeerCall::AccessAcl { .. } => 2,
     }
 }
 

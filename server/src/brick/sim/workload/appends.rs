@@ -11,8 +11,8 @@ use brickfs_common::fop::{Answer, Fop, ObjectRef, WriteFlags};
 use std::cell::{Cell, RefCell};
 
 const RECORD_BYTES: u64 = 4;
-/// The size of the file before the first append. One of the first records straddles two blocks.
-const START: u64 = 2 * BLOCK_BYTES - 8 * RECORD_BYTES - 2;
+/// The first append begins this far before the end of a block, so that one of the first records straddles two blocks.
+const LEAD_BYTES: u64 = 8 * RECORD_BYTES + 2;
 
 /// No byte is zero, and a record cannot be mistaken for the halves of two others.
 fn record(number: u16) -> [u8; RECORD_BYTES as usize] {
@@ -30,6 +30,8 @@ struct Appended {
 /// See the file's header.
 pub struct Appends<'a> {
     file: File<'a>,
+    /// The size before the first append. If it lies in the first block, an append widens the file.
+    start: u64,
     sent: Cell<u16>,
     appended: RefCell<Vec<Appended>>,
 }
@@ -37,9 +39,10 @@ pub struct Appends<'a> {
 impl<'a> Appends<'a> {
     pub async fn set_up(cluster: &'a Cluster, client: &Client, object: ObjectRef) -> Result<Appends<'a>, Errno> {
         let file = File::new(cluster, object);
-        file.truncate(client, START).await?;
-        file.sync(client, START).await?;
-        Ok(Appends { file, sent: Cell::new(0), appended: RefCell::default() })
+        let start = (1 + cluster.scenario.seed % 2) * BLOCK_BYTES - LEAD_BYTES;
+        file.truncate(client, start).await?;
+        file.sync(client, start).await?;
+        Ok(Appends { file, start, sent: Cell::new(0), appended: RefCell::default() })
     }
 
     pub async fn append(&self, client: &Client) -> Result<(), String> {
@@ -64,14 +67,14 @@ impl<'a> Appends<'a> {
 
     pub async fn check(&self, client: &Client) -> Result<(), String> {
         let mut data = Vec::new();
-        for (offset, size) in [(START, 2 * BLOCK_BYTES - START), (2 * BLOCK_BYTES, BLOCK_BYTES)] {
-            data.resize((offset - START) as usize, 0);
+        for (offset, size) in [(self.start, LEAD_BYTES), (self.start + LEAD_BYTES, BLOCK_BYTES)] {
+            data.resize((offset - self.start) as usize, 0);
             let read = self.file.read(client, offset, size as u32).await;
             data.extend(read.map_err(|errno| format!("the appended records cannot be read: {errno}"))?.0);
         }
         let may_lose = self.file.cluster.manager.any_may_lose();
         for appended in self.appended.borrow().iter() {
-            let windows = (START..).zip(data.windows(RECORD_BYTES as usize));
+            let windows = (self.start..).zip(data.windows(RECORD_BYTES as usize));
             let found: Vec<u64> = windows.filter(|(_, it)| *it == record(appended.number)).map(|it| it.0).collect();
             let is_right = match may_lose {
                 false => found == [appended.offset],

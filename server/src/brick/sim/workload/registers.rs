@@ -62,7 +62,8 @@ impl<'a> Registers<'a> {
         self.last_value.set(self.last_value.get() % u8::MAX + 1);
         let value = self.last_value.get();
         let changed = match cluster.below(12) {
-            0 => self.set(pair..PAIRS.len(), 0, file.truncate(client, offset)).await,
+            0 => self.truncate(client, pair).await,
+            5 if cluster.scenario.stripe > 1 => self.truncate(client, pair).await,
             1 => self.set(one, 0, file.punch(client, offset, 2)).await,
             2 | 3 => self.sync(pair, file.sync(client, offset)).await,
             4 => self.set(one, value, file.write(client, offset, &[value; 2], true)).await.map(|()| {
@@ -71,6 +72,34 @@ impl<'a> Registers<'a> {
             _ => self.set(one, value, file.write(client, offset, &[value; 2], false)).await,
         };
         changed.map_err(|errno| format!("a change of {} at {offset} fails: {errno}", file.object.gfid))
+    }
+
+    /// Cuts the file before a pair. If that removes synced data of a striped file, the home answers for all pieces.
+    /// Otherwise each set may lose its share, and the truncation is repeated after a power loss, as a mount does.
+    async fn truncate(&self, client: &Client, pair: usize) -> Result<(), Errno> {
+        let is_synced = |it: &Register| it.durable + 1 == it.values.len() && it.values[it.durable] != 0;
+        let cuts_synced = self.pairs.borrow()[pair..].iter().flatten().any(is_synced);
+        if cuts_synced || self.file.cluster.scenario.stripe == 1 {
+            return self.set(pair..PAIRS.len(), 0, self.file.truncate(client, PAIRS[pair])).await;
+        }
+        self.pairs.borrow_mut()[pair..].iter_mut().flatten().for_each(|it| it.values.push(0));
+        let (mut before, mut after) = (Vec::new(), self.verifiers(client).await?);
+        while before != after {
+            self.file.truncate(client, PAIRS[pair]).await?;
+            before = std::mem::replace(&mut after, self.verifiers(client).await?);
+        }
+        for (registers, verifier) in self.pairs.borrow_mut().iter_mut().zip(after).skip(pair) {
+            registers.iter_mut().for_each(|it| it.confirm(it.values.len() - 1, verifier));
+        }
+        Ok(())
+    }
+
+    async fn verifiers(&self, client: &Client) -> Result<Vec<Verifier>, Errno> {
+        let mut verifiers = Vec::new();
+        for offset in PAIRS {
+            verifiers.push(self.file.read(client, offset, 1).await?.1);
+        }
+        Ok(verifiers)
     }
 
     async fn set(

@@ -113,30 +113,36 @@ pub fn report_disk_at_start(state: &mut State, set: SetId, from: BrickId, messag
 /// The space of the sets that this node leads, without the reserve. Each set counts with its fullest replica, and each
 /// file system once (PROTOCOL 40).
 pub fn stat_fs(state: &mut State, request: u64) -> Result<FopReply, Errno> {
-    let (mut sets, reserve_percent) = (Vec::new(), state.options.reserve_percent);
-    for engine in state.open_sets() {
-        let mut disks = vec![(None, report_of(engine, &engine.store.space()?, reserve_percent))];
-        if let Some(member) = engine.replica.as_ref().map(|replica| &replica.member) {
-            let node_of = |brick| member.map().member(brick).map(|other| other.node);
-            disks.extend(member.disks_of_others().map(|(brick, disk)| (node_of(brick), disk)));
-        }
-        sets.push(disks);
-    }
+    let reserve_percent = state.options.reserve_percent;
+    let sets =
+        state.open_sets().map(|engine| disks_of(engine, None, reserve_percent)).collect::<Result<Vec<_>, _>>()?;
     Ok(FopReply { result: Ok(Answer::Space(sum_space(&sets))), ..done(request) })
 }
 
 /// The disks of one set's replicas, each with its node; `None` is this node.
-type SetDisks = Vec<(Option<NodeId>, DiskReport)>;
+pub type SetDisks = Vec<(Option<NodeId>, DiskReport)>;
+
+/// The disks of a set that is led on the node `here`.
+pub fn disks_of(engine: &SetEngine, here: Option<NodeId>, reserve_percent: u8) -> Result<SetDisks, Errno> {
+    let mut disks = vec![(here, report_of(engine, &engine.store.space()?, reserve_percent))];
+    if let Some(member) = engine.replica.as_ref().map(|replica| &replica.member) {
+        let node_of = |brick| member.map().member(brick).map(|other| other.node);
+        disks.extend(member.disks_of_others().map(|(brick, disk)| (node_of(brick), disk)));
+    }
+    Ok(disks)
+}
+
+/// The free bytes of a disk plus `more`, without its reserve.
+pub fn above_reserve(disk: &DiskReport, more: u64) -> u64 {
+    disk.free.bytes.saturating_add(more).saturating_sub(disk.free.reserve_bytes)
+}
 
 fn sum_space(sets: &[SetDisks]) -> StatFs {
     let inodes = |figure: fn(&DiskReport) -> u64| usable(sets, |disk| (disk.total_inodes > 0).then(|| figure(disk)));
-    let above_reserve = |disk: &DiskReport, more: u64| {
-        Some(disk.free.bytes.saturating_add(more).saturating_sub(disk.free.reserve_bytes))
-    };
     StatFs {
         total_bytes: usable(sets, |disk| Some(disk.total_bytes)),
-        free_bytes: usable(sets, |disk| above_reserve(disk, disk.privileged_bytes)),
-        available_bytes: usable(sets, |disk| above_reserve(disk, 0)),
+        free_bytes: usable(sets, |disk| Some(above_reserve(disk, disk.privileged_bytes))),
+        available_bytes: usable(sets, |disk| Some(above_reserve(disk, 0))),
         total_inodes: inodes(|disk| disk.total_inodes),
         free_inodes: inodes(|disk| disk.free.inodes),
     }

@@ -101,6 +101,7 @@ async fn resume(request: Request, mut parked: Parked) -> Ran {
 /// Hands an admitted request to the code that serves it.
 fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     let (volume, ask) = (&request.volume, request.ask());
+    gate::note_sync(volume, &request.fop);
     match standing {
         Standing::New => match gate::sort(volume, ask, &fop) {
             Verdict::Run(None) => operations::execute(volume, ask, fop),

@@ -52,6 +52,8 @@ pub struct Client {
     pub results: BTreeMap<u64, Kept>,
     /// It is of a release that cannot follow a layout change.
     pub is_too_old: bool,
+    /// The feature bits of its last handshake.
+    pub features: u64,
     /// It is being evicted: its requests and handshakes are refused until its lease has expired.
     pub is_evicted: bool,
     /// Its first handshake since it last had no lease.

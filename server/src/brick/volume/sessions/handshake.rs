@@ -91,6 +91,7 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>) {
     let closed = state.clients.announce(hello.client, opens.map(|(it, count)| (it.gfid, (it.home, *count))).collect());
     let client = state.clients.client(hello.client);
     (client.session, client.owner, client.is_too_old) = (hello.session, owner, is_too_old(hello));
+    client.features = hello.features;
     client.epochs.clone_from(&epochs);
     client.seen(hello.lowest_unanswered);
     let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();

@@ -6,7 +6,7 @@ use super::Home;
 use super::pieces::{self, Action, Found};
 use super::resize::moved_meanwhile;
 use crate::brick::effect::Outcome;
-use crate::brick::stripe_record::Record;
+use crate::brick::stripe_record::{Intent, Record};
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, done, replication};
@@ -18,15 +18,18 @@ use bytes::Bytes;
 
 /// How long appends wait for the data of one that a crash or a failover has interrupted, in seconds.
 const RETRY_WITHIN_S: u64 = 15;
+/// The same while its client has a lease and no answer. That client repeats it as soon as the sets are back.
+const RETRY_WITH_LEASE_WITHIN_S: u64 = 3600;
 
 impl Home {
-    /// Runs an append that has not run before.
+    /// Runs an append that has not run before. A plain file is widened first.
     pub(super) async fn append(&self, ask: &Ask, data: &Bytes, kill_priv: bool) -> Result<FopReply, Errno> {
         let _turn = self.turn().await;
-        let all = self.all_pieces(self.complete().await?).await?;
+        let all = self.all_pieces(self.widen().await?).await?;
         let before = all[0].record;
-        let offset = self.size_after_appends(&all[0], &all[1..])?;
-        let record = Record { append_end: offset + data.len() as u64, ..closed(before, offset) };
+        let offset = self.size_after_appends(ask, &all[0], &all[1..])?;
+        let record = closed(before, offset);
+        let record = Record { number: newest_number(record, &all), append_end: offset + data.len() as u64, ..record };
         if record.append_end > FILE_BYTES_MAX {
             return Err(Errno::EFBIG);
         }
@@ -46,13 +49,33 @@ impl Home {
     /// truncation that went ahead would show zeros in its place.
     pub(super) fn size_after_appends<'a>(
         &self,
+        ask: &Ask,
         head: &'a Found,
         parts: impl IntoIterator<Item = &'a Found>,
     ) -> Result<u64, Errno> {
-        let size_by = |piece: &Found| self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size);
-        let size = parts.into_iter().map(size_by).fold(size_by(head), u64::max);
+        let size = parts.into_iter().map(|part| self.size_by(part)).fold(self.size_by(head), u64::max);
+        if size >= head.record.append_end {
+            return Ok(size);
+        }
         let age_s = self.volume.world().now().sec.abs_diff(head.attr.ctime.sec);
-        if size < head.record.append_end && age_s < RETRY_WITHIN_S { Err(Errno::EHOSTDOWN) } else { Ok(size) }
+        let patience_s = if self.is_awaited(ask, head.record) { RETRY_WITH_LEASE_WITHIN_S } else { RETRY_WITHIN_S };
+        if age_s < patience_s { Err(Errno::EHOSTDOWN) } else { Ok(size) }
+    }
+
+    fn size_by(&self, piece: &Found) -> u64 {
+        self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size)
+    }
+
+    /// Whether another client has yet to acknowledge the result of the last append.
+    fn is_awaited(&self, ask: &Ask, record: Record) -> bool {
+        let is_last = |result: &Outcome| {
+            result.object.is_some_and(|(gfid, _)| gfid == self.file.gfid.0)
+                && result.parent == keep(record.number)
+                && result.written.is_some_and(|(count, offset)| offset + u64::from(count) == record.append_end)
+        };
+        let state = self.volume.lock();
+        let others = state.clients.by_id.iter().filter(|(id, _)| **id != ask.asker.client);
+        others.flat_map(|(_, client)| client.results.values()).any(|kept| is_last(&kept.outcome))
     }
 
     /// Answers an append that has a result, which says where its data goes and not that it has arrived.
@@ -97,14 +120,30 @@ impl Home {
             let write = Action::Write { number: record.number, offset: extent.local, data: bytes };
             let piece = all[usize::from(extent.piece)].object();
             let Err(error) = pieces::ask(&self.volume, piece, write).await.map_err(moved_meanwhile) else { continue };
-            if error != Errno::EHOSTDOWN {
-                // The client will not ask again, and the next append must not leave a hole.
-                let given_back = Record { append_end: offset, ..record };
-                self.replace_record(ask, (record, given_back), Outcome { aborted: true, ..Outcome::default() }).ok();
+            if error != Errno::EHOSTDOWN
+                && let Err(cause) = self.take_back(ask, record, offset).await
+            {
+                tracing::warn!(gfid = %self.file.gfid, "a failed append may have left some of its data: {cause}");
             }
             return Err(error);
         }
         Ok(written(ask, all.first().cloned(), (offset, data)))
+    }
+
+    /// Gives back the range of an append that has failed for good, and removes the data that it has left there.
+    async fn take_back(&self, ask: &Ask, record: Record, offset: u64) -> Result<(), Errno> {
+        let head = self.with(|state| pieces::read(state, self.file))?;
+        let all = self.all_pieces(head).await.unwrap_or_default();
+        let size = all.iter().map(|piece| self.size_by(piece)).max().unwrap_or(0);
+        let mut after = Record { append_end: offset, ..record };
+        let parts = all.iter().skip(1).cloned().map(Some).collect();
+        // A larger size comes from another client's write, which has to stay.
+        if (offset + 1..record.append_end).contains(&size) && self.check_sets(&parts, Some(offset)).await.is_ok() {
+            let intent = Some(Intent { size: offset, mtime: self.volume.world().now() });
+            after = Record { number: newest_number(record, &all) + 1, append_end: 0, intent, ..record };
+        }
+        self.replace_record(ask, (record, after), Outcome { aborted: true, ..Outcome::default() })?;
+        self.complete().await.map(drop)
     }
 
     /// Stores the head's record with the request's result, if the record is still `before`.
@@ -126,6 +165,11 @@ pub(super) fn closed(record: Record, size: u64) -> Record {
         true => Record { number: record.number + 1, abandoned: record.number, ..record },
         false => record,
     }
+}
+
+/// The highest number that the head or a part has. A power loss can take unsynced intents from the head alone.
+pub(super) fn newest_number<'a>(head: Record, parts: impl IntoIterator<Item = &'a Found>) -> u64 {
+    parts.into_iter().map(|part| part.record.number).fold(head.number, u64::max)
 }
 
 /// The result of an append has no parent directory, so it keeps the record's number in that field.

@@ -4,7 +4,7 @@
 //! Calls are decided, and intents stored, on the thread that serves clients. So a file does not become striped between a
 //! decision here and the operation that it lets through.
 
-use super::{Home, append};
+use super::{Home, append, discard, space};
 use crate::brick::effect::Outcome as Kept;
 use crate::brick::store::files::Allocation;
 use crate::brick::stripe_record::marker_of;
@@ -13,8 +13,9 @@ use crate::brick::volume::pipeline::{Outcome, Progress, running};
 use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
-use brickfs_common::stripes::{FILE_BYTES_MAX, Marker, Stripes, is_partial, piece_of};
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Marker, Stripes, is_partial, piece_of};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::future::Future;
 
 /// What becomes of a call that has been admitted.
@@ -47,6 +48,15 @@ pub fn holds_back(volume: &Volume, state: &mut State, fop: &Fop) -> bool {
     is_resizing
 }
 
+/// Notes a call that makes a piece durable.
+pub fn note_sync(volume: &Volume, fop: &Fop) {
+    if let Fop::Fsync { object, .. } | Fop::Write { object, flags: WriteFlags { sync: true, .. }, .. } = fop
+        && volume.stripes().is_some()
+    {
+        volume.shared.unsynced_tails.end(*object);
+    }
+}
+
 /// Takes over an append that ran before.
 pub fn repeat(volume: &Volume, ask: Ask, fop: &Fop, kept: &Kept) -> Option<Progress> {
     let (Fop::Write { data, .. }, Some(range)) = (fop, append::kept(kept)) else { return None };
@@ -63,6 +73,18 @@ pub fn is_striped(volume: &Volume, fop: &Fop) -> bool {
 pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
     let Some(stripes) = volume.stripes() else { return Verdict::Run(None) };
     let refuse = |errno: Errno| Verdict::Taken(Outcome::Reply(Err(errno.into())));
+    match *fop {
+        Fop::StatFs if !volume.is_without_lease && volume.world().cluster_version() >= CLUSTER_VERSION_0_3 => {
+            let handle = volume.clone();
+            let answer = async move { space::stat_fs(&handle, stripes, ask.asker.request).await };
+            return Verdict::Taken(start(volume, ask, answer));
+        }
+        Fop::Fallocate { object, mode: mode @ (DISCARD_TAIL | DISCARD_ZERO_TAIL), offset, length } => {
+            let range = offset..offset.saturating_add(length);
+            return Verdict::Taken(discard::run(&mut volume.lock(), &ask, object, range, mode).into());
+        }
+        _ => {}
+    }
     if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
         return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM) };
     }
@@ -93,11 +115,13 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
         // Its parts may be gone already.
         return Err(Errno::ESTALE);
     }
-    // A file that appends have taken beyond its first block stays plain.
+    // Release 0.2 let appends take a plain file beyond its first block. Such a file stays plain.
     let may_stripe = is_striped || head.size <= stripes.block_bytes;
     let is_beyond = |offset, length| may_stripe && !stripes.is_in_head(offset, length);
     let outcome = match *fop {
-        Fop::Write { ref data, flags, .. } if is_striped && flags.append => {
+        Fop::Write { ref data, flags, .. }
+            if flags.append && (is_striped || is_beyond(head.size, data.len() as u64)) =>
+        {
             let data = data.clone();
             start(&volume, ask, async move { home.append(&ask, &data, flags.kill_priv).await })
         }
@@ -143,7 +167,10 @@ fn check_size(size: u64) -> Result<(), Errno> {
 /// Answers EREMOTE once the file is striped: the client has to split the call.
 fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Progress, Errno> {
     check_size(end)?;
-    Ok(start(&home.volume.clone(), ask, async move { home.widen().await.and(Err(Errno::EREMOTE)) }))
+    Ok(start(&home.volume.clone(), ask, async move {
+        let _turn = home.turn().await;
+        home.widen().await.and(Err(Errno::EREMOTE))
+    }))
 }
 
 fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static) -> Progress {

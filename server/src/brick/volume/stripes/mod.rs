@@ -7,16 +7,22 @@
 //! | `gate` | sorts the calls of clients: run as usual, refuse, or hand to one of the next two |
 //! | `resize` | widens and truncates files, and completes that after a crash |
 //! | `append` | appends to striped files |
+//! | `unsynced` | knows which truncations need no flush |
+//! | `discard` | removes what a client's failed write has left in a piece |
+//! | `space` | answers statfs |
 //! | `reaper` | frees the parts of deleted files |
 //! | `pieces` | what the home asks the sets that hold the parts |
 //! | `inquiry` | answers `heal check` and `volume locate` |
 
 mod append;
+mod discard;
 pub(super) mod gate;
 pub mod inquiry;
 pub mod pieces;
 pub mod reaper;
 mod resize;
+mod space;
+mod unsynced;
 
 use super::{State, Volume};
 use brickfs_common::errno::Errno;
@@ -26,6 +32,7 @@ use brickfs_common::stripes::Stripes;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::OwnedMutexGuard;
+pub use unsynced::UnsyncedTails;
 
 /// A file of a striped volume, at its home.
 #[derive(Clone)]

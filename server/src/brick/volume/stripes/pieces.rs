@@ -1,11 +1,12 @@
 //! What the home of a striped file asks the sets that hold its pieces. The calls travel as postcard, so the order of
 //! variants and fields is the format. Each can be repeated, and one of an earlier intent changes nothing.
 
+use super::unsynced::Term;
 use crate::brick::effect::{Outcome, Step};
 use crate::brick::handover::HandoverStep;
 use crate::brick::set::Asker;
 use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR};
-use crate::brick::volume::data::file_io;
+use crate::brick::volume::data::{disks, file_io};
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::overwrites;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
@@ -50,6 +51,22 @@ pub enum Action {
     Check { creates: bool },
     /// Deletes a part.
     Delete,
+    /// As `Check`. It is answered with the piece if a truncation to `size` would remove data that may have been synced.
+    CheckCut { size: u64 },
+    /// As `Resize`, without the sync. A file that `grows` keeps the space that is reserved beyond its end.
+    ResizeUnsynced { number: u64, share: Intent, grows: bool },
+    /// The file systems of the set's replicas. The piece does not matter.
+    Disks,
+}
+
+impl Action {
+    /// The version of the peer protocol that introduced it.
+    pub fn version(&self) -> u32 {
+        match self {
+            Action::Look | Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } | Action::Delete => 2,
+            Action::CheckCut { .. } | Action::ResizeUnsynced { .. } | Action::Disks => 3,
+        }
+    }
 }
 
 /// A piece as its set has it.
@@ -67,17 +84,21 @@ impl Found {
     }
 }
 
-/// Asks the set that `piece` names. Only `Look` is answered with the piece.
-pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Result<Option<Found>, Errno> {
+/// Asks the set that `piece` names.
+pub(super) async fn send(volume: &Volume, piece: ObjectRef, action: Action) -> Result<PeerReply, Errno> {
     if volume.lock().map.is_retired(piece.home) {
         return Err(Errno::ESTALE);
     }
     let call = Call { gfid: piece.gfid, action };
-    let reply = match volume.is_here(piece.home) {
-        true => serve(volume, piece.home, call).await?,
-        false => volume.world().send(piece.home, PeerCall::Stripe(Box::new(call))).await?,
-    };
-    match reply {
+    match volume.is_here(piece.home) {
+        true => serve(volume, piece.home, call).await,
+        false => volume.world().send(piece.home, PeerCall::Stripe(Box::new(call))).await,
+    }
+}
+
+/// The same for an action that is answered with the piece or with nothing.
+pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Result<Option<Found>, Errno> {
+    match send(volume, piece, action).await? {
         PeerReply::Piece(found) => Ok(Some(*found)),
         PeerReply::Done => Ok(None),
         _ => Err(Errno::EPROTO),
@@ -111,7 +132,7 @@ pub(super) async fn find_parts(
 /// Answers a call to a set of this node, once all its replicas have what the answer stands on.
 pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply, Errno> {
     let piece = ObjectRef { gfid: call.gfid, home: set };
-    if let Action::Resize { number, share, .. } = call.action {
+    if let Action::Resize { number, share, .. } | Action::ResizeUnsynced { number, share, .. } = call.action {
         while shorten(volume, piece, number, share) == Ok(true) {
             if !replication::driver::settle_reply(volume, set).await {
                 return Err(Errno::EHOSTDOWN);
@@ -120,6 +141,9 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
         }
     }
     let answer = act(volume, piece, &call.action);
+    if matches!(call.action, Action::Disks) {
+        return answer;
+    }
     if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
         sync(volume, piece).await?;
     }
@@ -134,7 +158,7 @@ fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Resu
     let is_due = state.map.is_part(part.gfid) && found.record.number < number;
     let next = state.set(part.home)?.store.next_truncation(&part.gfid, share.size)?;
     let Some(size) = next.filter(|_| is_due) else { return Ok(false) };
-    truncate(volume, state, &found, Intent { size, ..share }).map(|()| true)
+    truncate(volume, state, &found, Intent { size, ..share }, false).map(|()| true)
 }
 
 fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
@@ -142,11 +166,18 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     if usize::from(piece.home.0) >= state.map.sets.len() || !state.is_here(piece.home) {
         return Err(Errno::EHOSTDOWN);
     }
-    if matches!(action, Action::Resize { .. } | Action::Delete) && !state.map.is_part(piece.gfid) {
+    if matches!(action, Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Delete)
+        && !state.map.is_part(piece.gfid)
+    {
         return Err(Errno::EPROTO);
     }
     if let Action::Check { creates } = action {
         return check(state, piece.home, *creates).map(|()| PeerReply::Done);
+    }
+    if matches!(action, Action::Disks) {
+        let (set, reserve_percent) = (&state.map.sets[usize::from(piece.home.0)], state.options.reserve_percent);
+        let here = set.member(set.primary).map(|primary| primary.node);
+        return disks::disks_of(state.set(piece.home)?, here, reserve_percent).map(PeerReply::Disks);
     }
     let found = match (read(state, piece), action) {
         (Err(Errno::ESTALE), Action::Resize { create_in: Some(generation), .. }) => create(state, piece, *generation)?,
@@ -154,16 +185,28 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     };
     match action {
         Action::Look => return Ok(PeerReply::Piece(Box::new(found))),
-        Action::Resize { number, share, .. } if found.record.number < *number => {
+        Action::CheckCut { size } => {
+            check(state, piece.home, false)?;
+            if cuts_synced_data(volume, state, &found, *size)? {
+                return Ok(PeerReply::Piece(Box::new(found)));
+            }
+        }
+        Action::Resize { number, share, .. } | Action::ResizeUnsynced { number, share, .. }
+            if found.record.number < *number =>
+        {
             // The record comes last, so a crash in between repeats the truncation.
-            truncate(volume, state, &found, *share)?;
+            truncate(volume, state, &found, *share, matches!(action, Action::ResizeUnsynced { grows: true, .. }))?;
             store(state, piece, Record { number: *number, ..Record::default() })?;
+            if matches!(action, Action::Resize { .. }) {
+                note_synced_cut(volume, state, piece, share.size)?;
+            }
         }
         Action::Write { number, offset, data } if found.record.number <= *number => {
             check_overwrite(volume, state, piece, (*offset, offset.saturating_add(data.len() as u64)))?;
             file_io::write(state, NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
         }
-        Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } => {}
+        Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Write { .. } => {}
+        Action::Check { .. } | Action::Disks => {}
         Action::Delete => {
             let now = state.now();
             let engine = state.set(piece.home)?;
@@ -176,6 +219,22 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     Ok(PeerReply::Done)
 }
 
+fn term_of(state: &mut State, set: SetId) -> Result<Term, Errno> {
+    let engine = state.set(set)?;
+    Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life))
+}
+
+/// Notes that a piece has got its share of a synced intent.
+pub(super) fn note_synced_cut(volume: &Volume, state: &mut State, piece: ObjectRef, size: u64) -> Result<(), Errno> {
+    term_of(state, piece.home).map(|term| volume.shared.unsynced_tails.begin(piece.gfid, term, size))
+}
+
+/// Whether a piece has data beyond `size` that may have been promised to be durable.
+pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found, size: u64) -> Result<bool, Errno> {
+    let term = term_of(state, found.attr.home)?;
+    Ok(size < found.attr.size && !volume.shared.unsynced_tails.covers(&found.attr.gfid, term, size))
+}
+
 fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Errno> {
     let engine = state.set(set)?;
     match (&engine.replica, &engine.failed) {
@@ -184,7 +243,7 @@ fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Errno> {
         (Some(replica), None) => replica.admit(&[], true)?,
         (None, None) => {}
     }
-    if creates { state.check_space(set, 0) } else { Ok(()) }
+    if creates { state.check_object_space(set, 0) } else { Ok(()) }
 }
 
 /// A piece that is homed on a set of this node. EHOSTDOWN while it is being handed over.
@@ -227,18 +286,20 @@ fn create(state: &mut State, part: ObjectRef, generation: u64) -> Result<Found, 
     read(state, part)
 }
 
-/// Gives a piece its size and modification time.
+/// Gives a piece its size and modification time. A truncation to the same size frees the space that is reserved beyond
+/// it, so that is skipped if the file `grows`.
 pub(super) fn truncate(
     volume: &Volume,
     state: &mut State,
     found: &Found,
     Intent { size, mtime }: Intent,
+    grows: bool,
 ) -> Result<(), Errno> {
     let piece = found.object();
     check_overwrite(volume, state, piece, (size, TO_END))?;
     // The file's access time is the latest of its pieces', and a new part has not been read.
     let atime = (found.record.number == 0 && piece_of(piece.gfid) != 0).then(Timestamp::default);
-    let (gfid, size, mtime) = (piece.gfid.0, Some(size), Some(mtime));
+    let (gfid, size, mtime) = (piece.gfid.0, (!grows || size != found.attr.size).then_some(size), Some(mtime));
     commit(state, piece.home, Step::SetAttr { gfid, perm: None, uid: None, gid: None, size, atime, mtime })?;
     state.clients.changers.note(NO_CLIENT.client, &piece.gfid);
     Ok(())
@@ -260,6 +321,7 @@ fn check_overwrite(
 
 /// Makes one piece durable on all replicas of a set that is led here.
 pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Errno> {
+    tracing::trace!(gfid = %piece.gfid, "syncing a piece");
     let waiting = {
         let mut state = volume.lock();
         let engine = state.set(piece.home)?;

@@ -2,6 +2,9 @@
 //! every piece, and clears it. Nothing is ever undone. While an intent is stored, the home holds back calls on the data
 //! and attributes of the file. Each such call, and the reaper's tick, sets the completion going again.
 //!
+//! A truncation that removes no synced data skips the flushes (`unsynced`). Its intent is completed after a crash or a
+//! failover too, but dropped after a power loss: it may be an old one then, and the parts may hold newer data.
+//!
 //! ```text
 //!           intent 1                all parts created and synced
 //!   plain ───────────▶ resizing ──────────────────────────────────▶ striped
@@ -10,57 +13,83 @@
 //! ```
 
 use super::Home;
-use super::append::closed;
+use super::append::{closed, newest_number};
 use super::pieces::{self, Action, Found};
 use crate::brick::effect::{Outcome, Step};
-use crate::brick::stripe_record::{Intent, Record};
+use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR, unsynced_in};
 use crate::brick::volume::namespace::attrs::{check_owner, of};
-use crate::brick::volume::{Ask, State, done};
+use crate::brick::volume::{Ask, State, done, replication};
 use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
-use brickfs_common::stripes::{Marker, is_partial};
+use brickfs_common::stripes::{FEATURE_UNSYNCED_TRUNCATION, Marker, is_partial, piece_of};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use futures::future::{join_all, try_join_all};
 
 /// The parts of a file in order, as they were found just now.
 type Parts = Vec<Option<Found>>;
 
+/// How an intent is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Synced,
+    Unsynced { grows: bool },
+}
+
 impl Home {
-    /// Stripes a file that has at most one block. Does nothing if it is striped already.
-    pub(super) async fn widen(&self) -> Result<(), Errno> {
-        let _turn = self.turn().await;
-        if is_partial(&self.complete().await?.attr) {
-            return Ok(());
+    /// Stripes a file that has at most one block, unless it is striped already. Returns the head. The caller has the
+    /// file's turn.
+    pub(super) async fn widen(&self) -> Result<Found, Errno> {
+        let head = self.complete().await?;
+        if is_partial(&head.attr) {
+            return Ok(head);
         }
-        let parts = self.prepare(None).await?;
+        let parts = vec![None; self.stripes.count.into()];
+        self.check_sets(&parts, None).await?;
         self.with(|state| {
             let head = self.resizable(state, 0)?;
             let intent = Some(Intent { size: head.attr.size, mtime: head.attr.mtime });
             pieces::store(state, self.file, Record { number: 1, intent, ..Record::default() })
         })?;
-        self.apply(parts).await
+        self.apply(parts, Mode::Synced).await?;
+        self.with(|state| pieces::read(state, self.file))
     }
 
     /// Runs a `SetAttr` that sets the size, and opens the file if `opens`.
     pub(super) async fn truncate(&self, ask: &Ask, set: SetAttr, size: u64, opens: bool) -> Result<FopReply, Errno> {
         let _turn = self.turn().await;
         let before = self.complete().await?;
-        let parts = self.prepare(is_partial(&before.attr).then_some(size)).await?;
+        let parts = match is_partial(&before.attr) {
+            true => pieces::find_parts(&self.volume, self.stripes, self.file).await?,
+            false => vec![None; self.stripes.count.into()],
+        };
         // With a part missing the size is not known, and no append is accepted.
         let is_complete = parts.iter().all(Option::is_some);
+        let parts_need_sync = if is_complete && !opens && self.may_skip_sync(ask) {
+            self.check_cut(&parts, size).await?
+        } else {
+            self.check_sets(&parts, is_partial(&before.attr).then_some(size)).await?;
+            true
+        };
         let size_before =
-            if is_complete { self.size_after_appends(&before, parts.iter().flatten())? } else { u64::MAX };
-        self.with(|state| {
+            if is_complete { self.size_after_appends(ask, &before, parts.iter().flatten())? } else { u64::MAX };
+        let mode = self.with(|state| {
             let head = self.resizable(state, before.record.number)?;
+            let needs_sync = parts_need_sync
+                || size_before < head.record.append_end
+                || pieces::cuts_synced_data(&self.volume, state, &head, size)?;
             let now = state.now();
             self.set_other_attributes(state, ask, (&head.attr, now), set)?;
             let intent = Some(Intent { size, mtime: time_of(set.mtime, now).unwrap_or(now) });
-            let record =
-                Record { number: head.record.number + 1, append_end: 0, intent, ..closed(head.record, size_before) };
+            let number = newest_number(head.record, parts.iter().flatten()) + 1;
+            let record = Record { number, append_end: 0, intent, ..closed(head.record, size_before) };
+            let loss = state.set(self.file.home)?.told_loss();
+            let step = record.step_with(self.file.gfid, (!needs_sync).then_some(loss))?;
             // The result is kept with the intent, so a repeated request truncates once.
-            state.commit(self.file.home, Some(ask.asker), now, vec![record.step(self.file.gfid)?], of(self.file))
+            state.commit(self.file.home, Some(ask.asker), now, vec![step], of(self.file))?;
+            Ok(if needs_sync { Mode::Synced } else { Mode::Unsynced { grows: size > size_before } })
         })?;
-        self.apply(parts).await?;
+        self.apply(parts, mode).await?;
         self.with(|state| {
             let attr = pieces::read(state, self.file)?.attr;
             if opens {
@@ -88,19 +117,43 @@ impl Home {
         if Marker::of(&head.attr) != Marker::Resizing {
             return Ok(head);
         }
-        self.apply(pieces::find_parts(&self.volume, self.stripes, self.file).await?).await?;
+        if !self.with(|state| self.drop_outdated_intent(state))? {
+            self.apply(pieces::find_parts(&self.volume, self.stripes, self.file).await?, Mode::Synced).await?;
+        }
         self.with(|state| pieces::read(state, self.file))
     }
 
-    /// Finds the parts of a striped file that is to get `size`; a plain file has none. An intent blocks the file, so none is
-    /// stored unless every set has just said that it can do its share.
-    async fn prepare(&self, size: Option<u64>) -> Result<Parts, Errno> {
-        let parts = match size {
-            Some(_) => pieces::find_parts(&self.volume, self.stripes, self.file).await?,
-            None => vec![None; self.stripes.count.into()],
+    /// Clears an unsynced intent from before a power loss. Returns whether there was one.
+    fn drop_outdated_intent(&self, state: &mut State) -> Result<bool, Errno> {
+        let (record, engine) = (pieces::read(state, self.file)?.record, state.set(self.file.home)?);
+        let stored = engine.store.xattr(&self.file.gfid, STRIPE_XATTR)?;
+        if unsynced_in(&stored).is_none_or(|loss| loss == engine.told_loss()) {
+            return Ok(false);
+        }
+        pieces::store(state, self.file, Record { intent: None, ..record }).map(|()| true)
+    }
+
+    /// Whether the client and all nodes can handle an unsynced truncation.
+    fn may_skip_sync(&self, ask: &Ask) -> bool {
+        let features = self.volume.lock().clients.by_id.get(&ask.asker.client).map_or(0, |client| client.features);
+        features & FEATURE_UNSYNCED_TRUNCATION != 0 && self.volume.world().cluster_version() >= CLUSTER_VERSION_0_3
+    }
+
+    /// As `check_sets` for a file with all its parts. Returns whether one of them would lose synced data.
+    async fn check_cut(&self, parts: &Parts, size: u64) -> Result<bool, Errno> {
+        let check = |part: &Found| {
+            let size = self.stripes.share(piece_of(part.attr.gfid), size);
+            pieces::ask(&self.volume, part.object(), Action::CheckCut { size })
         };
+        let checks: Vec<_> = parts.iter().flatten().map(check).collect();
+        Ok(try_join_all(checks).await.map_err(moved_meanwhile)?.iter().any(Option::is_some))
+    }
+
+    /// An intent blocks the file, so none is stored unless every set has just said that it can do its share. `size` is
+    /// the new size of a file that is striped already.
+    pub(super) async fn check_sets(&self, parts: &Parts, size: Option<u64>) -> Result<(), Errno> {
         let map = self.volume.lock().map.clone();
-        let check = self.stripes.parts().zip(&parts).map(|(part, found)| match found {
+        let check = self.stripes.parts().zip(parts).map(|(part, found)| match found {
             Some(found) => Ok((found.object(), false)),
             // Its lost data would turn into zeros.
             None if size.is_some_and(|size| self.stripes.share(part, size) > 0) => Err(Errno::EIO),
@@ -112,7 +165,7 @@ impl Home {
         )
         .await
         .map_err(moved_meanwhile)?;
-        Ok(parts)
+        Ok(())
     }
 
     /// The head, if it still has intent `number` as its last one. EHOSTDOWN, which makes the client ask again, if it has
@@ -145,15 +198,25 @@ impl Home {
     }
 
     /// Applies the stored intent to all pieces, and clears it.
-    async fn apply(&self, parts: Parts) -> Result<(), Errno> {
+    async fn apply(&self, parts: Parts, mode: Mode) -> Result<(), Errno> {
         let record = self.with(|state| pieces::read(state, self.file))?.record;
         if let Some(intent) = record.intent {
-            // Otherwise a power loss could leave a file that is cut in its parts only, or parts that nobody owns.
-            pieces::sync(&self.volume, self.file).await?;
+            if mode == Mode::Synced {
+                // Otherwise a power loss could leave a file that is cut in its parts only, or parts that nobody owns.
+                pieces::sync(&self.volume, self.file).await?;
+            } else if !replication::driver::settle_reply(&self.volume, self.file.home).await {
+                return Err(Errno::EHOSTDOWN);
+            }
             let share = |piece| Intent { size: self.stripes.share(piece, intent.size), ..intent };
             let head = self.with(|state| {
                 let head = self.unchanged(state, record)?;
-                pieces::truncate(&self.volume, state, &head, share(0))
+                let grows = record.number == 1 || mode == Mode::Unsynced { grows: true };
+                pieces::truncate(&self.volume, state, &head, share(0), grows)?;
+                // The head is not synced again, so its new size is durable only through a synced intent.
+                match unsynced_in(&state.set(self.file.home)?.store.xattr(&self.file.gfid, STRIPE_XATTR)?) {
+                    None => pieces::note_synced_cut(&self.volume, state, self.file, share(0).size),
+                    Some(_) => Ok(()),
+                }
             });
             let (map, number) = (self.volume.lock().map.clone(), record.number);
             let resize = self.stripes.parts().zip(&parts).filter_map(|(part, found)| {
@@ -164,7 +227,11 @@ impl Home {
                     None if number > 1 && share.size > 0 => return None,
                     None => (map.place_of_part(self.stripes, self.file, part), Some(map.layout.generation)),
                 };
-                Some(pieces::ask(&self.volume, piece, Action::Resize { number, share, create_in }))
+                let action = match mode {
+                    Mode::Synced => Action::Resize { number, share, create_in },
+                    Mode::Unsynced { grows } => Action::ResizeUnsynced { number, share, grows },
+                };
+                Some(pieces::ask(&self.volume, piece, action))
             });
             for answer in join_all(resize).await {
                 answer.map_err(moved_meanwhile)?;

@@ -1,0 +1,133 @@
+//! Shortens a file after a failed write or fallocate, so that its size covers only what was stored.
+//!
+//! A truncation could destroy what another client is writing further on. So each piece is asked to discard one range at a
+//! time, from the end downwards, and refuses if it goes on beyond the range. A range that this client has not written is
+//! discarded only if it reads as zeros.
+
+use super::Striper;
+use super::file::File;
+use super::growth::{Failure, Write};
+use crate::pending::Limit;
+use crate::volume::Caller;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Piece, Stripes};
+use futures::future::{join_all, try_join_all};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long one attempt waits for a set. The program gets its error after the first attempt.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long the attempts go on while a set does not answer.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
+/// The geometry of a file that is not striped: all of it is in the head.
+const PLAIN: Stripes = Stripes { count: 0, block_bytes: FILE_BYTES_MAX };
+
+/// Rolls a failure back, and gives its writes their verdicts.
+pub async fn run(striper: Arc<Striper>, caller: Caller, object: ObjectRef, mut failure: Failure) {
+    let file = File { striper: &striper, caller: caller.unattended(), object };
+    let (errno, began) = (failure.errno, Instant::now());
+    let patience = striper.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE));
+    let gap = loop {
+        let attempted = Instant::now();
+        match attempt(file, &failure).await {
+            Ok(gap) => break gap,
+            Err(Errno::EIO) if attempted.elapsed() >= patience && began.elapsed() < GIVE_UP_AFTER => {
+                fail_beyond(&mut failure, 0);
+                striper.growth.retry_rollback(object.gfid, errno);
+            }
+            Err(error) => {
+                if error != Errno::ESTALE {
+                    tracing::warn!(gfid = %object.gfid, "a failed write may have left a hole in this file: {error}");
+                }
+                break Some(0);
+            }
+        }
+    };
+    let refuse_from = gap.and_then(|gap| failure.writes.iter().map(Write::end).find(|end| *end > gap));
+    striper.growth.end_rollback(object.gfid, errno, refuse_from);
+    fail_beyond(&mut failure, gap.unwrap_or(u64::MAX));
+}
+
+fn fail_beyond(failure: &mut Failure, gap: u64) {
+    for verdict in failure.writes.iter_mut().filter(|write| write.end() > gap).filter_map(|it| it.verdict.take()) {
+        verdict.send(failure.errno).ok();
+    }
+}
+
+/// Returns the offset from which the writes are not stored, or `None` if the file stays as it is.
+async fn attempt(file: File<'_>, failure: &Failure) -> Result<Option<u64>, Errno> {
+    if let [only] = &failure.writes[..]
+        && file.striper.stripes.split(only.offset, only.data.len() as u64).count() <= 1
+    {
+        return Ok(Some(only.offset));
+    }
+    let is_striped = file.is_marked(&call(file, Fop::GetAttr { object: file.object }).await?);
+    let geometry = if is_striped { file.striper.stripes } else { PLAIN };
+    let sizes = try_join_all(geometry.pieces().map(|piece| size_by(file, piece))).await?;
+    let end = failure.writes.iter().map(Write::end).max().unwrap_or(0);
+    // Another client has written further on, or has taken over this one's locks.
+    if sizes.into_iter().any(|size| size > end) || file.lock_losses().is_some_and(|losses| losses > 0) {
+        return Ok(None);
+    }
+    let Some(gap) = find_gap(file, geometry, failure).await? else { return Ok(None) };
+    for (range, mode) in ranges_beyond(&failure.writes, gap).into_iter().rev() {
+        discard(file, geometry, range, mode).await?;
+    }
+    Ok(Some(gap))
+}
+
+async fn call(file: File<'_>, fop: Fop) -> Result<FopReply, Errno> {
+    let reply = file.striper.call_at(None, file.caller.unattended(), fop, Limit::Answer(PATIENCE)).await;
+    reply.result.clone().map(|_| reply)
+}
+
+/// The size of the file that one piece implies.
+async fn size_by(file: File<'_>, piece: Piece) -> Result<u64, Errno> {
+    let attr = call(file, Fop::GetAttr { object: file.piece(piece) }).await?.attr.ok_or(Errno::EIO)?;
+    Ok(file.striper.stripes.size_by(piece, attr.size))
+}
+
+/// The first byte that a failed write has not stored, and beyond which those writes cover no data of anybody else.
+async fn find_gap(file: File<'_>, geometry: Stripes, failure: &Failure) -> Result<Option<u64>, Errno> {
+    let mut gap = None;
+    for write in failure.writes.iter().filter(|write| write.error().is_some()) {
+        let start = write.offset.max(failure.size);
+        for extent in geometry.split(start, write.end().min(FILE_BYTES_MAX).saturating_sub(start)) {
+            let (object, size) = (file.piece(extent.piece), extent.length as u32);
+            let read = call(file, Fop::Read { object, offset: extent.local, size, wants_descriptor: false }).await;
+            let stored = match read.and_then(|reply| reply.result)? {
+                Answer::Data(stored) => stored,
+                _ => return Err(Errno::EPROTO),
+            };
+            let length = stored.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            if !write.data[(extent.offset - write.offset) as usize..].starts_with(&stored[..length]) {
+                gap = None;
+            } else if length < size as usize {
+                gap = gap.or(Some(extent.offset + length as u64));
+            }
+        }
+    }
+    Ok(gap)
+}
+
+/// The runs of adjacent writes from `gap` on and the holes between them, each with the mode that discards it.
+fn ranges_beyond(writes: &[Write], gap: u64) -> Vec<(Range<u64>, i32)> {
+    let (mut ranges, mut run) = (Vec::new(), gap..gap);
+    for write in writes {
+        if write.offset > run.end {
+            ranges.extend([(run.clone(), DISCARD_TAIL), (run.end..write.offset, DISCARD_ZERO_TAIL)]);
+            run.start = write.offset;
+        }
+        run.end = run.end.max(write.end());
+    }
+    ranges.push((run, DISCARD_TAIL));
+    ranges
+}
+
+/// Removes a range at the end of the file from all pieces. EBUSY if one of them refuses.
+pub async fn discard(file: File<'_>, geometry: Stripes, range: Range<u64>, mode: i32) -> Result<(), Errno> {
+    let calls = file.allocations(geometry, range, mode).into_iter().map(|fop| call(file, fop));
+    join_all(calls).await.into_iter().try_for_each(|reply| reply.map(drop))
+}

@@ -1,0 +1,46 @@
+//! Removes the end of one piece for a client that rolls back a failed write or fallocate.
+
+use crate::brick::effect::Step;
+use crate::brick::volume::data::file_io;
+use crate::brick::volume::namespace::attrs::of;
+use crate::brick::volume::{Ask, State, done};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{FopReply, ObjectRef};
+use brickfs_common::stripes::DISCARD_ZERO_TAIL;
+use std::ops::Range;
+
+/// A hole has stored zeros only in the disk blocks at its two ends, so a few small reads are enough.
+const READS_MAX: usize = 8;
+const READ_BYTES: usize = 64 << 10;
+
+/// Cuts a piece at the start of `range`. EBUSY if that would remove more than the client may have put there.
+pub fn run(state: &mut State, ask: &Ask, piece: ObjectRef, range: Range<u64>, mode: i32) -> Result<FopReply, Errno> {
+    let size = state.set(piece.home)?.store.open_file(&piece.gfid)?.size()?;
+    if size > range.start {
+        if size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
+            return Err(Errno::EBUSY);
+        }
+        if ask.uid != 0 {
+            file_io::kill_priv(state, piece, ask.asker)?;
+        }
+        let (gfid, size, now) = (piece.gfid.0, Some(range.start), state.now());
+        let cut = Step::SetAttr { gfid, perm: None, uid: None, gid: None, size, atime: None, mtime: Some(now) };
+        state.commit(piece.home, Some(ask.asker), now, vec![cut], of(piece))?;
+    }
+    Ok(done(ask.asker.request))
+}
+
+fn is_zero_from(state: &mut State, piece: ObjectRef, mut offset: u64) -> Result<bool, Errno> {
+    let store = &mut state.set(piece.home)?.store;
+    for _ in 0..READS_MAX {
+        offset = match store.seek_in(&piece.gfid, offset, libc::SEEK_DATA) {
+            Err(Errno::ENXIO) => return Ok(true),
+            found => found?,
+        };
+        if store.open_file(&piece.gfid)?.read(offset, READ_BYTES)?.iter().any(|byte| *byte != 0) {
+            break;
+        }
+        offset += READ_BYTES as u64;
+    }
+    Ok(false)
+}
