@@ -4,6 +4,7 @@ use super::dir_stream::Sources;
 use brickfs_client::volume::{Caller, Done, Volume};
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::SetId;
+use brickfs_common::volume_spec::{Atime, ReadCheck, atime_of, read_check_of};
 use std::time::Duration;
 
 /// See the file's head.
@@ -34,6 +35,14 @@ pub trait Backend: Send + Sync {
     /// What a directory listing has to ask now.
     fn sources(&self) -> Sources {
         Sources::fixed(self.set_count())
+    }
+    /// Whether the reads of each open have to reach the bricks, to be compared or to move the access time.
+    fn must_see_reads(&self) -> bool {
+        false
+    }
+    /// The volume option `atime`.
+    fn atime(&self) -> Atime {
+        Atime::Relatime
     }
     /// Counts the sessions.
     fn session(&self) -> u64;
@@ -91,6 +100,15 @@ impl Backend for Volume {
     fn sources(&self) -> Sources {
         let map = self.map();
         Sources { count: map.joined_count(), generation: map.layout.generation, is_moving: map.is_moving() }
+    }
+
+    fn must_see_reads(&self) -> bool {
+        let map = self.map();
+        atime_of(&map.options) == Atime::Strict || read_check_of(&map.options) != ReadCheck::Off
+    }
+
+    fn atime(&self) -> Atime {
+        atime_of(&self.map().options)
     }
 
     fn session(&self) -> u64 {

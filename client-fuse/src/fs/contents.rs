@@ -5,7 +5,8 @@
 //! Who opens a file need not read it, so the brick leaves the access time alone. Where a read would have moved it, one byte is
 //! read from the brick, which nobody waits for and which travels with the next call.
 
-use super::{Asked, Fs, lock};
+use super::{Asked, Fs, lock, revalidation};
+use crate::tables::versions::Version;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making, ObjectRef};
@@ -28,8 +29,16 @@ struct Content {
     asked: Asked,
     /// `Backend::session` that it came over.
     session: u64,
-    /// The thread that it was asked for, until the kernel is told that the file is open.
-    opener: Option<Caller>,
+    version: Option<Version>,
+    /// The thread that it was asked for.
+    opener: Caller,
+    is_opened: bool,
+}
+
+impl Content {
+    fn is_young(&self, fs: &Fs, now: Instant) -> bool {
+        now.saturating_duration_since(self.asked.at) < AGE_MAX && self.session == fs.backend.session()
+    }
 }
 
 /// See the file's head.
@@ -38,7 +47,7 @@ pub(super) struct Contents {
     files: VecDeque<Content>,
     /// What was asked for until then may be of before an own change.
     changed_at: Option<Instant>,
-    /// Reads that bricks are to hear of. No more than `files` had: the call for the next content takes them along.
+    /// Reads that bricks are to hear of. Each follows a call, and the next call takes them along.
     accessed: Vec<(Caller, ObjectRef)>,
     /// The last open was for reading: so will be that of the file that is looked up next.
     pub are_wanted: bool,
@@ -53,7 +62,16 @@ impl Contents {
 
     /// A file is opened. Its content is for one open: who opens it later may know of a close on another mount since.
     pub fn opened(&mut self, gfid: &Gfid, caller: Caller) {
-        self.files.retain_mut(|content| content.attr.gfid != *gfid || content.opener.take() == Some(caller));
+        self.files.retain_mut(|content| {
+            content.attr.gfid != *gfid || (content.opener == caller && !std::mem::replace(&mut content.is_opened, true))
+        });
+    }
+
+    /// The brick is to hear of a read with the next call.
+    pub fn note_access(&mut self, caller: Caller, object: ObjectRef) {
+        if self.accessed.iter().all(|(_, other)| *other != object) {
+            self.accessed.push((caller, object));
+        }
     }
 
     /// A file was closed.
@@ -74,15 +92,20 @@ pub(super) fn outdates(fop: &Fop) -> bool {
 
 /// Whether `relatime` moves the access time with the next read.
 fn is_access_due(attr: &Attr) -> bool {
+    attr.atime <= attr.mtime.max(attr.ctime) || has_old_atime(attr)
+}
+
+pub(super) fn has_old_atime(attr: &Attr) -> bool {
     let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
-    attr.atime <= attr.mtime.max(attr.ctime) || attr.atime.sec < now_s - DAY_S
+    attr.atime.sec < now_s - DAY_S
 }
 
 /// Keeps the content that came with a reply.
 pub(super) fn keep_content(fs: &Fs, caller: Caller, reply: &FopReply, asked: Asked) {
     let (Ok(Answer::Data(data)), Some(attr)) = (&reply.result, &reply.attr) else { return };
+    let (session, version) = (fs.backend.session(), revalidation::version_of(fs, reply, asked));
     let content =
-        Content { data: data.clone(), attr: attr.clone(), asked, session: fs.backend.session(), opener: Some(caller) };
+        Content { data: data.clone(), attr: attr.clone(), asked, session, version, opener: caller, is_opened: false };
     let mut contents = lock(&fs.contents);
     contents.forget(&attr.gfid);
     if contents.files.len() == FILES_MAX {
@@ -93,6 +116,12 @@ pub(super) fn keep_content(fs: &Fs, caller: Caller, reply: &FopReply, asked: Ask
     }
 }
 
+/// The version of the content that a thread's lookup has fetched for the open that it is making now.
+pub(super) fn version_fetched_for(fs: &Fs, caller: Caller, gfid: &Gfid) -> Option<Version> {
+    let content = lock(&fs.contents).files.iter().find(|content| content.attr.gfid == *gfid)?.clone();
+    content.version.filter(|_| content.opener == caller && !content.is_opened && content.is_young(fs, Instant::now()))
+}
+
 /// Reads a file that has no writes queued from its content; `None`: the brick is to be asked.
 pub(super) fn read_content(
     fs: &Fs,
@@ -101,20 +130,21 @@ pub(super) fn read_content(
     (offset, size): (u64, u32),
     now: Instant,
 ) -> Option<Bytes> {
-    let Content { data, attr, asked, session, .. } =
-        lock(&fs.contents).files.iter().find(|content| content.attr.gfid == object.gfid)?.clone();
-    let is_young = now.saturating_duration_since(asked.at) < AGE_MAX && session == fs.backend.session();
+    let content = lock(&fs.contents).files.iter().find(|content| content.attr.gfid == object.gfid)?.clone();
+    let is_young = content.is_young(fs, now);
+    let Content { data, attr, asked, version, .. } = content;
     // The kernel takes a short read for the end of the file, whatever size it has been told since.
     if !is_young || offset >= data.len() as u64 || !lock(&fs.tables).is_current(&attr, asked) {
         return None;
     }
+    revalidation::note_filled(fs, object, version);
     let (start, mut contents) = (offset as usize, lock(&fs.contents));
     let end = data.len().min(start + size as usize);
     if end == data.len() {
         contents.forget(&object.gfid);
     }
-    if is_access_due(&attr) && contents.accessed.iter().all(|(_, other)| *other != object) {
-        contents.accessed.push((caller.unattended(), object));
+    if is_access_due(&attr) {
+        contents.note_access(caller.unattended(), object);
     }
     Some(data.slice(start..end))
 }

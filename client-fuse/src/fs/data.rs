@@ -2,7 +2,7 @@
 
 use super::appends::LastByte;
 use super::attrs::data_of;
-use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages};
+use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages, revalidation};
 use crate::local_file::LocalFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{
@@ -39,6 +39,7 @@ impl Fs {
     /// Reads; own writes show.
     pub fn read(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
         let (offset, size) = at;
+        revalidation::note_used(self, ino, handle);
         let file = self.usable_file(handle);
         let object = match file {
             Ok(file) => Ok(file.object),
@@ -118,7 +119,11 @@ impl Fs {
         }
         let wants_descriptor = local.is_none() && lock(&self.holds).has_room_for_files();
         let fop = Fop::Read { object, offset, size, wants_descriptor };
+        let lacks_lease = self.backend.is_read_without_lease();
         self.submit(caller, fop, move |fs, mut reply, _| {
+            if lacks_lease || fs.backend.is_read_without_lease() {
+                revalidation::note_filled(fs, object, None);
+            }
             fs.keep_file(&object, &mut reply);
             done(data_of(reply));
         });
@@ -139,6 +144,10 @@ impl Fs {
 
     /// Writes: answered when the write is queued, or with its result where the descriptor asks for that.
     pub fn write(self: &Arc<Self>, caller: Caller, write: Writing<'_>, done: Reply<u32>) {
+        if write.is_writeback {
+            // The pages differ from the file even if this write is refused.
+            lock(&self.tables).changed(write.ino);
+        }
         let file = match self.usable_file(write.handle) {
             Ok(file) => file,
             Err(errno) => return done(Err(errno)),

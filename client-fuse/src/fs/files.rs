@@ -1,6 +1,6 @@
 //! Opening, closing and flushing files.
 
-use super::{Fs, Opened, Reply, Told, contents, dir_sync, lock, losses, pages};
+use super::{Fs, Opened, Reply, Told, contents, dir_sync, lock, losses, pages, revalidation};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
@@ -32,34 +32,37 @@ fn is_for_reading(flags: i32) -> bool {
 }
 
 impl Fs {
-    /// Opens a file. What the brick counts as open already is opened without asking it.
+    /// Opens a file. A file that the brick counts as open already is at most checked for changes.
     pub fn open(self: &Arc<Self>, caller: Caller, ino: u64, flags: i32, done: Reply<Opened>) {
         let object = match self.object(ino) {
             Ok(object) => object,
             Err(errno) => return done(Err(errno)),
         };
         let truncate = flags & libc::O_TRUNC != 0;
-        let done = if !truncate && self.pages.is_written(object.gfid) {
-            pages::keeping_pages(self, caller, ino, done)
-        } else {
-            done
-        };
+        let is_written = !truncate && self.pages.is_written(object.gfid);
+        let done = if is_written { pages::keeping_pages(self, caller, ino, done) } else { done };
         lock(&self.tables).opens(&object.gfid);
         lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
-            return done(Ok(self.opened(caller, object, flags)));
+            let reads_pages =
+                OpenFile::new(object, flags, caller).is_cached() && flags & libc::O_ACCMODE != libc::O_WRONLY;
+            return if reads_pages && !is_written {
+                revalidation::reopen(self, caller, (ino, object), flags, done)
+            } else {
+                done(Ok(self.opened(caller, object, flags)))
+            };
         }
         if !self.has_room_to_open() {
             return done(Err(Errno::ENFILE));
         }
         if !truncate {
-            return self.open_on_brick(caller, (ino, object), flags, done);
+            return self.open_on_brick(caller, (ino, object), flags, !is_written, done);
         }
         self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| match waited {
             Err(errno) => done(Err(errno)),
             Ok(()) => {
                 lock(&fs.tables).changed(ino);
-                fs.open_on_brick(caller, (ino, object), flags, done);
+                fs.open_on_brick(caller, (ino, object), flags, false, done);
             }
         });
     }
@@ -69,6 +72,7 @@ impl Fs {
         caller: Caller,
         (ino, object): (u64, ObjectRef),
         flags: i32,
+        revalidates: bool,
         done: Reply<Opened>,
     ) {
         let truncate = flags & libc::O_TRUNC != 0;
@@ -81,11 +85,12 @@ impl Fs {
             Ok(_) => {
                 fs.learn(reply.attr.as_ref(), asked);
                 lock(&fs.holds).opened(object);
-                let heard = pages::heard(fs, &reply);
+                let heard = pages::heard(fs, &reply, asked);
                 lock(&fs.holds).hear(object.gfid, heard);
                 fs.keep_file(&object, &mut reply);
                 contents::keep_content(fs, caller, &reply, asked);
-                done(Ok(fs.opened(caller, object, flags)));
+                let opened = fs.opened(caller, object, flags);
+                done(Ok(revalidation::with_version(fs, ino, opened, heard.version.filter(|_| revalidates))));
             }
             Err(errno) => {
                 if errno == Errno::ESTALE {
@@ -97,18 +102,19 @@ impl Fs {
     }
 
     /// Keeps the file that a lookup has brought open, for the open that will probably follow.
-    pub(super) fn opened_ahead(&self, reply: &mut FopReply) {
+    pub(super) fn opened_ahead(&self, reply: &mut FopReply, asked: Asked) {
         let Some(attr) = reply.attr.as_ref().filter(|_| reply.opened) else { return };
         let object = ObjectRef { gfid: attr.gfid, home: attr.home };
         let due = lock(&self.holds).opened_ahead(object, Instant::now());
-        self.hear_with_entry(object, reply);
+        self.hear_with_entry(object, reply, asked);
         self.keep_file(&object, reply);
         self.send_releases(due);
     }
 
     /// A reply has opened a file, and the kernel is about to be told its attributes.
-    pub(super) fn hear_with_entry(&self, object: ObjectRef, reply: &FopReply) {
-        lock(&self.holds).hear(object.gfid, Heard { others: reply.others, is_size_told: true });
+    pub(super) fn hear_with_entry(&self, object: ObjectRef, reply: &FopReply, asked: Asked) {
+        let version = revalidation::version_of(self, reply, asked);
+        lock(&self.holds).hear(object.gfid, Heard { others: reply.others, is_size_told: true, version });
     }
 
     /// Whether another object may be open; ends the holds if not.
@@ -122,7 +128,7 @@ impl Fs {
         has_room
     }
 
-    fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
+    pub(super) fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
         let file = OpenFile::new(object, flags, caller.unattended());
         if file.is_cached() {
@@ -169,7 +175,7 @@ impl Fs {
         let object = object.filter(|_| reply.result.is_ok());
         if let Some(object) = object {
             lock(&self.holds).opened(object);
-            self.hear_with_entry(object, &reply);
+            self.hear_with_entry(object, &reply, asked);
         }
         let (fs, at) = (self.clone(), asked.at);
         let with_handle = move |told: Result<Told, Errno>| match (told, object) {
@@ -238,6 +244,7 @@ impl Fs {
     /// The last close of a descriptor.
     pub fn release(self: &Arc<Self>, ino: u64, handle: u64) {
         let Some(file) = lock(&self.files).get(handle) else { return };
+        revalidation::note_used(self, ino, handle);
         self.after_writes(ino, Range::ALL, 0, move |fs, _| {
             lock(&fs.files).close(handle);
             if file.is_cached() {

@@ -144,7 +144,7 @@ impl Fs {
                 lock(&fs.vouched).granted(object.home, asked.at, Instant::now());
                 let others = {
                     let mut tables = lock(&fs.tables);
-                    tables.changed(ino);
+                    tables.expire_attributes(ino);
                     tables.locked(ino, Instant::now())
                 };
                 fs.learn(reply.attr.as_ref(), asked);
@@ -154,7 +154,7 @@ impl Fs {
                     fs.send_releases(idle);
                 }
                 let (theirs, heard, size) =
-                    (fs.clone(), pages::heard(fs, &reply), reply.attr.map_or(0, |attr| attr.size));
+                    (fs.clone(), pages::heard(fs, &reply, asked), reply.attr.map_or(0, |attr| attr.size));
                 let grant =
                     move || pages::tell_end(&theirs, caller, (ino, handle), (gfid, size), Box::new(|| done(Ok(()))));
                 fs.take_back(others, Box::new(move |fs| fs.pages.refresh((ino, gfid), heard, grant)));

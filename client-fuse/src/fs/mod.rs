@@ -25,6 +25,7 @@ mod names;
 mod pages;
 mod ranges;
 mod retries;
+mod revalidation;
 #[cfg(test)]
 mod tests;
 mod unlocks;

@@ -65,7 +65,7 @@ impl Fs {
             false => Fop::Lookup { parent: parent_ref, name: name.clone() },
         };
         self.submit(caller, fop, move |fs, mut reply, asked| {
-            fs.opened_ahead(&mut reply);
+            fs.opened_ahead(&mut reply, asked);
             contents::keep_content(fs, caller, &reply, asked);
             let old = {
                 let mut tables = lock(&fs.tables);

@@ -11,7 +11,7 @@
 //! it waits for the lock of a file, which a write holds until it is answered.
 
 use super::appends::LastByte;
-use super::{Fs, Opened, Reply, Told, Writing, lock};
+use super::{Asked, Fs, Opened, Reply, Told, Writing, lock, revalidation};
 use crate::tables::cached::{Cached, Heard, Stale};
 use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
@@ -240,8 +240,8 @@ pub(super) fn keeping_pages(fs: &Arc<Fs>, caller: Caller, ino: u64, done: Reply<
     Box::new(move |opened| {
         let Ok(opened) = opened else { return done(opened) };
         let object = opened.file.object;
-        fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, _| {
-            let heard = heard(fs, &reply);
+        fs.submit(caller, Fop::GetAttr { object }, move |fs, reply, asked| {
+            let heard = heard(fs, &reply, asked);
             if heard.others == 0 || !fs.pages.is_written(object.gfid) {
                 return done(Ok(opened));
             }
@@ -297,13 +297,14 @@ pub(super) fn tell_end(
 }
 
 /// What a reply says of its file.
-pub(super) fn heard(fs: &Fs, reply: &FopReply) -> Heard {
+pub(super) fn heard(fs: &Fs, reply: &FopReply, asked: Asked) -> Heard {
     let is_known = |attr: &Attr| {
         let is_open = lock(&fs.pages.cached).contains_key(&attr.gfid);
         let known = lock(&fs.tables).kernel_size(&attr.gfid);
         known.is_some_and(|known| if is_open { known.is(attr.size) } else { known.told == attr.size })
     };
-    Heard { others: reply.others, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
+    let version = revalidation::version_of(fs, reply, asked);
+    Heard { others: reply.others, version, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
 }
 
 /// Tells the kernel attributes once it has no page that they would make wrong.

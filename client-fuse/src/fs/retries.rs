@@ -107,7 +107,7 @@ pub(super) fn enter_pinned(
         Err(_) => fs.enter(caller, (parent, &name), found, done),
         Ok(_) if attr.kind == Kind::File => {
             lock(&fs.holds).opened(object);
-            fs.hear_with_entry(object, &reply);
+            fs.hear_with_entry(object, &reply, asked);
             add_pin(fs, attr, None);
             fs.enter(caller, (parent, &name), (reply, asked), done);
         }

@@ -9,6 +9,8 @@
 //! So a drop beside a writer may itself leave a wrong page. So may a write behind an end that the kernel believes in and that
 //! is not the file's any more: it fills the gap with zeros. From then on the file is in doubt, and is dropped after own writes, too.
 
+use super::versions::Version;
+
 /// What the home of a file has said of it at an open or a lock.
 #[derive(Clone, Copy, Default)]
 pub struct Heard {
@@ -16,6 +18,8 @@ pub struct Heard {
     pub others: u64,
     /// Its size is the one that the kernel has.
     pub is_size_told: bool,
+    /// Its version, if its pages may be kept across opens.
+    pub version: Option<Version>,
 }
 
 /// The size that the kernel has of a file, in bytes. It throws attributes away that are on their way beside a drop or a write, and
@@ -75,8 +79,8 @@ pub struct Cached {
 }
 
 impl Cached {
-    /// The kernel is about to drop its pages for the first open.
-    pub fn new(Heard { others, is_size_told }: Heard) -> Cached {
+    /// The first open is about to drop the pages, or has found them current.
+    pub fn new(Heard { others, is_size_told, .. }: Heard) -> Cached {
         Cached {
             opens: 0,
             is_written: false,
@@ -130,7 +134,7 @@ mod tests {
     use super::*;
 
     fn heard(others: u64) -> Heard {
-        Heard { others, is_size_told: true }
+        Heard { others, is_size_told: true, version: None }
     }
 
     fn refresh(file: &mut Cached, heard: Heard) -> Stale {
@@ -155,7 +159,7 @@ mod tests {
     #[test]
     fn a_change_beside_an_end_that_has_moved_is_not_kept() {
         let mut file = Cached::new(heard(1));
-        let grown = Heard { others: 3, is_size_told: false };
+        let grown = Heard { others: 3, is_size_told: false, version: None };
         assert_eq!(refresh(&mut file, grown), Stale::All);
         file.change(false);
         assert_eq!(refresh(&mut file, heard(3)), Stale::All);

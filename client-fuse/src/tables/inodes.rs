@@ -4,6 +4,7 @@
 use super::Asked;
 use super::cached::KernelSize;
 use super::names::DentryKey;
+use super::versions::CachedVersion;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -15,7 +16,7 @@ pub const ROOT_INO: u64 = 1;
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// One object that the kernel knows. There may be millions: 88 bytes.
+/// One object that the kernel knows. There may be millions: 104 bytes.
 pub struct Inode {
     /// The object and its home.
     pub object: ObjectRef,
@@ -28,6 +29,8 @@ pub struct Inode {
     told_ctime_ns: i64,
     /// The size that it has.
     pub size: KernelSize,
+    /// The version of its cached pages.
+    pub pages: CachedVersion,
     /// When the facts below were asked for: milliseconds of the table's life, from 1; 0 if they do not hold.
     facts_ms: u32,
     has_capability: bool,
@@ -54,6 +57,7 @@ impl Inode {
             changed_at: 0,
             told_ctime_ns: i64::MIN,
             size: KernelSize::default(),
+            pages: CachedVersion::default(),
             facts_ms: 0,
             has_old_acl: false,
             has_capability: true,
@@ -90,6 +94,7 @@ impl Inode {
     /// This mount changes it.
     pub fn change(&mut self, clock: u64) {
         (self.changed_at, self.facts_ms) = (clock, 0);
+        self.pages = CachedVersion::default();
     }
 }
 

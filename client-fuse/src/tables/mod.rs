@@ -22,6 +22,7 @@ mod made;
 mod names;
 mod told;
 pub mod unsynced;
+pub mod versions;
 pub mod vouched;
 
 use attrs::AttrCache;
@@ -42,6 +43,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 pub use told::ToldFile;
 use told::ToldFiles;
+use versions::{CachedVersion, Version};
 
 /// When a question was asked: what its answer says held at that time or later.
 #[derive(Clone, Copy, Debug)]
@@ -244,6 +246,29 @@ impl Tables {
     pub fn trust_size(&mut self, gfid: &Gfid) {
         let ino = self.ino(gfid);
         self.inodes.get_mut(ino).into_iter().for_each(|inode| inode.size.trust());
+    }
+
+    /// The version of a file's cached pages.
+    pub fn cached_version(&mut self, ino: u64) -> Option<&mut CachedVersion> {
+        self.inodes.get_mut(ino).map(|inode| &mut inode.pages)
+    }
+
+    /// Whether this mount has left an object alone since a request was sent.
+    pub fn is_unchanged_since(&self, ino: u64, asked: Asked) -> bool {
+        self.inodes.get(ino).is_some_and(|inode| inode.changed_at <= asked.clock)
+    }
+
+    /// See `CachedVersion::open`.
+    pub fn open_version(&mut self, ino: u64, handle: u64, version: Version) -> bool {
+        self.is_unchanged_since(ino, version.asked)
+            && self.cached_version(ino).is_some_and(|cached| cached.open(handle, version.hash))
+    }
+
+    /// Like `changed`, when this mount has not changed the data.
+    pub fn expire_attributes(&mut self, ino: u64) {
+        let pages = self.cached_version(ino).copied().unwrap_or_default();
+        self.changed(ino);
+        self.cached_version(ino).into_iter().for_each(|cached| *cached = pages);
     }
 
     /// The kernel takes a file to reach so far at least.

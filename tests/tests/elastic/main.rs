@@ -11,6 +11,7 @@ mod difficult_files;
 mod inodes;
 mod many_bricks;
 mod open_files;
+mod page_cache;
 mod playground;
 mod pool;
 mod progress;

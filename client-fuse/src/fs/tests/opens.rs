@@ -110,3 +110,19 @@ fn what_is_gone_is_stale_and_looked_up_again() {
     rig.look_up(ROOT, "file7");
     assert_eq!(rig.waiting(), ["LookupOpen"]);
 }
+
+#[test]
+fn pages_are_kept_until_the_counter_changes_and_an_old_access_time_still_moves() {
+    let rig = Rig::new();
+    let ino = rig.file(7);
+    for (others, is_kept) in [(1, false), (1, true), (3, false), (3, true), (0, false), (0, false)] {
+        let opened = rig.open(ino, libc::O_RDONLY);
+        rig.answer(FopReply { others, ..with(attr(7, Kind::File, 0)) });
+        let opened = opened.take().unwrap();
+        assert_eq!(opened.keeps_pages, is_kept, "{others}");
+        rig.fs.release(ino, opened.handle);
+        rig.fs.send_deferred();
+        assert!(!is_kept || matches!(rig.answer(done()), Fop::Read { size: 1, .. }));
+        assert!(rig.waiting().is_empty());
+    }
+}

@@ -1,53 +1,75 @@
-//! Tells a client whether other clients have changed a file, so that it can keep the pages that it wrote itself. The ctime
+//! Tells a client whether other clients have changed a file, so that it can keep its cached pages. The ctime
 //! cannot do that: it is coarse, and changes with the client's own writes. No I/O.
 //!
-//! Files share a fixed number of counters. A change of another file can cause a false alarm, but no change is missed.
+//! The files that were opened most recently have a counter each. The others share a fixed number, so a change of another
+//! file can cause a false alarm for them. Changes are numbered across all counters, so none is missed when a file gets or
+//! loses its own.
 
 use crate::brick::volume::State;
 use brickfs_common::attr::Kind;
 use brickfs_common::fop::FopReply;
 use brickfs_common::ids::{ClientId, Gfid};
+use lru::LruCache;
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 
-/// How many counts there are at most: 40 bytes each.
-const COUNTS: u64 = 4096;
+/// The number of shared counters: 40 bytes each.
+const SHARED_COUNTS: u64 = 4096;
+/// Most files with a counter of their own: about 110 bytes each.
+const OWN_COUNTS_MAX: usize = 32_768;
 
+#[derive(Clone, Copy, Default)]
 struct Count {
-    changes: u64,
-    /// Who made the last one, and how many there were before those that it has made in a row.
-    last: ClientId,
-    before_last: u64,
+    /// The client that made the last change.
+    client: [u8; 16],
+    /// The number of that change.
+    last: u64,
+    /// The number of the last change by any other client.
+    last_of_others: u64,
 }
 
 /// See the file's head.
-#[derive(Default)]
 pub struct Changers {
-    counts: HashMap<u64, Count>,
+    changes: u64,
+    shared: HashMap<u64, Count>,
+    own: LruCache<Gfid, Count>,
     /// Another one in each process, whose counts begin anew.
     salt: RandomState,
+}
+
+impl Default for Changers {
+    fn default() -> Changers {
+        // A bounded cache would allocate its whole table at once.
+        Changers { changes: 0, shared: HashMap::new(), own: LruCache::unbounded(), salt: RandomState::new() }
+    }
 }
 
 impl Changers {
     /// A client has changed an object.
     pub fn note(&mut self, client: ClientId, gfid: &Gfid) {
-        let count =
-            self.counts.entry(gfid.ino() % COUNTS).or_insert(Count { changes: 0, last: client, before_last: 0 });
-        if std::mem::replace(&mut count.last, client) != client {
-            count.before_last = count.changes;
+        self.changes += 1;
+        let shared = self.shared.entry(gfid.ino() % SHARED_COUNTS).or_default();
+        for count in self.own.peek_mut(gfid).into_iter().chain([shared]) {
+            if std::mem::replace(&mut count.client, client.0) != client.0 {
+                count.last_of_others = count.last;
+            }
+            count.last = self.changes;
         }
-        count.changes += 1;
     }
 
     /// Never 0; the same while nobody but this client changes the object, and its set stays in this epoch.
-    fn stamp(&self, client: ClientId, gfid: &Gfid, epoch: Option<u64>) -> u64 {
-        let of_others = |count: &Count| if count.last == client { count.before_last } else { count.changes };
-        self.salt.hash_one((self.counts.get(&(gfid.ino() % COUNTS)).map_or(0, of_others), epoch)) | 1
+    fn stamp(&mut self, client: ClientId, gfid: &Gfid, epoch: Option<u64>) -> u64 {
+        let shared = || self.shared.get(&(gfid.ino() % SHARED_COUNTS)).copied().unwrap_or_default();
+        let count = *self.own.get_or_insert(*gfid, shared);
+        if self.own.len() > OWN_COUNTS_MAX {
+            self.own.pop_lru();
+        }
+        self.salt.hash_one((if count.client == client.0 { count.last_of_others } else { count.last }, epoch)) | 1
     }
 }
 
 /// A reply about a file of this node, with `FopReply::others`.
-pub fn with_others(state: &State, client: ClientId, reply: FopReply) -> FopReply {
+pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopReply {
     let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
     let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
     FopReply { others: state.clients.changers.stamp(client, &attr.gfid, epoch), ..reply }
@@ -56,6 +78,21 @@ pub fn with_others(state: &State, client: ClientId, reply: FopReply) -> FopReply
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changes_of_other_files_raise_no_alarm_and_an_evicted_file_misses_none() {
+        let (reader, writer, file) = (ClientId([1; 16]), ClientId([2; 16]), Gfid([7; 16]));
+        let others = || (1..=2 * OWN_COUNTS_MAX as u128).map(|n| Gfid(n.wrapping_mul(3_u128.pow(80)).to_le_bytes()));
+        assert!(others().any(|other| other.ino() % SHARED_COUNTS == file.ino() % SHARED_COUNTS));
+        let mut changers = Changers::default();
+        let stamp = changers.stamp(reader, &file, None);
+        others().for_each(|other| changers.note(writer, &other));
+        assert_eq!(changers.stamp(reader, &file, None), stamp);
+        changers.note(writer, &file);
+        assert!(others().all(|other| changers.stamp(reader, &other, None) != 0));
+        assert!(changers.own.len() == OWN_COUNTS_MAX && !changers.own.contains(&file));
+        assert_ne!(changers.stamp(reader, &file, None), stamp);
+    }
 
     #[test]
     fn a_stamp_stays_over_own_changes_and_over_nothing_else() {

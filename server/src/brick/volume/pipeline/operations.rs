@@ -60,11 +60,11 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
     }
     let result = match fop {
         Fop::GetAttr { object } => attrs::get_attr(&mut state, request, *object)
-            .map(|reply| change_counters::with_others(&state, asker.client, reply)),
+            .map(|reply| change_counters::with_others(&mut state, asker.client, reply)),
         Fop::ReadLink { object } => attrs::read_link(&mut state, request, *object),
         Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
             let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
-            let opened = opened.map(|reply| change_counters::with_others(&state, asker.client, reply));
+            let opened = opened.map(|reply| change_counters::with_others(&mut state, asker.client, reply));
             opened.map(|reply| if *wants_content { file_io::with_content(&mut state, ask, reply) } else { reply })
         }
         Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
@@ -97,7 +97,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
             let mut state = volume.lock();
             let reply = file_io::open_found(&mut state, &ask, found, wants_content);
             let reply =
-                if reply.opened { change_counters::with_others(&state, ask.asker.client, reply) } else { reply };
+                if reply.opened { change_counters::with_others(&mut state, ask.asker.client, reply) } else { reply };
             Ok(if wants_content && reply.opened { file_io::with_content(&mut state, &ask, reply) } else { reply })
         }
         Fop::SetXattr { object, name, value, flags } => {
@@ -109,9 +109,9 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
         }
         make @ Fop::Make { making: Making::File { open: true, .. }, .. } => {
             let made = run_names(volume, ask, make).await?;
-            let state = volume.lock();
+            let mut state = volume.lock();
             let is_here = made.attr.as_ref().is_some_and(|attr| state.is_here(attr.home));
-            Ok(if is_here { change_counters::with_others(&state, ask.asker.client, made) } else { made })
+            Ok(if is_here { change_counters::with_others(&mut state, ask.asker.client, made) } else { made })
         }
         other => run_names(volume, ask, other).await,
     }
