@@ -30,7 +30,7 @@ impl OpenEffect {
     pub fn of(fop: &Fop) -> OpenEffect {
         match fop {
             Fop::Open { object, .. } => OpenEffect::Opens(*object),
-            Fop::Make { making: Making::File { open: true, .. }, .. } => OpenEffect::Makes,
+            Fop::Make { making: Making::File { open: true, .. } | Making::UnnamedFile, .. } => OpenEffect::Makes,
             Fop::LookupOpen { .. } => OpenEffect::MayOpen,
             Fop::Release { object } => OpenEffect::Releases(*object),
             _ => OpenEffect::None,

@@ -66,6 +66,9 @@ pub enum Making {
     Symlink(Bytes),
     /// A fifo, socket or device record with its device number.
     Record(Kind, u32),
+    /// A regular file without a name (O_TMPFILE), left open for this client. `Fop::Link` can give it one. The name in the
+    /// request only selects a set.
+    UnnamedFile,
 }
 
 /// Flags of a rename; at most one of `NoReplace` and `Exchange`.
@@ -365,7 +368,8 @@ impl Fop {
 
     /// Whether an object is open for the client after it.
     pub fn opens(&self) -> bool {
-        let makes_open = matches!(self, Fop::Make { making: Making::File { open: true, .. }, .. });
+        let makes_open =
+            matches!(self, Fop::Make { making: Making::File { open: true, .. } | Making::UnnamedFile, .. });
         makes_open || matches!(self, Fop::Open { .. } | Fop::LookupOpen { .. })
     }
 
@@ -373,7 +377,7 @@ impl Fop {
     /// are coordinated from wherever they arrive, or answered with where to go.
     pub fn made_name(&self) -> Option<(&Gfid, &Name)> {
         match self {
-            Fop::Make { parent, name, .. } => Some((&parent.gfid, name)),
+            Fop::Make { parent, name, making, .. } if *making != Making::UnnamedFile => Some((&parent.gfid, name)),
             _ => None,
         }
     }

@@ -334,6 +334,21 @@ impl Filesystem for Mount {
         self.fs().create(creator(req, owner), creating, replies::created(reply, self.maps_direct_files));
     }
 
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let creating = Creating { parent: parent.0, name: b"", perm: mode & 0o7777, umask, flags };
+        self.fs().create_unnamed(creator(req, owner), creating, replies::created(reply, self.maps_direct_files));
+    }
+
     fn read(
         &self,
         req: &Request,

@@ -1,16 +1,17 @@
 //! Opening, closing and flushing files.
 
-use super::{Fs, Opened, Reply, Told, contents, dir_sync, lock, losses, pages, revalidation};
+use super::{Fs, Opened, Reply, Told, attr_of, contents, dir_sync, lock, losses, pages, revalidation};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
-use brickfs_common::attr::SetAttr;
+use brickfs_common::attr::{Attr, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, Making, ObjectRef};
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A file to create, as the kernel asks for it.
 pub struct Creating<'a> {
@@ -160,6 +161,29 @@ impl Fs {
                 return done(Err(Errno::ESTALE));
             }
             fs.created(caller, (parent, name), (reply, asked), flags, done);
+        });
+    }
+
+    /// Creates and opens a file without a name (O_TMPFILE). `creating.name` is not used.
+    pub fn create_unnamed(self: &Arc<Self>, caller: Caller, creating: Creating<'_>, done: Reply<(Told, Opened)>) {
+        let Creating { parent, perm, umask, flags, .. } = creating;
+        // A random name spreads these files over the sets by their weights.
+        let (parent, name) = match self.named(parent, RandomState::new().hash_one(parent).to_string().as_bytes()) {
+            Ok(_) if !self.has_room_to_open() => return done(Err(Errno::ENFILE)),
+            Ok(named) => named,
+            Err(errno) => return done(Err(errno)),
+        };
+        let fop = Fop::Make { parent, name, making: Making::UnnamedFile, perm, umask };
+        self.submit(caller, fop, move |fs, reply, asked| {
+            done(attr_of(reply.clone()).map(|attr| {
+                let object = ObjectRef { gfid: attr.gfid, home: attr.home };
+                lock(&fs.holds).opened(object);
+                fs.hear_with_entry(object, &reply, asked);
+                let ino = lock(&fs.tables).enter_unnamed(&attr, asked);
+                // The kernel subtracts one link from a new temporary file.
+                let told = Told { ino, attr: Attr { nlink: 1, ..attr }, ttl: Duration::ZERO };
+                (told, fs.opened(caller, object, flags))
+            }));
         });
     }
 

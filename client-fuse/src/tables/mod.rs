@@ -341,6 +341,13 @@ impl Tables {
         ino
     }
 
+    /// The kernel is told of a new file without a name: counts its lookup. Returns the number.
+    pub fn enter_unnamed(&mut self, attr: &Attr, asked: Asked) -> u64 {
+        let ino = self.enter_bare(ObjectRef { gfid: attr.gfid, home: attr.home });
+        self.inodes.learn(ino, attr, asked);
+        ino
+    }
+
     /// The kernel is told of an object without attributes: counts its lookup. Answers the number.
     pub fn enter_bare(&mut self, object: ObjectRef) -> u64 {
         self.listed.remove(&object.gfid);

@@ -14,7 +14,7 @@ pub fn name_of(fop: &Fop) -> Option<&'static str> {
         Fop::GetAttr { .. } => "getattr",
         Fop::SetAttr { .. } => "setattr",
         Fop::ReadLink { .. } => "readlink",
-        Fop::Make { making: Making::File { .. }, .. } => "create",
+        Fop::Make { making: Making::File { .. } | Making::UnnamedFile, .. } => "create",
         Fop::Make { making: Making::Directory, .. } => "mkdir",
         Fop::Make { making: Making::Symlink(_), .. } => "symlink",
         Fop::Make { making: Making::Record(..), .. } => "mknod",

@@ -297,6 +297,7 @@ fn put_making(c: &mut v1::Call, making: Making) -> Op {
             c.flags = bit(open, MAKE_OPEN) | bit(exclusive, MAKE_EXCLUSIVE) | bit(truncate, MAKE_TRUNCATE);
             Op::MakeFile
         }
+        Making::UnnamedFile => Op::MakeUnnamedFile,
         Making::Directory => Op::MakeDirectory,
         Making::Symlink(target) => {
             c.data = target;
@@ -397,7 +398,7 @@ fn read_fop(c: v1::Call) -> Result<Fop, Errno> {
         Op::Statfs => Ok(Fop::StatFs),
         Op::Renew => Ok(Fop::Renew),
         Op::Lookup | Op::Unlink | Op::Rmdir | Op::Rename | Op::Link => read_name_fop(&c),
-        Op::MakeFile | Op::MakeDirectory | Op::MakeSymlink | Op::MakeRecord => read_make(&c),
+        Op::MakeFile | Op::MakeDirectory | Op::MakeSymlink | Op::MakeRecord | Op::MakeUnnamedFile => read_make(&c),
         Op::Setxattr | Op::Getxattr | Op::Listxattr | Op::Removexattr => read_xattr_fop(&c),
         Op::Lock | Op::TestLock | Op::CancelLock => read_lock_fop(&c),
         _ => read_data_fop(c),
@@ -430,6 +431,7 @@ fn read_make(c: &v1::Call) -> Result<Fop, Errno> {
             exclusive: c.flags & MAKE_EXCLUSIVE != 0,
             truncate: c.flags & MAKE_TRUNCATE != 0,
         },
+        Op::MakeUnnamedFile => Making::UnnamedFile,
         Op::MakeDirectory => Making::Directory,
         Op::MakeSymlink => match c.data.len() {
             0 => return Err(Errno::ENOENT),

@@ -156,7 +156,7 @@ pub struct Change {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // fields are those of the step's sentence
 pub enum Step {
-    /// Makes an object under its first name.
+    /// Makes an object under its first name. With an empty name it makes a file as an orphan (cluster version 7).
     Make { place: Place, object: NewObject },
     /// Makes a copy of a directory that is homed elsewhere.
     Copy { place: Place, copy: CopyOf },

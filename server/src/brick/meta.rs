@@ -40,6 +40,8 @@ pub const HAS_CAPABILITY: u16 = 1;
 pub const HAS_ACCESS_ACL: u16 = 2;
 /// A POSIX default ACL is set (directories).
 pub const HAS_DEFAULT_ACL: u16 = 4;
+/// The file was created without a name and has never had one. No other orphan can be linked.
+pub const IS_UNNAMED: u16 = 256;
 
 /// The record of one object.
 #[derive(Clone, PartialEq, Eq, Debug)]

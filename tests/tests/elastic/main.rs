@@ -22,3 +22,4 @@ mod replica_count;
 mod reservations;
 mod space;
 mod striped_files;
+mod unnamed_files;

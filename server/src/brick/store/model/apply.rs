@@ -5,7 +5,7 @@ use super::files;
 use super::fs::DEFAULT_ACL;
 use super::{LIMBO, ModelStore};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
-use crate::brick::meta::{HAS_DEFAULT_ACL, Meta, Position};
+use crate::brick::meta::{HAS_DEFAULT_ACL, IS_UNNAMED, Meta, Position};
 use crate::brick::store::files::{Allocation, DataFile as _, FileStore as _};
 use crate::brick::store::{BrickStore as _, TouchedAt};
 use crate::brick::stripe_record::{IS_STRIPED, flags_after};
@@ -31,6 +31,9 @@ impl ModelStore {
         match step {
             Step::Make { place, object } => self.make(place, object, at),
             Step::Copy { place, copy } => self.make_copy(place, copy, at),
+            Step::Link { gfid, place } if self.meta(&Gfid(*gfid)).is_ok_and(|meta| meta.flags & IS_UNNAMED != 0) => {
+                self.link_unnamed(Gfid(*gfid), place, at)
+            }
             Step::Link { gfid, place } => {
                 self.link_handle(place, Gfid(*gfid))?;
                 self.mark(&Gfid(*gfid), at)
@@ -79,12 +82,29 @@ impl ModelStore {
             return self.make_dir(place, inode);
         }
         let gfid = inode.meta.gfid;
+        inode.meta.flags |= if place.name.is_empty() { IS_UNNAMED } else { 0 };
         self.call(|fs| {
             fs.handles.insert(gfid);
             fs.create(inode);
             Ok(())
         })?;
-        self.link_handle(place, gfid)
+        if place.name.is_empty() { self.settle_rest(&gfid, Rest::Orphan, at) } else { self.link_handle(place, gfid) }
+    }
+
+    fn link_unnamed(&mut self, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {
+        self.call(|fs| {
+            fs.handles.extend(fs.orphans.take(&gfid));
+            Ok(())
+        })?;
+        if let Err(error) = self.link_handle(place, gfid) {
+            if self.link_count(&gfid)? == 0 {
+                self.settle_rest(&gfid, Rest::Orphan, at)?;
+            }
+            return Err(error);
+        }
+        self.rewrite(&gfid, |Inode { meta, .. }| {
+            (meta.ctime, meta.position, meta.flags) = (at.time, at.position, meta.flags & !IS_UNNAMED);
+        })
     }
 
     fn make_copy(&mut self, place: &Place, copy: &CopyOf, at: &Stamp) -> Result<(), Errno> {
@@ -185,6 +205,12 @@ impl ModelStore {
     }
 
     pub(super) fn unlink(&mut self, gfid: Gfid, place: &Place, rest: Rest, at: &Stamp) -> Result<(), Errno> {
+        if rest == Rest::Orphan
+            && self.is_orphan(&gfid)
+            && self.meta(&gfid).is_ok_and(|meta| meta.flags & IS_UNNAMED != 0)
+        {
+            self.rewrite(&gfid, |inode| inode.meta.flags &= !IS_UNNAMED)?;
+        }
         if self.bears(&gfid, &place.parent(), &place.name)? {
             self.dir(&place.parent())?;
             unless(self.unlink_call(spot(place)), Errno::ENOENT)?;

@@ -7,9 +7,9 @@ use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::freeing::unlink_last;
 use super::records::dir_handle_text;
-use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path};
+use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path, unnamed};
 use crate::brick::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
-use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, META_XATTR, Meta};
+use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::{BrickStore as _, TouchedAt};
 use crate::brick::stripe_record::{IS_STRIPED, flags_after};
@@ -133,10 +133,13 @@ impl PosixStore {
         let gfid = Gfid(object.gfid);
         self.make_bucket(&gfid)?;
         let acl_bits = |acl: &Option<Vec<u8>>, bit| if acl.is_some() { bit } else { 0 };
+        let unnamed_bit = if place.name.is_empty() { IS_UNNAMED } else { 0 };
         let meta = Meta {
             gfid,
             kind: object.kind,
-            flags: acl_bits(&object.access_acl, HAS_ACCESS_ACL) | acl_bits(&object.default_acl, HAS_DEFAULT_ACL),
+            flags: unnamed_bit
+                | acl_bits(&object.access_acl, HAS_ACCESS_ACL)
+                | acl_bits(&object.default_acl, HAS_DEFAULT_ACL),
             project: object.project,
             btime: at.time,
             ctime: at.time,
@@ -204,7 +207,11 @@ impl PosixStore {
         if let Some(acl) = &object.access_acl {
             rustix::fs::fsetxattr(&fd, ACCESS_ACL, acl, XattrFlags::empty()).map_err(errno)?;
         }
-        self.link_handle(&path, place, meta.gfid)?;
+        if place.name.is_empty() {
+            unnamed::make_orphan(self, meta.gfid)?;
+        } else {
+            self.link_handle(&path, place, meta.gfid)?;
+        }
         if object.kind == Kind::File {
             self.syncing.close(self.files.put(meta.gfid, Arc::new(fd)));
         }
@@ -278,11 +285,20 @@ impl PosixStore {
     }
 
     fn link(&mut self, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {
+        if self.meta(&gfid).is_ok_and(|meta| meta.flags & IS_UNNAMED != 0) {
+            return unnamed::link(self, gfid, place, at);
+        }
         self.link_handle(&handle_path(&gfid), place, gfid)?;
         self.mark(&gfid, at)
     }
 
     pub(super) fn unlink(&mut self, gfid: Gfid, place: &Place, rest: Rest, at: &Stamp) -> Result<(), Errno> {
+        if rest == Rest::Orphan
+            && self.is_orphan(&gfid)
+            && self.meta(&gfid).is_ok_and(|meta| meta.flags & IS_UNNAMED != 0)
+        {
+            self.rewrite_meta(&gfid, |meta| meta.flags &= !IS_UNNAMED)?;
+        }
         if self.bears(&gfid, &place.parent(), &place.name)? {
             let parent = self.dir(&place.parent())?;
             self.seen.clear();
@@ -305,8 +321,7 @@ impl PosixStore {
             Rest::Linked => self.mark(gfid, at),
             Rest::Orphan => {
                 // The record comes last: by it a restart knows that nothing of this is missing.
-                self.orphaned.insert(*gfid);
-                unless(rustix::fs::renameat(&self.handles, path.as_str(), &self.orphans, gfid.hex()), Sys::NOENT)?;
+                unnamed::make_orphan(self, *gfid)?;
                 self.mark(gfid, at)
             }
             Rest::Gone => {

@@ -48,6 +48,7 @@ mod syncing;
 mod times;
 mod transactions;
 mod tx_records;
+mod unnamed;
 mod wiped;
 mod xattr_at;
 

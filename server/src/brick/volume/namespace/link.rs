@@ -4,7 +4,7 @@
 use super::lookup::Seen;
 use super::rename::name_item;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
-use super::{directories, lookup, transaction};
+use super::{directories, lookup, transaction, unnamed};
 use crate::brick::effect::{Claim, Effect, Item, Old, Outcome, Place, Step};
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::{Ask, Ran, Retry, Volume, known};
@@ -94,10 +94,11 @@ fn commit_link(
         return Err(Errno::EPERM.into());
     }
     match engine.store.link_count(&object.gfid)? {
-        0 => return Err(Errno::ENOENT.into()),
+        0 => unnamed::check_link(&mut state, object)?,
         LINK_MAX.. => return Err(Errno::EMLINK.into()),
         _ => {}
     }
+    let engine = state.set(object.home)?;
     if !matches!(engine.takes_entries(&new_parent.gfid)?, Ok(true)) {
         return Ok(None);
     }

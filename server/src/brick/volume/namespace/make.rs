@@ -3,7 +3,7 @@
 
 use super::lookup::{Found, Seen};
 use super::transaction::ATTEMPTS_MAX;
-use super::{directories, lookup};
+use super::{directories, lookup, unnamed};
 use crate::brick::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::Look;
 use crate::brick::volume::data::space::OBJECT_BYTES;
@@ -54,6 +54,9 @@ pub async fn make(
     }
     let set = owner_of(volume, parent.gfid, name).await?;
     let order = Order { ask: &ask, parent, name, making: &making, perm, umask };
+    if making == Making::UnnamedFile {
+        return Box::pin(unnamed::make(volume, &order, set)).await;
+    }
     let (is_asked, may_overflow) =
         (lookup::check_asked(volume, &ask, set).is_ok(), overflow::applies_to(volume, &making));
     for _ in 0..CHOICES_MAX {
@@ -184,7 +187,7 @@ pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result
     let parent_attr = engine.store.attr(&order.parent.gfid)?;
     let default_acl = engine.store.default_acl(&order.parent.gfid)?;
     let (kind, target, rdev) = match order.making {
-        Making::File { .. } => (Kind::File, Vec::new(), 0),
+        Making::File { .. } | Making::UnnamedFile => (Kind::File, Vec::new(), 0),
         Making::Directory => (Kind::Directory, Vec::new(), 0),
         Making::Symlink(target) => (Kind::Symlink, target.to_vec(), 0),
         Making::Record(kind, rdev) => (*kind, Vec::new(), *rdev),

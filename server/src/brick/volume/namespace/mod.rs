@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `lookup` | resolves a name to its object |
 //! | `make`, `link`, `remove`, `rename` | the operations that change names |
+//! | `unnamed` | files that are created without a name |
 //! | `attrs` | attributes and extended attributes |
 //! | `listing` | directory listings |
 //! | `transaction` | the two-phase commit between sets |
@@ -22,3 +23,4 @@ pub mod permissions;
 pub mod remove;
 pub mod rename;
 pub mod transaction;
+pub mod unnamed;

@@ -21,7 +21,7 @@ use crate::brick::volume::replication::read_check::Part;
 use crate::brick::volume::replication::{overwrites, read_check};
 use crate::brick::volume::stripes::gate;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, Making};
+use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::base::Admission as ReplicaAdmission;
 use brickfs_common::replicate::message::Request as RequestId;
@@ -154,8 +154,7 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
     known.seen(header.lowest_unanswered);
     if fop.is_mutation() {
         if let Some(result) = known.results.get(&header.request).map(|kept| kept.outcome.clone()) {
-            let opens = matches!(fop, Fop::Make { making: Making::File { open: true, .. }, .. } | Fop::Open { .. });
-            if let Some((gfid, home)) = result.object.filter(|_| opens) {
+            if let Some((gfid, home)) = result.object.filter(|_| fop.opens()) {
                 // The handshake before this retry announced only the files that the client knew to be open.
                 state.clients.count_open(client, Gfid(gfid), home, 1);
             }

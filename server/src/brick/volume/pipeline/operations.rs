@@ -107,7 +107,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
         Fop::ReadDir { directory, after, limit, plus } => {
             Ok(listing::read_dir(volume, ask.asker.request, ask.set, directory, after, (limit, plus)).await?)
         }
-        make @ Fop::Make { making: Making::File { open: true, .. }, .. } => {
+        make @ Fop::Make { making: Making::File { open: true, .. } | Making::UnnamedFile, .. } => {
             let made = run_names(volume, ask, make).await?;
             let mut state = volume.lock();
             let is_here = made.attr.as_ref().is_some_and(|attr| state.is_here(attr.home));

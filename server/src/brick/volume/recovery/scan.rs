@@ -29,7 +29,7 @@ const PASSES_MAX: usize = 6;
 /// What is looked at again by itself because it was held; with more of them everything is.
 const LEFT_MAX: usize = 4_096;
 /// A place that is nowhere: of a file without a name.
-const NOWHERE: Place = Place { parent: [0; 16], name: Vec::new() };
+pub const NOWHERE: Place = Place { parent: [0; 16], name: Vec::new() };
 
 /// What looking through has come to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

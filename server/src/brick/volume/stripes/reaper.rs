@@ -11,6 +11,7 @@
 use super::Home;
 use super::pieces::{self, Action};
 use crate::brick::stripe_record::IS_STRIPED;
+use crate::brick::volume::namespace::unnamed;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
@@ -89,6 +90,7 @@ async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> 
     let find = async |gfid: &Gfid| {
         let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
         let turn = volume.shared.stripe_turns.of(*gfid).try_lock_owned().ok()?;
+        unnamed::forbid_link(&mut volume.lock(), home.file).ok()?;
         let parts = pieces::find_parts(volume, stripes, home.file).await.ok()?;
         Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect::<Vec<ObjectRef>>()))
     };
