@@ -16,6 +16,8 @@ use std::process::Command;
 
 /// Threads that read requests of the kernel; none of them ever blocks.
 const FUSE_THREADS: usize = 2;
+/// For tests: names an unused block device, on which the mount is made as `fuseblk`. That receives syncfs since Linux 6.18.
+const FUSEBLK_VARIABLE: &str = "BRICKFS_TEST_FUSEBLK";
 
 /// A directory to mount on.
 #[derive(Clone)]
@@ -75,7 +77,9 @@ impl MountPoint {
         let fixed =
             format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
         let data = CString::new([&[fixed], selinux_options(options)].concat().join(",")).with_context(failed)?;
-        let mount = || Ok(rustix::mount::mount(source, &self.path, FS_TYPE, options.flags, Some(data.as_c_str()))?);
+        let block_device = std::env::var(FUSEBLK_VARIABLE).ok();
+        let (source, fs_type) = block_device.as_deref().map_or((source, FS_TYPE), |path| (path, "fuseblk.brickfs"));
+        let mount = || Ok(rustix::mount::mount(source, &self.path, fs_type, options.flags, Some(data.as_c_str()))?);
         self.namespace.run(mount).with_context(failed)?;
         Session::from_fd(filesystem, device, config.acl, config)
             .inspect_err(|_| {

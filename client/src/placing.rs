@@ -108,7 +108,7 @@ pub(crate) fn choose_set(map: &VolumeMap, fop: &Fop) -> SetId {
         | Fop::TestLock { object, .. }
         | Fop::CancelLock { object, .. } => home(object),
         Fop::ReadDir { directory, .. } => home(directory),
-        Fop::StatFs | Fop::Renew => SetId(0),
+        Fop::StatFs | Fop::SyncFs | Fop::Renew => SetId(0),
     }
 }
 

@@ -262,6 +262,8 @@ pub enum Fop {
     },
     /// Keeps the client's lease.
     Renew,
+    /// Makes all that the addressed set has acknowledged durable on its in-sync bricks.
+    SyncFs,
 }
 
 impl Fop {
@@ -281,7 +283,7 @@ impl Fop {
             | Fop::ReadLink { .. }
             | Fop::Release { .. } => false,
             Fop::Read { .. } | Fop::Seek { .. } | Fop::Fsync { .. } | Fop::ReadDir { .. } => false,
-            Fop::StatFs | Fop::GetXattr { .. } | Fop::ListXattr { .. } | Fop::Renew => false,
+            Fop::StatFs | Fop::SyncFs | Fop::GetXattr { .. } | Fop::ListXattr { .. } | Fop::Renew => false,
             // Asked again they say the same: the greeting in between has said what the client holds.
             Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. } => false,
         }
@@ -291,7 +293,7 @@ impl Fop {
     pub fn only_reads(&self) -> bool {
         match self {
             Fop::Open { truncate, writes, .. } => !truncate && !writes,
-            Fop::Fsync { .. } | Fop::Renew => false,
+            Fop::Fsync { .. } | Fop::SyncFs | Fop::Renew => false,
             Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. } => false,
             other => !other.is_mutation(),
         }
@@ -322,7 +324,7 @@ impl Fop {
             Fop::Lock { object, .. } | Fop::TestLock { object, .. } | Fop::CancelLock { object, .. } => {
                 [Some(object), None]
             }
-            Fop::StatFs | Fop::Renew => [None, None],
+            Fop::StatFs | Fop::SyncFs | Fop::Renew => [None, None],
         }
     }
 
@@ -355,7 +357,7 @@ impl Fop {
             | Fop::Lock { object, .. }
             | Fop::TestLock { object, .. }
             | Fop::CancelLock { object, .. } => [Some(object), None],
-            Fop::StatFs | Fop::Renew => [None, None],
+            Fop::StatFs | Fop::SyncFs | Fop::Renew => [None, None],
         }
     }
 
@@ -363,7 +365,7 @@ impl Fop {
     pub fn goes_to_home(&self) -> bool {
         let is_by_name = matches!(self, Fop::Lookup { .. } | Fop::LookupOpen { .. } | Fop::Make { .. })
             || matches!(self, Fop::Unlink { .. } | Fop::Rmdir { .. } | Fop::Rename { .. });
-        !is_by_name && !matches!(self, Fop::ReadDir { .. } | Fop::StatFs | Fop::Renew)
+        !is_by_name && !matches!(self, Fop::ReadDir { .. } | Fop::StatFs | Fop::SyncFs | Fop::Renew)
     }
 
     /// Whether an object is open for the client after it.

@@ -6,7 +6,7 @@ mod replies;
 mod short_offsets;
 
 use crate::cli::MountPlan;
-use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, UNKNOWN_ID, Writing};
+use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, UNKNOWN_ID, Writing, sync_all};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
@@ -33,6 +33,8 @@ use std::time::{Duration, SystemTime};
 
 /// Readahead asked of the kernel in bytes.
 const READAHEAD_BYTES: u32 = 1 << 20;
+/// Asks the kernel to pass on syncfs(2) (protocol 7.47). fuser has no name for it yet.
+const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 
 /// A mounted volume.
 pub struct Mount {
@@ -153,7 +155,8 @@ impl Filesystem for Mount {
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
             | InitFlags::FUSE_POSIX_LOCKS
-            | InitFlags::FUSE_FLOCK_LOCKS;
+            | InitFlags::FUSE_FLOCK_LOCKS
+            | FUSE_HAS_SYNCFS;
         // A file handle would go stale as soon as its inode leaves the kernel's cache, so an NFS export is refused up front.
         wanted.insert(InitFlags::FUSE_NO_EXPORT_SUPPORT);
         wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);
@@ -494,6 +497,10 @@ impl Filesystem for Mount {
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         self.fs().fsync_dir(caller(req), ino.0, datasync, replies::empty(reply));
+    }
+
+    fn syncfs(&self, req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        sync_all(&self.fs(), caller(req), replies::empty(reply));
     }
 
     fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {

@@ -32,6 +32,10 @@ pub trait Backend: Send + Sync {
     fn reaches_all_sets(&self) -> bool;
     /// Number of sets.
     fn set_count(&self) -> usize;
+    /// The sets that may hold data.
+    fn sets_in_use(&self) -> Vec<SetId> {
+        (0..self.set_count() as u16).map(SetId).collect()
+    }
     /// What a directory listing has to ask now.
     fn sources(&self) -> Sources {
         Sources::fixed(self.set_count())
@@ -95,6 +99,10 @@ impl Backend for Volume {
 
     fn set_count(&self) -> usize {
         self.map().joined_count()
+    }
+
+    fn sets_in_use(&self) -> Vec<SetId> {
+        self.map().sets_in_use().collect()
     }
 
     fn sources(&self) -> Sources {

@@ -221,10 +221,12 @@ impl Fs {
         while let Some(action) = actions.pop_front() {
             match action {
                 Action::Send(piece) if self.is_cut_off(piece.handle) => {
+                    lock(&self.unflushed).fail(Errno::EIO);
                     actions.extend(lock(&self.writes).answered(piece.ino, piece.id, Err(Errno::EIO)));
                 }
                 Action::Send(piece) => actions.extend(self.send(piece)),
                 Action::Set(Setting { number, change }) if self.is_cut_off(change.handle) => {
+                    lock(&self.unflushed).fail(Errno::EIO);
                     actions.extend(lock(&self.writes).set(change.ino, number, Err(Errno::EIO)));
                 }
                 Action::Set(setting) => actions.extend(self.send_change(setting)),
@@ -245,6 +247,10 @@ impl Fs {
             if !flags.sync {
                 losses::note_unsynced(fs, changing, &reply);
             }
+            // No thread waits for a write that was queued or written back.
+            if let (Err(errno), 0) = (&reply.result, caller.pid) {
+                lock(&fs.unflushed).fail(*errno);
+            }
             fs.piece_answered(ino, id, reply, asked);
         });
         lock(&self.writes).submitted(ino, id)
@@ -253,7 +259,7 @@ impl Fs {
     fn send_change(self: &Arc<Self>, Setting { number, change }: Setting) -> Vec<Action<Reply<u32>>> {
         let Change { ino, object, caller, set, .. } = change;
         self.submit(caller, Fop::SetAttr { object, set }, move |fs, reply, asked| {
-            let result = reply.result.map(|_| ());
+            let result = reply.result.map(|_| ()).inspect_err(|errno| lock(&fs.unflushed).fail(*errno));
             let actions = lock(&fs.writes).set(ino, number, result);
             match reply.attr {
                 Some(attr) if result.is_ok() => fs.learn(Some(&attr), asked),

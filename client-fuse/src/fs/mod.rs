@@ -4,7 +4,8 @@
 //! No method but `end` blocks: an answer that is not known here goes out where the session is driven.
 //!
 //! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners`, `appends`,
-//! `retries` and `vouched` are each held for a few lines, never two at once, and never while an operation is submitted or an answer is given.
+//! `retries`, `unflushed` and `vouched` are each held for a few lines, never two at once, and never
+//! while an operation is submitted or an answer is given.
 
 mod appends;
 mod attrs;
@@ -26,6 +27,7 @@ mod pages;
 mod ranges;
 mod retries;
 mod revalidation;
+mod syncfs;
 #[cfg(test)]
 mod tests;
 mod unlocks;
@@ -62,6 +64,7 @@ pub use ranges::End;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
+pub use syncfs::sync_all;
 
 /// How long what a reply says answers the kernel's questions, and how long a closed file is held open.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -118,6 +121,7 @@ pub struct Fs {
     writes: Mutex<WriteQueues<Reply<u32>>>,
     unsynced: Mutex<Unsynced>,
     unsynced_dirs: Mutex<UnsyncedDirs>,
+    unflushed: Mutex<syncfs::Unflushed>,
     lock_owners: Mutex<LockOwners>,
     unlocks: Mutex<unlocks::Unlocks>,
     vouched: Mutex<Vouched>,
@@ -156,6 +160,7 @@ impl Fs {
             writes: Mutex::default(),
             unsynced: Mutex::default(),
             unsynced_dirs: Mutex::default(),
+            unflushed: Mutex::default(),
             lock_owners: Mutex::default(),
             unlocks: Mutex::default(),
             vouched: Mutex::default(),
@@ -241,7 +246,14 @@ impl Fs {
             tables.reaches(ino, offset.saturating_add(*length));
         }
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
+        let is_change = fop.is_mutation();
+        if is_change {
+            lock(&self.unflushed).begin_change(self.backend.losses_count());
+        }
         let done = Box::new(move |reply: FopReply| {
+            if is_change {
+                lock(&fs.unflushed).end_change();
+            }
             if reply.result == Err(Errno::ESTALE) {
                 lock(&fs.retries).note_stale(caller.pid);
             }

@@ -29,7 +29,7 @@ pub fn name_of(fop: &Fop) -> Option<&'static str> {
         Fop::Fallocate { .. } => "fallocate",
         Fop::CopyRange { .. } => "copy_range",
         Fop::Seek { .. } => "seek",
-        Fop::Fsync { .. } => "fsync",
+        Fop::Fsync { .. } | Fop::SyncFs => "fsync",
         Fop::ReadDir { .. } => "readdir",
         Fop::StatFs => "statfs",
         Fop::SetXattr { .. } => "setxattr",

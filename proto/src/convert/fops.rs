@@ -193,6 +193,7 @@ fn put_fop(c: &mut v1::Call, fop: Fop) -> Op {
             with_object(c, object, Op::Setattr)
         }
         Fop::StatFs => Op::Statfs,
+        Fop::SyncFs => Op::Syncfs,
         Fop::Renew => Op::Renew,
         Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. } => put_lock_fop(c, fop),
         other => put_data_fop(c, other),
@@ -396,6 +397,7 @@ fn read_fop(c: v1::Call) -> Result<Fop, Errno> {
     match c.op() {
         Op::None => Err(Errno::EOPNOTSUPP),
         Op::Statfs => Ok(Fop::StatFs),
+        Op::Syncfs => Ok(Fop::SyncFs),
         Op::Renew => Ok(Fop::Renew),
         Op::Lookup | Op::Unlink | Op::Rmdir | Op::Rename | Op::Link => read_name_fop(&c),
         Op::MakeFile | Op::MakeDirectory | Op::MakeSymlink | Op::MakeRecord | Op::MakeUnnamedFile => read_make(&c),

@@ -8,5 +8,6 @@ mod node_power_loss;
 mod power_loss;
 mod renames;
 mod restarts;
+mod syncfs;
 mod unsynced_renames;
 mod volume_sync;

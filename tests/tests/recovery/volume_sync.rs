@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Less than the 30 s after which Linux writes dirty pages by itself.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(25);
 
-fn start(case: &Case, sets: usize, replica: usize) -> anyhow::Result<(Copies, Vec<LoopFs>)> {
+pub fn start(case: &Case, sets: usize, replica: usize) -> anyhow::Result<(Copies, Vec<LoopFs>)> {
     let dir = case.in_memory()?;
     let disks = (1..=3).map(|node| LoopFs::make(&dir, &format!("disk-{node}"), Kind::Ext4, 64));
     let disks = disks.collect::<anyhow::Result<_>>()?;

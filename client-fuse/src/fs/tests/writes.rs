@@ -297,3 +297,17 @@ fn a_write_with_rwf_dsync_that_passes_the_page_cache_is_flushed() {
     assert!(matches!(rig.answer(written(4)), Fop::Write { flags, .. } if flags.sync));
     assert_eq!(write.take(), Ok(4));
 }
+
+#[test]
+fn every_running_syncfs_reports_a_failed_write_and_no_later_one() {
+    let rig = Rig::new();
+    let (ino, handle) = rig.open_file(7);
+    rig.write(ino, handle, 0, b"1").take().unwrap();
+    let sync = || rig.ask(|fs, reply| crate::fs::sync_all(fs, ME, reply));
+    let running = [sync(), sync()];
+    assert_eq!(rig.waiting(), ["Write"]);
+    rig.answer(refused(Errno::ENOSPC));
+    (0..4).for_each(|_| assert_eq!(rig.answer(done()), Fop::SyncFs));
+    assert_eq!(running.map(|sync| sync.take()), [Err(Errno::ENOSPC); 2]);
+    assert_eq!(sync().take(), Ok(()));
+}

@@ -129,6 +129,8 @@ fn calls_read_back_and_malformed_ones_do_not() {
         Fop::Make { parent: object, name: name("a"), making: Making::Directory, perm: 0o1777, umask: 0o22 },
         Fop::Write { object, offset: 1 << 40, data: Bytes::from_static(b"x"), flags: WriteFlags::default() },
         Fop::StatFs,
+        Fop::SyncFs,
+        Fop::Make { parent: object, name: name("a"), making: Making::UnnamedFile, perm: 0o600, umask: 0o22 },
         Fop::Lock { object, owner: u64::MAX, range, kind: Some(LockKind::Exclusive), pid: 7, waits: true },
         Fop::Lock { object, owner: 1, range: LockRange::ALL, kind: None, pid: 0, waits: false },
         Fop::TestLock { object, owner: 1, range, kind: LockKind::Shared },

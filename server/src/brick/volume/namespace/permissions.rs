@@ -71,7 +71,7 @@ pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
         }
         Fop::GetXattr { object, name } => check_xattr(&attr_to_check(volume, who, *object).await?, who, name, false),
         Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs | Fop::Renew => Ok(()),
-        Fop::Release { .. } | Fop::Fsync { .. } => Ok(()),
+        Fop::Release { .. } | Fop::Fsync { .. } | Fop::SyncFs => Ok(()),
         Fop::Lock { .. } | Fop::TestLock { .. } => Ok(()),
         Fop::CancelLock { .. } => Ok(()),
     }

@@ -3,7 +3,7 @@
 use super::{Ask, Progress, Ran, Request, Retry, finish, from_reply, running};
 use crate::brick::effect::Outcome as StoredResult;
 use crate::brick::volume::data::ranges::Span;
-use crate::brick::volume::data::{change_counters, disks, file_io, fsync, ranges, truncation};
+use crate::brick::volume::data::{change_counters, disks, file_io, fsync, ranges, syncfs, truncation};
 use crate::brick::volume::namespace::{attrs, inheritance, link, listing, lookup, make, remove, rename};
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::stripes::gate;
@@ -47,6 +47,7 @@ pub fn repeat(request: &Request, fop: Fop, result: StoredResult) -> Progress {
 fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
     let (asker, request) = (ask.asker, ask.asker.request);
     match fop {
+        Fop::SyncFs => return Some(syncfs::flush_set(volume, request, ask.set)),
         Fop::Fsync { object, data_only } => return Some(fsync::fsync(volume, request, *object, *data_only)),
         Fop::Write { object, offset, data, flags } if flags.sync => {
             return Some(fsync::write_through(volume, asker, *object, *offset, data, *flags));
