@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// What shows the mode, and more.
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// What a write takes away.
-const CAPABILITY: &[u8] = b"security.capability";
+pub(super) const CAPABILITY: &[u8] = b"security.capability";
 
 /// The UID and GID of a request whose caller the kernel does not name, on a mount with `-o idmap`.
 pub const UNKNOWN_ID: u32 = u32::MAX;
@@ -86,6 +86,7 @@ impl Fs {
                 Err(errno) => return done(Err(errno)),
             };
             lock(&fs.tables).changed(ino);
+            let (set, restore) = lock(&fs.copy_ups).preserve(object, set);
             let cut = set.size.map(|_| losses::changing(fs, (ino, object), None, None));
             fs.submit(caller, Fop::SetAttr { object, set }, move |fs, reply, asked| {
                 if let Some(cut) = cut {
@@ -94,7 +95,10 @@ impl Fs {
                 if let (Some(size), Ok(_)) = (set.size, &reply.result) {
                     lock(&fs.tables).reaches(ino, size);
                 }
-                fs.tell_attr(ino, reply, asked, done);
+                match restore.filter(|_| reply.result.is_ok()) {
+                    Some(fop) => fs.submit(caller, fop, move |fs, reply, asked| fs.tell_attr(ino, reply, asked, done)),
+                    None => fs.tell_attr(ino, reply, asked, done),
+                }
             });
         };
         // Where a write fails that the cut would have come behind, the file is not cut.
@@ -132,6 +136,11 @@ impl Fs {
 
     /// An extended attribute's value. What a write takes away, it has taken before it is asked for.
     pub fn get_xattr(self: &Arc<Self>, caller: Caller, ino: u64, name: &[u8], done: Reply<Bytes>) {
+        if name == CAPABILITY
+            && let Ok(object) = self.object(ino)
+        {
+            lock(&self.copy_ups).clear(object.gfid);
+        }
         let lacks_it = lock(&self.tables).lacks_xattr(ino, name, Instant::now());
         if lacks_it {
             return done(Err(Errno::ENODATA));

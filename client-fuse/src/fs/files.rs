@@ -179,6 +179,7 @@ impl Fs {
                 let object = ObjectRef { gfid: attr.gfid, home: attr.home };
                 lock(&fs.holds).opened(object);
                 fs.hear_with_entry(object, &reply, asked);
+                lock(&fs.copy_ups).begin(object.gfid);
                 let ino = lock(&fs.tables).enter_unnamed(&attr, asked);
                 // The kernel subtracts one link from a new temporary file.
                 let told = Told { ino, attr: Attr { nlink: 1, ..attr }, ttl: Duration::ZERO };
@@ -271,6 +272,7 @@ impl Fs {
         revalidation::note_used(self, ino, handle);
         self.after_writes(ino, Range::ALL, 0, move |fs, _| {
             lock(&fs.files).close(handle);
+            lock(&fs.copy_ups).end(&file.object.gfid);
             if file.is_cached() {
                 fs.pages.closed(file.object.gfid);
             }

@@ -4,13 +4,14 @@
 //! No method but `end` blocks: an answer that is not known here goes out where the session is driven.
 //!
 //! Locks: `tables`, `files`, `holds`, `contents`, `dirs`, `writes`, `unsynced`, `unsynced_dirs`, `lock_owners`, `appends`,
-//! `retries`, `unflushed` and `vouched` are each held for a few lines, never two at once, and never
+//! `retries`, `unflushed`, `copy_ups` and `vouched` are each held for a few lines, never two at once, and never
 //! while an operation is submitted or an answer is given.
 
 mod appends;
 mod attrs;
 mod backend;
 mod contents;
+mod copy_up;
 mod data;
 mod dir_stream;
 mod dir_sync;
@@ -122,6 +123,7 @@ pub struct Fs {
     unsynced: Mutex<Unsynced>,
     unsynced_dirs: Mutex<UnsyncedDirs>,
     unflushed: Mutex<syncfs::Unflushed>,
+    copy_ups: Mutex<copy_up::CopyUps>,
     lock_owners: Mutex<LockOwners>,
     unlocks: Mutex<unlocks::Unlocks>,
     vouched: Mutex<Vouched>,
@@ -161,6 +163,7 @@ impl Fs {
             unsynced: Mutex::default(),
             unsynced_dirs: Mutex::default(),
             unflushed: Mutex::default(),
+            copy_ups: Mutex::default(),
             lock_owners: Mutex::default(),
             unlocks: Mutex::default(),
             vouched: Mutex::default(),
@@ -248,6 +251,7 @@ impl Fs {
         let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
         let is_change = fop.is_mutation();
         if is_change {
+            lock(&self.copy_ups).observe(&fop);
             lock(&self.unflushed).begin_change(self.backend.losses_count());
         }
         let done = Box::new(move |reply: FopReply| {

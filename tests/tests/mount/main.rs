@@ -5,6 +5,7 @@ mod bad_input;
 mod concurrency;
 mod config_files;
 mod consistency;
+mod copy_up;
 mod directory_times;
 mod gluster_fstab;
 mod helper_conventions;
