@@ -33,6 +33,9 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    // A loop device can lie on the volume, and memory reclaim in this process must not wait for its file system. This
+    // needs CAP_SYS_RESOURCE. Threads inherit it.
+    let _ = rustix::process::configure_io_flusher_behavior(true);
     let outcome = match &plan {
         plan if plan.fake => Ok(()),
         plan if plan.remount => daemon::remount(plan),
