@@ -23,7 +23,8 @@ DEB_FLAGS ?=
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3
+  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3 \
+  mkfs.erofs:erofs-utils mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -136,7 +137,7 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools: deb-tools $(TOOLS)/bin/promtool
+tools: deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
 	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
 
@@ -154,6 +155,19 @@ $(TOOLS)/bin/promtool:
 	    apt-get download -qq -o APT::Sandbox::User=root prometheus; } && \
 	  dpkg-deb -x *.deb . && mv usr/bin/promtool ../bin/
 	@rm -rf $(TOOLS)/promtool
+
+# The system that the container tests boot: this machine's release from its configured mirror, and packages to install.
+# debootstrap mounts /proc in the new root, so it gets a mount namespace of its own.
+$(TOOLS)/debian.tar:
+	@echo "bootstrapping: Debian (in $@)"
+	@set -e; export PATH="$$PATH:/usr/sbin:/sbin"; . /etc/os-release; mkdir -p $(TOOLS); apt-get update -qq; \
+	mirror="$$(apt-get download --print-uris hello | sed -n "s|^'\(.*\)/pool/.*|\1|p")"; \
+	work="$$(mktemp -d -p /var/tmp)"; trap 'rm -rf --one-file-system "$$work"' EXIT; \
+	unshare --mount debootstrap --variant=minbase --include=systemd-sysv,dbus "$$VERSION_CODENAME" "$$work/root" "$$mirror" \
+	  >"$$work/log" 2>&1 || { tail "$$work/log" >&2; exit 1; }; \
+	(cd "$$work/root/root"; mv ../var/cache/apt/archives/passwd_*.deb .; apt-get download -qq -o APT::Sandbox::User=root hello); \
+	rm -f "$$work"/root/var/cache/apt/archives/*.deb "$$work"/root/var/lib/apt/lists/*_*; \
+	tar --numeric-owner --xattrs --xattrs-include='*' -cf $@.new -C "$$work/root" .; mv $@.new $@
 
 fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))

@@ -7,20 +7,17 @@ mod args;
 mod clock;
 mod cmd;
 mod command_line;
-mod container;
+mod containers;
 mod doctor;
 mod door;
 mod gluster;
 mod heal_text;
-mod image;
 mod members;
 mod output;
 mod path_text;
 mod playground;
 mod raft_table;
 mod resize_text;
-mod store;
-mod tree;
 mod volume_text;
 
 use args::{Args, Group};
@@ -70,8 +67,8 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
         Group::Doctor(command) => doctor::run(&args.global, command),
-        Group::Image(command) => image::run(&args.global, command),
-        Group::Container(command) => container::run(&args.global, command),
+        Group::Image(command) => containers::image::run(&args.global, command),
+        Group::Container(command) => containers::container::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),
     }
 }

@@ -25,6 +25,8 @@ pub enum Need {
     NetNamespaces,
     /// A kernel with overlayfs.
     Overlay,
+    /// A kernel with EROFS.
+    Erofs,
     /// The project's directory is a git repository.
     GitCheckout,
     /// /var/tmp is on the root file system.
@@ -83,6 +85,9 @@ impl Need {
                 (!is_loaded && !load().is_ok_and(|status| status.success()))
                     .then(|| "the kernel has no overlayfs".to_owned())
             }
+            Need::Erofs => rustix::mount::fsopen("erofs", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC)
+                .is_err()
+                .then(|| "the kernel has no EROFS".to_owned()),
             Need::GitCheckout => (!crate::run::project_dir().join(".git").exists())
                 .then(|| "the project's directory is not a git repository".to_owned()),
             Need::Linux(major, minor) => {

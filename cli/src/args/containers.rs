@@ -2,7 +2,8 @@
 
 use super::Global;
 use crate::UsageError;
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 impl Global {
@@ -25,6 +26,36 @@ pub struct Locations {
     pub lxcpath: Option<PathBuf>,
 }
 
+/// How an image or a layer is stored. The default applies to records that name no format.
+#[derive(ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "lowercase")]
+pub enum StorageFormat {
+    /// One file on a loop device: EROFS for an image, ext4 for a layer
+    File,
+    /// A directory tree, which is slower
+    #[default]
+    Dir,
+}
+
+/// The format of a new image.
+#[derive(Args, Debug)]
+pub struct ImageFormat {
+    /// How to store the image [default: file, if the store and this host support it]
+    #[arg(long)]
+    pub format: Option<StorageFormat>,
+}
+
+/// Parses a layer's size, such as `20G` or `1.5TiB`, and rounds it up to whole MiB.
+fn parse_size(text: &str) -> Result<u64, &'static str> {
+    let lower = text.trim().to_ascii_lowercase();
+    let (number, unit) = lower.split_at(lower.find(char::is_alphabetic).unwrap_or(lower.len()));
+    let units = [["", "b", "bytes"], ["k", "kb", "kib"], ["m", "mb", "mib"], ["g", "gb", "gib"], ["t", "tb", "tib"]];
+    let power = (-2..).zip(units).find_map(|(power, names)| names.contains(&unit).then_some(power));
+    let mib = number.trim().parse::<f64>().ok().zip(power).map(|(number, power)| number * 1024f64.powi(power));
+    let mib = mib.filter(|mib| (32.0..=f64::from(8 << 20)).contains(mib));
+    mib.map(|mib| (mib.ceil() as u64) << 20).ok_or("the size must be from 32MiB to 8TiB, such as 20GiB")
+}
+
 /// `brickctl image ...`
 #[derive(Args, Debug)]
 pub struct ImageArgs {
@@ -43,8 +74,11 @@ pub enum ImageCommand {
     Import {
         /// Name of the new image
         name: String,
-        /// A directory, a tar archive (plain, gz, xz or zst; '-' is standard input), or a stopped LXC container
+        /// A directory, a tar archive ('-' is standard input), a squashfs, LXD, OCI or Docker image, or a stopped LXC container
         source: PathBuf,
+        /// The format.
+        #[command(flatten)]
+        format: ImageFormat,
     },
     /// Build a first image from BusyBox or with debootstrap
     #[command(group(ArgGroup::new("system").required(true)))]
@@ -60,6 +94,9 @@ pub enum ImageCommand {
         /// Package mirror for --suite [default: debootstrap's]
         #[arg(long, value_name = "URL", conflicts_with = "busybox")]
         mirror: Option<String>,
+        /// The format.
+        #[command(flatten)]
+        format: ImageFormat,
     },
     /// List the images and the containers that use them
     List,
@@ -69,6 +106,11 @@ pub enum ImageCommand {
         name: String,
         /// A new file, compressed if it ends in .gz, .xz or .zst; '-' is standard output
         file: PathBuf,
+    },
+    /// Store a directory image as one file; its containers must be stopped
+    Convert {
+        /// The image
+        name: String,
     },
     /// Delete an image that no container uses
     Rm {
@@ -108,7 +150,7 @@ pub enum ContainerCommand {
     Start {
         /// The container
         name: String,
-        /// After a host failure, reuse the layer without copying it. Safe only if that host was powered off or rebooted
+        /// After a host failure, reuse the layer without fencing it. Safe only if that host was powered off or rebooted
         #[arg(long)]
         assume_fenced: bool,
     },
@@ -141,7 +183,52 @@ pub enum ContainerCommand {
         name: String,
         /// Name of the new image
         image: String,
+        /// The format.
+        #[command(flatten)]
+        format: ImageFormat,
     },
+    /// Change the network or the mounts of a stopped container
+    Set {
+        /// The container
+        name: String,
+        /// What to change.
+        #[command(flatten)]
+        changes: Changes,
+    },
+    /// Grow the layer of a stopped container
+    Resize {
+        /// The container
+        name: String,
+        /// The new limit, such as 20GiB
+        #[arg(long, value_parser = parse_size)]
+        size: u64,
+    },
+    /// Store the directory layer of a stopped container as one file
+    Convert {
+        /// The container
+        name: String,
+        /// Limit of the layer, such as 20GiB [default: the volume's size, from 1GiB to 256GiB]
+        #[arg(long, value_parser = parse_size)]
+        size: Option<u64>,
+    },
+    /// Show the files of a stopped container, read-only, until the directory is unmounted
+    Mount {
+        /// The container
+        name: String,
+        /// An existing directory on this host
+        directory: PathBuf,
+    },
+    /// Started by 'container mount'
+    #[command(hide = true)]
+    Expose {
+        /// The container
+        name: String,
+        /// The mount point
+        directory: PathBuf,
+    },
+    /// Started for each layer file that is in use
+    #[command(hide = true)]
+    Disk(DiskArgs),
     /// Called by LXC through the container's config
     #[command(hide = true)]
     Hook(HookArgs),
@@ -153,7 +240,7 @@ pub enum ContainerCommand {
     Hold(HookArgs),
 }
 
-/// Network and mounts of a new container.
+/// Network, mounts and layer of a new container.
 #[derive(Args, Debug, Default)]
 pub struct Settings {
     /// Static address with prefix length, such as 172.16.1.30/24
@@ -171,6 +258,59 @@ pub struct Settings {
     /// Bind a directory of a volume into the container; append :ro for read-only. May be repeated
     #[arg(long, value_name = "VOLUME-PATH:PATH")]
     pub mount: Vec<String>,
+    /// Limit of the layer, such as 20GiB [default: the volume's size, from 1GiB to 256GiB; a clone keeps the limit]
+    #[arg(long, value_parser = parse_size)]
+    pub size: Option<u64>,
+    /// How to store the layer [default: file, if the store and this host support it]
+    #[arg(long)]
+    pub format: Option<StorageFormat>,
+    /// Run in a user namespace, with root's ranges from /etc/subuid and /etc/subgid
+    #[arg(long)]
+    pub unprivileged: bool,
+}
+
+/// The options of `container set`.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = true)]
+pub struct Changes {
+    /// New static address with prefix length; the gateway stays if it is in that subnet
+    #[arg(long, value_name = "A/N")]
+    pub ip: Option<String>,
+    /// New default gateway
+    #[arg(long, value_name = "G")]
+    pub gateway: Option<String>,
+    /// New bridge on the host
+    #[arg(long, value_name = "B")]
+    pub bridge: Option<String>,
+    /// New name of the veth peer on the host
+    #[arg(long, value_name = "NAME")]
+    pub veth: Option<String>,
+    /// Drop the static address and the gateway
+    #[arg(long, conflicts_with_all = ["ip", "gateway"])]
+    pub no_ip: bool,
+    /// Drop the network interface
+    #[arg(long, conflicts_with_all = ["ip", "gateway", "bridge", "veth"])]
+    pub no_network: bool,
+    /// Add a mount, or replace the one on PATH; append :ro for read-only. May be repeated
+    #[arg(long, value_name = "VOLUME-PATH:PATH")]
+    pub mount: Vec<String>,
+    /// Drop the mount on this path in the container. May be repeated
+    #[arg(long, value_name = "PATH")]
+    pub unmount: Vec<PathBuf>,
+}
+
+/// Arguments of the process that serves a layer file.
+#[derive(Args, Debug, Clone)]
+pub struct DiskArgs {
+    /// The layer file
+    pub layer: PathBuf,
+    /// The owner's token in the container's state file
+    pub token: String,
+    /// Extend the file to this many bytes
+    pub min_size: u64,
+    /// Wait through outages instead of failing
+    #[arg(long)]
+    pub waits: bool,
 }
 
 /// Arguments of the hooks and of the processes that they start.

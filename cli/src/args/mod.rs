@@ -13,7 +13,10 @@ mod resize;
 pub use activity::{Evict, Top, Watch};
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
-pub use containers::{ContainerArgs, ContainerCommand, HookArgs, ImageArgs, ImageCommand, Locations, Settings};
+pub use containers::{
+    Changes, ContainerArgs, ContainerCommand, DiskArgs, HookArgs, ImageArgs, ImageCommand, Locations, Settings,
+    StorageFormat,
+};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use peer::PeerCommand;

@@ -14,8 +14,7 @@ const ID_MAP: &str = "lxc.idmap = u 0 100000 65536\nlxc.idmap = g 0 100000 65536
 fn define(host: &Host, name: &str, snippet: &str, is_mapped: bool) -> anyhow::Result<()> {
     let (deploy, rootfs) = (project_dir().join("deploy/lxc"), host.dir.join(format!("root-{name}")));
     let owner = if is_mapped { 100_000 } else { 0 };
-    let line =
-        "cp -a $BRICKFS_STORE/images/base/rootfs $ROOT; chown -hR $OWNER:$OWNER $ROOT; mkdir $BRICKFS_LXCPATH/$NAME";
+    let line = "mkdir $ROOT; brickctl image export base - | tar -xC $ROOT; chown -hR $OWNER:$OWNER $ROOT; mkdir $BRICKFS_LXCPATH/$NAME";
     let mut copy = host.command(line)?;
     brickfs_tests::run::run(copy.env("ROOT", &rootfs).env("OWNER", owner.to_string()).env("NAME", name))?.ok()?;
     let snippet = fs::read_to_string(deploy.join(snippet))?

@@ -28,11 +28,6 @@ done
 EOF
 touch /dev/rounds /dev/errors; mkfifo /dev/silent; setsid sh /dev/writer </dev/null >/dev/null 2>&1 &";
 
-/// The root of a running container, as the test's process reaches it.
-fn root_of(host: &Host, name: &str) -> anyhow::Result<String> {
-    Ok(format!("/proc/{}/root", host.lxc("info", name, "-p -H")?.ok()?.trim()))
-}
-
 /// Asks the kernel, because `lxc-info` knows only of freezes by `lxc-freeze`.
 fn must_be_frozen(host: &Host, name: &str) -> anyhow::Result<()> {
     let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", host.lxc("info", name, "-p -H")?.ok()?.trim()))?;
@@ -57,7 +52,7 @@ fn wait_for_rounds(rounds: &File, more: usize) -> anyhow::Result<()> {
 /// Starts the writer and returns the file in which it counts its rounds.
 fn start_writer(host: &Host, name: &str) -> anyhow::Result<File> {
     host.inside(name, WRITER)?.ok()?;
-    let rounds = File::open(format!("{}/dev/rounds", root_of(host, name)?))?;
+    let rounds = File::open(format!("{}/dev/rounds", host.root_of(name)?))?;
     wait_for_rounds(&rounds, 3).map(|()| rounds)
 }
 
@@ -110,12 +105,12 @@ fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
     case(LXC, |case| {
         let world = World::start(case, 1, "rw")?;
         let (alpha, beta) = (&world.alpha, &world.beta);
-        ["rogue", "taken", "spared"].iter().try_for_each(|name| alpha.launch(name, ""))?;
+        ["rogue", "taken", "spared"].iter().try_for_each(|name| alpha.launch(name, "--format dir"))?;
         let (rogue, spared) = (start_writer(alpha, "rogue")?, start_writer(alpha, "spared")?);
         start_writer(alpha, "taken")?;
         let spared_layer = alpha.layers("spared")?;
         alpha.inside("rogue", "head -c 4096 /dev/zero >/mapped")?.ok()?;
-        let mapped = File::options().read(true).write(true).open(format!("{}/mapped", root_of(alpha, "rogue")?))?;
+        let mapped = File::options().read(true).write(true).open(format!("{}/mapped", alpha.root_of("rogue")?))?;
         let mut dirty_page = Mapping::of(&mapped, 4096, true)?;
         drop(mapped);
         let supervisor = alpha.helper("supervise", "rogue")?;
@@ -184,7 +179,7 @@ fn a_container_survives_a_killed_server_and_leaves_a_partitioned_host() {
         world.nodes.kill(server)?;
         let (alpha, beta) = (&world.alpha, &world.beta);
         wait_for_rounds(&rounds, 10)?;
-        must_print(alpha.inside("web", "cat /dev/errors")?, &[])?;
+        must_print(alpha.inside("web", "sync /work/same; cat /dev/errors")?, &[])?;
         must_contain(&beta.sh("brickctl container start web")?.refused(1)?, "running on host alpha")?;
 
         let alpha_place = world.nodes.count() + 1;
@@ -210,14 +205,19 @@ fn a_file_that_stays_open_after_a_stop_is_fenced_off() {
     case(LXC, |case| {
         let world = World::start(case, 1, "rw")?;
         let (alpha, beta) = (&world.alpha, &world.beta);
-        alpha.launch("web", "")?;
-        alpha.inside("web", "echo kept >/notes")?.ok()?;
-        let leaked = File::options().write(true).open(format!("{}/notes", root_of(alpha, "web")?))?;
-        must_contain(&alpha.sh("brickctl container stop web --timeout 0")?.ok()?, "did not stop cleanly")?;
-        beta.sh("brickctl container start web")?.ok()?;
-        leaked.write_all_at(b"late", 0)?;
-        leaked.sync_all()?;
-        must_print(beta.inside("web", "cat /notes")?, &["kept"])
+        ["dir", "file"].into_iter().try_for_each(|name| {
+            alpha.launch(name, &format!("--format {name}"))?;
+            alpha.inside(name, "echo kept >/notes")?.ok()?;
+            let leaked = File::options().write(true).open(format!("{}/notes", alpha.root_of(name)?))?;
+            must_contain(
+                &alpha.sh(&format!("brickctl container stop {name} --timeout 0"))?.ok()?,
+                "did not stop cleanly",
+            )?;
+            beta.sh(&format!("brickctl container start {name}"))?.ok()?;
+            let late = leaked.write_all_at(b"late", 0).and_then(|()| leaked.sync_all());
+            ensure!(late.is_ok() == (name == "dir"), "only an abandoned directory takes the write: {late:?}");
+            must_print(beta.inside(name, "cat /notes")?, &["kept"])
+        })
     });
 }
 

@@ -27,6 +27,10 @@ pub const LXC: &[Need] = &[
     Need::Program("nsenter"),
     Need::Program("lxc-start"),
     Need::Program("busybox"),
+    Need::Loop,
+    Need::Erofs,
+    Need::Program("mkfs.erofs"),
+    Need::Program("e2fsck"),
 ];
 /// Long enough for a lease to expire on a busy machine.
 pub const WITHIN: Duration = Duration::from_secs(45);
@@ -54,20 +58,39 @@ pub struct World {
 impl World {
     /// A volume of two sets, with replica 2 if there are several servers, and with the image `base`.
     pub fn start(case: &Case, servers: usize, mount_options: &str) -> anyhow::Result<World> {
+        World::with_volume(case, servers, mount_options, &[], None)
+    }
+
+    /// The same with more options for `volume create`, and with the bricks on the file system `disk`.
+    pub fn with_volume(
+        case: &Case,
+        servers: usize,
+        mount_options: &str,
+        volume_options: &[&str],
+        disk: Option<&Path>,
+    ) -> anyhow::Result<World> {
         let dir = case.in_memory()?;
         let net = Net::make(&dir, servers + 2)?;
         let nodes = Nodes::cluster_in(&dir, &net, servers)?;
         let replica = servers.min(2);
-        let bricks: Vec<PathBuf> = (0..2 * replica).map(|index| dir.join(format!("bricks/{index}"))).collect();
-        fs::create_dir(dir.join("bricks"))?;
+        let parent = disk.unwrap_or(&dir).join("bricks");
+        let bricks: Vec<PathBuf> = (0..2 * replica).map(|index| parent.join(index.to_string())).collect();
+        fs::create_dir(parent)?;
         let typed: Vec<String> = bricks.iter().enumerate().map(|(i, path)| brick_on(i % servers + 1, path)).collect();
         let replica = replica.to_string();
         let mut create = vec!["volume", "create", VOLUME, "--force", "--replica", &replica];
+        create.extend(volume_options);
         create.extend(typed.iter().map(String::as_str));
         nodes.brickctl(1, &create)?.ok()?;
         nodes.brickctl(1, &["volume", "start", VOLUME])?.ok()?;
         let host = |name, place| Host::start(&dir.join(name), name, (&net, place), &nodes, mount_options);
         let (alpha, beta) = (host("alpha", servers + 1)?, host("beta", servers + 2)?);
+        if let Some(disk) = disk {
+            // Their copies of its mount would keep it from being mounted again.
+            [&alpha, &beta]
+                .iter()
+                .try_for_each(|host| host.sh(&format!("umount {}", disk.display()))?.ok().map(drop))?;
+        }
         alpha.sh("brickctl image bootstrap base --busybox")?.ok()?;
         eventually_ok("beta sees the store", WITHIN, || beta.sh("test -e $BRICKFS_STORE/store.json")?.ok())?;
         Ok(World { alpha, beta, nodes, net, bricks })
@@ -95,6 +118,7 @@ impl Host {
         let volume = dir.join(format!("mnt-{name}"));
         fs::create_dir_all(&volume)?;
         fs::create_dir(dir.join("lxc"))?;
+        fs::create_dir(dir.join("tmp"))?;
         let enter = net.place(place).words_before;
         let mut command = Command::new(&enter[0]);
         command.args(&enter[1..]).args(["unshare", "--mount", "--uts", "sh", "-ec", BOOT, name]);
@@ -125,7 +149,7 @@ impl Host {
         command.args(["--target", &self.namespaces.id().to_string(), "--mount", "--uts", "--net", "sh", "-ec", line]);
         command.env("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin")).stdin(Stdio::null());
         command.env("DIR", &self.dir).env("VOLUME", &self.volume).env("BRICKFS_STORE", self.volume.join("lxc"));
-        command.env("BRICKFS_LXCPATH", self.dir.join("lxc"));
+        command.env("BRICKFS_LXCPATH", self.dir.join("lxc")).env("TMPDIR", self.dir.join("tmp"));
         Ok(command)
     }
 
@@ -151,6 +175,26 @@ impl Host {
         self.sh(&line)?.ok().map(drop)
     }
 
+    /// Kills a container, and requires a clean stop and a consistent layer file.
+    pub fn stop_and_check(&self, name: &str) -> anyhow::Result<()> {
+        must_contain(&self.sh(&format!("brickctl container stop {name} --timeout 0"))?.ok()?, "is stopped")?;
+        let report = self.sh(&format!("e2fsck -fn $BRICKFS_STORE/containers/{name}/layer-*"))?.ok()?;
+        ensure!(!report.contains("Fix?") && !report.contains("journal recovery"), "{report}");
+        Ok(())
+    }
+
+    /// Makes this line the host's /etc/subuid and /etc/subgid.
+    pub fn allow_ids(&self, line: &str) -> anyhow::Result<()> {
+        self.sh(&format!("echo {line} >$DIR/ids; for kind in u g; do mount --bind $DIR/ids /etc/sub${{kind}}id; done"))?
+            .ok()
+            .map(drop)
+    }
+
+    /// The root of a running container, as the test's process reaches it.
+    pub fn root_of(&self, name: &str) -> anyhow::Result<String> {
+        Ok(format!("/proc/{}/root", self.lxc("info", name, "-p -H")?.ok()?.trim()))
+    }
+
     /// Waits until LXC reports a container as stopped.
     pub fn wait_until_exited(&self, name: &str) -> anyhow::Result<()> {
         eventually_ok(&format!("{name} has exited"), WITHIN, || {
@@ -172,7 +216,7 @@ impl Host {
         eventually(&format!("{name} is {state}"), WITHIN, has_state)
     }
 
-    /// The names of a container's layer directories.
+    /// The names of a container's layers.
     pub fn layers(&self, name: &str) -> anyhow::Result<String> {
         self.sh(&format!("cd $BRICKFS_STORE/containers/{name}; ls -d layer-*"))?.ok()
     }
@@ -187,11 +231,11 @@ impl Host {
         Process::open(self.mount.as_ref().context("not mounted")?.id())?.signal(signal)
     }
 
-    /// The `supervise` or `hold` process of a running container.
+    /// The `supervise`, `hold` or `disk` process of a running container.
     pub fn helper(&self, role: &str, name: &str) -> anyhow::Result<Process> {
         let is_meant = |pid: &u32| {
             let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            [role, name].iter().all(|word| line.split('\0').any(|argument| argument == *word))
+            [role, name].iter().all(|word| line.split(['\0', '/']).any(|argument| argument == *word))
         };
         let pid = find_processes("brickctl", &self.dir).into_iter().find(is_meant);
         Process::open(pid.with_context(|| format!("{name} has no process '{role}'"))?)

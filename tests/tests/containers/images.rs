@@ -14,9 +14,16 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-const ARCHIVES: &[Need] = &[
+/// What a test of imports needs.
+pub const ARCHIVES: &[Need] = &[
     Need::Root,
     Need::Fuse,
+    Need::Loop,
+    Need::Erofs,
+    Need::Program("mkfs.erofs"),
+    Need::Program("mksquashfs"),
+    Need::Program("bzip2"),
+    Need::Program("busybox"),
     Need::Program("xz"),
     Need::Program("zstd"),
     Need::Program("setfacl"),
@@ -37,13 +44,13 @@ const SOURCE: &str = "mkdir -p src/etc src/dev src/shared; cd src; long=$(printf
 const TAR: &str = "tar --numeric-owner --xattrs --xattrs-include='*'";
 
 /// A store on a mounted volume, and a local directory to work in.
-struct Bench {
+pub struct Bench {
     cluster: Cluster,
-    dir: PathBuf,
+    pub dir: PathBuf,
 }
 
 impl Bench {
-    fn start(case: &Case) -> anyhow::Result<Bench> {
+    pub fn start(case: &Case) -> anyhow::Result<Bench> {
         Ok(Bench { cluster: Cluster::in_memory(case)?, dir: case.in_memory()? })
     }
 
@@ -55,19 +62,27 @@ impl Bench {
             .current_dir(&self.dir)
             .env("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin"));
         command.env("BRICKFS_STORE", self.cluster.mount().join("store")).env("BRICKFS_LXCPATH", self.dir.join("lxc"));
+        command.env("TMPDIR", &self.dir);
         Ok(command)
     }
 
-    fn sh(&self, line: &str) -> anyhow::Result<Ran> {
+    pub fn sh(&self, line: &str) -> anyhow::Result<Ran> {
         run(&mut self.command(line)?)
     }
 
-    fn image(&self, name: &str, detail: Detail) -> anyhow::Result<Tree> {
-        Tree::of(&self.cluster.mount().join("store/images").join(name).join("rootfs"), detail)
+    pub fn image(&self, name: &str, detail: Detail) -> anyhow::Result<Tree> {
+        let image = self.cluster.mount().join("store/images").join(name);
+        if image.join("rootfs").exists() {
+            return Tree::of(&image.join("rootfs"), detail);
+        }
+        self.sh(&format!("mkdir -p mounted; mount -t erofs -o loop,ro {}/rootfs.erofs mounted", image.display()))?
+            .ok()?;
+        let tree = Tree::of(&self.dir.join("mounted"), detail);
+        self.sh("umount mounted")?.ok().and(tree)
     }
 
-    fn must_be_empty(&self) -> anyhow::Result<()> {
-        must_print(self.sh("cd $BRICKFS_STORE; find images staging -mindepth 1; brickctl image list -o json")?, &["[]"])
+    pub fn must_be_empty(&self) -> anyhow::Result<()> {
+        must_print(self.sh("find . -name 'brickfs-image-*'; cd $BRICKFS_STORE; find images staging -mindepth 1; brickctl image list -o json")?, &["[]"])
     }
 }
 
@@ -82,7 +97,12 @@ fn imports_and_exports_keep_all_metadata() {
         for (name, from) in
             [("dir", "src"), ("tar", "- <a.tar"), ("gz", "a.tar.gz"), ("xz", "a.tar.xz"), ("zst", "a.tar.zst")]
         {
-            bench.sh(&format!("brickctl image import {name} {from}"))?.ok()?;
+            bench
+                .sh(&format!(
+                    "brickctl image import {name} {from} --format dir; brickctl image import {name}-file {from}"
+                ))?
+                .ok()?;
+            bench.image(&format!("{name}-file"), Detail::Everything)?.must_equal(&source).context(name)?;
             bench.image(name, Detail::Everything)?.must_equal(&source).context(name)?;
             let used = bench.sh(&format!("stat -c %b $BRICKFS_STORE/images/{name}/rootfs/sparse"))?.ok()?;
             ensure!(used.trim().parse::<u64>()? * 512 <= 2 << 20, "{name}: the holes were filled");
@@ -94,6 +114,8 @@ fn imports_and_exports_keep_all_metadata() {
         }
         bench.sh("gzip -t <out.gz; xz -t <out.xz; zstd -t <out.zst; brickctl image import again out.zst")?.ok()?;
         bench.image("again", Detail::Everything)?.must_equal(&source)?;
+        bench.sh(&format!("mkdir again; brickctl image export again - | {TAR} -xpC again"))?.ok()?;
+        Tree::of(&bench.dir.join("again"), Detail::Everything)?.must_equal(&source)?;
         bench.sh("tar --format=gnu --sparse -cf gnu.tar -C src .; brickctl image import gnu gnu.tar")?.ok()?;
         bench.image("gnu", Detail::Contents)?.must_equal(&Tree::of(&bench.dir.join("src"), Detail::Contents)?)?;
 
@@ -108,7 +130,7 @@ fn imports_and_exports_keep_all_metadata() {
 }
 
 /// A command that writes `bad.tar`, and a part of the refusal.
-const BAD_ARCHIVES: [(&str, &str); 12] = [
+const BAD_ARCHIVES: [(&str, &str); 14] = [
     ("tar -cPf bad.tar --transform 's,^file,../../../../escaped,' file", "'..'"),
     ("tar -cPf bad.tar --transform \"s,^file,$PWD/outside/escaped,\" file", "absolute path"),
     ("tar -cf bad.tar --transform 's,^file,out/escaped,' out file", "through the symbolic link"),
@@ -122,6 +144,8 @@ const BAD_ARCHIVES: [(&str, &str); 12] = [
         "tar -c file big | zstd >bad.tar; printf 'flip' | dd of=bad.tar bs=1 seek=90000 conv=notrunc status=none",
         "checksum",
     ),
+    ("ln -s .. up; tar -cf bad.tar --transform 's,^file,up/escaped,' up file", "through the symbolic link"),
+    ("tar -cf bad.tar file big; dd if=/dev/zero of=bad.tar seek=2 count=1 conv=notrunc", "is blank"),
     ("cp big bad.tar", "not a tar archive"),
     (": >bad.tar", "empty"),
 ];
@@ -148,7 +172,7 @@ fn unsafe_and_damaged_archives_are_refused() {
         // A later member replaces a symbolic link and does not write through it.
         bench.sh("tar -c --transform 's,^file,to-secret,' to-secret file | brickctl image import replaced -")?.ok()?;
         must_print(
-            bench.sh("cat $BRICKFS_STORE/images/replaced/rootfs/to-secret; ls $BRICKFS_STORE/..")?,
+            bench.sh("brickctl image export replaced - | tar -xO ./to-secret; ls $BRICKFS_STORE/..")?,
             &["x", "store"],
         )?;
         Tree::of(&bench.dir.join("outside"), Detail::Everything)?.must_equal(&outside)
@@ -163,16 +187,18 @@ fn an_interrupted_import_leaves_no_image() {
             .sh("mkdir src; for n in 1 2 3; do head -c 2000000 /dev/urandom >src/$n; done; tar -cf a.tar -C src 1 2 3")?
             .ok()?;
         let archive = std::fs::read(bench.dir.join("a.tar"))?;
-        for signal in [Signal::INT, Signal::KILL] {
-            let mut command = bench.command("exec brickctl image import half -")?;
+        let places = [("file", "."), ("dir", "$BRICKFS_STORE/staging/*")];
+        for (signal, (format, place)) in
+            [Signal::INT, Signal::KILL].into_iter().flat_map(|signal| places.map(|place| (signal, place)))
+        {
+            let first_file = format!("ls {place}/brickfs-image-*/rootfs/1");
+            let mut command = bench.command(&format!("exec brickctl image import half - --format {format}"))?;
             let mut import = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn()?;
             let mut input = import.stdin.take().context("no pipe")?;
             input.write_all(&archive[..3_000_000])?;
-            eventually_ok("the import has begun", WITHIN, || bench.sh("ls $BRICKFS_STORE/staging/*/rootfs/1")?.ok())?;
+            eventually_ok("the import has begun", WITHIN, || bench.sh(&first_file)?.ok())?;
             // Another import's clean-up leaves a live one alone.
-            bench
-                .sh("brickctl image import other src; brickctl image rm other; ls $BRICKFS_STORE/staging/*/rootfs/1")?
-                .ok()?;
+            bench.sh(&format!("brickctl image import other src; brickctl image rm other; {first_file}"))?.ok()?;
             Process::open(import.id())?.signal(signal)?;
             drop(input);
             ensure!(!import.wait()?.success(), "half an archive was imported");
@@ -198,7 +224,7 @@ fn an_lxc_container_is_imported_with_its_own_ids() {
             setfacl -m u:100005:r rootfs/three
             printf 'lxc.rootfs.path = %s\\nlxc.idmap = u 0 100000 65536\\nlxc.idmap = g 0 200000 65536\\n' $PWD/rootfs >config";
         bench.sh(define)?.ok()?;
-        bench.sh("for name in plain layered; do brickctl image import $name $name; done; brickctl image import mapped lxc/mapped")?.ok()?;
+        bench.sh("for name in plain layered; do brickctl image import $name $name --format dir; done; brickctl image import mapped lxc/mapped --format dir")?.ok()?;
         let check = "cd $BRICKFS_STORE/images; cat plain/rootfs/* layered/rootfs/*; cd mapped/rootfs
             stat -c %u:%g . three; getfacl -n three | grep user:.:";
         must_print(bench.sh(check)?, &["1", "1", "2", "0:0", "33:34", "user:5:r--"])?;

@@ -70,7 +70,7 @@ fn twenty_containers_store_their_image_once() {
         ensure!(with_image > 500_000, "the bricks hold only {with_image} bytes");
         world
             .alpha
-            .sh("for n in $(seq 20); do brickctl container create c$n --image base --ip 10.0.3.$n/24; done")?
+            .sh("for n in $(seq 20); do brickctl container create c$n --image base --format dir --ip 10.0.3.$n/24; done")?
             .ok()?;
         let added = stored()? - with_image;
         ensure!(added < 20 * 2048, "20 containers added {added} bytes");
@@ -135,6 +135,36 @@ fn clones_and_commits_carry_changes_and_deletions() {
         alpha.sh("brickctl container rm web; brickctl container rm copy; brickctl image rm base")?.ok()?;
         alpha.sh("brickctl container create third --image golden; brickctl container start third")?.ok()?;
         must_print(alpha.inside("third", check)?, &["third", "1", "2"])
+    });
+}
+
+#[test]
+fn changed_settings_apply_on_every_host() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        alpha.sh(&format!("{BRIDGE}; mkdir $VOLUME/old $VOLUME/new; touch $VOLUME/old/1 $VOLUME/new/2"))?.ok()?;
+        alpha
+            .sh("brickctl container create web --image base --ip 172.16.1.5/24 --gateway 172.16.1.1 --mount /old:/mnt")?
+            .ok()?;
+        alpha.sh("brickctl container create other --image base --ip 172.16.1.6/24")?.ok()?;
+        let before = alpha.listed("web")?;
+        for (options, reason) in [("--ip 172.16.1.6/24", "container 'other'"), ("--unmount /x", "no mount on")] {
+            must_contain(&beta.sh(&format!("brickctl container set web {options}"))?.refused(1)?, reason)?;
+        }
+        ensure!(beta.listed("web")?["network"] == before["network"]);
+        beta.sh("brickctl container set web --ip 172.16.1.7/24 --bridge br0 --unmount /mnt --mount /new:/srv")?.ok()?;
+        must_contain(&alpha.lxc("start", "web", "--foreground -- /bin/true")?.stderr, "out of date")?;
+        alpha.sh("brickctl container start web")?.ok()?;
+        must_print(alpha.inside("web", "find /mnt /srv -type f")?, &["/srv/2"])?;
+        let network = alpha.inside("web", "ip address show eth0; ip route")?.ok()?;
+        for part in ["172.16.1.7/24", "via 172.16.1.1", before["network"]["mac"].as_str().unwrap()] {
+            must_contain(&network, part)?;
+        }
+        must_contain(&beta.sh("brickctl container set web --no-network")?.refused(1)?, "running on host alpha")?;
+        alpha.sh("brickctl container set other --no-network")?.ok()?;
+        alpha.lxc("start", "other", "")?.ok()?;
+        must_print(alpha.inside("other", "grep -c eth0 /proc/net/dev || true")?, &["0"])
     });
 }
 

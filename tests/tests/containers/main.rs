@@ -1,8 +1,12 @@
 //! LXC containers on a volume, with real containers: bind mounts, images, layers, and moving between hosts.
 
+mod archives;
 mod bind_mounts;
 mod failover;
 mod hosts;
 mod images;
+mod layers;
 mod lifecycle;
+mod outages;
 mod reference_walk;
+mod systemd;

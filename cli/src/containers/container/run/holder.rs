@@ -1,0 +1,126 @@
+//! The holder: owns the container for one run. It takes the lock, mounts the overlay, confirms the lock every second,
+//! and records a clean stop once nothing on this host can write to the layer any more.
+
+use super::init::Init;
+use super::tripwire::Tripwire;
+use super::{Message, Run, uptime};
+use crate::containers::container::catalogue::Container;
+use crate::containers::container::config;
+use crate::containers::container::ownership::{Owner, Standing};
+use crate::containers::format::Layer;
+use crate::containers::kernel::idmap::IdMap;
+use crate::containers::kernel::mount::{self, Root};
+use crate::containers::kernel::overlay;
+use crate::containers::kernel::process::{ignore_termination, wait_until_readable};
+use crate::containers::store::Store;
+use crate::containers::store::lock::{self, Access};
+use crate::containers::store::record::Phase;
+use anyhow::{Context as _, ensure};
+use std::fs::File;
+use std::io::stdout;
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a process outside the container may keep the overlay in use after the container has exited.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs until the container has stopped or the lock is lost.
+pub fn hold(run: &Run) -> anyhow::Result<()> {
+    ignore_termination()?;
+    let monitor = run.args.step.parse().context("the monitor's PID")?;
+    let tripwire = Tripwire::arm(&run.runtime.tripwire(monitor), monitor)?;
+    let alive = File::create(run.runtime.holder_lock(monitor))?;
+    lock::try_lock(&alive, Access::Exclusive)?;
+    let name = &run.args.name;
+    let store = Store::open(Some(&run.store))?;
+    let container = Container::open(&store, name)?;
+    ensure!(
+        container.spec.id == run.args.id,
+        "this config is for an earlier container named '{name}'; 'brickctl container start {name}' replaces it"
+    );
+    container.spec.mounts.iter().try_for_each(|mount| mount.check_available(&store))?;
+    let mut owner = Owner::acquire(&container)?;
+    config::check_current(&run.lxc, name, &Container::open(&store, name)?.spec)?;
+    let image = container.mount_image(&store)?;
+    owner.fence(false)?;
+    owner.expire_caches()?;
+    owner.set_running()?;
+    let mut layer = owner.layer().open()?;
+    let overlay = match mount_root(run, image, &*layer, container.spec.unprivileged) {
+        Ok(overlay) => overlay,
+        Err(error) => return layer.close().and_then(|()| owner.release()).and(Err(error)),
+    };
+    let confirmed_at = uptime();
+    owner.require_held().inspect_err(|_| run.runtime.detach_rootfs())?;
+    Message::Confirmed(confirmed_at).send(stdout());
+    let has_exited = keep_confirming(run, &mut owner, &mut *layer);
+    drop(tripwire);
+    if has_exited && let Err(error) = finish(&mut owner, overlay, layer) {
+        run.log(&format!("the stop was not clean: {error:#}"));
+    }
+    Ok(())
+}
+
+/// Attaches the overlay where LXC expects it, and returns a reference to it.
+fn mount_root(run: &Run, image: Root, layer: &dyn Layer, is_unprivileged: bool) -> anyhow::Result<OwnedFd> {
+    if is_unprivileged {
+        let map = IdMap::of_host()?;
+        map.apply([&image, layer.root()])?;
+        run.runtime.admit_group(map.gid)?;
+    }
+    let (overlay, rootfs) = (overlay::writable(&image, layer.root())?, run.runtime.rootfs());
+    run.runtime.detach_rootfs(); // left by a killed run, if there was one
+    std::fs::create_dir(&rootfs).with_context(|| format!("cannot create {}", rootfs.display()))?;
+    mount::attach(&overlay, &rootfs)?;
+    Ok(overlay)
+}
+
+/// Returns true when the container has exited, and false when the lock or the layer is lost.
+fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> bool {
+    let (sender, messages) = sync_channel(4);
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lock();
+        while Message::receive(&mut input).is_some_and(|message| sender.send(message).is_ok()) {}
+    });
+    let (mut init, mut was_held) = (None, true);
+    loop {
+        match messages.recv_timeout(CONFIRM_INTERVAL) {
+            Ok(Message::Started(pid)) => init = Init::open(pid),
+            Ok(_) => return true,
+            Err(RecvTimeoutError::Disconnected) => {
+                run.kill(init.as_ref(), "its supervisor has died");
+                run.runtime.detach_rootfs();
+                return true;
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                let asked_at = uptime();
+                let standing = layer.failure().map_or_else(|| owner.confirm(), Standing::Lost);
+                match &standing {
+                    Standing::Held => drop(Message::Confirmed(asked_at).send(stdout())),
+                    Standing::Unknown(error) if was_held => run.log(&format!("cannot confirm its lock: {error:#}")),
+                    Standing::Unknown(_) => {}
+                    Standing::Lost(reason) => {
+                        if !Message::Lost(reason.clone()).send(stdout()) {
+                            run.kill(init.as_ref(), reason);
+                        }
+                        return false;
+                    }
+                }
+                was_held = matches!(standing, Standing::Held);
+            }
+        }
+    }
+}
+
+fn finish(owner: &mut Owner<'_>, overlay: OwnedFd, mut layer: Box<dyn Layer>) -> anyhow::Result<()> {
+    let stopping = owner.require_held().and_then(|()| owner.set(Phase::Stopping));
+    let synced = layer.sync();
+    Message::Done.send(stdout()); // LXC keeps the container's mount namespace until its stop hook returns
+    stopping.and(synced)?;
+    let is_unmounted = wait_until_readable(mount::watch_unmount(overlay)?, Some(UNMOUNT_TIMEOUT))?;
+    ensure!(is_unmounted, "a process on this host still uses the container's root");
+    layer.close()?;
+    owner.release()
+}

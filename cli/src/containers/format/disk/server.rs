@@ -1,0 +1,177 @@
+//! The disk process: a FUSE file system whose root is one file.
+
+use super::backing::Backing;
+use super::cache::Cache;
+use crate::args::DiskArgs;
+use crate::containers::kernel::loop_device::BLOCK_BYTES;
+use crate::containers::kernel::process::ignore_termination;
+use fuser::{Errno, FileAttr, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyEmpty, Request};
+use rustix::fs::FallocateFlags;
+use std::io::Write as _;
+use std::os::fd::AsFd as _;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// How often the cache is flushed and the owner is checked.
+const TICK: Duration = Duration::from_secs(2);
+
+struct Drive {
+    backing: Backing,
+    cache: Cache,
+}
+
+impl Drive {
+    fn flush(&mut self) -> anyhow::Result<()> {
+        if !self.cache.is_empty() {
+            self.backing.store(&self.cache)?;
+            self.cache = Cache::default();
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, apply: impl FnOnce(&mut Cache)) -> anyhow::Result<()> {
+        apply(&mut self.cache);
+        if self.cache.is_full() { self.flush() } else { Ok(()) }
+    }
+}
+
+#[derive(Clone)]
+struct Server {
+    drive: Arc<Mutex<Drive>>,
+    size: u64,
+}
+
+/// Serves the FUSE channel on standard input until it is unmounted.
+pub fn serve(args: &DiskArgs) {
+    let run = || -> anyhow::Result<()> {
+        ignore_termination()?;
+        // Memory reclaim in this process must not wait for the file system above it. This needs CAP_SYS_RESOURCE.
+        let _ = rustix::process::configure_io_flusher_behavior(true);
+        let (backing, size) = Backing::open(args)?;
+        let server = Server { drive: Arc::new(Mutex::new(Drive { backing, cache: Cache::default() })), size };
+        let ticking = server.clone();
+        std::thread::Builder::new().spawn(move || {
+            loop {
+                std::thread::sleep(TICK);
+                ticking.with_drive(|drive| drive.backing.check_owner().and_then(|()| drive.flush()));
+            }
+        })?;
+        let channel = std::io::stdin().as_fd().try_clone_to_owned()?;
+        let session =
+            fuser::Session::from_fd(server.clone(), channel, fuser::SessionACL::All, fuser::Config::default())?;
+        match session.spawn()?.join() {
+            // The unmount can overtake the last request, which closes the file.
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
+            ended => ended?,
+        }
+        server.with_drive(Drive::flush);
+        Ok(())
+    };
+    run().unwrap_or_else(|error| give_up(&error));
+}
+
+/// Tells the parent why, and exits. No later write can follow a failed one, so ext4's journal stays valid.
+fn give_up(error: &anyhow::Error) -> ! {
+    let _ = write!(std::io::stdout(), "{error:#}").and_then(|()| std::io::stdout().flush());
+    std::process::exit(1)
+}
+
+impl Server {
+    fn with_drive(&self, work: impl FnOnce(&mut Drive) -> anyhow::Result<()>) {
+        let mut drive = self.drive.lock().unwrap_or_else(|_| give_up(&anyhow::anyhow!("the disk process panicked")));
+        work(&mut drive).unwrap_or_else(|error| give_up(&error));
+    }
+
+    fn is_whole_blocks(&self, offset: u64, length: u64) -> bool {
+        (offset | length).is_multiple_of(BLOCK_BYTES.into()) && offset.saturating_add(length) <= self.size
+    }
+}
+
+impl fuser::Filesystem for Server {
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: fuser::ReplyAttr) {
+        let attr = FileAttr {
+            ino,
+            size: self.size,
+            blocks: 0,
+            atime: UNIX_EPOCH,
+            mtime: UNIX_EPOCH,
+            ctime: UNIX_EPOCH,
+            crtime: UNIX_EPOCH,
+            kind: fuser::FileType::RegularFile,
+            perm: 0o600,
+            nlink: 1,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            blksize: BLOCK_BYTES,
+            flags: 0,
+        };
+        reply.attr(&Duration::from_secs(u32::MAX.into()), &attr);
+    }
+
+    /// The loop driver takes the granularity of discards from this.
+    fn statfs(&self, _: &Request, _: INodeNo, reply: fuser::ReplyStatfs) {
+        reply.statfs(0, 0, 0, 0, 0, BLOCK_BYTES, 0, BLOCK_BYTES);
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: fuser::ReplyData,
+    ) {
+        if !self.is_whole_blocks(offset, size.into()) {
+            return reply.error(Errno::EINVAL);
+        }
+        let mut data = vec![0; size as usize];
+        self.with_drive(|drive| drive.backing.read(offset, &mut data).map(|()| drive.cache.patch(offset, &mut data)));
+        reply.data(&data);
+    }
+
+    fn write(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        data: &[u8],
+        _: fuser::WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: fuser::ReplyWrite,
+    ) {
+        if !self.is_whole_blocks(offset, data.len() as u64) {
+            return reply.error(Errno::EINVAL);
+        }
+        self.with_drive(|drive| drive.change(|cache| cache.write(offset, data)));
+        reply.written(data.len() as u32);
+    }
+
+    fn fallocate(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if mode.cast_unsigned() & zeroing.bits() == 0 || !self.is_whole_blocks(offset, length) {
+            return reply.error(Errno::EINVAL);
+        }
+        self.with_drive(|drive| drive.change(|cache| cache.punch(offset..offset + length)));
+        reply.ok();
+    }
+
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.with_drive(Drive::flush);
+        reply.ok();
+    }
+}

@@ -1,0 +1,151 @@
+//! Layer files when the volume fails them: takeovers, expired leases, a full volume and power losses.
+
+use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
+use anyhow::ensure;
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
+use rustix::process::Signal;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::time::Duration;
+
+/// Writes data and metadata without a pause, and notes each synced round on the tmpfs /dev. It ends at the first error.
+/// BusyBox reports errors of fsync, but not of syncfs.
+const WRITER: &str = "touch /dev/synced; mkdir /kept; setsid sh -ec 'while :; do
+    n=$((n + 1)); rm -rf /churn; cp -a /sbin /churn; cp /bin/busybox /churn/
+    echo $n >/kept/$n; sync -f /; sync /kept/$n /kept; printf %8d $n 1<>/dev/synced
+done' </dev/null >/dev/null 2>&1 &";
+
+struct Writer(File);
+
+impl Writer {
+    fn start(host: &Host, name: &str) -> anyhow::Result<Writer> {
+        host.inside(name, WRITER)?.ok()?;
+        let writer = Writer(File::open(format!("{}/dev/synced", host.root_of(name)?))?);
+        writer.must_advance().map(|()| writer)
+    }
+
+    fn rounds(&self) -> u64 {
+        let mut text = [0; 8];
+        self.0
+            .read_exact_at(&mut text, 0)
+            .map_or(0, |()| String::from_utf8_lossy(&text).trim().parse().expect("a number"))
+    }
+
+    fn must_advance(&self) -> anyhow::Result<()> {
+        let goal = self.rounds() + 3;
+        eventually_ok("the writer makes progress", WITHIN, || {
+            ensure!(self.rounds() >= goal, "it has not reached round {goal}");
+            Ok(())
+        })
+    }
+
+    fn must_be_kept(&self, host: &Host, name: &str) -> anyhow::Result<()> {
+        let script = format!("cd /kept; all=$(seq {}); test \"$(cat $all)\" = \"$all\"", self.rounds());
+        host.inside(name, &script)?.ok().map(drop)
+    }
+}
+
+/// Nothing on alpha restrains `taken`, because its supervisor and holder are stopped. Nobody takes `spared` over.
+fn take_over_during_writes(case: &Case, volume_options: &[&str]) -> anyhow::Result<()> {
+    let world = World::with_volume(case, 1, "rw", volume_options, None)?;
+    let (alpha, beta) = (&world.alpha, &world.beta);
+    ["taken", "spared"].iter().try_for_each(|name| alpha.launch(name, "--size 64M"))?;
+    let (spared, taken) = (Writer::start(alpha, "spared")?, Writer::start(alpha, "taken")?);
+    let inode = "stat -c %n:%i $BRICKFS_STORE/containers/taken/layer-*";
+    let layer = beta.sh(inode)?.ok()?;
+    let (guards, disk) =
+        ([alpha.helper("supervise", "taken")?, alpha.helper("hold", "taken")?], alpha.helper("disk", "taken")?);
+    guards.iter().try_for_each(|guard| guard.signal(Signal::STOP))?;
+    alpha.signal_mount(Signal::STOP)?;
+
+    beta.wait_for_state("taken", "interrupted")?;
+    beta.sh("brickctl container start taken")?.ok()?;
+    must_print(beta.sh(inode)?, &[layer.trim()])?;
+    taken.must_be_kept(beta, "taken")?;
+    beta.inside("taken", "rm -rf /churn; cp -a /bin /from-beta")?.ok()?;
+    // With the locks free again, only the changed token keeps alpha from resuming.
+    beta.stop_and_check("taken")?;
+    let digest = "dd if=$(echo $BRICKFS_STORE/containers/taken/layer-*) iflag=direct bs=1M | cksum";
+    let before = beta.sh(digest)?.ok()?;
+
+    alpha.signal_mount(Signal::CONT)?;
+    ensure!(disk.has_ended_within(WITHIN)?, "alpha still serves the layer");
+    guards.iter().try_for_each(|guard| guard.signal(Signal::CONT))?;
+    alpha.wait_until_exited("taken")?;
+    spared.must_advance()?;
+    spared.must_be_kept(alpha, "spared")?;
+    alpha.stop_and_check("spared")?;
+    must_print(beta.sh(digest)?, &[before.trim()])?;
+    alpha.sh("brickctl container start taken")?.ok()?;
+    taken.must_be_kept(alpha, "taken")?;
+    alpha.inside("taken", "cmp /bin/busybox /from-beta/busybox")?.ok()?;
+    alpha.stop_and_check("taken")
+}
+
+#[test]
+fn a_host_that_wakes_after_a_takeover_cannot_change_a_layer_file() {
+    case(LXC, |case| take_over_during_writes(case, &[]));
+}
+
+#[test]
+fn a_host_that_wakes_after_a_takeover_cannot_change_a_striped_layer_file() {
+    case(LXC, |case| take_over_during_writes(case, &["--stripe", "2", "--block-size", "64KiB"]));
+}
+
+#[test]
+fn a_full_volume_pauses_a_container_and_leaves_its_layer_whole() {
+    case(&[LXC, LOOP_MOUNT].concat(), |case| {
+        let disk = LoopFs::make(&case.in_memory()?, "disk", Kind::Xfs, 400)?;
+        let world = World::with_volume(case, 1, "rw", &[], Some(disk.path()))?;
+        let alpha = &world.alpha;
+        alpha.launch("web", "")?;
+        alpha.sh("brickctl container create spare --image base")?.ok()?;
+        let writer = Writer::start(alpha, "web")?;
+        let fill = || {
+            eventually_ok("the container waits for space", WITHIN, || {
+                alpha.sh("cat /dev/zero >>$VOLUME/filler || tail -n 1 /run/brickfs-lxc/*/log | grep 'No space'")?.ok()
+            })
+        };
+        fill()?;
+        alpha.sh("brickctl container rm spare; rm $VOLUME/filler")?.ok()?;
+        writer.must_advance()?;
+        if is_soak() {
+            let process = alpha.helper("disk", "web")?;
+            fill()?;
+            ensure!(process.has_ended_within(Duration::from_secs(120))?, "the container waits for ever");
+            alpha.wait_until_exited("web")?;
+            alpha.sh("grep 'volume is full' /run/brickfs-lxc/*/log; truncate -s 0 $VOLUME/filler; brickctl container start web")?.ok()?;
+        }
+        writer.must_be_kept(alpha, "web")?;
+        alpha.stop_and_check("web")
+    });
+}
+
+#[test]
+fn a_power_loss_of_the_server_harms_neither_running_nor_stopped_containers() {
+    case(&[LXC, LOOP_MOUNT].concat(), |case| {
+        let disk = LoopFs::make(&case.in_memory()?, "disk", Kind::Xfs, 600)?;
+        let mut world = World::with_volume(case, 1, "rw", &[], Some(disk.path()))?;
+        let alpha = &world.alpha;
+        alpha.launch("running", "--size 64M")?;
+        let writer = Writer::start(alpha, "running")?;
+        for format in ["file", "dir"] {
+            alpha.launch(format, &format!("--format {format}"))?;
+            alpha.inside(format, "cp /bin/busybox /saved")?.ok()?;
+            must_contain(&alpha.sh(&format!("brickctl container stop {format} --timeout 0"))?.ok()?, "is stopped")?;
+            disk.lose_power()?;
+            world.nodes.kill(1)?;
+            disk.mount_again()?;
+            world.nodes.start(1)?;
+            writer.must_advance()?;
+            world.beta.sh(&format!("brickctl container start {format}"))?.ok()?;
+            world.beta.inside(format, "cmp /bin/busybox /saved")?.ok()?;
+        }
+        alpha.stop_and_check("running")?;
+        alpha.sh("brickctl container start running")?.ok()?;
+        writer.must_be_kept(alpha, "running")
+    });
+}
