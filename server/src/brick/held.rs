@@ -171,6 +171,15 @@ impl Held {
         self.txs.values().any(|holding| holding.items.iter().any(is_it))
     }
 
+    /// As `concerns`, but a claim that merely leads to the object does not count.
+    pub fn acts_on(&self, gfid: &Gfid) -> bool {
+        let is_it = |item: &Item| match item {
+            Item::Name { old, .. } => matches!(old, Old::Native(other, _) if *other == gfid.0),
+            _ => key(item) == Key::Object(&gfid.0),
+        };
+        self.txs.values().any(|holding| holding.items.iter().any(is_it))
+    }
+
     /// Adds items to a transaction. The caller has seen that nothing is in the way.
     pub fn hold(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
         assert!(self.blocker(&tx, &items).is_none(), "what is held is not held twice");

@@ -73,6 +73,8 @@ pub struct Leaving {
     pub tx: TxId,
     /// Calls and changes wait.
     pub is_sealed: bool,
+    /// No further transaction may take a name from it. The seal implies this.
+    pub keeps_names: bool,
     /// What has to be copied again.
     pub dirty: Dirty,
     /// While its writers are throttled: how many more bytes they may change. Further writes wait.
@@ -82,7 +84,7 @@ pub struct Leaving {
 impl Leaving {
     /// An object of which nothing has changed yet.
     pub fn new(tx: TxId, is_sealed: bool) -> Leaving {
-        Leaving { tx, is_sealed, dirty: Dirty::default(), allowance: None }
+        Leaving { tx, is_sealed, keeps_names: false, dirty: Dirty::default(), allowance: None }
     }
 
     fn note(&mut self, start: u64, end: u64) -> Result<(), Errno> {

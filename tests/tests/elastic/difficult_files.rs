@@ -8,7 +8,7 @@ use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, is_soak};
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree, xattrs_of};
-use rustix::fs::{Mode, OFlags, XattrFlags};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags};
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -124,14 +124,14 @@ fn a_removal_finds_the_file_system_that_can_store_a_file() {
 fn a_path_far_longer_than_path_max_moves() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 2, 1, 1)?;
-        let (mount, name, depth) = (pool.mount("m")?, "d".repeat(255), 600);
+        let (mount, name, depth) = (pool.mount("m")?, "d".repeat(255), 1100);
         let descend = |before: &dyn Fn(&OwnedFd) -> rustix::io::Result<()>| {
             (0..depth).try_fold(rustix::fs::open(mount.path(), OFlags::PATH, Mode::empty())?, |dir, _| {
                 before(&dir).and_then(|()| rustix::fs::openat(&dir, &name, OFlags::PATH, Mode::empty()))
             })
         };
-        // With an inherited ACL of 8 KiB, the copies of these directories fit neither a message nor the log.
-        let users = (1..=1000).map(|user| (2u16, user));
+        // With an inherited ACL of 4 KiB, the copies of these directories fit neither a message nor the log.
+        let users = (1..=500).map(|user| (2u16, user));
         let entries = [(1, u32::MAX)].into_iter().chain(users).chain([4, 0x10, 0x20].map(|tag| (tag, u32::MAX)));
         let entries = entries.flat_map(|(tag, id)| [&tag.to_le_bytes()[..], &[7, 0], &id.to_le_bytes()].concat());
         let acl: Vec<u8> = 2u32.to_le_bytes().into_iter().chain(entries).collect();
@@ -182,5 +182,21 @@ fn a_removal_moves_a_file_that_is_renamed_all_the_time() {
         let count = drain_during(&mut pool, |number| fs::rename(name(number), name(number + 1)).at(mount.path()))?;
         ensure!(fs::read(name(count)).at(mount.path())? == data);
         pool.check_bricks(1)
+    });
+}
+
+#[test]
+fn a_removal_moves_files_that_are_exchanged_all_the_time() {
+    case(MOUNT, |case| {
+        let mut pool = Pool::start(case, 2, 2, 1)?;
+        let mount = pool.mount("m")?;
+        let name = |number: u64| mount.path().join(format!("name-{}", number % 12));
+        (0..12).try_for_each(|number| fs::write(name(number), [number as u8])).at(mount.path())?;
+        let exchange =
+            |n| rustix::fs::renameat_with(CWD, name(n), CWD, name(n + 1), RenameFlags::EXCHANGE).at(mount.path());
+        let mut expected = Vec::from_iter(0..12u8);
+        (0..drain_during(&mut pool, exchange)? as usize).for_each(|n| expected.swap(n % 12, (n + 1) % 12));
+        ensure!((0..12).map(|number| fs::read(name(number))).collect::<Result<Vec<_>, _>>()?.concat() == expected);
+        pool.check_bricks(12)
     });
 }

@@ -3,6 +3,7 @@
 use crate::pool::{PATIENCE, Pool, make_files, moved, with};
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
+use brickfs_tests::bricks;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT};
@@ -15,7 +16,8 @@ use std::path::Path;
 /// Two nodes. Set 0 is on an ext4 with 800 inodes, and set 1 on one of the same size with plenty.
 fn few_inodes(case: &Case, sets: usize) -> anyhow::Result<Pool> {
     let dir = case.in_memory()?;
-    let script = r#"PATH=$PATH:/usr/sbin; mkdir "$1" && mkfs.ext4 -q -b 4096 -N "$2" "$1.img" 128M && mount -o loop "$1.img" "$1""#;
+    let script = r#"PATH=$PATH:/usr/sbin; mkdir "$1" && mkfs.ext4 -q -b 4096 -N "$2" "$1.img" 128M &&
+        mount "$(losetup --find --show "$1.img")" "$1""#;
     for (name, inodes) in [("disk-0", "800"), ("disk-1", "20000")] {
         shell(script, &[&dir.join(name), &inodes])?.ok()?;
     }
@@ -61,7 +63,12 @@ fn a_set_without_inodes_takes_more_names_than_it_has_inodes_left() {
         // About 100 of these names belong to set 0, which has 64 inodes left.
         create_all_kinds(&pool, mount.path(), 50)?;
         fs::remove_dir_all(mount.path().join("new")).at(mount.path())?;
-        pool.check_bricks(count)
+        // Each of these needs a record on set 0 for a few seconds.
+        for number in 0..200 {
+            fs::hard_link(mount.path().join("old0"), mount.path().join(format!("link{number}"))).at(mount.path())?;
+        }
+        ensure!(bricks::settled(&[pool.path(0, 0), pool.path(1, 0)])?.file_count() == count + 200);
+        Ok(())
     });
 }
 

@@ -131,6 +131,13 @@ fn frees_records(engine: &SetEngine) -> bool {
     !engine.committed.is_empty() || engine.held.decided_elsewhere(engine.id).iter().any(is_finished)
 }
 
+/// EHOSTDOWN while the records of earlier transactions take up the last inodes, so that the next one waits for them.
+pub fn wait_for_inodes(engine: &SetEngine) -> Result<(), Errno> {
+    let has_records = !engine.held.is_empty() || !engine.committed.is_empty();
+    let is_short = has_records && Capacity::of(engine, &engine.store.space()?, 0).free_inodes < RECORD_INODES / 2;
+    if is_short && frees_records(engine) { Err(Errno::EHOSTDOWN) } else { Ok(()) }
+}
+
 /// Checks that a set has room for claims or directory copies, which may use the reserve. The caller has to wait
 /// (EHOSTDOWN) if records of earlier transactions take up that room.
 pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Errno> {

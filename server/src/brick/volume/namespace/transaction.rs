@@ -14,6 +14,7 @@
 use super::directories;
 use crate::brick::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
 use crate::brick::set::{Committed, SetEngine, Stage};
+use crate::brick::volume::data::space;
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::rebalance::arrival;
 use crate::brick::volume::recovery::{outbox, transactions};
@@ -131,6 +132,7 @@ pub fn commit_tx(
     let commitment = Commitment { participants: others, change };
     let is_shared = !commitment.participants.is_empty();
     if is_shared {
+        space::wait_for_inodes(engine)?;
         steps.insert(0, Step::Commit { tx: tx.id, commitment: commitment.clone() });
     }
     let effect = state.commit(tx.set, Some(asker), time, steps, outcome)?;

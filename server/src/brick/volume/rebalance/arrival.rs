@@ -23,7 +23,7 @@ const PUNCH_HOLE: i32 = 3;
 /// restart would remove what has come back.
 fn is_in_use(engine: &SetEngine, gfid: &Gfid) -> bool {
     let mut open = engine.committed.values().filter(|it| matches!(it.stage, Stage::Finishing | Stage::Finished));
-    engine.held.concerns(gfid) || open.any(|it| it.commitment.handover().is_some_and(|(_, left, _)| left == *gfid))
+    engine.held.acts_on(gfid) || open.any(|it| it.commitment.handover().is_some_and(|(_, left, _)| left == *gfid))
 }
 
 pub(super) fn stage(

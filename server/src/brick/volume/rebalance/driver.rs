@@ -285,6 +285,10 @@ impl Pace for Meter<'_> {
     fn proceed(&self, bytes: u64) -> futures::future::BoxFuture<'_, bool> {
         Box::pin(self.throttle(bytes))
     }
+
+    fn wait(&self) -> futures::future::BoxFuture<'_, ()> {
+        Box::pin(self.job.rest(RETRY))
+    }
 }
 
 impl Meter<'_> {

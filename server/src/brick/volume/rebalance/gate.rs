@@ -5,7 +5,7 @@
 use crate::brick::effect::Item;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::PeerCall;
-use crate::brick::volume::data::space::check_records;
+use crate::brick::volume::data::space::{check_records, wait_for_inodes};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 
@@ -19,6 +19,7 @@ pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
         PeerCall::Prepare { items, .. } if items.iter().any(|item| matches!(item, Item::Name { new: Some(_), .. })) => {
             check_records(engine, 3)?
         }
+        PeerCall::Prepare { coordinator, .. } if *coordinator != engine.id => wait_for_inodes(engine)?,
         // Each copy has a handle.
         PeerCall::MakeCopies { copies, .. } => check_records(engine, 2 * copies.len() as u64)?,
         _ => {}
@@ -57,5 +58,6 @@ fn renames_sealed(engine: &mut SetEngine, item: &Item) -> bool {
         Item::Name { place, .. } => engine.native(&place.parent(), &place.name).ok().flatten().map(|meta| meta.gfid),
         Item::Close { .. } | Item::Handover { .. } => None,
     };
-    gfid.and_then(|gfid| engine.transit.leaving.get(&gfid)).is_some_and(|leaving| leaving.is_sealed)
+    gfid.and_then(|gfid| engine.transit.leaving.get(&gfid))
+        .is_some_and(|leaving| leaving.is_sealed || leaving.keeps_names)
 }

@@ -30,6 +30,8 @@ use brickfs_common::name::Name;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// How often a followed object waits for its transactions before it is left to the next pass. That is about ten seconds.
+const WAITS_MAX: usize = 40;
 /// With more than this copied, the destinations are flushed before the files are sealed.
 const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 
@@ -37,6 +39,10 @@ const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 pub trait Pace: Sync {
     /// So many bytes were copied. May sleep. False: the run is over, and the copy is to be given up.
     fn proceed(&self, bytes: u64) -> futures::future::BoxFuture<'_, bool>;
+    /// Pauses for a moment, in which transactions can end.
+    fn wait(&self) -> futures::future::BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// An object that is to move.
@@ -119,6 +125,12 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
     }
     // A rebalance rather leaves a file than slows its writers down.
     if site.map().is_leaving(site.set) {
+        for _ in 0..WAITS_MAX {
+            if going(&mut all).filter(|it| it.awaits_transactions(site)).count() == 0 {
+                break;
+            }
+            pace.wait().await;
+        }
         join_all(going(&mut all).map(|it| async move { it.outcome = it.outrun_writers(site).await })).await;
     }
     join_all(going(&mut all).map(|it| async move { it.outcome = it.prepare(site).await })).await;
@@ -197,7 +209,12 @@ impl Handover {
             let mut state = site.volume.lock();
             let engine = source(&mut state, site.set)?;
             refresh_names(engine, &mut what)?;
-            check_names(engine, &what)?;
+            match check_names(engine, &what) {
+                // The seal checks again.
+                Err(Refused::Busy)
+                    if engine.transit.followed.contains_key(&what.gfid) && engine.held.concerns(&what.gfid) => {}
+                checked => checked?,
+            }
             if engine.transit.leaving.contains_key(&what.gfid) || engine.transit.is_sealed(&what.gfid) {
                 return Err(Refused::Busy);
             }
@@ -263,6 +280,17 @@ impl Handover {
             Some(copy) => copy.converge(site, pace).await,
             None => Ok(()),
         }
+    }
+
+    /// Whether a followed object is part of transactions that can still be undone. If so, it joins no further ones.
+    fn awaits_transactions(&self, site: Site<'_>) -> bool {
+        let gfid = self.what.gfid;
+        let awaits = site.with(|engine, _| {
+            let awaits = engine.transit.followed.contains_key(&gfid) && engine.held.concerns(&gfid);
+            engine.transit.leaving.entry(gfid).and_modify(|leaving| leaving.keeps_names |= awaits);
+            Ok(awaits)
+        });
+        awaits == Ok(true)
     }
 
     async fn outrun_writers(&mut self, site: Site<'_>) -> Result<(), Refused> {
