@@ -132,8 +132,17 @@ fn read_for_update(dot: &Path) -> anyhow::Result<(FormatFile, std::fs::File)> {
 
 /// Whether the brick's format allows compact metadata. The full form is valid on every brick, so any doubt means no.
 pub fn has_compact_meta(brick_dir: &Path) -> bool {
+    has_feature(brick_dir, COMPACT_META)
+}
+
+/// Whether `note_cluster_7` has marked the brick.
+pub fn has_cluster_7(brick_dir: &Path) -> bool {
+    has_feature(brick_dir, CLUSTER_7)
+}
+
+fn has_feature(brick_dir: &Path, feature: &str) -> bool {
     let text = std::fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
-    serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == COMPACT_META))
+    serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == feature))
 }
 
 /// Makes `brick_dir`, an empty directory, a brick.

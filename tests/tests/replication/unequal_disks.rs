@@ -9,6 +9,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
+use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, setxattr, statvfs};
 use rustix::io::Errno;
@@ -181,4 +182,26 @@ fn overwrites_of_shared_blocks_leave_the_primarys_reserve() {
 #[test]
 fn overwrites_of_shared_blocks_leave_a_backups_reserve() {
     case(LOOP_MOUNT, |case| overwrite_shared_blocks(case, 1));
+}
+
+/// Release 0.2.0 deletes an ACL on XFS if a heal leaves out its private attribute.
+#[test]
+fn replicas_exchange_private_attributes_until_the_upgrade_has_finished() {
+    case(&[LOOP_MOUNT, &[Need::Program("setfacl")]].concat(), |case| {
+        let dir = case.in_memory()?;
+        let (_xfs, mut nodes) = (LoopFs::make(&dir, "disk-1", Kind::Xfs, 320)?, Nodes::none(&dir)?);
+        nodes.add(&["--max-protocol=2"]).and_then(|_| nodes.add(&[]))?;
+        nodes.join_all()?;
+        let mut volume = Copies::start_on(nodes, dir, 1, 2)?;
+        let mount = volume.mount(2, "m")?;
+        shell(r#"touch "$1/file" && setfacl -m u:1000:r "$1/file""#, &[&mount.path()])?.ok()?;
+        let check = |volume: &Copies| volume.nodes.brickctl(2, &["volume", "heal", VOLUME, "check"]);
+        let report = check(&volume)?;
+        ensure!(report.stdout.contains("SGI_ACL_FILE"), "{report:?}");
+        volume.nodes.stop(1)?;
+        volume.nodes.place_mut(1).args.pop();
+        volume.nodes.start(1)?;
+        volume.wait_whole(2)?;
+        eventually_ok("the replicas are equal at version 7", SEEN_WITHIN, || check(&volume)?.ok().map(drop))
+    });
 }

@@ -17,8 +17,8 @@ pub trait BrickCondition {
     fn damage(&self) -> &[String];
     /// Reserves the emergency space again after it was released on a full disk.
     fn refill_ballast(&mut self);
-    /// Lets claims share inodes when these are scarce. Releases before 0.3.0 cannot read such claims.
-    fn allow_packed_claims(&mut self) {}
+    /// Allows the formats of cluster version 7. Call it regularly once the cluster has that version.
+    fn finish_upgrade(&mut self) {}
 
     /// Whether power may have been lost before the brick was opened.
     fn lost_power(&self) -> bool;

@@ -13,6 +13,7 @@ use crate::brick::volume::sessions::{locks, orphans};
 use crate::brick::world::Ways;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use tokio::time::Instant;
 
 /// Ends expired client leases, deletes orphans and starts a recovery scan that is due. Call it every second.
@@ -32,7 +33,9 @@ pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
     replication::driver::tick_members(volume);
     disks::watch_disks(volume);
-    super::data::space::allow_packed_claims(volume);
+    if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
+        volume.lock().bricks().for_each(|engine| engine.store.finish_upgrade());
+    }
 }
 
 /// Starts a flush of every brick that has changed. Call it every few seconds.

@@ -54,9 +54,9 @@ impl Claims {
         Claims { dir, tmp, may_pack: false, last_packed: None }
     }
 
-    /// See `BrickCondition::allow_packed_claims`. Returns whether that is new.
-    pub fn allow_packs(&mut self) -> bool {
-        !std::mem::replace(&mut self.may_pack, true)
+    /// Lets claims share inodes when these are scarce. Releases before 0.3.0 cannot read such claims.
+    pub fn allow_packs(&mut self) {
+        self.may_pack = true;
     }
 
     /// The directory itself, for scans.

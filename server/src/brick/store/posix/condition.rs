@@ -28,12 +28,9 @@ impl BrickCondition for PosixStore {
         self.ballast.refill();
     }
 
-    fn allow_packed_claims(&mut self) {
-        if self.claims.allow_packs()
-            && let Err(error) = crate::brick::format::note_cluster_7(&self.path)
-        {
-            tracing::warn!(brick = %self.path.display(), "cannot mark the brick for older releases to refuse: {error:#}");
-        }
+    fn finish_upgrade(&mut self) {
+        self.upgrade.finish(&self.path);
+        self.claims.allow_packs();
     }
 
     fn lost_power(&self) -> bool {

@@ -49,6 +49,7 @@ mod times;
 mod transactions;
 mod tx_records;
 mod unnamed;
+mod upgrade;
 mod wiped;
 mod xattr_at;
 
@@ -110,6 +111,7 @@ pub struct PosixStore {
     ballast: ballast::Ballast,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
+    upgrade: upgrade::Upgrade,
     mount: MountRecord,
     /// Reading a file sets its access time as with the mount option `relatime`.
     keeps_relatime: bool,
@@ -210,6 +212,7 @@ impl PosixStore {
             limits: fs_limits::probe(&dot).map_err(errno)?,
             ballast,
             has_compact_meta: has_compact_meta(path),
+            upgrade: upgrade::Upgrade::read(path),
             log,
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,

@@ -3,11 +3,10 @@
 
 use crate::brick::set::SetEngine;
 use crate::brick::store::Space;
-use crate::brick::volume::{State, Volume};
+use crate::brick::volume::State;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use brickfs_common::replicate::space::{FsLimits, Growth};
-use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -115,13 +114,6 @@ impl Capacity {
             spare_inodes: self.spare_inodes.saturating_sub(1),
             ..self
         }
-    }
-}
-
-/// Lets the bricks save inodes on claims, once no older release can open them any more.
-pub fn allow_packed_claims(volume: &Volume) {
-    if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
-        volume.lock().bricks().for_each(|engine| engine.store.allow_packed_claims());
     }
 }
 

@@ -72,9 +72,7 @@ fn lstat(path: &[u8]) -> Result<Stat, Errno> {
 }
 
 fn is_ours(name: &[u8]) -> bool {
-    [META_XATTR, GONE_XATTR, KEPT_CAPABILITY].iter().any(|own| name == own.as_bytes())
-        || name == HOST_XATTR
-        || xattrs::is_private(name)
+    [META_XATTR, GONE_XATTR, KEPT_CAPABILITY].iter().any(|own| name == own.as_bytes()) || name == HOST_XATTR
 }
 
 /// Calls until the buffer is large enough. An empty one does not ask for the size: rustix answers 0.
@@ -167,6 +165,8 @@ pub(super) fn read_object(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<
         _ => Vec::new(),
     };
     let is_dir = meta.kind == Kind::Directory;
+    // Release 0.2.0 removes the attributes that a heal leaves out, and on XFS that would remove the ACL.
+    let sends_private = store.upgrade.is_pending();
     Ok(Some(ObjectState {
         record: meta.encode(),
         perm: stat.st_mode & 0o7777,
@@ -176,7 +176,10 @@ pub(super) fn read_object(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<
         atime: Timestamp { sec: stat.st_atime, nsec: stat.st_atime_nsec as u32 },
         mtime: Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 },
         target,
-        xattrs: read_xattrs(&at.path)?.into_iter().collect(),
+        xattrs: read_xattrs(&at.path)?
+            .into_iter()
+            .filter(|(name, _)| sends_private || !xattrs::is_private(name))
+            .collect(),
         is_orphan: !is_dir && file_is_orphan(store, gfid)? == Some(true),
         place: if is_dir { place::place_of_dir(store, gfid)? } else { None },
         parked: place::parked_names_of(store, gfid)?,
@@ -281,8 +284,10 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
         rustix::fs::ftruncate(&*store.file(gfid)?, state.size).map_err(errno)?;
     }
     unless(rustix::fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
-    let here = read_xattrs(path)?;
-    let wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+    let mut here = read_xattrs(path)?;
+    here.retain(|name, _| !xattrs::is_private(name));
+    let mut wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+    wanted.retain(|name, _| !xattrs::is_private(name));
     for name in here.keys().filter(|name| !wanted.contains_key(&name[..])) {
         unless(rustix::fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
     }
