@@ -13,13 +13,13 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
-/// Two nodes. Set 0 is on an ext4 with 800 inodes, and set 1 on one of the same size with plenty.
-fn few_inodes(case: &Case, sets: usize) -> anyhow::Result<Pool> {
+/// Two nodes. Set `small` is on an ext4 with 800 inodes, and the other on one of the same size with plenty.
+fn few_inodes(case: &Case, small: usize, sets: usize) -> anyhow::Result<Pool> {
     let dir = case.in_memory()?;
     let script = r#"PATH=$PATH:/usr/sbin; mkdir "$1" && mkfs.ext4 -q -b 4096 -N "$2" "$1.img" 128M &&
         mount "$(losetup --find --show "$1.img")" "$1""#;
-    for (name, inodes) in [("disk-0", "800"), ("disk-1", "20000")] {
-        shell(script, &[&dir.join(name), &inodes])?.ok()?;
+    for (set, inodes) in [(small, "800"), (1 - small, "20000")] {
+        shell(script, &[&dir.join(format!("disk-{set}")), &inodes])?.ok()?;
     }
     Pool::start_in(dir, 2, sets, (1, 1))
 }
@@ -55,7 +55,7 @@ fn create_all_kinds(pool: &Pool, root: &Path, count: u64) -> anyhow::Result<()> 
 #[test]
 fn a_set_without_inodes_takes_more_names_than_it_has_inodes_left() {
     case(LOOP_MOUNT, |case| {
-        let mut pool = few_inodes(case, 1)?;
+        let mut pool = few_inodes(case, 0, 1)?;
         let mount = pool.mount("m")?;
         let count = use_up_inodes(mount.path(), "old")?;
         fs::write(mount.path().join("old0"), "data needs no inode").at(mount.path())?;
@@ -75,7 +75,7 @@ fn a_set_without_inodes_takes_more_names_than_it_has_inodes_left() {
 #[test]
 fn a_rebalance_relieves_a_brick_whose_inodes_another_program_has_taken() {
     case(LOOP_MOUNT, |case| {
-        let mut pool = few_inodes(case, 1)?;
+        let mut pool = few_inodes(case, 0, 1)?;
         make_files(pool.mount("m")?.path(), "files", 50, 10)?;
         let tree = pool.tree()?;
         // Otherwise the filler could take the spare inodes as well.
@@ -94,7 +94,7 @@ fn a_rebalance_relieves_a_brick_whose_inodes_another_program_has_taken() {
 #[test]
 fn a_removal_is_refused_if_the_other_bricks_lack_inodes() {
     case(LOOP_MOUNT, |case| {
-        let pool = few_inodes(case, 2)?;
+        let pool = few_inodes(case, 0, 2)?;
         make_files(pool.mount_with("m", &[])?.path(), "files", 900, 0)?;
         pool.must_refuse("remove-brick", &with(&pool.bricks(1), &["start"]), "lack inodes")
     });
@@ -108,5 +108,34 @@ fn everything_can_be_created_while_one_set_has_any_room() {
         pool.fill_disk(0, 1 << 10)?;
         pool.fill_disk(1, 8 << 10)?;
         create_all_kinds(&pool, pool.mount("m")?.path(), 25)
+    });
+}
+
+/// Creates 20 files with a name in each of `dirs` directories.
+fn make_backups(root: &Path, dirs: usize) -> anyhow::Result<()> {
+    let script =
+        r#"cd "$1" && mkdir 0 && (cd 0 && touch $(seq 20)) && for n in $(seq "$2"); do cp -al 0 $n || exit; done"#;
+    shell(script, &[&root, &(dirs - 1).to_string()])?.ok().map(drop)
+}
+
+#[test]
+fn hard_linked_files_use_up_the_reserve_of_neither_source_nor_destination() {
+    case(LOOP_MOUNT, |case| {
+        for (small, reason) in [(0, "its own set is too full"), (1, "the destination does not have")] {
+            let mut pool = few_inodes(case, small, 1)?;
+            let mount = pool.mount_with("m", &[])?;
+            make_backups(mount.path(), 50)?;
+            pool.add_set()?;
+            pool.volume("set", &["min-free-disk", "0%"])?.ok()?;
+            let disk = pool.dir.join(format!("disk-{small}"));
+            let free_inodes = || rustix::fs::statvfs(&disk).map(|fs| fs.f_ffree);
+            let left = if small == 0 { 40 } else { 80 };
+            (left..free_inodes()?).try_for_each(|n| fs::write(disk.join(format!("filler{n}")), "")).at(&disk)?;
+            let status = pool.rebalance()?;
+            ensure!(status["skipped"][0]["reason"].as_str().is_some_and(|it| it.contains(reason)), "{status:#}");
+            // A brick's own records, such as that of a new client, come and go. The 50 backups would take far more.
+            ensure!(free_inodes()? + 3 >= left, "{} inodes are left on set {small}", free_inodes()?);
+        }
+        Ok(())
     });
 }

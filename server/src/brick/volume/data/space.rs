@@ -106,12 +106,12 @@ impl Capacity {
         }
     }
 
-    /// What is left once the set has taken an object of this size.
-    pub fn after(self, bytes: u64) -> Capacity {
+    /// What is left once the set has taken this much.
+    pub fn after(self, Growth { bytes, inodes }: Growth) -> Capacity {
         Capacity {
             available_bytes: self.available_bytes.saturating_sub(bytes),
             spare_bytes: self.spare_bytes.saturating_sub(bytes),
-            spare_inodes: self.spare_inodes.saturating_sub(1),
+            spare_inodes: self.spare_inodes.saturating_sub(inodes),
             ..self
         }
     }
@@ -207,6 +207,14 @@ impl State {
         self.capacity(set)
     }
 
+    /// Whether records that a set could do without would leave half of its reserve on every replica.
+    pub fn can_afford(&mut self, set: SetId, growth: Growth) -> Result<bool, Errno> {
+        let (capacity, percent) = (self.measure_capacity(set)?, self.options.reserve_percent);
+        let own = self.figures(set)?.space.free(percent, true);
+        Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
+            && (capacity.available_bytes >= growth.bytes + own.reserve_bytes / 2 || capacity.total_bytes == 0))
+    }
+
     /// Refuses a new object that would leave less than the reserve of bytes or inodes on any replica.
     pub fn check_object_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
         if self.figures(set)?.inodes_left == 0 {
@@ -253,11 +261,12 @@ mod tests {
 
     #[test]
     fn the_scarcer_of_bytes_and_inodes_decides_the_level() {
+        let object = |bytes| Growth { bytes, inodes: 1 };
         let half = Capacity::of_bytes(1 << 30, 1 << 29);
         assert_eq!((half.level(50), half.level(51)), (Level::Ample, Level::Low));
         assert_eq!(Capacity { inode_percent: 9, ..half }.level(10), Level::Low);
-        assert_eq!(Capacity { spare_inodes: 1, ..half }.after(0).level(0), Level::Full);
-        assert_eq!(half.after((1 << 29) - OBJECT_BYTES).level(0), Level::Tight);
-        assert_eq!(half.after(1 << 29).level(0), Level::Full);
+        assert_eq!(Capacity { spare_inodes: 1, ..half }.after(object(0)).level(0), Level::Full);
+        assert_eq!(half.after(object((1 << 29) - OBJECT_BYTES)).level(0), Level::Tight);
+        assert_eq!(half.after(object(1 << 29)).level(0), Level::Full);
     }
 }

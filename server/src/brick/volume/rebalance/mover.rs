@@ -11,7 +11,7 @@
 
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
-use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, relink, steps, xattrs};
+use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, placement, relink, steps, xattrs};
 use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
 use crate::brick::handover::{Arrival, Image, Role};
 use crate::brick::set::{Committed, SetEngine, Stage};
@@ -69,6 +69,8 @@ pub enum Refused {
     Unavailable,
     #[error("the destination does not have enough free space or inodes")]
     NoSpace,
+    #[error("its own set is too full to record the move; delete some files there, or grow its file system")]
+    SourceFull,
     #[error("it has several names; upgrade brickd on all nodes to let a rebalance move it")]
     HardLinked,
     #[error("the destination's file system cannot store its extended attributes, link target or size")]
@@ -403,18 +405,23 @@ impl Handover {
         if !state.clients.holders_of(&self.what.gfid).iter().all(|client| self.holders.contains(client)) {
             return Err(Refused::Busy);
         }
+        placement::check_source(&mut state, site.set, &self.what)?;
+        let blame = |error: Errno| if error == Errno::ENOSPC { Refused::SourceFull } else { error.into() };
         let now = state.now();
         let engine = source(&mut state, site.set)?;
         engine.check_undecided(&tx)?;
         check_names(engine, &self.what)?;
         for place in relink::split(&self.what.places).0 {
             if engine.transit.check_owner(site.set, place).is_ok() {
-                relink::redirect(engine, now, place, Claim { gfid: self.what.gfid.0, home: self.what.to })?;
+                relink::redirect(engine, now, place, Claim { gfid: self.what.gfid.0, home: self.what.to })
+                    .map_err(blame)?;
             }
         }
         let commitment = Commitment { participants: self.participants.clone(), change: None };
         self.may_abort = false;
-        engine.commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())?;
+        engine
+            .commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())
+            .map_err(blame)?;
         engine.undecided.remove(&tx);
         engine.transit.withheld.insert(tx, Withheld::Flushing);
         let committed = Committed { commitment, stage: Stage::Finishing, is_busy: false, lives: BTreeMap::new() };

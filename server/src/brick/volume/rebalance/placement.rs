@@ -4,15 +4,20 @@ use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
 use crate::brick::effect::Place;
 use crate::brick::replica::capacity::can_store;
-use crate::brick::volume::data::space::Capacity;
+use crate::brick::volume::State;
+use crate::brick::volume::data::space::{Capacity, OBJECT_BYTES};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
+use brickfs_common::replicate::space::Growth;
 use brickfs_common::volume_spec;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a name or a packed claim takes in a directory, at most.
+const NAME_BYTES: u64 = 512;
 
 /// Whether an object has several names.
 pub fn is_linked(attr: &Attr) -> bool {
@@ -27,10 +32,24 @@ pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, 
     Ok(layout.dentry_set(&dir, &Name::new(name)?))
 }
 
+/// Checks that the source has room for the claims of the names that it owns itself. Some of them are written after the
+/// commit, when running out of space would leave the file unusable.
+pub fn check_source(state: &mut State, set: SetId, what: &Candidate) -> Result<(), Refused> {
+    let engine = state.set(set)?;
+    let owned = what.places.iter().filter(|place| engine.transit.check_owner(set, place).is_ok());
+    let parents: Vec<Gfid> = owned.map(Place::parent).collect();
+    let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store.has_claims(dir) != Ok(true));
+    let (names, dirs) = (parents.len() as u64, new_dirs.count() as u64);
+    let growth = Growth { bytes: names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + dirs };
+    if names == 0 || state.can_afford(set, growth)? { Ok(()) } else { Err(Refused::SourceFull) }
+}
+
 /// The room that the sets have for one batch.
 pub struct Destinations {
     own: Capacity,
     others: BTreeMap<SetId, Capacity>,
+    /// The directories for whose copies room has been set aside.
+    dirs: BTreeSet<(SetId, Gfid)>,
     min_free_percent: u64,
     is_leaving: bool,
 }
@@ -46,6 +65,7 @@ impl Destinations {
         Ok(Destinations {
             own,
             others,
+            dirs: BTreeSet::new(),
             min_free_percent: volume_spec::min_free_percent(&map.options).into(),
             is_leaving,
         })
@@ -60,6 +80,7 @@ impl Destinations {
     /// The proper set takes the object if it keeps `min-free-disk`, or stays emptier than the source. Otherwise a leaving
     /// set sends it to the set with the most room that can store it, and a rebalance leaves it.
     pub fn choose(&mut self, site: Site<'_>, what: &Candidate) -> Result<SetId, Refused> {
+        check_source(&mut site.volume.lock(), site.set, what)?;
         let (proper, bytes) = (self.others.get(&what.to).ok_or(Refused::Unavailable)?, what.amount.bytes);
         let is_like_source = |it: &Capacity| it.limits.shared_with(self.own.limits) == self.own.limits;
         let image = match self.others.values().all(is_like_source) {
@@ -71,20 +92,31 @@ impl Destinations {
         };
         let least =
             if self.is_leaving { self.min_free_percent } else { self.min_free_percent.min(self.own.free_percent()) };
-        let fits = |it: &Capacity| it.spare_inodes > 0 && (it.spare_bytes >= bytes.max(1) || it.total_bytes == 0);
-        let left_percent = if bytes == 0 { proper.inode_percent } else { proper.after(bytes).free_percent() };
-        let to = if supports(proper) && fits(proper) && left_percent >= least {
+        let parents: BTreeSet<Gfid> = what.places.iter().map(Place::parent).filter(|dir| *dir != Gfid::ROOT).collect();
+        let growth = |to: SetId| {
+            // The copy of a directory has a handle. On tmpfs, every link takes an inode.
+            let dirs = parents.iter().filter(|dir| !self.dirs.contains(&(to, **dir))).count() as u64;
+            let names = what.places.len().max(1) as u64;
+            Growth { bytes: bytes + names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + 2 * dirs }
+        };
+        let fits = |to: SetId, it: &Capacity| {
+            let Growth { bytes, inodes } = growth(to);
+            it.spare_inodes >= inodes && (it.spare_bytes >= bytes || it.total_bytes == 0)
+        };
+        let left_percent =
+            if bytes == 0 { proper.inode_percent } else { proper.after(Growth { bytes, inodes: 1 }).free_percent() };
+        let to = if supports(proper) && fits(what.to, proper) && left_percent >= least {
             what.to
-        } else if self.is_leaving {
-            let able = self.others.iter().filter(|(_, it)| supports(it));
-            let rank = |(set, it): &(&SetId, &Capacity)| {
-                (fits(it), it.inode_percent >= least, it.spare_bytes, **set == what.to)
-            };
-            *able.max_by_key(rank).ok_or(Refused::Unsupported)?.0
+        } else if self.is_leaving && self.others.values().any(supports) {
+            let able = self.others.iter().filter(|(set, it)| supports(it) && fits(**set, it));
+            let rank = |(set, it): &(&SetId, &Capacity)| (it.inode_percent >= least, it.spare_bytes, **set == what.to);
+            *able.max_by_key(rank).ok_or(Refused::NoSpace)?.0
         } else {
             return Err(if supports(proper) { Refused::NoSpace } else { Refused::Unsupported });
         };
-        self.others.entry(to).and_modify(|it| *it = it.after(bytes));
+        let taken = growth(to);
+        self.others.entry(to).and_modify(|it| *it = it.after(taken));
+        self.dirs.extend(parents.into_iter().map(|dir| (to, dir)));
         Ok(to)
     }
 }

@@ -8,7 +8,7 @@ use super::links::Links;
 use super::mover::{Candidate, Refused, move_all};
 use super::placement::{Destinations, is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, flush, inquiry, is_upgraded, parts, steps};
+use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
 use crate::brick::effect::Place;
 use crate::brick::volume::data::space::RECORD_INODES;
 use brickfs_common::attr::{Attr, Kind};
@@ -355,7 +355,12 @@ impl Pass {
             match destinations.choose(site, &what) {
                 Ok(to) => {
                     (bytes, names) = (bytes + what.amount.bytes, names + what.places.len());
+                    // The check of the source's room does not see the claims that `relink` has yet to write.
+                    let is_last = !relink::split(&what.places).1.is_empty();
                     batch.push(Candidate { to, ..what });
+                    if is_last {
+                        break;
+                    }
                 }
                 Err(why) => self.skip(site, &what, why),
             }
@@ -365,6 +370,8 @@ impl Pass {
 
     fn skip(&mut self, site: Site<'_>, what: &Candidate, why: Refused) {
         self.has_busy |= matches!(why, Refused::Busy | Refused::WrittenTooFast);
+        // The other moves of a rebalance may make room.
+        self.has_busy |= why == Refused::SourceFull && !site.map().is_leaving(site.set);
         self.has_unavailable |= matches!(why, Refused::Unavailable | Refused::Stopped);
         if why == Refused::Gone {
             return;
