@@ -9,6 +9,7 @@ use super::file::File;
 use super::growth::{Failure, Write};
 use crate::pending::Limit;
 use crate::volume::Caller;
+use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Piece, Stripes};
@@ -31,7 +32,8 @@ pub async fn run(striper: Arc<Striper>, caller: Caller, object: ObjectRef, mut f
     let patience = striper.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE));
     let gap = loop {
         let attempted = Instant::now();
-        match attempt(file, &failure).await {
+        // A write that has timed out is so old that another client may have written the file again.
+        match attempt(file, &failure, errno == Errno::EIO).await {
             Ok(gap) => break gap,
             Err(Errno::EIO) if attempted.elapsed() >= patience && began.elapsed() < GIVE_UP_AFTER => {
                 fail_beyond(&mut failure, 0);
@@ -57,7 +59,7 @@ fn fail_beyond(failure: &mut Failure, gap: u64) {
 }
 
 /// Returns the offset from which the writes are not stored, or `None` if the file stays as it is.
-async fn attempt(file: File<'_>, failure: &Failure) -> Result<Option<u64>, Errno> {
+async fn attempt(file: File<'_>, failure: &Failure, is_late: bool) -> Result<Option<u64>, Errno> {
     if let [only] = &failure.writes[..]
         && file.striper.stripes.split(only.offset, only.data.len() as u64).count() <= 1
     {
@@ -65,15 +67,20 @@ async fn attempt(file: File<'_>, failure: &Failure) -> Result<Option<u64>, Errno
     }
     let is_striped = file.is_marked(&call(file, Fop::GetAttr { object: file.object }).await?);
     let geometry = if is_striped { file.striper.stripes } else { PLAIN };
-    let sizes = try_join_all(geometry.pieces().map(|piece| size_by(file, piece))).await?;
+    let look = || try_join_all(geometry.pieces().map(|piece| look_at(file, piece)));
+    let seen = look().await?;
+    let size = seen.iter().map(|(size, _)| *size).max().unwrap_or(0);
     let end = failure.writes.iter().map(Write::end).max().unwrap_or(0);
     // Another client has written further on, or has taken over this one's locks.
-    if sizes.into_iter().any(|size| size > end) || file.lock_losses().is_some_and(|losses| losses > 0) {
+    if size > end || file.lock_losses().is_some_and(|losses| losses > 0) {
         return Ok(None);
     }
-    let Some(gap) = find_gap(file, geometry, failure).await? else { return Ok(None) };
+    let Some(gap) = find_gap(file, geometry, failure, is_late).await? else { return Ok(None) };
+    if look().await? != seen {
+        return Err(Errno::EBUSY);
+    }
     for (range, mode) in ranges_beyond(&failure.writes, gap).into_iter().rev() {
-        discard(file, geometry, range, mode).await?;
+        discard(file, geometry, range.start..range.end.min(size), mode).await?;
     }
     Ok(Some(gap))
 }
@@ -83,16 +90,16 @@ async fn call(file: File<'_>, fop: Fop) -> Result<FopReply, Errno> {
     reply.result.clone().map(|_| reply)
 }
 
-/// The size of the file that one piece implies.
-async fn size_by(file: File<'_>, piece: Piece) -> Result<u64, Errno> {
+/// The size of the file that one piece implies, and the modification time of that piece.
+async fn look_at(file: File<'_>, piece: Piece) -> Result<(u64, Timestamp), Errno> {
     let attr = call(file, Fop::GetAttr { object: file.piece(piece) }).await?.attr.ok_or(Errno::EIO)?;
-    Ok(file.striper.stripes.size_by(piece, attr.size))
+    Ok((file.striper.stripes.size_by(piece, attr.size), attr.mtime))
 }
 
-/// The first byte that a failed write has not stored, and beyond which those writes cover no data of anybody else.
-async fn find_gap(file: File<'_>, geometry: Stripes, failure: &Failure) -> Result<Option<u64>, Errno> {
+/// The first byte that a failed write has not stored, and beyond which the writes cover no data of anybody else.
+async fn find_gap(file: File<'_>, geometry: Stripes, failure: &Failure, is_late: bool) -> Result<Option<u64>, Errno> {
     let mut gap = None;
-    for write in failure.writes.iter().filter(|write| write.error().is_some()) {
+    for write in &failure.writes {
         let start = write.offset.max(failure.size);
         for extent in geometry.split(start, write.end().min(FILE_BYTES_MAX).saturating_sub(start)) {
             let (object, size) = (file.piece(extent.piece), extent.length as u32);
@@ -101,15 +108,37 @@ async fn find_gap(file: File<'_>, geometry: Stripes, failure: &Failure) -> Resul
                 Answer::Data(stored) => stored,
                 _ => return Err(Errno::EPROTO),
             };
-            let length = stored.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-            if !write.data[(extent.offset - write.offset) as usize..].starts_with(&stored[..length]) {
-                gap = None;
-            } else if length < size as usize {
-                gap = gap.or(Some(extent.offset + length as u64));
-            }
+            let data = &write.data[(extent.offset - write.offset) as usize..][..size as usize];
+            let has_failed = write.error().is_some();
+            gap = match compare(&stored, data, has_failed && !is_late) {
+                Stored::Other => None,
+                Stored::Prefix(length) if has_failed => gap.or(Some(extent.offset + length as u64)),
+                Stored::Prefix(_) | Stored::All => gap,
+            };
         }
     }
     Ok(gap)
+}
+
+/// What a piece has in the range of a write.
+#[derive(PartialEq, Eq, Debug)]
+enum Stored {
+    All,
+    Prefix(usize),
+    Other,
+}
+
+/// Zeros count as a hole only if the write `was_just_refused`. Otherwise they may be another client's data.
+fn compare(stored: &[u8], data: &[u8], was_just_refused: bool) -> Stored {
+    let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+    let same = stored.iter().zip(data).take_while(|(stored, written)| stored == written).count();
+    match (&stored[same..], &data[same..]) {
+        (_, []) => Stored::All,
+        (rest, _) if was_just_refused && is_zero(rest) => Stored::Prefix(same),
+        ([], missing) if is_zero(missing) => Stored::All,
+        ([], _) => Stored::Prefix(same),
+        _ => Stored::Other,
+    }
 }
 
 /// The runs of adjacent writes from `gap` on and the holes between them, each with the mode that discards it.
@@ -130,4 +159,19 @@ fn ranges_beyond(writes: &[Write], gap: u64) -> Vec<(Range<u64>, i32)> {
 pub async fn discard(file: File<'_>, geometry: Stripes, range: Range<u64>, mode: i32) -> Result<(), Errno> {
     let calls = file.allocations(geometry, range, mode).into_iter().map(|fop| call(file, fop));
     join_all(calls).await.into_iter().try_for_each(|reply| reply.map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zeros_that_another_client_may_have_written_are_no_gap() {
+        let verdicts = |stored: &[u8]| [true, false].map(|was_refused| compare(stored, &[1, 2, 0], was_refused));
+        assert_eq!(verdicts(&[1, 2, 0]), [Stored::All, Stored::All]);
+        assert_eq!(verdicts(&[1, 2]), [Stored::Prefix(2), Stored::All]);
+        assert_eq!(verdicts(&[1]), [Stored::Prefix(1), Stored::Prefix(1)]);
+        assert_eq!(verdicts(&[1, 0, 0]), [Stored::Prefix(1), Stored::Other]);
+        assert_eq!(verdicts(&[1, 9]), [Stored::Other, Stored::Other]);
+    }
 }

@@ -5,8 +5,9 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::close::close;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
-use brickfs_tests::nodes::Nodes;
+use brickfs_tests::nodes::{Nodes, brick_on};
 use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
@@ -98,6 +99,23 @@ fn a_failed_write_keeps_the_earlier_size_and_the_data_of_another_mount() {
         must_be_full(copy(failing, &data, 2 * BLOCK, 3 * BLOCK))?;
         ensure!(fs::read(other.path().join(&shared))?.get(6 * BLOCK..) == Some(&b"ahead"[..]));
         mount.unmount().and(other.unmount())
+    });
+}
+
+#[test]
+fn df_counts_a_disk_once_if_two_groups_share_it() {
+    case(MOUNT, |case| {
+        let volume = unequal_bricks(case)?;
+        let brick = |(at, node): (usize, usize)| brick_on(node, &volume.dir.join(format!("disk-{node}/shared-{at}")));
+        let bricks: Vec<String> = [1, 3, 2, 3].into_iter().enumerate().map(brick).collect();
+        let mut create = vec!["volume", "create", "two", "--stripe=2", "--force"];
+        create.extend(bricks.iter().map(String::as_str));
+        volume.nodes.brickctl(1, &create)?.ok()?;
+        volume.nodes.brickctl(1, &["volume", "start", "two"])?.ok()?;
+        let mount = Mount::start(&volume.nodes.socket(1), "localhost:/two", &volume.dir.join("m"), &[])?;
+        let space = statvfs(mount.path())?;
+        ensure!(space.f_blocks * space.f_frsize == 80 * MIB, "{} blocks", space.f_blocks);
+        mount.unmount()
     });
 }
 

@@ -8,6 +8,7 @@ use brickfs_common::ids::SetId;
 
 /// Flushes the in-sync bricks of a set that is led here.
 pub fn flush_set(volume: &Volume, request: u64, set: SetId) -> Progress {
+    volume.shared.unsynced_tails.end_all(set);
     let volume = volume.clone();
     if volume.lock().map.is_retired(set) {
         // Its files were flushed when they moved.

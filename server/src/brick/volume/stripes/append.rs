@@ -62,7 +62,7 @@ impl Home {
         if age_s < patience_s { Err(Errno::EHOSTDOWN) } else { Ok(size) }
     }
 
-    fn size_by(&self, piece: &Found) -> u64 {
+    pub(super) fn size_by(&self, piece: &Found) -> u64 {
         self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size)
     }
 

@@ -33,7 +33,7 @@ type Parts = Vec<Option<Found>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Synced,
-    Unsynced { grows: bool },
+    Unsynced,
 }
 
 impl Home {
@@ -87,7 +87,7 @@ impl Home {
             let step = record.step_with(self.file.gfid, (!needs_sync).then_some(loss))?;
             // The result is kept with the intent, so a repeated request truncates once.
             state.commit(self.file.home, Some(ask.asker), now, vec![step], of(self.file))?;
-            Ok(if needs_sync { Mode::Synced } else { Mode::Unsynced { grows: size > size_before } })
+            Ok(if needs_sync { Mode::Synced } else { Mode::Unsynced })
         })?;
         self.apply(parts, mode).await?;
         self.with(|state| {
@@ -199,8 +199,12 @@ impl Home {
 
     /// Applies the stored intent to all pieces, and clears it.
     async fn apply(&self, parts: Parts, mode: Mode) -> Result<(), Errno> {
-        let record = self.with(|state| pieces::read(state, self.file))?.record;
+        let before = self.with(|state| pieces::read(state, self.file))?;
+        let record = before.record;
         if let Some(intent) = record.intent {
+            // An earlier attempt may have resized some parts already.
+            let waiting = parts.iter().flatten().filter(|part| part.record.number < record.number);
+            let grows = waiting.map(|part| self.size_by(part)).fold(before.attr.size, u64::max) < intent.size;
             if mode == Mode::Synced {
                 // Otherwise a power loss could leave a file that is cut in its parts only, or parts that nobody owns.
                 pieces::sync(&self.volume, self.file).await?;
@@ -210,8 +214,7 @@ impl Home {
             let share = |piece| Intent { size: self.stripes.share(piece, intent.size), ..intent };
             let head = self.with(|state| {
                 let head = self.unchanged(state, record)?;
-                let grows = record.number == 1 || mode == Mode::Unsynced { grows: true };
-                pieces::truncate(&self.volume, state, &head, share(0), grows)?;
+                pieces::truncate(&self.volume, state, &head, share(0), grows || record.number == 1)?;
                 // The head is not synced again, so its new size is durable only through a synced intent.
                 match unsynced_in(&state.set(self.file.home)?.store.xattr(&self.file.gfid, STRIPE_XATTR)?) {
                     None => pieces::note_synced_cut(&self.volume, state, self.file, share(0).size),
@@ -227,11 +230,20 @@ impl Home {
                     None if number > 1 && share.size > 0 => return None,
                     None => (map.place_of_part(self.stripes, self.file, part), Some(map.layout.generation)),
                 };
-                let action = match mode {
-                    Mode::Synced => Action::Resize { number, share, create_in },
-                    Mode::Unsynced { grows } => Action::ResizeUnsynced { number, share, grows },
-                };
-                Some(pieces::ask(&self.volume, piece, action))
+                // Only the unsynced action keeps reserved space. The synced one then has nothing left to do but to sync.
+                let keeps_space =
+                    grows && found.is_some() && self.volume.world().cluster_version() >= CLUSTER_VERSION_0_3;
+                Some(async move {
+                    if mode == Mode::Unsynced || keeps_space {
+                        pieces::ask(&self.volume, piece, Action::ResizeUnsynced { number, share, grows }).await?;
+                    }
+                    match mode {
+                        Mode::Synced => {
+                            pieces::ask(&self.volume, piece, Action::Resize { number, share, create_in }).await
+                        }
+                        Mode::Unsynced => Ok(None),
+                    }
+                })
             });
             for answer in join_all(resize).await {
                 answer.map_err(moved_meanwhile)?;

@@ -25,12 +25,16 @@ pub async fn stat_fs(volume: &Volume, stripes: Stripes, request: u64) -> Result<
         let led: BTreeSet<SetId> = state.open_sets().map(|engine| engine.id).collect();
         (disks::stat_fs(&mut state, request)?, led)
     };
-    let firsts: BTreeSet<SetId> = led.iter().filter_map(|set| stripes.group_with(*set).next()).collect();
-    let mut groups = Vec::new();
-    for first in firsts {
-        let sets = join_all(stripes.group_with(first).map(|set| disks_of(volume, set))).await;
-        groups.push(Group { sets, led: stripes.group_with(first).filter(|set| led.contains(set)).count() as u64 });
-    }
+    // Groups that share a disk take it in the same order on every node. Later groups do not matter here.
+    let map = volume.lock().map.clone();
+    let firsts = map.sets_in_use().filter(|set| set.0.is_multiple_of(stripes.count) && Some(set) <= led.last());
+    let ask = |first: SetId| {
+        let led = stripes.group_with(first).filter(|set| led.contains(set)).count() as u64;
+        let sets = join_all(stripes.group_with(first).map(|set| disks_of(volume, set)));
+        async move { Group { sets: sets.await, led } }
+    };
+    let asked: Vec<_> = firsts.map(ask).collect();
+    let groups = join_all(asked).await;
     if let Ok(Answer::Space(space)) = &mut reply.result {
         space.total_bytes = usable(&groups, |disk| disk.total_bytes);
         space.free_bytes = usable(&groups, |disk| disks::above_reserve(disk, disk.privileged_bytes));
