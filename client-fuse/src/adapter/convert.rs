@@ -1,12 +1,30 @@
 //! Domain types from and to fuser's.
 
+use crate::fs::UNKNOWN_ID;
+use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind, SetTime, Timestamp};
 use brickfs_common::errno::Errno;
-use fuser::{FileAttr, FileType, INodeNo, TimeOrNow};
+use fuser::{FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of I/O shown by stat(2), in bytes.
 const BLOCK_BYTES: u32 = 4096;
+
+/// The caller of a request.
+pub fn caller(request: &Request) -> Caller {
+    Caller { uid: request.uid().unwrap_or(UNKNOWN_ID), gid: request.gid().unwrap_or(UNKNOWN_ID), pid: request.pid() }
+}
+
+/// The caller of a request that creates an object.
+pub fn creator(request: &Request, owner: Owner) -> Caller {
+    Caller { uid: owner.uid, gid: owner.gid, pid: request.pid() }
+}
+
+/// The caller of a request that BrickFS grants to root alone in some cases. If the kernel names no caller (`Mount::idmap`),
+/// its own permission check has to suffice. Other requests keep the unknown UID, so that they always clear setuid bits.
+pub fn checked_caller(request: &Request) -> Caller {
+    Caller { uid: request.uid().unwrap_or(0), ..caller(request) }
+}
 
 /// An errno as fuser has it.
 pub fn fuse_errno(errno: Errno) -> fuser::Errno {

@@ -1,7 +1,10 @@
 //! The requests that wait for a lock. They are the only ones that FUSE_INTERRUPT ends, see `brickfs_client::signals`.
 
+use super::convert::caller;
 use crate::fs::{Locking, Reply};
 use brickfs_client::signals::InterruptedLockWait;
+use brickfs_client::volume::Caller;
+use brickfs_common::errno::Errno;
 use fuser::{Request, RequestId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,18 +23,23 @@ impl LockWaits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tracks a request until it is answered, if it may wait for a lock.
-    pub fn track(&self, request: &Request, locking: &Locking, done: Reply<()>) -> Reply<()> {
-        // The kernel sends 0 for every thread outside the mount's PID namespace.
-        if !locking.waits || locking.kind.is_none() || request.pid() == 0 {
-            return done;
+    /// Tracks a request until it is answered, if it may wait for a lock. Returns the caller and the reply to run it with.
+    pub fn track(&self, request: &Request, locking: &Locking, done: Reply<()>) -> (Caller, Reply<()>) {
+        let mut caller = caller(request);
+        if !locking.waits || locking.kind.is_none() {
+            return (caller, done);
         }
         let (waits, id) = (self.clone(), request.request_id().0);
-        self.lock().insert(id, Wait { thread: request.pid(), interrupted: None });
-        Box::new(move |result| {
+        if caller.pid == 0 {
+            // The thread is outside the mount's PID namespace. It gets a number that no real one has.
+            caller.pid = (1 << 31) | id as u32;
+        }
+        self.lock().insert(id, Wait { thread: caller.pid, interrupted: None });
+        let done = move |result: Result<(), Errno>| {
             waits.lock().remove(&id);
             done(result);
-        })
+        };
+        (caller, Box::new(done))
     }
 
     /// The thread of a request has received a signal. fuser reports it again if the request's handler was still running.

@@ -6,20 +6,19 @@ mod replies;
 mod short_offsets;
 
 use crate::cli::MountPlan;
-use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, UNKNOWN_ID, Writing, sync_all};
+use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, Writing, sync_all};
 use crate::shifts::Shifts;
-use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, PIECE_BYTES, RenameFlags};
 use brickfs_common::locks::{LockKind, LockRange};
 use bytes::Bytes;
-use convert::{fuse_errno, set_time};
+use convert::{caller, checked_caller, creator, fuse_errno, set_time};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    RequestId, TimeOrNow,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
+    ReplyXattr, Request, RequestId, StatxMask, TimeOrNow,
 };
 use lock_waits::LockWaits;
 use short_offsets::ShortOffsets;
@@ -106,21 +105,6 @@ impl Drop for Attended<'_> {
     }
 }
 
-fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid().unwrap_or(UNKNOWN_ID), gid: request.gid().unwrap_or(UNKNOWN_ID), pid: request.pid() }
-}
-
-/// The caller of a request that creates an object.
-fn creator(request: &Request, owner: Owner) -> Caller {
-    Caller { uid: owner.uid, gid: owner.gid, pid: request.pid() }
-}
-
-/// The caller of a request that BrickFS grants to root alone in some cases. If the kernel names no caller (`Mount::idmap`),
-/// its own permission check has to suffice. Other requests keep the unknown UID, so that they always clear setuid bits.
-fn checked_caller(request: &Request) -> Caller {
-    Caller { uid: request.uid().unwrap_or(0), ..caller(request) }
-}
-
 fn at(directory: INodeNo, name: &OsStr) -> (u64, &[u8]) {
     (directory.0, name.as_bytes())
 }
@@ -197,6 +181,20 @@ impl Filesystem for Mount {
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         self.fs().get_attr(caller(req), ino.0, replies::attr(reply));
+    }
+
+    /// The kernel then uses `getattr`. fuser's default does the same, but logs a warning.
+    fn statx(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let _fs = self.fs();
+        reply.error(fuser::Errno::ENOSYS);
     }
 
     fn setattr(
@@ -447,7 +445,10 @@ impl Filesystem for Mount {
     ) {
         let fs = self.fs();
         match locking((ino, fh, lock_owner), (0, LockRange::END), typ, pid, sleep) {
-            Ok(locking) => fs.flock(caller(req), locking, self.lock_waits.track(req, &locking, replies::empty(reply))),
+            Ok(locking) => {
+                let (caller, done) = self.lock_waits.track(req, &locking, replies::empty(reply));
+                fs.flock(caller, locking, done);
+            }
             Err(errno) => reply.error(fuse_errno(errno)),
         }
     }

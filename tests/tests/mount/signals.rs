@@ -2,10 +2,12 @@
 
 use anyhow::{Context as _, anyhow, ensure};
 use brickfs_tests::case::case;
-use brickfs_tests::cluster::Cluster;
+use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::nodes::Place;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -83,22 +85,36 @@ fn handled_signals_do_not_end_calls_that_wait_for_a_server() {
     });
 }
 
-#[test]
-fn a_handled_signal_ends_a_wait_for_a_lock_and_leaves_no_lock() {
+fn interrupt_lock_waits(mount: &Path) -> anyhow::Result<()> {
     let waits: [fn(&File) -> io::Result<()>; 2] =
         [|file| locks::wait(file, Lock::Exclusive, (0, 0)), |file| Ok(flock(file, FlockOperation::LockExclusive)?)];
+    let path = mount.join("file");
+    let (holder, waiter) = (File::create(&path)?, Arc::new(File::create(&path)?));
+    flock(&holder, FlockOperation::LockExclusive)?;
+    for wait in waits {
+        let waiter = waiter.clone();
+        let result = finish_under_signals(thread::spawn(move || wait(&waiter)))?;
+        ensure!(result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted), "{result:?}");
+        flock(&holder, FlockOperation::Unlock)?;
+        flock(&holder, FlockOperation::NonBlockingLockExclusive).context("the waiter has got the lock")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_handled_signal_ends_a_wait_for_a_lock_and_leaves_no_lock() {
+    case(MOUNT, |case| interrupt_lock_waits(Cluster::in_memory(case)?.mount()));
+}
+
+#[test]
+fn a_signal_ends_a_lock_wait_outside_the_pid_namespace_of_the_mount() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
-        let path = cluster.mount().join("file");
-        let (holder, waiter) = (File::create(&path)?, Arc::new(File::create(&path)?));
-        flock(&holder, FlockOperation::LockExclusive)?;
-        for wait in waits {
-            let waiter = waiter.clone();
-            let result = finish_under_signals(thread::spawn(move || wait(&waiter)))?;
-            ensure!(result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted), "{result:?}");
-            flock(&holder, FlockOperation::Unlock)?;
-            flock(&holder, FlockOperation::NonBlockingLockExclusive).context("the waiter has got the lock")?;
-        }
-        Ok(())
+        let words_before = ["unshare", "--pid", "--kill-child"].map(String::from).to_vec();
+        let place = Place { address: String::new(), words_before, args: Vec::new() };
+        let point = cluster.dir().with_file_name("inside");
+        interrupt_lock_waits(
+            Mount::start_at(&place, &cluster.socket(), &format!("localhost:/{VOLUME}"), &point)?.path(),
+        )
     });
 }
