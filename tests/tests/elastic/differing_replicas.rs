@@ -212,6 +212,25 @@ fn a_lower_replica_count_keeps_only_good_bricks_also_on_a_stopped_volume() {
     });
 }
 
+#[test]
+fn a_repair_neither_outnumbers_nor_overwrites_the_last_good_copy() {
+    case(MOUNT, |case| {
+        let pool = Pool::start(case, 3, 1, 3)?;
+        let good = fill(&pool, "for f in a b c; do seq 99 > $f; done")?;
+        run_in(&pool.path(0, 0), "lose a; lose b")?;
+        run_in(&pool.path(0, 1), "rot a; lose b")?;
+        let left = pool.volume("heal", &["full"])?;
+        ensure!(left.code == Some(1) && !pool.path(0, 0).join("a").exists(), "{left:?}");
+        heal_from(&pool, 2)?;
+        contents(&pool)?.must_equal(&good)?;
+        pool.check_bricks(3)?;
+        (0..2).try_for_each(|member| run_in(&pool.path(0, member), "rot b"))?;
+        let left = pool.volume("heal", &["full", "--from", &pool.bricks(0)[2]])?;
+        ensure!(left.code == Some(1) && left.stdout.contains("a majority disagrees"), "{left:?}");
+        run_in(&pool.path(0, 2), "seq 99 | cmp - b")
+    });
+}
+
 /// Overwrites the first pages of a file and extends it, without a pause, until told to stop. Returns what it must hold.
 fn write_until(file: &File, stop: &AtomicBool) -> anyhow::Result<Vec<u8>> {
     let mut expected = vec![0; 1 << 20];

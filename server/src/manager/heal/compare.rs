@@ -3,7 +3,7 @@
 //! taken for one.
 
 use super::jobs::Job;
-use super::mend::Mends;
+use super::mend::{Mends, holders};
 use super::precheck::Change;
 use super::{Asker, SetNow};
 use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
@@ -94,6 +94,12 @@ impl Comparing {
         Comparing { place: (index as u64, count.max(1) as u64), ..self }
     }
 
+    /// Says whether the operator has named the source.
+    pub fn named(mut self, is_named: bool) -> Comparing {
+        self.mends.is_named = is_named;
+        self
+    }
+
     /// As the check before a change.
     pub fn before(self, change: Change) -> Comparing {
         Comparing { change: Some(change), ..self }
@@ -162,6 +168,7 @@ impl Comparing {
             from = until;
         }
         self.mend_all()?;
+        self.note_unhealed()?;
         self.find_paths();
         self.note_others()?;
         Ok(self.report)
@@ -271,29 +278,39 @@ impl Comparing {
             self.take(&key, &states)?;
             // If the missing replica is the one to be given up, the data of the others still has to agree.
             if is_missing && !self.differences(&states).is_empty() {
+                let holders: Vec<BrickId> = holders(&states).into_iter().map(|(brick, _)| brick).collect();
+                let differ = suspect.has_data && holders.len() > 1 && self.look_into_data(gfid, Some(&holders))?;
+                if differ && self.action == HealAction::Full {
+                    self.mends.note_disputed_file(&holders);
+                }
                 // Who gets the object gets all of its data.
                 self.mend_beside(&Key::Data { gfid, start: 0, end: TO_END }, &states);
                 return self.look_into_names(suspect);
             }
         }
         if suspect.has_data {
-            self.look_into_data(gfid)?;
+            self.look_into_data(gfid, None)?;
         }
         self.look_into_names(suspect)
     }
 
-    fn look_into_data(&mut self, gfid: Gfid) -> anyhow::Result<()> {
+    /// Compares a file's data on all bricks, or only `among` some. Returns whether it differs.
+    fn look_into_data(&mut self, gfid: Gfid, among: Option<&[BrickId]>) -> anyhow::Result<bool> {
+        let counts = |brick: &BrickId| among.is_none_or(|among| among.contains(brick));
         let (mut from, mut found) = (0, 0);
         loop {
-            let (_, lists) = self.ask_in_sync(&Question::Pieces(gfid, from), |answer| match answer {
+            let (bricks, lists) = self.ask_in_sync(&Question::Pieces(gfid, from), |answer| match answer {
                 Answer::Pieces(pieces) => Some(pieces),
                 _ => None,
             })?;
+            let lists: Vec<_> =
+                bricks.iter().zip(lists).filter_map(|(brick, list)| counts(brick).then_some(list)).collect();
             let (pieces, until) = compare_digests(&lists);
             for pieces in pieces.chunks(EXACT_PIECES) {
                 let key = |piece: &u64| Key::Data { gfid, start: piece * PIECE_BYTES, end: (piece + 1) * PIECE_BYTES };
                 let keys: Vec<Key> = pieces.iter().map(key).collect();
-                for (key, states) in keys.iter().zip(self.compare_exactly(&keys)?) {
+                for (key, mut states) in keys.iter().zip(self.compare_exactly(&keys)?) {
+                    states.retain(|(brick, _)| counts(brick));
                     if self.differences(&states).is_empty() {
                         continue;
                     }
@@ -304,14 +321,14 @@ impl Comparing {
                         _ => self.mend_beside(key, &states),
                     }
                     if self.action == HealAction::Check {
-                        return Ok(());
+                        return Ok(true);
                     }
-                    if self.mends.are_many() {
+                    if among.is_none() && self.mends.are_many() {
                         self.mend_all()?;
                     }
                 }
             }
-            let Some(until) = until else { return Ok(()) };
+            let Some(until) = until else { return Ok(found > 0) };
             from = until;
             self.job.note(|_| ())?;
         }

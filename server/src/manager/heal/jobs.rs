@@ -105,11 +105,11 @@ pub(in crate::manager) fn begin(
     let sources = sources(&volume, from)?;
     let (job, is_new) = manager.heals.begin(number, name)?;
     if is_new {
-        let (asker, run) = (manager.asker(), job.clone());
+        let (asker, run, is_named) = (manager.asker(), job.clone(), from.is_some());
         let compare = move || {
             let begin = |set, may_heal| {
                 let action = if may_heal { action } else { HealAction::Check };
-                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone())
+                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone()).named(is_named)
             };
             let ended = catch_unwind(AssertUnwindSafe(|| {
                 check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)

@@ -8,7 +8,7 @@ use super::SetNow;
 use super::compare::{Comparing, States};
 use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
-use brickfs_common::heal::agreement::choose_source;
+use brickfs_common::heal::agreement::{choose_source, exists_anywhere};
 use brickfs_common::heal::verdict::find_differences;
 use brickfs_common::ids::BrickId;
 use brickfs_common::replicate::compare::Mending;
@@ -35,6 +35,13 @@ pub struct Mends {
     /// See `Comparing::source`.
     preferred: BrickId,
     has_undecided: bool,
+    /// The operator has named the preferred brick, so nothing that it holds is overwritten.
+    pub(super) is_named: bool,
+    /// A majority holds another version than the named brick.
+    is_outvoted: bool,
+    /// Restoring a missing file would give an unconfirmed version a majority. Healing its name can copy it too, so nothing
+    /// more is healed in this set.
+    is_blocked: bool,
 }
 
 struct Wanted {
@@ -45,10 +52,23 @@ struct Wanted {
     shown: Range<usize>,
 }
 
+/// The bricks that have a readable name, object or range of data.
+pub fn holders(states: &States) -> States {
+    states.iter().filter(|state| exists_anywhere(std::slice::from_ref(*state))).cloned().collect()
+}
+
 impl Mends {
     /// Nothing to heal yet.
     pub fn new(preferred: BrickId) -> Mends {
-        Mends { wanted: Vec::new(), of: BTreeMap::new(), preferred, has_undecided: false }
+        Mends {
+            wanted: Vec::new(),
+            of: BTreeMap::new(),
+            preferred,
+            has_undecided: false,
+            is_named: false,
+            is_outvoted: false,
+            is_blocked: false,
+        }
     }
 
     /// Takes a key in which members differ.
@@ -59,12 +79,29 @@ impl Mends {
     }
 
     fn choose(&mut self, key: &Key, states: &States) -> bool {
-        let Some((source, bricks)) = choose_source(self.preferred, states) else {
+        let holders = holders(states);
+        let chosen = match holders.iter().find(|(brick, _)| self.is_named && *brick == self.preferred) {
+            None => choose_source(self.preferred, states),
+            // Bricks that lack the name or object have no vote against the named brick.
+            Some((named, own)) if choose_source(*named, &holders).is_some_and(|(source, _)| source == *named) => {
+                Some((*named, states.iter().filter(|(_, state)| state != own).map(|(brick, _)| *brick).collect()))
+            }
+            Some(_) => {
+                self.is_outvoted = true;
+                return false;
+            }
+        };
+        let Some((source, bricks)) = chosen else {
             self.has_undecided = true;
             return false;
         };
         bricks.into_iter().for_each(|brick| self.of.entry((source, brick)).or_default().push(key.clone()));
         true
+    }
+
+    /// Some brick lacks a file, and the bricks that have it differ in its data.
+    pub fn note_disputed_file(&mut self, holders: &[BrickId]) {
+        self.is_blocked |= !self.is_named || !holders.contains(&self.preferred) || self.is_outvoted;
     }
 
     /// Whether they are to be healed before more are found.
@@ -80,7 +117,7 @@ impl Comparing {
             let mut of: Vec<_> = std::mem::take(&mut self.mends.of).into_iter().collect();
             // The preferred brick is repaired before anything is copied from it.
             of.sort_by_key(|((_, brick), _)| *brick != self.source);
-            if of.is_empty() {
+            if of.is_empty() || self.mends.is_blocked {
                 break;
             }
             let mut failed = Vec::new();
@@ -97,11 +134,27 @@ impl Comparing {
         }
         self.mends.of.clear();
         self.mends.wanted.clear();
-        if std::mem::take(&mut self.mends.has_undecided) {
-            let preferred = self.now()?.name(self.source);
-            self.report.notes.push(format!(
-                "{preferred} holds the wrong version or has dropped out, and no majority holds another: those differences \
-                 were left. Run this again with '--from BRICK' for the brick that is correct"
+        Ok(())
+    }
+
+    /// Says why differences were left, and what to do about them.
+    pub(super) fn note_unhealed(&mut self) -> anyhow::Result<()> {
+        let (preferred, notes) = (self.now()?.name(self.source), &mut self.report.notes);
+        let again = "Run this again with '--from BRICK' for the brick that is correct";
+        if self.mends.is_blocked {
+            notes.push(format!(
+                "the repair was stopped: a brick lacks a file, and the others differ in its data. {again}"
+            ));
+        }
+        if self.mends.has_undecided {
+            notes.push(format!(
+                "{preferred} holds the wrong version or the only copy, or has dropped out: those differences were left. {again}"
+            ));
+        }
+        if self.mends.is_outvoted {
+            notes.push(format!(
+                "a majority disagrees with {preferred}: those differences were left. Run this without '--from' to take the \
+                 majority's version, or copy the files from the brick and write them back through a mount"
             ));
         }
         Ok(())

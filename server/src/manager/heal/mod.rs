@@ -35,7 +35,7 @@ use brickfs_proto::v1::HealRequest;
 use bytes::Bytes;
 pub use jobs::Jobs;
 use std::sync::{Arc, Weak, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
@@ -43,6 +43,8 @@ use tokio::time::timeout;
 const FORM_VERSION: u32 = 1;
 /// How long a brick may take: for a portion of small files on a slow disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an in-sync brick may fail to answer before a comparison goes on without it.
+const ABSENT_AFTER: Duration = Duration::from_secs(5);
 
 /// Asks bricks. Keeps nobody from ending: a node that stops, or starts anew, does not wait for a compare.
 #[derive(Clone)]
@@ -115,10 +117,17 @@ impl Asker {
             .with_context(|| format!("{} may be the last good replica: no other one answers", now.name(emptied)))
     }
 
-    /// The in-sync bricks that are not held and that answer now.
+    /// The in-sync bricks that are not held and that answer. Their nodes may be restarting.
     fn answering(&self, now: &SetNow) -> Vec<BrickId> {
         let bricks: Vec<BrickId> = good_members(&now.set).map(|member| member.brick).collect();
-        let answers = self.ask_all(now, &bricks, &Question::Health);
+        let (begun, mut answers) = (Instant::now(), self.ask_all(now, &bricks, &Question::Health));
+        while answers.iter().any(Result::is_err) && begun.elapsed() < ABSENT_AFTER {
+            std::thread::sleep(ABSENT_AFTER / 10);
+            answers = self.ask_all(now, &bricks, &Question::Health);
+        }
+        for error in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+            tracing::warn!(set = %now.set.id, "the replicas are compared without an in-sync brick: {error:#}");
+        }
         bricks.into_iter().zip(answers).filter_map(|(brick, answer)| answer.is_ok().then_some(brick)).collect()
     }
 

@@ -18,7 +18,7 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// How long one admin call waits.
@@ -62,6 +62,8 @@ struct Precheck {
     job: Arc<Job>,
     result: Mutex<Option<Result<(), String>>>,
     ended: Condvar,
+    /// The epochs of the sets when the comparison ended. A repair or a returning brick changes them.
+    ended_in: OnceLock<Vec<u64>>,
 }
 
 impl Prechecks {
@@ -70,19 +72,25 @@ impl Prechecks {
         &self,
         plan: &Plan,
         wait: Duration,
+        epochs: impl Fn() -> Vec<u64> + Send + 'static,
         work: impl FnOnce(&Arc<Job>) -> anyhow::Result<()> + Send + 'static,
     ) -> anyhow::Result<()> {
         let mut all = lock(&self.0);
         all.retain(|_, check| !check.job.is_abandoned());
+        if all.get(plan).and_then(|check| check.ended_in.get()).is_some_and(|then| *then != epochs()) {
+            all.remove(plan);
+        }
         if !all.contains_key(plan) {
             ensure!(all.len() < RUNNING_MAX, "{RUNNING_MAX} commands are comparing replicas already: try again later");
             let job = Arc::new(Job::new("", KEPT));
-            let check = Arc::new(Precheck { job, result: Mutex::default(), ended: Condvar::new() });
+            let check =
+                Arc::new(Precheck { job, result: Mutex::default(), ended: Condvar::new(), ended_in: OnceLock::new() });
             let running = check.clone();
             let compare = move || {
                 let result = catch_unwind(AssertUnwindSafe(|| work(&running.job)));
                 let result =
                     result.unwrap_or_else(|_| Err(anyhow!("the comparison failed inside brickd; see its log")));
+                running.ended_in.get_or_init(epochs);
                 *lock(&running.result) = Some(result.map_err(|error| format!("{error:#}")));
                 running.ended.notify_all();
             };
@@ -115,7 +123,10 @@ pub(in crate::manager) fn require_agreement(
         return Ok(());
     }
     let (plan, asker, volume) = ((volume.map.id, sets.clone(), change.clone()), manager.asker(), volume.clone());
-    manager.prechecks.run(&plan, CALL_WAIT, move |job| {
+    let (reader, id, ids) = (asker.clone(), volume.map.id, sets.clone());
+    let epochs =
+        move || ids.iter().map(|set| reader.set_now(id, *set).map_or(0, |now| now.set.epoch)).collect::<Vec<u64>>();
+    manager.prechecks.run(&plan, CALL_WAIT, epochs, move |job| {
         for (index, set) in sets.iter().enumerate() {
             let begin = || -> anyhow::Result<Comparing> {
                 let source = (*set, asker.set_now(volume.map.id, *set)?.set.primary);
@@ -209,10 +220,20 @@ mod tests {
     fn a_repeated_call_collects_the_running_comparison_and_the_next_call_starts_another() {
         let (checks, plan) = (Prechecks::default(), (VolumeId([1; 16]), vec![SetId(0)], Change::Retire));
         let (end, ended) = std::sync::mpsc::channel::<&str>();
-        let first = checks.run(&plan, Duration::ZERO, move |_| bail!(ended.recv()?));
+        let first = checks.run(&plan, Duration::ZERO, Vec::new, move |_| bail!(ended.recv()?));
         assert!(first.unwrap_err().to_string().starts_with(STILL_COMPARING));
         end.send("they differ").unwrap();
-        assert_eq!(checks.run(&plan, KEPT, |_| Ok(())).unwrap_err().to_string(), "they differ");
-        checks.run(&plan, KEPT, |_| Ok(())).unwrap();
+        assert_eq!(checks.run(&plan, KEPT, Vec::new, |_| Ok(())).unwrap_err().to_string(), "they differ");
+        checks.run(&plan, KEPT, Vec::new, |_| Ok(())).unwrap();
+    }
+
+    #[test]
+    fn a_result_from_other_epochs_is_not_used() {
+        let (checks, plan) = (Prechecks::default(), (VolumeId([1; 16]), vec![SetId(0)], Change::Retire));
+        let (end, ended) = std::sync::mpsc::channel::<()>();
+        checks.run(&plan, Duration::ZERO, || vec![1], move |_| Ok(ended.recv()?)).unwrap_err();
+        end.send(()).unwrap();
+        lock(&checks.0)[&plan].ended_in.wait();
+        checks.run(&plan, KEPT, || vec![2], |_| bail!("they differ")).unwrap_err();
     }
 }
