@@ -33,3 +33,8 @@ pub mod security {
         role, tls, token,
     };
 }
+
+/// An ioctl on any file of a mount, `_IO(0xBF, 1)`, that flushes the mount also where the kernel does not pass on syncfs(2).
+/// Its result changes when servers lose power, so two equal results show that nothing written in between was lost.
+#[doc(hidden)]
+pub const FLUSH_IOCTL: u32 = 0xBF01;

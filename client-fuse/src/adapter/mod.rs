@@ -571,17 +571,24 @@ impl Filesystem for Mount {
 
     fn ioctl(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
         _flags: IoctlFlags,
-        _cmd: u32,
+        cmd: u32,
         _in_data: &[u8],
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        let _fs = self.fs();
-        reply.error(fuser::Errno::ENOTTY);
+        let fs = self.fs();
+        if cmd != brickfs_client::FLUSH_IOCTL {
+            return reply.error(fuser::Errno::ENOTTY);
+        }
+        let answer = move |losses| match losses {
+            Ok(losses) => reply.ioctl(i32::try_from(losses).unwrap_or(i32::MAX), &[]),
+            Err(errno) => reply.error(convert::fuse_errno(errno)),
+        };
+        crate::fs::flush_and_count_losses(&fs, caller(req), Box::new(answer));
     }
 
     fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {

@@ -65,7 +65,7 @@ pub use ranges::End;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
-pub use syncfs::sync_all;
+pub use syncfs::{flush_and_count_losses, sync_all};
 
 /// How long what a reply says answers the kernel's questions, and how long a closed file is held open.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -61,10 +61,23 @@ impl Unflushed {
 /// Makes everything durable that was changed through this mount.
 pub fn sync_all(fs: &Arc<Fs>, caller: Caller, done: Reply<()>) {
     let reported = lock(&fs.unflushed).reported;
+    let theirs = fs.clone();
+    let report = move |covered| lock(&theirs.unflushed).end_flush(covered, reported, theirs.backend.losses_count());
+    flush_all(fs, caller, Box::new(move |flushed| done(flushed.and_then(report))));
+}
+
+/// Serves [`brickfs_client::FLUSH_IOCTL`]. It leaves errors to be reported by syncfs, so that neither hides one from the other.
+pub fn flush_and_count_losses(fs: &Arc<Fs>, caller: Caller, done: Reply<u64>) {
+    let theirs = fs.clone();
+    flush_all(fs, caller, Box::new(move |flushed| done(flushed.map(|_| theirs.backend.losses_count()))));
+}
+
+/// Answers how many changes the flush has covered.
+fn flush_all(fs: &Arc<Fs>, caller: Caller, done: Reply<u64>) {
     let busy: Vec<u64> = lock(&fs.writes).busy().collect();
     let theirs = fs.clone();
     let flush = move |written: Result<(), Errno>| match written {
-        Ok(()) => flush_sets(&theirs, caller, reported, done),
+        Ok(()) => flush_sets(&theirs, caller, done),
         Err(errno) => done(Err(errno)),
     };
     let all = Join::new(Box::new(flush));
@@ -75,14 +88,9 @@ pub fn sync_all(fs: &Arc<Fs>, caller: Caller, done: Reply<()>) {
     all.end(Ok(()));
 }
 
-fn flush_sets(fs: &Arc<Fs>, caller: Caller, reported: u64, done: Reply<()>) {
+fn flush_sets(fs: &Arc<Fs>, caller: Caller, done: Reply<u64>) {
     let Unflushed { answered, flushed, .. } = *lock(&fs.unflushed);
-    let theirs = fs.clone();
-    let all = Join::new(Box::new(move |result| {
-        done(
-            result.and_then(|()| lock(&theirs.unflushed).end_flush(answered, reported, theirs.backend.losses_count())),
-        );
-    }));
+    let all = Join::new(Box::new(move |result| done(result.map(|()| answered))));
     for set in fs.backend.sets_in_use().into_iter().filter(|_| answered > flushed) {
         let all = all.clone();
         fs.submit_at(Some(set), caller, Fop::SyncFs, move |_, reply, _| all.end(reply.result.map(drop)));

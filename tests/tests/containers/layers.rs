@@ -4,6 +4,7 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::needs::Need;
 use brickfs_tests::run::project_dir;
 
 /// Replaces the image `base` by one with a privileged program and a machine ID.
@@ -156,14 +157,21 @@ fn a_store_of_release_0_2_runs_and_survives_killed_conversions() {
 
 #[test]
 fn a_host_without_loop_devices_uses_directories() {
-    case(LXC, |case| {
+    case(&[LXC, &[Need::Linux(6, 1)]].concat(), |case| {
         let world = World::start(case, 1, "rw")?;
         let alpha = &world.alpha;
         alpha.sh("mount -o bind,nodev /dev/loop-control /dev/loop-control; brickctl image rm base")?.ok()?;
         let bootstrap = "brickctl image bootstrap base --busybox";
         must_contain(&alpha.sh(&format!("{bootstrap} --format file"))?.refused(1)?, "no loop devices")?;
         must_contain(&alpha.sh(&format!("{bootstrap} 2>&1"))?.ok()?, "no loop devices")?;
+        alpha.sh(RICHER_IMAGE)?.ok()?;
         alpha.launch("web", "")?;
-        must_print(alpha.inside("web", "cat /etc/hostname")?, &["web"])
+        must_print(
+            alpha.inside(
+                "web",
+                "cat /etc/hostname; cd /opt; touch touched; mv moved x; ln linked y; stat -c %a * | uniq",
+            )?,
+            &["web", "6755"],
+        )
     });
 }

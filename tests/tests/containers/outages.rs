@@ -6,6 +6,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
+use brickfs_tests::nodes::Nodes;
 use rustix::process::Signal;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -124,6 +125,13 @@ fn a_full_volume_pauses_a_container_and_leaves_its_layer_whole() {
     });
 }
 
+fn cycle_power(disk: &LoopFs, nodes: &mut Nodes) -> anyhow::Result<()> {
+    disk.lose_power()?;
+    nodes.kill(1)?;
+    disk.mount_again()?;
+    nodes.start(1)
+}
+
 #[test]
 fn a_power_loss_of_the_server_harms_neither_running_nor_stopped_containers() {
     case(&[LXC, LOOP_MOUNT].concat(), |case| {
@@ -136,10 +144,7 @@ fn a_power_loss_of_the_server_harms_neither_running_nor_stopped_containers() {
             alpha.launch(format, &format!("--format {format}"))?;
             alpha.inside(format, "cp /bin/busybox /saved")?.ok()?;
             must_contain(&alpha.sh(&format!("brickctl container stop {format} --timeout 0"))?.ok()?, "is stopped")?;
-            disk.lose_power()?;
-            world.nodes.kill(1)?;
-            disk.mount_again()?;
-            world.nodes.start(1)?;
+            cycle_power(&disk, &mut world.nodes)?;
             writer.must_advance()?;
             world.beta.sh(&format!("brickctl container start {format}"))?.ok()?;
             world.beta.inside(format, "cmp /bin/busybox /saved")?.ok()?;
@@ -147,5 +152,30 @@ fn a_power_loss_of_the_server_harms_neither_running_nor_stopped_containers() {
         alpha.stop_and_check("running")?;
         alpha.sh("brickctl container start running")?.ok()?;
         writer.must_be_kept(alpha, "running")
+    });
+}
+
+#[test]
+fn a_directory_import_is_flushed_as_a_whole_and_notices_a_power_loss() {
+    case(&[LXC, LOOP_MOUNT].concat(), |case| {
+        let disk = LoopFs::make(&case.in_memory()?, "disk", Kind::Xfs, 400)?;
+        let mut world = World::with_volume(case, 1, "rw", &[], Some(disk.path()))?;
+        let alpha = &world.alpha;
+        let import = "cd $DIR; mkdir src; for n in $(seq 100 499); do echo $n >src/$n; done; tar --sort=name -cf a.tar -C src .
+            strace -f --seccomp-bpf -e fsync -o calls brickctl image import many a.tar --format dir >&2; grep -c 'fsync(' calls";
+        let syncs: u32 = alpha.sh(import)?.ok()?.trim().parse()?;
+        ensure!(syncs < 100, "400 files took {syncs} calls of fsync");
+        cycle_power(&disk, &mut world.nodes)?;
+        world.beta.sh("test \"$(brickctl image export many - | tar -xO)\" = \"$(seq 100 499)\"")?.ok()?;
+
+        // This import has written all its files, and waits for the end of its input.
+        let mut command = alpha.command("cat $DIR/a.tar - | brickctl image import torn - --format dir")?;
+        let mut import = command.stdin(std::process::Stdio::piped()).spawn()?;
+        eventually_ok("all files are written", WITHIN, || {
+            world.beta.sh("grep 499 $BRICKFS_STORE/staging/*/*/rootfs/499")?.ok()
+        })?;
+        cycle_power(&disk, &mut world.nodes)?;
+        ensure!(!import.wait()?.success(), "an image was published although its files may be lost");
+        Ok(())
     });
 }
