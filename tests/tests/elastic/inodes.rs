@@ -76,7 +76,8 @@ fn a_set_without_inodes_takes_more_names_than_it_has_inodes_left() {
 fn a_rebalance_relieves_a_brick_whose_inodes_another_program_has_taken() {
     case(LOOP_MOUNT, |case| {
         let mut pool = few_inodes(case, 0, 1)?;
-        make_files(pool.mount("m")?.path(), "files", 50, 10)?;
+        let mount = pool.mount("m")?;
+        make_files(mount.path(), "files", 50, 10)?;
         let tree = pool.tree()?;
         // Otherwise the filler could take the spare inodes as well.
         pool.nodes.pause(1)?;

@@ -9,7 +9,8 @@ use brickfs_tests::needs::MOUNT;
 fn the_total_includes_every_set_from_the_first_moved_file_on() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 3, 3, 1)?;
-        make_files(pool.mount_with("m", &[])?.path(), "files", 600, 10)?;
+        let mount = pool.mount_with("m", &[])?;
+        make_files(mount.path(), "files", 600, 10)?;
         pool.add_set()?;
         let planned = pool.json("rebalance", &["plan"])?["to_move"]["files"].as_u64();
         let mut status = pool.json("rebalance", &["start"])?;

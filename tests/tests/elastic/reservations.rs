@@ -58,7 +58,8 @@ fn check(brick: &Path) -> anyhow::Result<()> {
 fn moves_from_ext4_xfs_and_tmpfs_keep_reserved_space() {
     case(&[LOOP_MOUNT, &[Need::Linux(6, 5)]].concat(), |case| {
         let mut pool = Pool::start_in(disks(case, 0)?, 1, 1, (1, 1))?;
-        reserve(pool.mount("m")?.path())?;
+        let mount = pool.mount("m")?;
+        reserve(mount.path())?;
         for set in 0..3 {
             pool.add_set()?;
             pool.drain_and_commit(set)?;

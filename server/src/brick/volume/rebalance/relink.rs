@@ -4,7 +4,7 @@
 //! nobody can use the file meanwhile. The names that are left on the source are the list of what remains to be done.
 //!
 //! ```text
-//! link them at the destination ─▶ change their claims ─▶ flush ─▶ unlink them here ─▶ flush ─▶ depart as usual
+//! link them at the destination ─▶ flush ─▶ change their claims ─▶ flush ─▶ unlink them here ─▶ flush ─▶ depart as usual
 //! ```
 
 use super::calls::Call;
@@ -113,6 +113,10 @@ async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result
     let order = |action, places: &[Place]| Order { tx, gfid, from, to, generation, action, places: places.to_vec() };
     let lives = flush_all(site, &sets).await?;
     send(site, to, order(Action::Link, &places)).await?;
+    // A destination that lost a link with the power and then dropped its claim would take the name for free.
+    if flush_all(site, &sets).await? != lives {
+        return Err(Errno::EHOSTDOWN);
+    }
     for (owner, places) in &by_owner {
         send(site, *owner, order(Action::Claim, places)).await?;
     }
