@@ -20,11 +20,11 @@ DEB_DIR ?= target/debian
 DEB_FLAGS ?=
 
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
-RUN_PACKAGES := fusermount3:fuse3 nft:nftables
-TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.ext4:e2fsprogs fio:fio git:git \
+RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:e2fsprogs
+TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
   xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3 \
-  mkfs.erofs:erofs-utils mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap
+  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143

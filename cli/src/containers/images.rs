@@ -6,7 +6,7 @@ use crate::containers::format::{self, storage};
 use crate::containers::kernel::mount::Root;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::{self, Staging, Store};
-use crate::containers::tree::{Progress, Sink, TreeWriter, copy_tree, count, open_inside, path_of};
+use crate::containers::tree::{Progress, Sink, Totals, TreeWriter, copy_tree, count, open_inside, path_of};
 use crate::output::{print_json, size, write_out};
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
@@ -130,7 +130,7 @@ impl NewImage<'_> {
         let (totals, has_init) = (count(&tree)?, open_inside(&tree, "sbin/init").is_ok());
         ensure!(totals.files > 0, "it holds no files");
         if format == StorageFormat::File
-            && let Err(reason) = check_holes(totals.hole_bytes)
+            && let Err(reason) = check_fits_file(&totals)
         {
             ensure!(self.format.is_none(), "{reason}; use --format dir");
             eprintln!("brickctl: note: image '{name}' is stored as a directory, because {reason}");
@@ -153,6 +153,9 @@ impl NewImage<'_> {
         check_unused(store, name)?;
         staging.publish(&store.images().join(name))?;
         format::explain_default(store, self.format);
+        if let Some(folder) = tree.strip_prefix(&unpacked).ok().filter(|_| tree != unpacked) {
+            eprintln!("brickctl: note: the folder {folder:?} is the root of image '{name}'");
+        }
         if !has_init {
             eprintln!("brickctl: warning: image '{name}' has no /sbin/init; its containers need lxc.init.cmd to start");
         }
@@ -160,7 +163,11 @@ impl NewImage<'_> {
     }
 }
 
-fn check_holes(bytes: u64) -> anyhow::Result<()> {
+fn check_fits_file(totals: &Totals) -> anyhow::Result<()> {
+    if let Some(path) = &totals.lost_and_found {
+        anyhow::bail!("mkfs.erofs would leave out {path:?}");
+    }
+    let bytes = totals.hole_bytes;
     ensure!(bytes <= HOLE_BYTES_MAX, "an image file cannot keep the {} of holes in its sparse files", size(bytes));
     Ok(())
 }
@@ -182,7 +189,7 @@ pub fn convert(store: &Store, name: &str, check_unused: impl Fn() -> anyhow::Res
         let workspace = files.workspace(staging.path())?;
         let tree = workspace.path().join("rootfs");
         copy_tree(&old, &tree, &format!("Converting {name}"))?;
-        check_holes(count(&tree)?.hole_bytes)?;
+        check_fits_file(&count(&tree)?)?;
         files.store_image(&tree, &staging.path().join(files.image_name()))?;
         store.allow_files()?;
         let _catalogue = store.lock()?;

@@ -8,17 +8,21 @@ use std::process::{Command, Stdio};
 
 /// How a config that brickctl wrote begins.
 pub const HEADER: &str = "# BrickFS container ";
+/// What the holder logs when it has flushed a stopped container.
+pub const FLUSHED: &str = "its data is on disk";
 const DEFAULT_LXCPATH: &str = "/var/lib/lxc";
 /// Not below /run/brickfs, which systemd deletes when brickd stops.
 const RUNTIME_DIRECTORY: &str = "/run/brickfs-lxc";
 
 /// One of LXC's container directories.
+#[derive(Clone)]
 pub struct Lxc {
     /// The lxcpath, absolute.
     pub path: PathBuf,
 }
 
 /// Where a container's files are while it runs on this host.
+#[derive(Clone)]
 pub struct Runtime(PathBuf);
 
 impl Runtime {

@@ -101,3 +101,15 @@ fn acls_in_text_form_are_kept() {
         must_print(bench.sh(script)?, &expected.split(' ').collect::<Vec<_>>())
     });
 }
+
+#[test]
+fn unusual_trees_keep_every_file_in_its_place() {
+    case(ARCHIVES, |case| {
+        let bench = Bench::start(case)?;
+        for (name, path) in [("a", "opt/app/bin/server"), ("b", "lost+found/12"), ("c", "srv/lost+found.db")] {
+            let import = format!("install -D /dev/null {name}/{path}; brickctl image import {name} {name} >&2");
+            bench.sh(&format!("{import}; brickctl image export {name} - | tar -t ./{path}"))?.ok()?;
+        }
+        must_contain(&bench.sh("brickctl image convert b")?.refused(1)?, "lost+found/12")
+    });
+}

@@ -48,7 +48,12 @@ fn privileged_and_unprivileged_roots_behave_like_a_local_overlay() {
                 getfattr -e hex -n security.capability opt/* | grep -c =0x0100000200200000000000000000000000000000";
             must_print(alpha.sh(look)?, &["0", "read-only", "3"])?;
             must_contain(&world.beta.sh(&format!("brickctl container rm {name}"))?.refused(1)?, "is mounted")?;
-            alpha.sh("umount $DIR/view")?.ok()?;
+            if name == "plain" {
+                alpha.helper("expose", name)?.signal(rustix::process::Signal::TERM)?;
+                eventually_ok("the view is gone", WITHIN, || alpha.sh("rmdir $DIR/view")?.ok())?;
+            } else {
+                alpha.sh("umount $DIR/view")?.ok()?;
+            }
         }
         world.beta.allow_ids("root:500000:65536")?;
         world.beta.sh("brickctl container start mapped")?.ok()?;
@@ -66,7 +71,12 @@ fn a_layer_has_a_limit_grows_and_returns_deleted_data() {
         let fill = "dd if=/dev/urandom of=/big bs=1M count=48 conv=fsync";
         must_contain(&alpha.inside("web", &format!("echo kept >/notes; {fill}"))?.stderr, "No space left")?;
         must_contain(&alpha.sh("brickctl container resize web --size 1G")?.refused(1)?, "running on host alpha")?;
-        alpha.sh("brickctl container stop web --timeout 0; brickctl container resize web --size 20G")?.ok()?;
+        alpha.stop_and_check("web")?;
+        let killed = r#"printf '#!/bin/sh\nexec strace -o /dev/null -e inject=pwrite64:signal=KILL:when=5 %s "$@"' \
+            $(command -v resize2fs) >/run/brickfs-lxc/resize2fs; chmod +x /run/brickfs-lxc/resize2fs
+            PATH=/run/brickfs-lxc:$PATH brickctl container resize web --size 20G"#;
+        must_contain(&alpha.sh(killed)?.refused(1)?, "SIGKILL")?;
+        alpha.sh("brickctl container resize web --size 20G")?.ok()?;
         must_contain(&alpha.sh("brickctl container resize web --size 1G")?.refused(1)?, "cannot shrink")?;
         ensure!(alpha.listed("web")?["size_bytes"] == 20u64 << 30, "{}", alpha.listed("web")?);
         alpha.sh("brickctl container start web")?.ok()?;

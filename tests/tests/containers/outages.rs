@@ -7,6 +7,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
 use brickfs_tests::nodes::Nodes;
+use brickfs_tests::process::Process;
 use rustix::process::Signal;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -50,8 +51,8 @@ impl Writer {
 }
 
 /// Nothing on alpha restrains `taken`, because its supervisor and holder are stopped. Nobody takes `spared` over.
-fn take_over_during_writes(case: &Case, volume_options: &[&str]) -> anyhow::Result<()> {
-    let world = World::with_volume(case, 1, "rw", volume_options, None)?;
+fn take_over_during_writes(case: &Case, servers: usize, volume_options: &[&str]) -> anyhow::Result<()> {
+    let world = World::with_volume(case, servers, "rw", volume_options, None)?;
     let (alpha, beta) = (&world.alpha, &world.beta);
     ["taken", "spared"].iter().try_for_each(|name| alpha.launch(name, "--size 64M"))?;
     let (spared, taken) = (Writer::start(alpha, "spared")?, Writer::start(alpha, "taken")?);
@@ -88,12 +89,12 @@ fn take_over_during_writes(case: &Case, volume_options: &[&str]) -> anyhow::Resu
 
 #[test]
 fn a_host_that_wakes_after_a_takeover_cannot_change_a_layer_file() {
-    case(LXC, |case| take_over_during_writes(case, &[]));
+    case(LXC, |case| take_over_during_writes(case, 1, &[]));
 }
 
 #[test]
 fn a_host_that_wakes_after_a_takeover_cannot_change_a_striped_layer_file() {
-    case(LXC, |case| take_over_during_writes(case, &["--stripe", "2", "--block-size", "64KiB"]));
+    case(LXC, |case| take_over_during_writes(case, 3, &["--stripe", "2", "--block-size", "64KiB"]));
 }
 
 #[test]
@@ -169,13 +170,48 @@ fn a_directory_import_is_flushed_as_a_whole_and_notices_a_power_loss() {
         world.beta.sh("test \"$(brickctl image export many - | tar -xO)\" = \"$(seq 100 499)\"")?.ok()?;
 
         // This import has written all its files, and waits for the end of its input.
-        let mut command = alpha.command("cat $DIR/a.tar - | brickctl image import torn - --format dir")?;
+        let mut command = alpha.command("cat $DIR/a.tar - | brickctl image import torn - --format dir 2>$DIR/said")?;
         let mut import = command.stdin(std::process::Stdio::piped()).spawn()?;
         eventually_ok("all files are written", WITHIN, || {
             world.beta.sh("grep 499 $BRICKFS_STORE/staging/*/*/rootfs/499")?.ok()
         })?;
         cycle_power(&disk, &mut world.nodes)?;
         ensure!(!import.wait()?.success(), "an image was published although its files may be lost");
+        // A file that was still open reports the loss itself.
+        alpha.sh("grep -e 'lost power' -e 'Input/output' -e 'Stale' $DIR/said || { cat $DIR/said; false; }")?.ok()?;
+        must_print(alpha.sh("ls $BRICKFS_STORE/images")?, &["base", "many"])
+    });
+}
+
+#[test]
+fn a_stop_that_cannot_flush_fails() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let alpha = &world.alpha;
+        alpha.launch("web", "")?;
+        alpha.inside("web", "echo unsynced >/notes")?.ok()?;
+        let disk = alpha.helper("disk", "web")?;
+        disk.signal(Signal::STOP)?;
+        let mut stop = alpha.command("brickctl container stop web --timeout 0 2>$DIR/said")?.spawn()?;
+        alpha.wait_for_state("web", "stopping")?;
+        disk.kill()?;
+        ensure!(stop.wait()?.code() == Some(1), "the stop reported success");
+        must_contain(&alpha.sh("cat $DIR/said")?.ok()?, "may be lost")
+    });
+}
+
+#[test]
+fn a_holder_that_waits_for_the_volume_still_kills_an_unsupervised_container() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "timeout=0")?;
+        let alpha = &world.alpha;
+        alpha.launch("web", "")?;
+        alpha.inside("web", "cat /bin/busybox >/dev/null")?.ok()?;
+        let init = Process::open(alpha.lxc("info", "web", "-p -H")?.ok()?.trim().parse()?)?;
+        alpha.signal_mount(Signal::STOP)?;
+        eventually_ok("the holder is silent", WITHIN, || alpha.sh("grep frozen /run/brickfs-lxc/*/log")?.ok())?;
+        alpha.helper("supervise", "web")?.kill()?;
+        ensure!(init.has_ended_within(WITHIN)?, "the container outlived its supervisor");
         Ok(())
     });
 }

@@ -20,6 +20,8 @@ const BLOCK_BYTES: usize = 512;
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
 /// A directory that has one of these is a root file system.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["bin", "etc", "sbin", "usr"];
+/// These are part of a root file system, and not a folder around one.
+const DATA_DIRECTORIES: [&str; 6] = ["app", "home", "lib", "opt", "srv", "var"];
 
 /// Passes the files of a tar archive or a squashfs file to `sink`.
 pub fn read(input: impl Read, sink: Sink<'_>) -> anyhow::Result<()> {
@@ -56,7 +58,7 @@ pub fn find_root(tree: &Path, spare: &Path) -> anyhow::Result<PathBuf> {
             }
         }
         match &fs::read_dir(&folder)?.take(2).collect::<io::Result<Vec<_>>>()?[..] {
-            [only] if only.file_type()?.is_dir() => folder = only.path(),
+            [only] if only.file_type()?.is_dir() && !DATA_DIRECTORIES.into_iter().any(has) => folder = only.path(),
             _ => return Ok(tree.to_owned()),
         }
     }

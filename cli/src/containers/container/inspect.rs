@@ -2,16 +2,19 @@
 //! the view is unmounted.
 
 use super::catalogue::Container;
-use super::ownership::Owner;
+use super::ownership::{Owner, Standing};
 use crate::containers::kernel::process::{own_command, wait_until_readable};
 use crate::containers::kernel::{mount, overlay};
 use crate::containers::store::Store;
+use crate::containers::tree::{Progress, catch_interrupts};
 use anyhow::{Context as _, bail, ensure};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const READY: &str = "mounted";
 
 /// Starts the background process, and returns once the files are visible.
@@ -34,13 +37,25 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
     bail!("cannot mount container '{name}': {}", last.trim_start_matches("brickctl: "))
 }
 
-/// The background process.
+/// The background process. It detaches the view when it is terminated or has lost the container.
 pub fn expose(store: &Store, container: &Container, directory: &Path) -> anyhow::Result<()> {
-    Owner::read_layer(container, |layer| {
-        let view = overlay::merged(&container.mount_image(store)?, layer.root())?;
-        mount::attach(&view, directory).with_context(|| format!("cannot mount on {directory:?}"))?;
-        let unmounted = mount::watch_unmount(view)?;
-        eprintln!("{READY}");
-        Ok(wait_until_readable(unmounted, None).map(drop)?)
-    })
+    catch_interrupts()?;
+    let mut owner = Owner::acquire(container)?;
+    owner.reserve()?;
+    let mut layer = owner.layer().open()?;
+    let view = overlay::merged(&container.mount_image(store)?, layer.root())?;
+    let device = rustix::fs::fstat(&view)?.st_dev;
+    mount::attach(&view, directory).with_context(|| format!("cannot mount on {directory:?}"))?;
+    let unmounted = mount::watch_unmount(view)?;
+    eprintln!("{READY}");
+    while !wait_until_readable(&unmounted, Some(CONFIRM_INTERVAL))? {
+        let is_lost = layer.failure().is_some() || matches!(owner.confirm(), Standing::Lost(_));
+        let is_terminated = Progress::hidden().advance(0).is_err();
+        // The user may have detached it already, and mounted something else there.
+        if (is_lost || is_terminated) && !rustix::fs::stat(directory).is_ok_and(|stat| stat.st_dev != device) {
+            rustix::mount::unmount(directory, rustix::mount::UnmountFlags::DETACH)?;
+        }
+        ensure!(!is_lost, "lost container '{}'", container.name);
+    }
+    layer.close().and_then(|()| owner.release())
 }

@@ -3,7 +3,7 @@
 use super::catalogue::{Container, SPEC, no_such_container};
 use super::config;
 use super::ownership::Owner;
-use crate::containers::lxc::{Lxc, Runtime, has_interface};
+use crate::containers::lxc::{FLUSHED, Lxc, Runtime, has_interface};
 use crate::containers::store::lock::RETRY_INTERVAL;
 use crate::containers::store::record::{Phase, STATE, host_name};
 use crate::containers::store::{self, Staging, Store};
@@ -93,6 +93,12 @@ pub fn stop(store: &Store, lxc: &Lxc, name: &str, timeout: u16) -> anyhow::Resul
                 return Ok(format!("Container '{name}' was stopped here, and is now running on host {host}."));
             }
             Phase::Running | Phase::Stopping | Phase::Recovering if !is_held => {
+                let log = lxc.runtime(&container.spec.id).log();
+                ensure!(
+                    !is_stopped_run || fs::read_to_string(&log).is_ok_and(|text| text.contains(FLUSHED)),
+                    "container '{name}' has exited, but what it had not synced may be lost; see {}",
+                    log.display()
+                );
                 return Ok(format!(
                     "Container '{name}' is not running here. It did not stop cleanly on host {}, so the next start will \
                      recover its layer.",

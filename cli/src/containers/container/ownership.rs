@@ -194,8 +194,11 @@ impl<'a> Owner<'a> {
         self.write_and_prune(Record { phase: Phase::Recovering, ..self.record.clone() })?;
         let old = self.layer().path;
         let fenced = if is_file {
-            disk::wait_for_lock(&old).and_then(|_lock| {
+            disk::wait_for_lock(&old).and_then(|layer| {
+                // A stalled server extends its leases, so the margin counts from when every part has answered.
+                layer.sync_data()?;
                 std::thread::sleep(STRIPE_LEASE_MARGIN);
+                layer.sync_data()?;
                 self.set(Phase::Stopped)
             })
         } else {

@@ -8,11 +8,12 @@ use crate::containers::kernel::mount::{self, Root};
 use crate::containers::kernel::process::{find_program, run_tool};
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::{CACHE_LIFETIME, Store};
-use crate::containers::tree::{Scratch, copy_sparse};
+use crate::containers::tree::{Scratch, copy_sparse, count};
 use anyhow::{Context as _, ensure};
 use rustix::mount::MountAttrFlags;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -40,7 +41,9 @@ pub fn check_host() -> anyhow::Result<()> {
 }
 
 fn e2fsprogs(name: &str) -> anyhow::Result<Command> {
-    find_program(name, "e2fsprogs").map(Command::new)
+    let mut command = Command::new(find_program(name, "e2fsprogs")?);
+    command.process_group(0); // Ctrl-C must not stop it halfway
+    Ok(command)
 }
 
 /// The volume's size, within limits that keep an empty layer small and quick to make.
@@ -65,6 +68,9 @@ impl Storage for Files {
         let mut mkfs = Command::new(find_program("mkfs.erofs", "erofs-utils")?);
         mkfs.env_remove("SOURCE_DATE_EPOCH"); // it would change modification times
         run_tool(mkfs.arg("-d0").arg(&built).arg(tree), &[0])?;
+        // A conversion deletes the original, so the tool is not taken on trust.
+        let stored = count(&self.mount_image(&built)?.path())?;
+        ensure!(stored.files == count(tree)?.files, "mkfs.erofs has left files out; use the directory format");
         copy_sparse(&built, target, "Storing the image").with_context(|| format!("cannot write {}", target.display()))
     }
 

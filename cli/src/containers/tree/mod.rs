@@ -11,7 +11,7 @@ mod writer;
 
 pub use progress::{Progress, catch_interrupts};
 pub use scratch::Scratch;
-pub use walk::{count, fingerprint, flush_tree, read_meta, read_tree, total_bytes};
+pub use walk::{Totals, count, fingerprint, flush_tree, read_meta, read_tree, total_bytes};
 pub use writer::{TreeWriter, copy_sparse};
 
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Timespec};

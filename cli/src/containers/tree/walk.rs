@@ -195,7 +195,7 @@ pub fn fingerprint(root: &Path) -> anyhow::Result<u64> {
 }
 
 /// What a tree holds.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub struct Totals {
     /// Entries other than directories.
     pub files: u64,
@@ -203,12 +203,19 @@ pub struct Totals {
     pub bytes: u64,
     /// The holes.
     pub hole_bytes: u64,
+    /// A path with a name that begins with `lost+found`, other than that directory itself.
+    pub lost_and_found: Option<PathBuf>,
 }
 
 /// Counts the names in a tree, and the data of each file once.
 pub fn count(root: &Path) -> anyhow::Result<Totals> {
     let (mut totals, mut linked) = (Totals::default(), std::collections::HashSet::new());
     walk(root, &mut |node @ Node { stat, .. }| {
+        if node.path.iter().any(|name| name.as_bytes().starts_with(b"lost+found"))
+            && (node.name != "lost+found" || node.file_type() != FileType::Directory)
+        {
+            totals.lost_and_found = Some(node.path.to_owned());
+        }
         totals.files += u64::from(node.file_type() != FileType::Directory);
         if node.file_type() == FileType::RegularFile && (stat.stx_nlink == 1 || linked.insert(stat.stx_ino)) {
             let mut data = stat.stx_size;

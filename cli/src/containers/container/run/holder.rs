@@ -12,6 +12,7 @@ use crate::containers::kernel::idmap::IdMap;
 use crate::containers::kernel::mount::{self, Root};
 use crate::containers::kernel::overlay;
 use crate::containers::kernel::process::{ignore_termination, wait_until_readable};
+use crate::containers::lxc::FLUSHED;
 use crate::containers::store::Store;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::record::Phase;
@@ -20,6 +21,7 @@ use std::fs::File;
 use std::io::stdout;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +59,7 @@ pub fn hold(run: &Run) -> anyhow::Result<()> {
     Message::Confirmed(confirmed_at).send(stdout());
     let has_exited = keep_confirming(run, &mut owner, &mut *layer);
     drop(tripwire);
-    if has_exited && let Err(error) = finish(&mut owner, overlay, layer) {
+    if has_exited && let Err(error) = finish(run, &mut owner, overlay, layer) {
         run.log(&format!("the stop was not clean: {error:#}"));
     }
     Ok(())
@@ -77,23 +79,32 @@ fn mount_root(run: &Run, image: Root, layer: &dyn Layer, is_unprivileged: bool) 
     Ok(overlay)
 }
 
+/// Returns when the container has exited or been killed. It has its own thread, because the volume can block the other.
+fn follow_supervisor(run: &Run, init: &OnceLock<Init>) {
+    loop {
+        match Message::receive(&mut std::io::stdin().lock()) {
+            Some(Message::Started(pid)) => drop(Init::open(pid).map(|opened| init.set(opened))),
+            Some(_) => return,
+            None => {
+                run.kill(init.get(), "its supervisor has died");
+                return run.runtime.detach_rootfs();
+            }
+        }
+    }
+}
+
 /// Returns true when the container has exited, and false when the lock or the layer is lost.
 fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> bool {
-    let (sender, messages) = sync_channel(4);
+    let ((sender, exited), init) = (sync_channel(1), Arc::new(OnceLock::new()));
+    let (their_run, their_init) = (run.clone(), init.clone());
     std::thread::spawn(move || {
-        let mut input = std::io::stdin().lock();
-        while Message::receive(&mut input).is_some_and(|message| sender.send(message).is_ok()) {}
+        follow_supervisor(&their_run, &their_init);
+        sender.send(())
     });
-    let (mut init, mut was_held) = (None, true);
+    let mut was_held = true;
     loop {
-        match messages.recv_timeout(CONFIRM_INTERVAL) {
-            Ok(Message::Started(pid)) => init = Init::open(pid),
-            Ok(_) => return true,
-            Err(RecvTimeoutError::Disconnected) => {
-                run.kill(init.as_ref(), "its supervisor has died");
-                run.runtime.detach_rootfs();
-                return true;
-            }
+        match exited.recv_timeout(CONFIRM_INTERVAL) {
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => return true,
             Err(RecvTimeoutError::Timeout) => {
                 let asked_at = uptime();
                 let standing = layer.failure().map_or_else(|| owner.confirm(), Standing::Lost);
@@ -103,7 +114,7 @@ fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> b
                     Standing::Unknown(_) => {}
                     Standing::Lost(reason) => {
                         if !Message::Lost(reason.clone()).send(stdout()) {
-                            run.kill(init.as_ref(), reason);
+                            run.kill(init.get(), reason);
                         }
                         return false;
                     }
@@ -114,9 +125,9 @@ fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> b
     }
 }
 
-fn finish(owner: &mut Owner<'_>, overlay: OwnedFd, mut layer: Box<dyn Layer>) -> anyhow::Result<()> {
+fn finish(run: &Run, owner: &mut Owner<'_>, overlay: OwnedFd, mut layer: Box<dyn Layer>) -> anyhow::Result<()> {
     let stopping = owner.require_held().and_then(|()| owner.set(Phase::Stopping));
-    let synced = layer.sync();
+    let synced = layer.sync().inspect(|()| run.log(FLUSHED));
     Message::Done.send(stdout()); // LXC keeps the container's mount namespace until its stop hook returns
     stopping.and(synced)?;
     let is_unmounted = wait_until_readable(mount::watch_unmount(overlay)?, Some(UNMOUNT_TIMEOUT))?;

@@ -35,6 +35,7 @@ use std::time::Duration;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// One run of a container on this host.
+#[derive(Clone)]
 pub struct Run {
     store: PathBuf,
     lxc: Lxc,

@@ -109,7 +109,11 @@ impl Backing {
                 || error.kind() == ErrorKind::UnexpectedEof
                 || full_since.is_some_and(|since| since.elapsed() > NO_SPACE_TIMEOUT)
             {
-                return Err(error).context(if is_full { "the volume is full" } else { "I/O on the layer failed" });
+                return Err(error).context(if is_full {
+                    "the volume is full; free some space or lower its reserve"
+                } else {
+                    "I/O on the layer failed"
+                });
             }
             if !std::mem::replace(&mut has_waited, true) {
                 log(&format!("disk process {}: waiting for the volume: {error}", std::process::id()));
