@@ -273,3 +273,32 @@ fn a_file_that_is_written_without_a_pause_moves_while_a_node_is_killed() {
         mount.unmount()
     });
 }
+
+#[test]
+fn a_silent_brick_is_left_out_only_by_the_command_that_gives_it_up() {
+    case(MOUNT, |case| {
+        let (pool, good) = small_volume(case, 3, 2)?;
+        let (silent, new) = (1 - primary(&pool, 0)?, brick_on(3, &pool.path(0, 2)));
+        pool.volume("stop", &[])?.ok()?;
+        fs::rename(pool.path(0, silent), pool.path(0, silent).with_extension("away"))?;
+        pool.must_refuse("add-brick", &["--replica=3", &new, "--force"], "does not answer")?;
+        pool.volume("remove-brick", &["--replica=1", &pool.bricks(0)[silent]])?.ok()?;
+        pool.volume("start", &[])?.ok()?;
+        contents(&pool)?.must_equal(&good)
+    });
+}
+
+#[test]
+fn a_removal_is_not_committed_while_no_brick_of_the_set_answers() {
+    case(MOUNT, |case| {
+        let (mut pool, _) = small_volume(case, 3, 2)?;
+        pool.add_set()?;
+        pool.remove(0, "start")?;
+        pool.wait_for_end("completed")?;
+        pool.volume("stop", &[])?.ok()?;
+        (0..2).try_for_each(|member| {
+            fs::rename(pool.path(0, member), pool.path(0, member).with_extension(format!("away{member}")))
+        })?;
+        pool.must_refuse("remove-brick", &with(&pool.bricks(0), &["commit"]), "does not answer")
+    });
+}

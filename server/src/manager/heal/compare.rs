@@ -117,7 +117,10 @@ impl Comparing {
             self.idle = None;
         } else if self.idle.is_none() {
             let can_compare = self.asker.state()?.cluster_version >= CLUSTER_VERSION_0_3;
-            self.idle = Some(if can_compare { self.asker.answering(&now) } else { Vec::new() });
+            self.idle = Some(match &self.change {
+                Some(change) if can_compare => change.comparable_bricks(&self.asker, &now)?,
+                _ => Vec::new(),
+            });
         }
         Ok(now)
     }

@@ -4,9 +4,9 @@
 //! a while, and otherwise fails with `STILL_COMPARING`; the next call with the same plan goes on waiting. Nothing is
 //! stored, and a result serves one call.
 
-use super::Asker;
 use super::compare::Comparing;
 use super::jobs::{Job, lock};
+use super::{Asker, SetNow};
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::manager::Manager;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -14,6 +14,7 @@ use brickfs_common::cluster::heal_report::{Difference, HealAction, STILL_COMPARI
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::heal::agreement::loses_nothing;
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
+use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,30 @@ pub enum Change {
 }
 
 impl Change {
+    /// The in-sync bricks that answer. Fails if a silent one leaves nothing to compare, unless it is the very brick that
+    /// the operator is dropping or replacing.
+    pub(super) fn comparable_bricks(&self, asker: &Asker, now: &SetNow) -> anyhow::Result<Vec<BrickId>> {
+        let answering = asker.answering(now);
+        let may_be_dead = |brick: &BrickId| match self {
+            Change::Drop(bricks) => bricks.contains(brick),
+            Change::Copy(replaced) => *replaced == Some(*brick),
+            Change::Retire => false,
+        };
+        let silent = good_members(&now.set)
+            .map(|member| member.brick)
+            .find(|brick| !answering.contains(brick) && !may_be_dead(brick));
+        if let Some(brick) = silent
+            && answering.len() < 2
+        {
+            let advice = if now.is_started { "wait" } else { "start the volume and wait" };
+            bail!(
+                "in-sync brick {} does not answer: bring it back, or {advice} until it has recovered or is out of sync",
+                now.name(brick)
+            );
+        }
+        Ok(answering)
+    }
+
     /// Whether a brick's version survives the change.
     pub(super) fn keeps(&self, brick: BrickId, primary: BrickId) -> bool {
         match self {
@@ -144,7 +169,8 @@ pub(in crate::manager) fn require_agreement(
 
 fn check_set(volume: &VolumeState, set: SetId, begin: impl Fn() -> anyhow::Result<Comparing>) -> anyhow::Result<()> {
     let name = &volume.map.name;
-    let failed = || format!("cannot compare the replicas of set {set} (to leave out a failing brick, stop its brickd)");
+    let hint = if volume.started { " (to leave out a failing brick, stop its brickd)" } else { "" };
+    let failed = || format!("cannot compare the replicas of set {set}{hint}");
     for _ in 0..ATTEMPTS_MAX {
         let report = begin()?.run().with_context(failed)?;
         if let Some(Difference { path, gfid, what, .. }) = report.differences.first() {
@@ -173,7 +199,14 @@ fn check_drained(asker: &Asker, volume: &VolumeState, set: SetId) -> anyhow::Res
         return Ok(());
     }
     let now = asker.set_now(volume.map.id, set)?;
-    for brick in asker.answering(&now) {
+    let answering = asker.answering(&now);
+    ensure!(
+        !answering.is_empty(),
+        "no in-sync brick of set {set} answers, so it may still hold files: bring one back (see 'brickctl volume status \
+         {}') and try again, or use 'force' if the set is lost",
+        volume.map.name
+    );
+    for brick in answering {
         let mut next = Some(Gfid([0; 16]));
         while let Some(from) = next {
             let Answer::Homed(objects, until) = asker.ask(&now, brick, Question::Homed(from))? else {
