@@ -114,6 +114,12 @@ pub trait DataFile: Send + Sync {
     fn note_read(&self, policy: Atime, ctime: Timestamp);
     /// Reads without waiting for the disk. `None` if the data is not in memory.
     fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno>;
+
+    /// As `read_cached`, for a caller that tries again after a `read`. It waits for the disk on a file system that cannot
+    /// tell what is cached, because no later attempt would succeed there.
+    fn read_unless_uncached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
+        self.read_cached(offset, size)
+    }
     /// Reads `size` bytes, or fewer at the end of the file. May wait for the disk.
     fn read(&self, offset: u64, size: usize) -> Result<Bytes, Errno>;
     /// Writes the data of a logged `Step::Write`, and sets the modification time to the present.

@@ -60,6 +60,15 @@ impl DataFile for OwnedFd {
         }
     }
 
+    fn read_unless_uncached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
+        let cannot_tell =
+            || page_cache::read(self, &mut Vec::with_capacity(1), offset) == Err(rustix::io::Errno::OPNOTSUPP);
+        match self.read_cached(offset, size)? {
+            None if cannot_tell() => self.read(offset, size).map(Some),
+            cached => Ok(cached),
+        }
+    }
+
     fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
         let mut data = Vec::with_capacity(size);
         match page_cache::read(self, &mut data, offset) {
@@ -218,5 +227,16 @@ impl FileStore for PosixStore {
     fn striped_orphans(&mut self) -> Vec<Gfid> {
         self.striped_orphans.retain(|gfid| self.orphaned.contains(gfid));
         self.striped_orphans.iter().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_system_without_nonblocking_reads_is_read_at_once() {
+        let file = OwnedFd::from(std::fs::File::open("/proc/self/status").unwrap());
+        assert_eq!(file.read_unless_uncached(0, 5), Ok(Some(Bytes::from_static(b"Name:"))));
     }
 }

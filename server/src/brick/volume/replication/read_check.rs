@@ -15,6 +15,7 @@
 //!
 //! A waiting request blocks no other, because uncached data is read without the volume's lock. A silent replica is asked
 //! again until it is removed. Only reads are compared, not attributes or names.
+//! On a file system without RWF_NOWAIT, all data is read under the lock.
 
 use super::driver;
 use crate::brick::replica::compare::Compared;
@@ -201,7 +202,7 @@ fn see(state: &mut State, set: SetId, part: Part) -> Here {
         Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
         Err(error) => return Here::failed(error),
     };
-    match open.read_cached(part.offset, part.size as usize) {
+    match open.read_unless_uncached(part.offset, part.size as usize) {
         Ok(Some(data)) => Here::Known(Seen::File(FileSeen { data: xxh3_128(&data), ..file }), data),
         Ok(None) => Here::NotCached(open),
         Err(error) => Here::failed(error),
