@@ -298,3 +298,21 @@ fn full_brick_lets_go(root: &Path, on_full: &[PathBuf]) -> anyhow::Result<()> {
     growing.set_len(MIB / 2).at(&on_full[1])?;
     on_full[2..8].iter().try_for_each(|path| fs::remove_file(path).at(path))
 }
+
+#[test]
+fn a_small_write_does_not_extend_a_file_past_one_that_found_no_space() {
+    case(MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let cluster = Cluster::over(&dir, &small_disk(&dir, "disk", 40, 1)?)?;
+        let mount = cluster.second_mount("mnt", &[])?;
+        let (path, chunk) = (mount.path().join("file"), vec![1; 500_000]);
+        let file = File::create(&path).at(&path)?;
+        let store = |data: &[u8], offset: u64| file.write_all_at(data, offset).and_then(|()| file.sync_data());
+        let failed = (0..50 * MIB).step_by(chunk.len()).find(|offset| store(&chunk, *offset).is_err());
+        let beyond = failed.context("the disk is not full")? + chunk.len() as u64;
+        ensure!(store(b"x", beyond).is_err_and(|error| error.raw_os_error() == Some(libc::ENOSPC)));
+        drop(file);
+        ensure!(!fs::read(&path).at(&path)?.contains(&0), "the file has a gap");
+        mount.unmount()
+    });
+}

@@ -2,6 +2,7 @@
 //! access to a set only while this node may decide for it.
 
 use super::World;
+use super::data::gaps::Gaps;
 use super::data::space::Room;
 use super::data::writeback::Writeback;
 use super::data::{disks, periodic_flush, remote_flush};
@@ -64,6 +65,7 @@ pub struct State {
     pub(super) snapshots: Snapshots,
     pub(super) periodic_flushes: periodic_flush::PeriodicFlushes,
     pub(super) room: Room,
+    pub(super) gaps: Gaps,
     pub(super) disk_watch: disks::DiskWatch,
     pub(super) overflow: Overflow,
     pub(super) writeback: Writeback,
@@ -98,6 +100,7 @@ impl State {
             snapshots: Snapshots::new(),
             periodic_flushes: Default::default(),
             room: Room::default(),
+            gaps: Gaps::default(),
             disk_watch: disks::DiskWatch::default(),
             overflow: Overflow::default(),
             writeback: Writeback::default(),

@@ -139,7 +139,36 @@ pub fn read(
     }
 }
 
+/// Writes, unless the file would grow past a write of the same client that has just found no space (`gaps`).
 pub fn write(
+    state: &mut State,
+    asker: Asker,
+    object: ObjectRef,
+    offset: u64,
+    data: &Bytes,
+    flags: WriteFlags,
+) -> Result<FopReply, Errno> {
+    if flags.append || state.map.stripes.is_some() {
+        return store_write(state, asker, object, offset, data, flags);
+    }
+    let (writer, range) = ((asker.client, object.gfid), offset..offset.saturating_add(data.len() as u64));
+    if let Some(gap_end) = state.gaps.skipped_by(writer, &range)
+        && stored_size(state, object)? < gap_end.min(offset)
+    {
+        return Err(Errno::ENOSPC);
+    }
+    let written = store_write(state, asker, object, offset, data, flags);
+    if matches!(written, Err(Errno::ENOSPC)) && stored_size(state, object).is_ok_and(|size| size < range.end) {
+        state.gaps.note(writer, range);
+    }
+    written
+}
+
+fn stored_size(state: &mut State, object: ObjectRef) -> Result<u64, Errno> {
+    state.set(object.home)?.store.open_file(&object.gfid)?.size()
+}
+
+fn store_write(
     state: &mut State,
     asker: Asker,
     object: ObjectRef,

@@ -6,7 +6,7 @@
 //! | `ranges`, `truncation` | fallocate, copy, seek, and truncation in steps |
 //! | `fsync`, `remote_flush` | what an fsync flushes on this node and on others |
 //! | `periodic_flush`, `writeback` | flushes that no client has asked for |
-//! | `space`, `full_writes`, `disks` | free space: ENOSPC, statfs and reports between replicas |
+//! | `space`, `full_writes`, `gaps`, `disks` | free space: ENOSPC, statfs and reports between replicas |
 //! | `syncfs` | flushes a whole set for a mount |
 //! | `change_counters` | tell a client whether others have changed a file |
 
@@ -15,6 +15,7 @@ pub mod disks;
 pub mod file_io;
 pub mod fsync;
 pub mod full_writes;
+pub mod gaps;
 pub mod periodic_flush;
 pub mod ranges;
 pub mod remote_flush;
