@@ -9,3 +9,4 @@ mod space;
 mod speed;
 mod striped;
 mod truncation;
+mod unnamed_files;

@@ -186,3 +186,25 @@ fn a_log_outgrows_its_brick_and_takes_what_df_has_offered() {
         mount.unmount()
     });
 }
+
+#[test]
+fn a_synced_growth_keeps_reserved_space() {
+    case(MOUNT, |case| {
+        let mut volume = Striped::start(case, 3, 1)?;
+        let mount = volume.mount("m")?;
+        let name = volume.create_on(mount.path(), 0, b"")?;
+        let file = File::options().write(true).open(mount.path().join(&name))?;
+        fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 31 * B)?;
+        let pieces = volume.pieces(&name)?;
+        // A truncation that has to create a lost part again is always synced.
+        volume.nodes.stop(3)?;
+        fs::remove_file(file_of(&pieces[2])?)?;
+        volume.nodes.start(3)?;
+        file.set_len(1)?;
+        for piece in [&pieces[1], &pieces[3]] {
+            ensure!(fs::metadata(file_of(piece)?)?.blocks() * 512 >= 10 * B, "{piece} has lost its space");
+        }
+        drop(file);
+        mount.unmount()
+    });
+}

@@ -6,7 +6,17 @@ use brickfs_tests::case::case;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::Nodes;
 use std::fs::File;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+
+/// Sends what syncfs(2) sends, on any kernel.
+#[allow(unsafe_code)]
+fn flush_mount(file: &File) -> std::io::Result<()> {
+    const FLUSH_IOCTL: libc::Ioctl = 0xBF01;
+    // SAFETY: the request has no argument.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), FLUSH_IOCTL, 0) };
+    if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
+}
 
 #[test]
 fn only_a_truncation_that_removes_synced_data_flushes_the_pieces() {
@@ -27,11 +37,12 @@ fn only_a_truncation_that_removes_synced_data_flushes_the_pieces() {
         ensure!(flushes() < 2 * ROUNDS, "{} flushes of 4 pieces in {ROUNDS} truncations", flushes());
 
         let through = File::options().write(true).custom_flags(libc::O_DSYNC | libc::O_DIRECT).open(&path)?;
-        for promise in ["fsync", "O_DSYNC", "volume sync"] {
+        for promise in ["fsync", "O_DSYNC", "syncfs", "volume sync"] {
             file.set_len(0).and_then(|()| file.write_all_at(&data, 0)).and_then(|()| file.metadata())?;
             match promise {
                 "fsync" => file.sync_data()?,
                 "O_DSYNC" => through.write_all_at(&data[..4096], 2 * BLOCK as u64)?,
+                "syncfs" => flush_mount(&file)?,
                 _ => drop(volume.command("sync", &[])?.ok()?),
             }
             let before = flushes();

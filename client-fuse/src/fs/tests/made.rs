@@ -154,3 +154,15 @@ fn a_file_that_others_may_look_for_under_a_lock_is_asked_for() {
     rig.answer(done());
     assert!(!rig.set(ME, ino, mode(0o666)).is_there());
 }
+
+#[test]
+fn syncfs_reports_a_failed_deferred_chmod() {
+    let rig = Rig::new();
+    let (ino, _) = rig.create(7, libc::O_RDWR);
+    rig.set(ME, ino, mode(0o666)).take().unwrap();
+    let sync = rig.ask(|fs, reply| crate::fs::sync_all(fs, ME, reply));
+    assert_eq!(rig.waiting(), ["SetAttr"]);
+    rig.answer(refused(Errno::EROFS));
+    (0..2).for_each(|_| assert_eq!(rig.answer(done()), Fop::SyncFs));
+    assert_eq!(sync.take(), Err(Errno::EROFS));
+}
