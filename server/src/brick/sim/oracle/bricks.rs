@@ -45,7 +45,7 @@ pub fn stranded(bricks: &[(SetId, &Fs)], tree: &Tree, may_lose: impl Fn(SetId) -
 }
 
 /// The subdirectories that a home still counts for a set which has lost its whole copy of the directory with the power. That
-/// set's scan cannot report the loss, and the home runs no scan (`docs/limits.md`).
+/// set's scan cannot report the loss, and the home runs no scan (`docs/internals/gaps.md`).
 pub fn lost_subdirs(bricks: &[(SetId, &Fs)], may_lose: impl Fn(SetId) -> bool) -> BTreeMap<Gfid, u32> {
     let has_lost = |set: SetId, dir: &Gfid| {
         may_lose(set) && bricks.iter().any(|(other, fs)| *other == set && !fs.inodes.contains_key(dir))
