@@ -73,7 +73,10 @@ fn describe(answer: Answer) -> String {
         Answer::Done => "done".to_owned(),
         Answer::Data(data) => format!("read {:?}", String::from_utf8_lossy(&data)),
         Answer::Written { count, offset } => format!("wrote {count} bytes at {offset}"),
-        other @ (Answer::Entries { entries: _, end: _ } | Answer::Space(_) | Answer::Offset(_) | Answer::InTheWay(_)) => {
+        other @ (Answer::Entries { entries: _, end: _ }
+        | Answer::Space(_)
+        | Answer::Offset(_)
+        | Answer::InTheWay(_)) => {
             format!("{other:?}")
         }
     }

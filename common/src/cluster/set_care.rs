@@ -130,6 +130,19 @@ mod tests {
         SetChange::RemoveMember { brick: BrickId([brick; 16]), reason, successor: None }
     }
 
+    #[test]
+    fn one_command_removes_a_lost_node_from_all_its_sets() {
+        let brick =
+            |i: u8| NewBrick { brick: BrickId([i; 16]), node: node(i % 3 + 1), path: format!("/c/{i}"), weight: 1 };
+        let (id, bricks) = (VolumeId([8; 16]), (9..18).map(brick).collect());
+        let create = CreateVolume { name: "w".into(), id, replica: 3, stripe: 1, force: false, bricks };
+        let made = apply(&state(3), &Command::CreateVolume(create)).unwrap();
+        let started = apply(&made, &Command::StartVolume { name: "w".into() }).unwrap();
+        let (after, count) = settle(&started, &heard(&[&[2, 3], &[3, 2]]));
+        let sets = after.volumes.values().flat_map(|volume| &volume.map.sets);
+        assert_eq!((sets.map(|set| set.in_sync.len()).collect::<Vec<_>>(), count), (vec![2; 4], 1));
+    }
+
     #[test] // R3, R4
     fn who_is_lost_leaves_and_somebody_who_is_heard_leads() {
         let all: &[&[u8]] = &[&[1, 2, 3], &[2, 1, 3], &[3, 1, 2]];
