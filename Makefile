@@ -42,13 +42,16 @@ FUZZ_DIR := target/fuzz
 # The address sanitizer needs a nightly compiler; panics, hangs and hunger for memory are found without it.
 FUZZ_RUN = $(if $(shell rustup toolchain list 2>/dev/null | grep '^nightly-[a-z]'),rustup run nightly cargo fuzz run,$(CARGO) fuzz run --sanitizer none)
 TOOLS := target/tools
+# The commit of the previous release, which 'make upgrade-test' builds.
+PREVIOUS_RELEASE := 2a782fa
+PREVIOUS_DIR := target/releases/$(PREVIOUS_RELEASE)
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
 # Debian keeps the server's programs out of PATH, below a directory of their version.
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools deb-tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak deb install uninstall clean
+.PHONY: help run-deps deps tools deb-tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -64,6 +67,7 @@ help:
 	@echo "make fix       apply formatting and clippy's suggestions"
 	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
 	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
+	@echo "make upgrade-test  build the previous release from git history and upgrade a cluster from it (as root)"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, and as many of the namespace and of one set"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
@@ -234,6 +238,22 @@ soak: root deps tools
 	  SOAK=1 tests/run.sh --profile soak || exit 1; \
 	done
 	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
+
+# The example is built too, which shows that it uses only that release's API.
+$(PREVIOUS_DIR)/bin:
+	@git cat-file -e $(PREVIOUS_RELEASE) 2>/dev/null || \
+	  { echo "commit $(PREVIOUS_RELEASE) is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
+	mkdir -p $(PREVIOUS_DIR)/source/client/examples $@.new
+	git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS_DIR)/source
+	cp client/examples/released_api.rs $(PREVIOUS_DIR)/source/client/examples/
+	cd $(PREVIOUS_DIR)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
+	  --bins --example released_api
+	cp $(addprefix $(PREVIOUS_DIR)/source/target/debug/,$(BINARIES)) $@.new/
+	mv $@.new $@
+	rm -rf $(PREVIOUS_DIR)/source
+
+upgrade-test: root deps tools $(PREVIOUS_DIR)/bin
+	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=the_previous_release tests/run.sh
 
 # packaging/Cargo.toml defines the packages. cargo-deb takes their files from a temporary target directory.
 deb: deb-tools $(if $(INSTALL_FROM),,release)

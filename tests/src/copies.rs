@@ -40,6 +40,17 @@ impl Copies {
 
     /// The same on nodes that there are: on three at most, unless there are more copies.
     pub fn start_on(nodes: Nodes, dir: PathBuf, sets: usize, replica: usize) -> anyhow::Result<Copies> {
+        Copies::start_with(nodes, dir, sets, replica, &[])
+    }
+
+    /// The same with further flags for `volume create`.
+    pub fn start_with(
+        nodes: Nodes,
+        dir: PathBuf,
+        sets: usize,
+        replica: usize,
+        flags: &[&str],
+    ) -> anyhow::Result<Copies> {
         let member = |set, member| {
             let node = (set + member) % nodes.count().min(NODES.max(replica)) + 1;
             let disk = Some(dir.join(format!("disk-{node}"))).filter(|disk| disk.exists());
@@ -49,6 +60,7 @@ impl Copies {
         let bricks: Vec<String> = sets.iter().flatten().map(|(node, path)| brick_on(*node, path)).collect();
         let count = replica.to_string();
         let mut args = vec!["volume", "create", VOLUME, "--force", "--replica", &count];
+        args.extend(flags);
         args.extend(bricks.iter().map(String::as_str));
         nodes.brickctl(2, &args)?.ok()?;
         nodes.brickctl(1, &["volume", "start", VOLUME])?.ok()?;

@@ -1,20 +1,24 @@
 //! Three nodes change their peer protocol version one at a time while programs write to a replicated volume.
 //!
-//! By default the older build is this one with `--max-protocol 1`: it offers only version 1, sends none of the messages of
-//! later versions and reports any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of
-//! an earlier release. For that, set `BRICKFS_PREVIOUS_RELEASE` to a directory with its `brickd` and `brickfs`.
+//! By default an older build is this one with `--max-protocol`: it sends none of the messages of later versions and reports
+//! any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of an earlier release.
+//! `make upgrade-test` sets `BRICKFS_PREVIOUS_RELEASE` to a directory with the real programs of the previous release.
 
 use anyhow::{Context as _, ensure};
 use brickfs_common::cluster::state::CLUSTER_VERSION;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
-use brickfs_tests::run::Ran;
+use brickfs_tests::run::{Ran, programs_dir, run};
 use brickfs_tests::writer::Writer;
 use serde_json::{Value, json};
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -23,11 +27,16 @@ const STEPS: u64 = 30;
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOG: &str = "info,openraft=off,brickfs_server::manager::peers::members=debug";
 /// The cluster version of the release with peer protocol 1.
-const OLDER_CLUSTER_VERSION: u32 = 5;
+const FIRST_CLUSTER_VERSION: u32 = 5;
+/// The cluster version of the release with peer protocol 2.
+const PREVIOUS_CLUSTER_VERSION: u32 = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Build {
-    Older,
+    /// Release 0.1.0.
+    First,
+    /// Release 0.2.0.
+    Previous,
     Current,
 }
 
@@ -36,14 +45,34 @@ fn place(program: &str, build: Build, address: String) -> Place {
     let mut place = Place { address, words_before: Vec::new(), args: vec!["--log".to_owned(), LOG.to_owned()] };
     match (build, std::env::var("BRICKFS_PREVIOUS_RELEASE")) {
         (Build::Current, _) => {}
-        (Build::Older, Ok(dir)) => {
+        (Build::Previous, Ok(dir)) => {
             // Replaces the program that the harness names next.
             let swap = ["sh", "-c", r#"shift; exec "$0" "$@""#, &format!("{dir}/{program}")];
             place.words_before = swap.map(str::to_owned).to_vec();
         }
-        (Build::Older, Err(_)) => place.args.push("--max-protocol=1".to_owned()),
+        (Build::Previous, Err(_)) => place.args.push("--max-protocol=2".to_owned()),
+        (Build::First, _) => place.args.push("--max-protocol=1".to_owned()),
     }
     place
+}
+
+/// Runs the previous release's `brickctl` against the first node, and returns its output.
+fn previous_brickctl(nodes: &Nodes, args: &[&str]) -> anyhow::Result<String> {
+    let dir = std::env::var_os("BRICKFS_PREVIOUS_RELEASE").map_or(programs_dir()?, PathBuf::from);
+    run(Command::new(dir.join("brickctl")).arg("--socket").arg(nodes.socket(1)).arg("-y").args(args))?.ok()
+}
+
+/// The previous `brickctl` refuses replies with fields that it does not know.
+fn check_previous_brickctl(nodes: &Nodes) -> anyhow::Result<()> {
+    let of_cluster =
+        [["cluster", "status"], ["cluster", "raft"], ["peer", "list"], ["client", "list"], ["volume", "list"]];
+    for args in of_cluster {
+        previous_brickctl(nodes, &args)?;
+    }
+    for command in ["info", "status", "clients", "locks"] {
+        previous_brickctl(nodes, &["volume", command, VOLUME])?;
+    }
+    previous_brickctl(nodes, &["volume", "heal", VOLUME, "info"]).map(drop)
 }
 
 /// What the writers share with the test.
@@ -86,21 +115,28 @@ impl Load {
 }
 
 /// Runs `change` on a cluster of the older build, while one writer uses a mount of the older build and another a current one.
-/// Then verifies everything that they wrote.
-fn under_load(case: &Case, change: impl FnOnce(&mut Copies, &Load) -> anyhow::Result<()>) -> anyhow::Result<Copies> {
+/// Then verifies everything that they wrote, and that each mount has kept a lock.
+fn under_load(
+    case: &Case,
+    older: Build,
+    create_flags: &[&str],
+    change: impl FnOnce(&mut Copies, &Load) -> anyhow::Result<()>,
+) -> anyhow::Result<Copies> {
     let dir = case.in_memory()?;
     let mut nodes = Nodes::none(&dir)?;
     for _ in 0..3 {
-        nodes.add_at(place("brickd", Build::Older, format!("127.0.0.1:{}", free_port()?)), None)?;
+        nodes.add_at(place("brickd", older, format!("127.0.0.1:{}", free_port()?)), None)?;
     }
     nodes.join_all()?;
     nodes.wait_voters()?;
-    let mut volume = Copies::start_on(nodes, dir.clone(), 3, 3)?;
+    let mut volume = Copies::start_with(nodes, dir.clone(), 3, 3, create_flags)?;
     volume.wait_whole(1)?;
-    let (older, source) = (place("brickfs", Build::Older, String::new()), format!("node-1:/{VOLUME}"));
+    let (older, source) = (place("brickfs", older, String::new()), format!("node-1:/{VOLUME}"));
     let mounts = [Mount::start_at(&older, &volume.nodes.socket(1), &source, &dir.join("a"))?, volume.mount(2, "b")?];
     let mut first = Writer::new(&mounts[0].path().join("w0"), case.rng(0))?;
     let mut second = Writer::new(&mounts[1].path().join("w1"), case.rng(1))?;
+    let holders = [File::create(mounts[0].path().join("lock"))?, File::create(mounts[1].path().join("lock"))?];
+    holders.iter().zip(0..).try_for_each(|(file, byte)| locks::set(file, Lock::Exclusive, (byte, 1)))?;
 
     let load = Load::default();
     std::thread::scope(|scope| {
@@ -114,6 +150,11 @@ fn under_load(case: &Case, change: impl FnOnce(&mut Copies, &Load) -> anyhow::Re
     })?;
 
     let fresh = volume.mount(3, "c")?;
+    for (holder, byte) in holders.into_iter().zip(0..) {
+        let rival = File::options().write(true).open(fresh.path().join("lock"))?;
+        ensure!(locks::is_refused(&locks::set(&rival, Lock::Exclusive, (byte, 1))), "mount {byte} has lost its lock");
+        drop(holder);
+    }
     // The older mount reads what the current one wrote, and a new mount what the older one wrote.
     for (writer, root) in [(&mut first, fresh.path().join("w0")), (&mut second, mounts[0].path().join("w1"))] {
         writer.check_all(&root)?;
@@ -154,9 +195,9 @@ fn has_negotiated(nodes: &Nodes, node: usize, version: u32) -> bool {
 #[test]
 fn three_nodes_are_upgraded_one_at_a_time_under_load() {
     case(MOUNT, |case| {
-        let volume = under_load(case, |volume, load| {
+        let volume = under_load(case, Build::First, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 1, 1], OLDER_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [3, 1, 1], FIRST_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 3));
             eventually_ok("the status names the older nodes", PATIENCE, || {
                 let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
@@ -165,7 +206,7 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
             })?;
 
             load.restart_as(volume, 2, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 3, 1], OLDER_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [3, 3, 1], FIRST_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 3));
             let refusal = create_striped_volume(volume)?.refused(1)?;
             ensure!(refusal.contains("cluster version"), "{refusal}");
@@ -178,18 +219,28 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
 }
 
 #[test]
-fn an_upgraded_node_is_rolled_back_under_load() {
+fn the_previous_release_is_upgraded_with_a_rollback_under_load() {
     case(MOUNT, |case| {
-        let volume = under_load(case, |volume, load| {
+        let volume = under_load(case, Build::Previous, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 1, 1], OLDER_CLUSTER_VERSION)?;
-            load.restart_as(volume, 1, Build::Older)
+            wait_for_versions(&volume.nodes, [3, 2, 2], PREVIOUS_CLUSTER_VERSION)?;
+            check_previous_brickctl(&volume.nodes)?;
+
+            load.restart_as(volume, 1, Build::Previous)?;
+            eventually_ok("the cluster records the rollback", PATIENCE, || {
+                let state = volume.nodes.cluster_json(2)?;
+                let nodes = state["nodes"].as_object().context("no nodes")?;
+                ensure!(nodes.values().all(|node| node["supports"] == PREVIOUS_CLUSTER_VERSION), "{state:#}");
+                Ok(())
+            })?;
+
+            (1..=3).try_for_each(|node| load.restart_as(volume, node, Build::Current))?;
+            wait_for_versions(&volume.nodes, [3, 3, 3], CLUSTER_VERSION)?;
+            check_previous_brickctl(&volume.nodes)?;
+            // The older mount and the locks from before the upgrade must also survive restarts at the new cluster version.
+            let restarts = if std::env::var_os("BRICKFS_PREVIOUS_RELEASE").is_some() { 3 } else { 1 };
+            (1..=restarts).try_for_each(|node| load.restart_as(volume, node, Build::Current))
         })?;
-        eventually_ok("the cluster records the rollback", PATIENCE, || {
-            let state = volume.nodes.cluster_json(2)?;
-            let nodes = state["nodes"].as_object().context("no nodes")?;
-            ensure!(nodes.values().all(|node| node["supports"] == OLDER_CLUSTER_VERSION), "{state:#}");
-            Ok(())
-        })
+        previous_brickctl(&volume.nodes, &["volume", "heal", VOLUME, "check"]).map(drop)
     });
 }
