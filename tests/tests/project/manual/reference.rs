@@ -14,6 +14,8 @@ const MARKER: &str =
 const TABLES: [&str; 3] = ["Commands", "Arguments", "Options"];
 /// clap indents a term by 2 or 6 spaces, and the further lines of its description by more.
 const TERM_INDENT_MAX: usize = 6;
+/// Up to this length, a repeated description is quicker to read than a link is to follow.
+const REPEATED_LENGTH_MAX: usize = 70;
 
 /// The parts of a `--help` text.
 #[derive(Default)]
@@ -63,28 +65,56 @@ fn escape(text: &str) -> String {
     text.replace('|', "\\|").replace('<', "&lt;").replace('*', "\\*").replace("](", "]\\(")
 }
 
+/// Whether a row says no more than the usage line, like "The volume" for the name in `volume start`.
+fn is_obvious(row: &Row) -> bool {
+    row.table == "Arguments" && row.description.split_whitespace().count() <= 2
+}
+
+/// A list item for an argument or option. A long one that the page already has becomes a link to that command.
+fn list_item(page: &str, row: &Row) -> String {
+    let description = escape(&row.description);
+    let description = match description.split_once(" Possible values:") {
+        Some((summary, values)) => {
+            let (values, default) = values.split_at(values.find(" [default:").unwrap_or(values.len()));
+            format!("{summary}{default}{}", values.replace(" - ", "\n  - "))
+        }
+        None => description,
+    };
+    let item = format!("- `{}`: {description}\n", row.term);
+    let earlier = page.split_once(&item).and_then(|(before, _)| before.lines().rfind(|line| line.starts_with('#')));
+    match earlier.map(|heading| heading.trim_start_matches(['#', ' '])) {
+        Some(command) if description.len() > REPEATED_LENGTH_MAX => {
+            format!("- `{}`: See [{command}](#{})\n", row.term, command.replace(' ', "-"))
+        }
+        _ => item,
+    }
+}
+
 /// Appends the sections of a command and all its subcommands, without the options in `inherited`.
 fn render(page: &mut String, words: &[&str], inherited: &[Row]) -> anyhow::Result<()> {
     let mut help = help_of(words)?;
     let is_inherited = |row: &Row| row.table == "Options" && inherited.iter().any(|other| other.term == row.term);
     help.rows.retain(|row| !["help", "-h, --help"].contains(&row.term.as_str()) && !is_inherited(row));
-    let heading = format!("{} {}", "#".repeat(words.len() + 1), words.join(" "));
-    write!(page, "\n{heading}\n\n{}\n\n```text\n{}\n```\n", escape(&help.about), help.usage.trim())?;
-    for table in TABLES.into_iter().filter(|table| help.rows.iter().any(|row| row.table == *table)) {
-        write!(page, "\n| {table} | |\n|---|---|\n")?;
-        for row in help.rows.iter().filter(|row| row.table == table) {
-            let term = match table {
-                "Commands" => format!("[`{0}`](#{1}-{0})", row.term, words.join("-")),
-                _ => format!("`{}`", row.term.replace('|', "\\|")),
-            };
-            writeln!(page, "| {term} | {} |", escape(&row.description))?;
+    let (commands, parameters): (Vec<&Row>, Vec<&Row>) = help.rows.iter().partition(|row| row.table == "Commands");
+    let name = words.join(" ");
+    write!(page, "\n{} {name}\n\n{}\n", "#".repeat(words.len() + 1), escape(&help.about))?;
+    if commands.is_empty() {
+        for usage in help.usage.replace(" [OPTIONS]", "").lines().filter(|usage| *usage != name) {
+            write!(page, "\n`{usage}`\n")?;
         }
+    } else {
+        let link = |row: &&Row| format!("[`{0}`](#{1}-{0})", row.term, words.join("-"));
+        write!(page, "\nCommands: {}\n", commands.iter().map(link).collect::<Vec<_>>().join(", "))?;
+    }
+    let list: String = parameters.iter().filter(|row| !is_obvious(row)).map(|row| list_item(page, row)).collect();
+    if !list.is_empty() {
+        write!(page, "\n{list}")?;
     }
     if !help.footer.trim().is_empty() {
         write!(page, "\n```text\n{}\n```\n", help.footer.trim())?;
     }
     let inherited = [inherited, &help.rows].concat();
-    for row in help.rows.iter().filter(|row| row.table == "Commands") {
+    for row in commands {
         render(page, &[words, &[row.term.as_str()]].concat(), &inherited)?;
     }
     Ok(())
