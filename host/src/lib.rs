@@ -3,6 +3,7 @@
 
 pub mod config_file;
 pub mod host_facts;
+pub mod listener;
 pub mod log_filter;
 pub mod open_files;
 pub mod page_cache;

@@ -32,8 +32,8 @@ use security::layer::RulesLayer;
 use security::rules::Line;
 use security::tls::ServerTls;
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{ErrorKind, Write as _};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::Write as _;
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::process::ExitCode;
@@ -178,16 +178,9 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
     listener.with_context(|| format!("cannot listen on {}", socket.display()))
 }
 
-/// Listens for other nodes and clients. An address of every interface is one of both families, where the machine has
-/// both.
-async fn listen_tcp(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = match TcpListener::bind(address).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported || error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
-            let v4 = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
-            if address.ip().is_unspecified() { TcpListener::bind(v4).await } else { Err(error) }
-        }
-        bound => bound,
-    };
+/// Listens for other nodes and clients.
+fn listen_tcp(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = brickfs_host::listener::bind(address).and_then(TcpListener::from_std);
     listener.with_context(|| {
         format!("cannot listen on {address} for other nodes: give another --listen, or --listen none for a single node")
     })
@@ -205,7 +198,7 @@ async fn serve(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let node = opened.node.clone();
     tokio::spawn(node.peers.clone().beat());
-    metrics::start(config.metrics, &manager).await?;
+    metrics::start(config.metrics, &manager)?;
     let admin = manager::service::admin_service(manager.clone(), node.audit.clone());
     let bricks_are_served = watch::Sender::new(false);
     let catch_up = catch_up_of(&manager, bricks_are_served.subscribe());
@@ -224,7 +217,7 @@ async fn serve(
         Some(address) => {
             let names = Line::ALL.map(|line| alpn_names(line, config.protocol)).concat();
             let tls = ServerTls::new(&node.credentials)?.with_protocols(names.iter().map(Vec::as_slice));
-            let incoming = incoming(listen_tcp(address).await?, tls, Limits::default(), refused_by(&node.audit));
+            let incoming = incoming(listen_tcp(address)?, tls, Limits::default(), refused_by(&node.audit));
             let incoming = without_lines(incoming, node.clone(), host.clone(), activity);
             let router = server()
                 .max_concurrent_streams(Some(STREAMS_MAX))

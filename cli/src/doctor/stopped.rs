@@ -11,7 +11,7 @@ use brickfs_common::cluster::address::{DEFAULT_PORT, parse_address};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::cluster::stored::read_state;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 const DAMAGED: &str = "see 'Recover from a lost state directory' in docs/operations.md";
@@ -59,13 +59,13 @@ fn listen_address(local: &LocalNode, advertised: Option<&String>) -> Option<Sock
         return listen.parse().ok();
     }
     let port = advertised.and_then(|address| parse_address(address).ok()).map_or(DEFAULT_PORT, |(_, port)| port);
-    Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))
+    Some(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port))
 }
 
 /// Binds the address for a moment. Connecting to it would send data to whatever program holds it.
 fn check_listener(findings: &mut Findings, node: &str, address: SocketAddr) {
     let (mut about, port) = (findings.about(Check::Ports, node), address.port());
-    match TcpListener::bind(address) {
+    match brickfs_client::listener::bind(address) {
         Ok(_) => about.ok(format!("port {port} is free for brickd")),
         Err(error) if error.kind() == ErrorKind::AddrInUse => about.problem(
             format!("another process uses port {port}"),

@@ -33,7 +33,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use page::Overview;
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use text::write_text;
@@ -84,9 +84,10 @@ pub trait Source: Send + Sync + 'static {
 }
 
 /// Listens where the setting says and answers from then on, on this runtime.
-pub async fn start(setting: Option<SocketAddr>, manager: &Arc<Manager>) -> anyhow::Result<()> {
+pub fn start(setting: Option<SocketAddr>, manager: &Arc<Manager>) -> anyhow::Result<()> {
     let Some(address) = setting else { return Ok(()) };
-    let listener = TcpListener::bind(address).await;
+    let bind = |address: SocketAddr| brickfs_host::listener::bind(address).and_then(TcpListener::from_std);
+    let listener = bind(address);
     if let (Err(error), DEFAULT_ADDRESS) = (&listener, address) {
         // Nobody may have asked for them: files are served all the same.
         tracing::warn!(%address, %error, "metrics are not served: give another --metrics");
@@ -94,6 +95,13 @@ pub async fn start(setting: Option<SocketAddr>, manager: &Arc<Manager>) -> anyho
     }
     let listener =
         listener.with_context(|| format!("cannot listen on {address} for metrics: give another --metrics"))?;
+    if address == DEFAULT_ADDRESS {
+        // The name localhost may resolve to either family.
+        match bind((Ipv6Addr::LOCALHOST, address.port()).into()) {
+            Ok(listener) => drop(tokio::spawn(serve_plain(listener, manager.clone(), CONNECTION_TIMEOUT))),
+            Err(error) => tracing::info!(%error, "metrics are not served over IPv6"),
+        }
+    }
     let (credentials, grants, audit) = manager.doors();
     serve(listener, manager.clone(), &credentials, Gate { grants, audit }, CONNECTION_TIMEOUT)
 }
