@@ -2,10 +2,11 @@
 
 use crate::cli::MountPlan;
 use anyhow::Context as _;
+use brickfs_client::stderr_log;
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use tracing::{Level, Metadata};
+use tracing::Metadata;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -20,7 +21,7 @@ pub fn start(plan: &MountPlan, is_background: bool) -> anyhow::Result<()> {
         (None, Err(_)) => "info".to_owned(),
     };
     let filter = EnvFilter::try_new(&filter).with_context(|| format!("bad log filter '{filter}'"))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
+    let builder = |filter: EnvFilter| tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
     match &plan.log_file {
         Some(path) => {
             let file = std::fs::OpenOptions::new()
@@ -28,10 +29,10 @@ pub fn start(plan: &MountPlan, is_background: bool) -> anyhow::Result<()> {
                 .append(true)
                 .open(path)
                 .with_context(|| format!("cannot open the log file {}", path.display()))?;
-            builder.with_writer(std::sync::Mutex::new(file)).init();
+            builder(filter).with_writer(std::sync::Mutex::new(file)).init();
         }
-        None if is_background => builder.without_time().with_writer(Syslog::new(&plan.mountpoint)?).init(),
-        None => builder.with_writer(io::stderr).init(),
+        None if is_background => builder(filter).without_time().with_writer(Syslog::new(&plan.mountpoint)?).init(),
+        None => stderr_log::start(filter, false),
     }
     if is_background {
         // Standard error is /dev/null.
@@ -69,13 +70,7 @@ impl<'a> MakeWriter<'a> for Syslog {
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> SyslogEvent<'a> {
-        let severity = match *metadata.level() {
-            Level::ERROR => libc::LOG_ERR,
-            Level::WARN => libc::LOG_WARNING,
-            Level::INFO => libc::LOG_INFO,
-            _ => libc::LOG_DEBUG,
-        };
-        SyslogEvent { syslog: self, severity }
+        SyslogEvent { syslog: self, severity: stderr_log::severity(*metadata.level()) }
     }
 }
 

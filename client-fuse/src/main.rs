@@ -17,6 +17,7 @@ mod readahead;
 mod shifts;
 mod tables;
 
+use brickfs_client::stderr_log::print_error;
 use std::process::ExitCode;
 
 /// Exit code of mount(8) for "mount failure".
@@ -29,7 +30,7 @@ fn main() -> ExitCode {
         Ok(plan) => plan,
         Err(cli::ArgumentError::Shown(code)) => return ExitCode::from(code),
         Err(cli::ArgumentError::Bad(line)) => {
-            eprintln!("brickfs: {line}");
+            print_error(&format!("brickfs: {line}"));
             return ExitCode::from(EXIT_USAGE);
         }
     };
@@ -45,7 +46,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("brickfs: {error:#}");
+            print_error(&format!("brickfs: {error:#}"));
             ExitCode::from(EXIT_MOUNT_FAILURE)
         }
     }

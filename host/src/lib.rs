@@ -1,5 +1,5 @@
 //! Helpers for the process and the machine it runs on, shared by `brickd`, `brickfs` and `brickctl`: configuration files,
-//! log filters, the limit on open files, the page cache, and facts about the host.
+//! logging, listeners, the limit on open files, the page cache, and facts about the host.
 
 pub mod config_file;
 pub mod host_facts;
@@ -7,3 +7,4 @@ pub mod listener;
 pub mod log_filter;
 pub mod open_files;
 pub mod page_cache;
+pub mod stderr_log;

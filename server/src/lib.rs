@@ -17,7 +17,7 @@ mod workers;
 use anyhow::{Context as _, bail};
 use brick::host::Host;
 use brick::volume::BoxFuture;
-use brickfs_host::open_files;
+use brickfs_host::{open_files, stderr_log};
 use brickfs_transport::same_host::polling::{self, Activity};
 use brickfs_transport::same_host::unix_socket::QuietSocket;
 use config::Config;
@@ -64,7 +64,7 @@ pub fn run() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("brickd: {error:#}");
+            stderr_log::print_error(&format!("brickd: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -120,7 +120,7 @@ fn start_log(filter: &str) -> anyhow::Result<()> {
     let filter =
         tracing_subscriber::EnvFilter::try_new(directives).with_context(|| format!("bad log filter '{filter}'"))?;
     let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(is_terminal).init();
+    stderr_log::start(filter, is_terminal);
     Ok(())
 }
 
