@@ -3,9 +3,9 @@
 
 use crate::adapter::Mount;
 use crate::mount_options::KernelOptions;
-use crate::mount_table::{self, FS_TYPE};
 use crate::namespace::Namespace;
 use anyhow::{Context as _, anyhow, ensure};
+use brickfs_client::mount_table::{self, FS_TYPE};
 use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};

@@ -10,7 +10,6 @@ mod kernel_mount;
 mod local_file;
 mod logging;
 mod mount_options;
-mod mount_table;
 mod namespace;
 mod reach;
 mod readahead;

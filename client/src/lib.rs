@@ -21,7 +21,9 @@ pub mod volume;
 pub mod write_behind;
 
 // These paths are a released interface, which `tests/released_paths.rs` checks.
-pub use brickfs_host::{config_file, host_facts, listener, log_filter, open_files, page_cache, stderr_log};
+pub use brickfs_host::{
+    config_file, host_facts, listener, log_filter, mount_table, open_files, page_cache, stderr_log,
+};
 pub use brickfs_transport::same_host::{
     descriptors, polling, ring, shared_buffer as lent, unix_socket as quiet_socket,
 };

@@ -5,6 +5,7 @@ pub mod config_file;
 pub mod host_facts;
 pub mod listener;
 pub mod log_filter;
+pub mod mount_table;
 pub mod open_files;
 pub mod page_cache;
 pub mod stderr_log;

@@ -8,6 +8,7 @@ mod cluster;
 mod config;
 mod findings;
 mod machine;
+mod mounts;
 mod network;
 mod stopped;
 
@@ -62,6 +63,9 @@ pub fn run(global: &Global, args: &DoctorArgs) -> anyhow::Result<Outcome> {
                 "on a server, run 'systemctl enable --now brickd'; on a client, 'brickctl client install BUNDLE'",
             );
         }
+    }
+    if global.via_host.is_none() {
+        mounts::check(&mut findings);
     }
     // A name lookup that has timed out must not delay the exit.
     runtime.shutdown_background();

@@ -19,7 +19,8 @@ const NEEDS: &[Need] =
 
 /// Runs the doctor behind `wrapper`, hidden from any BrickFS that is installed on the test machine.
 fn run_doctor(wrapper: &[&str], args: &[&str]) -> anyhow::Result<Ran> {
-    let script = "for dir in /var/lib/brickfs /etc/brickfs /run/brickfs; do
+    let script = "umount -a -l -c -t fuse.brickfs 2>/dev/null || true
+        for dir in /var/lib/brickfs /etc/brickfs /run/brickfs; do
         if [ -d $dir ]; then mount -t tmpfs tmpfs $dir; fi; done; exec \"$@\"";
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-ec", script, "sh"]).env_remove("BRICKFS_PLAYGROUND");

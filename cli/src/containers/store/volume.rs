@@ -1,38 +1,13 @@
 //! Finding mounted BrickFS volumes in this process's mount table.
 
 use anyhow::Context as _;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
+use brickfs_client::mount_table::{self, Entry, FS_TYPE};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-struct VolumeMount {
-    /// `MAJOR:MINOR`. Bind mounts share it with their origin.
-    device: String,
-    point: PathBuf,
-}
-
-fn mounts() -> anyhow::Result<Vec<VolumeMount>> {
+fn mounts() -> anyhow::Result<Vec<Entry>> {
     let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-    let parse = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let file_system = *fields.iter().skip_while(|field| **field != b"-").nth(1)?;
-        let device = String::from_utf8_lossy(fields.get(2)?).into_owned();
-        (file_system == b"fuse.brickfs").then_some(VolumeMount { device, point: unescape(fields.get(4)?) })
-    };
-    Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
-}
-
-/// The kernel writes white space and backslashes as `\ooo`.
-fn unescape(mut field: &[u8]) -> PathBuf {
-    let mut bytes = Vec::new();
-    while let Some((&byte, rest)) = field.split_first() {
-        let digits = rest.get(..3).filter(|_| byte == b'\\').and_then(|digits| str::from_utf8(digits).ok());
-        let escaped = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        bytes.push(escaped.unwrap_or(byte));
-        field = &rest[if escaped.is_some() { 3 } else { 0 }..];
-    }
-    OsString::from_vec(bytes).into()
+    Ok(mount_table::entries(&table).filter(|entry| entry.fs_type == FS_TYPE).collect())
 }
 
 /// The mount points of volumes, without their bind mounts.
