@@ -32,6 +32,7 @@ Arguments:
 const AFTER_HELP: &str = "\
 Mount options:
   ro, rw            Mount read-only or read-write [default: rw]
+  bg, fg            With bg, keep trying in the background until the volume is available [default: fg]
   strict            Do not cache names and attributes, so changes by other mounts show at once
   timeout=SECONDS   Same as --timeout
   poll=on|off       Same as --poll
@@ -159,6 +160,8 @@ pub struct MountPlan {
     pub bundle: Option<PathBuf>,
     /// Patience with an absent server.
     pub timeout: Option<Duration>,
+    /// Keep trying to mount without a time limit, and let the mount command return meanwhile.
+    pub bg: bool,
     /// Exact close-to-open: no cached names and attributes.
     pub strict: bool,
     /// Look for the next message for a moment before sleeping.
@@ -309,6 +312,7 @@ fn read_namespace(text: String) -> Result<PathBuf, ArgumentError> {
 fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentError> {
     match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
         ("remount", None) => plan.remount = true,
+        (name @ ("bg" | "fg"), None) => plan.bg = name == "bg",
         ("strict", None) => plan.strict = true,
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
@@ -347,6 +351,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         socket: typed.socket,
         bundle: typed.bundle,
         timeout: Some(Duration::from_secs(30)),
+        bg: false,
         strict: false,
         poll: POLL_DEFAULT,
         async_dio: false,

@@ -4,26 +4,20 @@ use crate::adapter::Mount;
 use crate::cli::MountPlan;
 use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order};
 use crate::kernel_mount::{MountPoint, change_flags};
+use crate::logging;
+use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::readahead;
 use crate::shifts::Shifts;
-use crate::{logging, reach};
+use crate::waiting::{Reached, wait_for_volume};
 use anyhow::{Context as _, bail};
 use brickfs_client::open_files;
-use brickfs_client::volume::{Caller, Volume};
-use brickfs_common::fop::{Fop, ObjectRef};
-use brickfs_common::name::Name;
-use rustix::event::{PollFd, PollFlags, Timespec};
+use brickfs_client::volume::Volume;
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-
-/// What a background mount writes when it is up.
-const UP: &[u8] = b"up";
 
 /// Changes the flags of a mount that is there.
 pub fn remount(plan: &MountPlan) -> anyhow::Result<()> {
@@ -44,37 +38,24 @@ pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
         .context("cannot pass the pipe to the mount process")?;
     command.process_group(0);
     command.env("BRICKFS_MOUNTPOINT", std::path::absolute(&plan.mountpoint)?);
-    command.spawn().context("cannot start the mount process")?;
+    let child = command.spawn().context("cannot start the mount process")?;
     drop(writer);
-    let mut said = Vec::new();
-    let mut reader = reader;
-    reader.read_to_end(&mut said).context("cannot read the status of the mount process")?;
-    match said.as_slice() {
-        UP => Ok(()),
-        b"" => bail!("the mount process exited unexpectedly; see its log"),
-        reason => bail!("{}", String::from_utf8_lossy(reason)),
-    }
+    wait_for_outcome(reader, child.id())
 }
 
 /// Mounts and serves until unmounted.
 pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     let mut plan = plan.clone();
-    let status = plan.status_fd.take().map(status_pipe);
-    if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT").filter(|_| status.is_some()) {
+    let mut command = MountCommand::inherit(plan.status_fd.take());
+    let is_background = command.is_waiting();
+    if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT").filter(|_| is_background) {
         plan.mountpoint = path.into();
     }
-    let is_background = status.is_some();
     let session = logging::start(&plan, is_background).and_then(|()| {
         open_files::prepare();
-        mount(&plan, status.as_ref())
+        mount(&plan, &mut command)
     });
-    if let Some(mut pipe) = status {
-        let word = match &session {
-            Ok(_) => UP.to_vec(),
-            Err(error) => format!("{error:#}").into_bytes(),
-        };
-        pipe.write_all(&word).ok(); // whoever started us may be gone
-    }
+    let session = session.inspect_err(|error| command.report_failure(error));
     // In the foreground `main` prints the error.
     let log = |error: &anyhow::Error| {
         if is_background {
@@ -88,21 +69,6 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     fs.invalidations.end();
     tracing::info!("unmounted");
     ended.context("the FUSE session failed").inspect_err(log)
-}
-
-#[allow(unsafe_code)]
-fn status_pipe(fd: i32) -> File {
-    // SAFETY: the number was handed over by `run_background`, which opened the pipe for this process
-    // alone; nothing else here owns it.
-    let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-    rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC).ok();
-    fd.into()
-}
-
-/// Whether the command that started this background mount has been interrupted.
-fn has_no_reader(pipe: &File) -> bool {
-    let mut polled = [PollFd::new(pipe, PollFlags::empty())];
-    rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::ERR)
 }
 
 /// mount(8) expects a helper to refuse a volume that is already mounted on the directory, as the kernel does for a disk.
@@ -121,13 +87,14 @@ fn refuse_second_mount(plan: &MountPlan, point: &MountPoint) -> anyhow::Result<(
     Ok(())
 }
 
-fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
-    let point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
+fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
+    let mut point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
     refuse_second_mount(plan, &point)?;
-    let (volume, source) = reach::connect(plan, || status.is_some_and(has_no_reader))?;
-    let root = find_root(&volume, &plan.subdirectory)?;
+    let Reached { volume, source, root } = wait_for_volume(plan, command)?;
     // Another mount command may have been waiting for the same server.
+    let lock = plan.is_helper.then(|| point.lock());
     refuse_second_mount(plan, &point)?;
+    command.check_not_interrupted()?;
     // Until here a signal just ends the process. From here on it must unmount.
     let signals = hear_signals()?;
     let fs = Fs::new(volume.clone(), root, plan.strict);
@@ -146,17 +113,19 @@ fn mount(plan: &MountPlan, status: Option<&File>) -> anyhow::Result<(fuser::Back
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), shifts.clone(), plan);
     let session = point.mount(filesystem, &source, &plan.kernel)?;
-    shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
-    raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
-    let session = session.spawn().context("cannot start the FUSE session")?;
-    invalidate_as_asked(fs.clone(), session.notifier())?;
-    drop_passed_pages(fs.clone(), session.notifier())?;
-    invalidate_moved_dirs(&fs, session.notifier())?;
-    obey_signals(signals, point.clone(), &fs)?;
-    // Only for a waiting parent: in the foreground somebody may be unmounting by now, and would find the mount busy.
-    if status.is_some() {
-        point.probe()?;
-    }
+    drop(lock);
+    let serve = || -> anyhow::Result<fuser::BackgroundSession> {
+        shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+        raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
+        let session = session.spawn().context("cannot start the FUSE session")?;
+        invalidate_as_asked(fs.clone(), session.notifier())?;
+        drop_passed_pages(fs.clone(), session.notifier())?;
+        invalidate_moved_dirs(&fs, session.notifier())?;
+        obey_signals(signals, point.clone(), &fs)?;
+        command.report_mounted()?;
+        Ok(session)
+    };
+    let session = serve().inspect_err(|_| point.undo_mount())?;
     tracing::info!(source, "mounted");
     Ok((session, volume, fs))
 }
@@ -223,25 +192,6 @@ fn drop_pages(notifier: &fuser::Notifier, ino: u64, (offset, length): (u64, u64)
     if let Err(error) = notifier.inval_inode(fuser::INodeNo(ino), offset as i64, length as i64) {
         tracing::warn!(ino, "cannot invalidate the page cache of a file, which may be stale: {error}");
     }
-}
-
-/// Walks to the directory that becomes the mount's root.
-fn find_root(volume: &Volume, subdirectory: &[String]) -> anyhow::Result<ObjectRef> {
-    let mut at = volume.root();
-    for part in subdirectory {
-        let name =
-            Name::new(part.clone().into_bytes()).with_context(|| format!("invalid subdirectory name '{part}'"))?;
-        let reply = volume.call(Caller::default(), Fop::Lookup { parent: at, name });
-        let attr = match (reply.result, reply.attr) {
-            (Ok(_), Some(attr)) => attr,
-            (result, _) => bail!(
-                "subdirectory '{part}' of the volume: {}",
-                result.err().map_or("no answer".into(), |e| e.to_string())
-            ),
-        };
-        at = ObjectRef { gfid: attr.gfid, home: attr.home };
-    }
-    Ok(at)
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.

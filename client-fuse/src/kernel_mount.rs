@@ -10,14 +10,17 @@ use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
+use std::fs::{File, TryLockError};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 /// Threads that read requests of the kernel; none of them ever blocks.
 const FUSE_THREADS: usize = 2;
 /// For tests: names an unused block device, on which the mount is made as `fuseblk`. That receives syncfs since Linux 6.18.
 const FUSEBLK_VARIABLE: &str = "BRICKFS_TEST_FUSEBLK";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A directory to mount on.
 #[derive(Clone)]
@@ -25,6 +28,8 @@ pub struct MountPoint {
     /// Without symbolic links. A path that leads through the mount, such as DIR/., could not be walked before it serves.
     pub path: PathBuf,
     namespace: Namespace,
+    /// The device number of the mount that this process has made here.
+    own_device: Option<String>,
 }
 
 impl MountPoint {
@@ -41,7 +46,7 @@ impl MountPoint {
             ensure!(metadata.is_dir(), "mount point {} is not a directory", path.display());
             path.canonicalize().with_context(|| format!("mount point {}", path.display()))
         })?;
-        Ok(MountPoint { path, namespace })
+        Ok(MountPoint { path, namespace, own_device: None })
     }
 
     /// The source of the BrickFS mount that is on this directory now.
@@ -56,13 +61,38 @@ impl MountPoint {
         self.namespace.run(stat).map(|mount| (mount.stx_dev_major, mount.stx_dev_minor))
     }
 
-    /// Waits until the mount has answered a request.
-    pub fn probe(&self) -> anyhow::Result<()> {
-        self.namespace.run(|| std::fs::metadata(&self.path).map(drop).context("the mount does not respond"))
+    /// Keeps other mount helpers from checking and mounting at the same time. Any user can lock a directory, so this
+    /// gives up after a moment.
+    pub fn lock(&self) -> Option<File> {
+        let (directory, started) = (self.namespace.run(|| Ok(File::open(&self.path)?)).ok()?, Instant::now());
+        while matches!(directory.try_lock(), Err(TryLockError::WouldBlock)) && started.elapsed() < LOCK_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Some(directory)
+    }
+
+    fn topmost_device(&self) -> Option<String> {
+        mount_table::topmost(&self.namespace.mount_table().ok()?, &self.path).map(|mount| mount.device)
     }
 
     /// Mounts and completes the FUSE handshake. The kernel shows `source` in its mount table.
-    pub fn mount(&self, filesystem: Mount, source: &str, options: &KernelOptions) -> anyhow::Result<Session<Mount>> {
+    pub fn mount(
+        &mut self,
+        filesystem: Mount,
+        source: &str,
+        options: &KernelOptions,
+    ) -> anyhow::Result<Session<Mount>> {
+        let session = self.start_session(filesystem, source, options)?;
+        self.own_device = self.topmost_device();
+        Ok(session)
+    }
+
+    fn start_session(
+        &self,
+        filesystem: Mount,
+        source: &str,
+        options: &KernelOptions,
+    ) -> anyhow::Result<Session<Mount>> {
         let failed = || format!("cannot mount on {}", self.path.display());
         let mut config = Config::default();
         config.n_threads = Some(FUSE_THREADS);
@@ -82,16 +112,22 @@ impl MountPoint {
         let mount = || Ok(rustix::mount::mount(source, &self.path, fs_type, options.flags, Some(data.as_c_str()))?);
         self.namespace.run(mount).with_context(failed)?;
         Session::from_fd(filesystem, device, config.acl, config)
-            .inspect_err(|_| {
-                if let Err(error) = self.unmount() {
-                    tracing::error!("{error:#}");
-                }
-            })
+            .inspect_err(|_| self.undo_mount())
             .context("the FUSE handshake with the kernel failed")
+    }
+
+    /// Removes a mount whose start has failed.
+    pub fn undo_mount(&self) {
+        if let Err(error) = self.unmount() {
+            tracing::error!("{error:#}");
+        }
     }
 
     /// Detaches the mount. It ends when the last program has closed its files.
     pub fn unmount(&self) -> anyhow::Result<()> {
+        // After `umount -l` this process lives on, while the directory may hold another mount.
+        let is_own = self.own_device.as_ref().zip(self.topmost_device()).is_none_or(|(own, topmost)| *own == topmost);
+        ensure!(is_own, "cannot unmount {}: another mount is there now", self.path.display());
         let unmounted = match is_root() {
             true => self.namespace.run(|| Ok(rustix::mount::unmount(&self.path, UnmountFlags::DETACH)?)),
             false => unmount_as_user(&self.path),

@@ -9,12 +9,14 @@ mod hosts;
 mod kernel_mount;
 mod local_file;
 mod logging;
+mod mount_command;
 mod mount_options;
 mod namespace;
 mod reach;
 mod readahead;
 mod shifts;
 mod tables;
+mod waiting;
 
 use brickfs_client::stderr_log::print_error;
 use std::process::ExitCode;

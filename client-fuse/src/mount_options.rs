@@ -68,7 +68,9 @@ pub fn advice_for(option: &str) -> &'static str {
         "attribute-timeout" | "entry-timeout" | "negative-timeout" => {
             "names and attributes are cached for 1 s, or not at all with the option strict"
         }
-        "fetch-attempts" => "a mount retries for as long as its option timeout=SECONDS says",
+        "fetch-attempts" | "retry" => {
+            "a mount retries for as long as its option timeout=SECONDS says, or forever with bg"
+        }
         "direct-io-mode" => "programs bypass the page cache with O_DIRECT, so leave it out",
         "noacl" => "ACLs are always on",
         _ => "see brickfs --help",

@@ -11,17 +11,15 @@ use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};
 use brickfs_common::cluster::address::{DEFAULT_PORT, TypedHost, parse_address};
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-/// First and longest pause between attempts to reach a server.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Why an attempt to connect has failed.
-struct Failure {
-    error: anyhow::Error,
+pub struct Failure {
+    /// The line for the user.
+    pub error: anyhow::Error,
     /// A server did not answer. It may be starting, or the network may be.
-    is_temporary: bool,
+    pub is_temporary: bool,
+    /// A server refused the session because of an outage. A mount without `bg` reports that at once.
+    pub is_outage: bool,
 }
 
 impl From<anyhow::Error> for Failure {
@@ -32,35 +30,24 @@ impl From<anyhow::Error> for Failure {
             Some(ConnectError::NoServer { reason, .. }) => !reason.contains("Permission denied"),
             Some(ConnectError::NoNode { .. }) => true,
             Some(ConnectError::NoAddress(reasons)) => !reasons.split("; ").all(is_foreign),
+            Some(ConnectError::Refused(reason)) => reason.contains("is still being opened"),
             _ => false,
         };
-        Failure { error, is_temporary }
+        let is_outage = matches!(error.downcast_ref(), Some(ConnectError::Refused(reason)) if names_outage(reason));
+        Failure { error, is_temporary, is_outage }
     }
 }
 
-/// Connects to the volume of a plan, and returns it with the source that the kernel is to show. Retries while no server answers,
-/// until the plan's timeout has passed or `is_abandoned`. A refusal ends it at once.
-pub fn connect(plan: &MountPlan, is_abandoned: impl Fn() -> bool) -> anyhow::Result<(Volume, String)> {
-    let (started, mut pause) = (Instant::now(), PAUSE_FIRST);
-    loop {
-        let error = match try_every_way(plan) {
-            Ok(reached) => return Ok(reached),
-            Err(Failure { error, is_temporary: false }) => return Err(error),
-            Err(Failure { error, is_temporary: true }) => error,
-        };
-        if let Some(timeout) = plan.timeout.filter(|timeout| started.elapsed() >= *timeout) {
-            return Err(error.context(format!("gave up after {} s", timeout.as_secs())));
-        }
-        if pause == PAUSE_FIRST {
-            tracing::info!("waiting for a server: {error:#}");
-        }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(PAUSE_MAX);
-        ensure!(!is_abandoned(), "the mount command was interrupted");
-    }
+/// The protocol carries a refusal only as text.
+fn names_outage(reason: &str) -> bool {
+    let outages = ["not responding", "is being closed", "closed during the handshake", "voter is unreachable"];
+    let root_error = reason.rsplit_once("this client's root: ").map(|(_, errno)| errno);
+    outages.iter().any(|words| reason.contains(words))
+        || root_error.is_some_and(|it| !["ENOENT", "ENOTDIR"].contains(&it))
 }
 
-fn try_every_way(plan: &MountPlan) -> Result<(Volume, String), Failure> {
+/// Tries every way to the volume of a plan once. Returns it with the source that the kernel is to show.
+pub fn connect(plan: &MountPlan) -> Result<(Volume, String), Failure> {
     let with_source = |volume: Volume| (volume.clone(), source_of(plan, "localhost", &volume));
     if let Some(socket) = &plan.socket {
         return Ok(with_source(connect_local(plan, socket.clone())?));
@@ -83,8 +70,8 @@ fn try_every_way(plan: &MountPlan) -> Result<(Volume, String), Failure> {
             Err(error) => {
                 let hint = "a machine that is not a node of the cluster needs a client bundle \
                             ('brickctl client install BUNDLE'), and none is installed";
-                let Failure { error, is_temporary } = error.into();
-                return Err(Failure { error: anyhow!("{error:#}; {hint}"), is_temporary });
+                let failure = Failure::from(error);
+                return Err(Failure { error: anyhow!("{:#}; {hint}", failure.error), ..failure });
             }
         }
     }
@@ -102,7 +89,8 @@ fn try_every_way(plan: &MountPlan) -> Result<(Volume, String), Failure> {
     }
     let reasons: Vec<String> = failures.iter().map(|failure| format!("{:#}", failure.error)).collect();
     let is_temporary = failures.iter().any(|failure| failure.is_temporary);
-    Err(Failure { error: anyhow!(reasons.join("; ")), is_temporary })
+    let is_outage = failures.iter().any(|failure| failure.is_outage);
+    Err(Failure { error: anyhow!(reasons.join("; ")), is_temporary, is_outage })
 }
 
 fn options(plan: &MountPlan, target: Target, volume: String) -> ConnectOptions {

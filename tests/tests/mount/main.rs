@@ -7,6 +7,7 @@ mod config_files;
 mod consistency;
 mod copy_up;
 mod directory_times;
+mod failed_mounts;
 mod gluster_fstab;
 mod helper_conventions;
 mod inode_numbers;
