@@ -3,6 +3,7 @@
 PREFIX ?= /usr/local
 DESTDIR ?=
 LXC_FILES = $(PREFIX)/share/brickfs/lxc
+SHARE = $(DESTDIR)$(PREFIX)/share
 CARGO ?= cargo
 BINARIES := brickd brickfs brickctl
 PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
@@ -73,7 +74,7 @@ help:
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
 	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
-	@echo "make install   programs to DESTDIR/PREFIX/bin, mount helper to DESTDIR/sbin"
+	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helper to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
 
 root:
@@ -275,6 +276,7 @@ deb: deb-tools $(if $(INSTALL_FROM),,release)
 
 install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
+	mkdir -p "$(DESTDIR)/etc/brickfs"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
 	sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
 	chmod 0755 "$(DESTDIR)/sbin/mount.brickfs"
@@ -286,8 +288,15 @@ install: $(if $(INSTALL_FROM),,release)
 	install -m 0755 deploy/lxc/*.sh "$(DESTDIR)$(LXC_FILES)/"
 	for snippet in deploy/lxc/*.conf; do \
 	  sed 's|/usr/local/share/brickfs/lxc|$(LXC_FILES)|' "$$snippet" > "$(DESTDIR)$(LXC_FILES)/$${snippet##*/}" || exit 1; done
+	install -D -m 0644 -t "$(SHARE)/brickfs/prometheus" deploy/prometheus/*
+	install -D -m 0644 -t "$(SHARE)/brickfs/grafana" deploy/grafana/*
+	install -D -m 0644 -t "$(SHARE)/doc/brickfs" *.md
+	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs" docs/*.*
+	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs/internals" docs/internals/*
+	ln -sfn ../../brickfs "$(SHARE)/doc/brickfs/deploy"
 
 uninstall:
+	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana"
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
 	rm -f "$(DESTDIR)/sbin/mount.brickfs" "$(DESTDIR)/etc/systemd/system/brickd.service"

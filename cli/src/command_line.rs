@@ -71,7 +71,8 @@ pub fn parse() -> Result<Args, ExitCode> {
     let texts: Vec<String> = arguments.iter().skip(1).map(|text| text.to_string_lossy().into_owned()).collect();
     let typed = Typed::split(&Args::command(), &texts);
     let format = typed.format();
-    let translated = gluster::translate(&typed).map_err(|advice| print_error(format, &advice, 2))?;
+    let translated =
+        gluster::translate(&typed).map_err(|advice| print_error(format, &crate::manual::locate_pages(&advice), 2))?;
     // A path that is not UTF-8 would not survive the translation.
     if translated != typed && arguments.iter().all(|argument| argument.to_str().is_some()) {
         arguments.truncate(1);

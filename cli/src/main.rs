@@ -12,6 +12,7 @@ mod doctor;
 mod door;
 mod gluster;
 mod heal_text;
+mod manual;
 mod members;
 mod output;
 mod path_text;

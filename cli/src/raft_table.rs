@@ -45,6 +45,7 @@ pub fn describe_no_majority(no_majority: Option<&NoMajority>) -> String {
     let Some(NoMajority { voters, needed, missing, since_ms, stands_still, to_do }) = no_majority else {
         return String::new();
     };
+    let to_do = crate::manual::locate_pages(to_do);
     let since = since_ms.map_or_else(String::new, |since_ms| format!(" since {}", date(since_ms)));
     let (there, missing) = (voters - missing.len(), missing.join(", "));
     format!(

@@ -72,7 +72,7 @@ pub fn run(global: &Global, args: &DoctorArgs) -> anyhow::Result<Outcome> {
     let report = findings.into_report();
     match global.output {
         Format::Json => print_json(&report)?,
-        Format::Text => write_out(&report.describe())?,
+        Format::Text => write_out(&crate::manual::locate_pages(&report.describe()))?,
     }
     Ok(if report.healthy { Outcome::Fine } else { Outcome::Degraded })
 }

@@ -403,6 +403,9 @@ fn make_install_places_everything_and_uninstall_takes_it_away() {
         // mount(8) looks in few directories: with another prefix there is a link in one of them.
         let link = destination.join("usr/bin/brickfs");
         ensure!(fs::read_link(&link).at(&link)? == Path::new("/opt/brickfs/bin/brickfs"));
+        for file in ["docs/operations.md", "deploy/prometheus/alerts.yml", "deploy/grafana/brickfs.json"] {
+            ensure!(destination.join("opt/brickfs/share/doc/brickfs").join(file).is_file(), "{file} is missing");
+        }
         make("uninstall")?.ok()?;
         let left = run(Command::new("find").arg(&destination).args(["-not", "-type", "d"]))?.ok()?;
         ensure!(left.is_empty(), "uninstall leaves {left}");
