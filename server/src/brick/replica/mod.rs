@@ -14,6 +14,7 @@ pub mod capacity;
 pub mod compare;
 pub mod differing;
 pub mod disk_check;
+mod early;
 pub mod flushes;
 pub mod granted;
 pub mod index;
@@ -107,6 +108,8 @@ pub struct Replica {
     pub blocked: Blocked,
     /// Some of them may go on.
     pub is_unlocked: bool,
+    /// Messages that wait for a newer map.
+    pub early: early::Early,
     /// Calls that wait for their turn.
     pub turns: Turns,
     /// The objects that this replica has asked for during a heal.
@@ -243,6 +246,7 @@ impl Replica {
             ordered: None,
             blocked: Blocked::default(),
             is_unlocked: false,
+            early: Default::default(),
             turns: Turns::default(),
             object_requests: ObjectRequests::default(),
             recent,
@@ -514,6 +518,14 @@ impl Replica {
     pub fn tell(&self, to: BrickId, message: Message) {
         if let Some(member) = self.member.map().member(to) {
             self.around.send(member.node, to, message);
+        }
+    }
+
+    /// Lets a primary ask for the grants that it lacks, without waiting for the next tick.
+    pub fn request_lease(&self) {
+        let (lease, now_ms) = (self.member.lease(), self.now_ms());
+        if let Some(request) = lease.request(now_ms) {
+            lease.missing(now_ms).for_each(|brick| self.tell(brick, Message::Request(request)));
         }
     }
 

@@ -91,6 +91,7 @@ pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId
     disks::report_disk_at_start(&mut state, set, from, &message);
     let Some(engine) = state.replicated(set) else { return };
     let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == to) else { return };
+    replica.early.keep(replica.member.map().epoch, from, &message);
     match replica.member.find_rollback(from, &message) {
         None => {
             let now_ms = replica.now_ms();
@@ -138,6 +139,7 @@ pub fn on_map(volume: &Volume, applied: u64, map: VolumeMap) {
         state.applied = applied;
     }
     let (applied, map) = (state.applied, state.map.clone());
+    let mut early = Vec::new();
     for set in &map.sets {
         let Some(engine) = state.replicated(set.id) else { continue };
         let Some(replica) = &mut engine.replica else { continue };
@@ -150,10 +152,16 @@ pub fn on_map(volume: &Volume, applied: u64, map: VolumeMap) {
             replica.leads = false;
         }
         if replica.member.map().epoch != epoch {
+            replica.request_lease();
+            early.extend(replica.early.take().into_iter().map(|(from, message)| (set.id, from, replica.me, message)));
             // What is open was compared by another member, or with others.
             state.clients.forget_compared();
         }
         drive(volume, &mut state, set.id);
+    }
+    drop(state);
+    for (set, from, to, message) in early {
+        on_member_message(volume, set, from, to, message);
     }
 }
 
