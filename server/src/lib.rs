@@ -40,7 +40,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener, UnixSocket};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -194,13 +194,13 @@ async fn serve(
     host: Arc<Host>,
     activity: Arc<Activity>,
 ) -> anyhow::Result<End> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let node = opened.node.clone();
     tokio::spawn(node.peers.clone().beat());
     metrics::start(config.metrics, &manager)?;
     let admin = manager::service::admin_service(manager.clone(), node.audit.clone());
     let bricks_are_served = watch::Sender::new(false);
+    let end = await_end(signals, node.rejoined(), manager.clone(), bricks_are_served.subscribe());
     let catch_up = catch_up_of(&manager, bricks_are_served.subscribe());
     let (grants, audit) = (node.grants.clone(), node.audit.clone());
     let fops = brick::session::fops_service(host.clone(), catch_up, activity.clone(), grants, audit);
@@ -244,12 +244,37 @@ async fn serve(
     let result = tokio::select! {
         ended = local => ended.map(|()| End::Stopped),
         ended = run_if_some(remote) => ended.context("the network listener stopped").map(|()| End::Stopped),
-        _ = terminate.recv() => Ok(End::Stopped),
-        _ = interrupt.recv() => Ok(End::Stopped),
-        () = node.rejoined() => Ok(End::Rejoined),
+        end = end => Ok(end),
     };
     let _ = fs::remove_file(&config.socket);
     result
+}
+
+/// Waits for a join, or for a signal and the handover that follows it.
+async fn await_end(
+    mut signals: [Signal; 2],
+    rejoined: impl Future<Output = ()>,
+    manager: Arc<Manager>,
+    bricks_are_served: watch::Receiver<bool>,
+) -> End {
+    tokio::select! {
+        () = next_signal(&mut signals) => (),
+        () = rejoined => return End::Rejoined,
+    }
+    if *bricks_are_served.borrow() {
+        tokio::select! {
+            () = manager::stopping::handover::run(manager) => (),
+            () = next_signal(&mut signals) => tracing::warn!("a second signal has arrived: skipping the handover"),
+        }
+    }
+    End::Stopped
+}
+
+async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) {
+    tokio::select! {
+        _ = terminate.recv() => (),
+        _ = interrupt.recv() => (),
+    }
 }
 
 /// What a session waits for before it refuses a volume as unknown. Remote clients can connect before the bricks are served.

@@ -22,6 +22,11 @@ pub enum PeerCommand {
     },
     /// List the nodes
     List,
+    /// Check that the cluster and its started volumes keep working without a node; exit with 3 if not
+    CanStop {
+        /// The node's name [default: the node that is asked]
+        node: Option<String>,
+    },
     /// Remove a node that has no bricks; to rejoin, it needs an empty state directory and a new token
     Remove {
         /// The node's name

@@ -4,6 +4,7 @@ mod activity;
 pub mod all_volumes;
 pub mod backup;
 pub mod bricks;
+mod can_stop;
 pub mod client;
 pub mod cluster;
 mod evict;

@@ -28,6 +28,7 @@ pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
     match command {
         PeerCommand::Token { valid } => print_token(global, &make_token(&door, Some(*valid))?)?,
         PeerCommand::Join { host, .. } => print_joined(global, &join(&door, host.clone(), token)?)?,
+        PeerCommand::CanStop { node } => return super::can_stop::run(global, &door, node.clone()),
         PeerCommand::List => match call(&door, &AdminCall::PeerList {})? {
             AdminResult::Peers(peers) => print_peers(global, &peers)?,
             other => return Err(unexpected(&other)),

@@ -10,6 +10,7 @@ use crate::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus}
 use crate::cluster::secret_text::SecretText;
 use crate::cluster::set_report::SetReport;
 use crate::cluster::state::{NodeRole, VolumeState};
+use crate::cluster::stop_report::StopReport;
 use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
@@ -169,6 +170,11 @@ pub enum AdminCall {
     },
     /// The releases of all mounts.
     MountVersions {},
+    /// Whether a node can be stopped safely now.
+    PeerCanStop {
+        /// Its name; by default the node that is asked.
+        node: Option<String>,
+    },
     /// Raises the replica count. `bricks` are in set order. Answers the volume.
     VolumeAddReplicas {
         name: String,
@@ -249,7 +255,7 @@ impl AdminCall {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } => true,
-            AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} => false,
+            AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
             AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
         }
@@ -284,6 +290,8 @@ pub enum AdminResult {
     Location(crate::stripes::Location),
     /// To `VolumeActivity` and `VolumeEvict`.
     Activity(ActivityReport),
+    /// To `PeerCanStop`.
+    CanStop(StopReport),
     /// To `MountVersions`.
     MountVersions(Vec<MountVersion>),
     /// To `ClusterStatus`.

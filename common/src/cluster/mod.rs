@@ -18,6 +18,7 @@ pub mod secret_text;
 pub mod set_care;
 pub mod set_report;
 pub mod state;
+pub mod stop_report;
 pub mod stored;
 pub mod token;
 pub mod voters;

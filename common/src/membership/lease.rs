@@ -197,8 +197,7 @@ impl Lease {
         let given = self.given_until_ms.entry(request.from).or_default();
         *given = until_ms.max(*given);
         let GrantRequest { epoch, run, sent_ms, .. } = *request;
-        let is_over = |(to, until_ms): (&BrickId, &u64)| *to == request.from || *until_ms <= now_ms;
-        let is_only_one = self.former_are_over(now_ms) && self.given_until_ms.iter().all(is_over);
+        let is_only_one = self.is_bound_only_to_primary(now_ms);
         Ok(Grant { epoch, from: self.me, run, sent_ms, lasts_ms: self.duration_ms, is_only_one })
     }
 
@@ -233,6 +232,12 @@ impl Lease {
     pub fn own_grants_are_over(&self, now_ms: u64) -> bool {
         let remembers = self.members == 1 || self.former_are_over(now_ms);
         remembers && self.given_until_ms.values().all(|until_ms| *until_ms <= now_ms)
+    }
+
+    /// Whether only the current primary can count on a grant of this member, so that a handover needs no wait.
+    pub fn is_bound_only_to_primary(&self, now_ms: u64) -> bool {
+        let is_over = |(to, until_ms): (&BrickId, &u64)| *to == self.primary || *until_ms <= now_ms;
+        self.former_are_over(now_ms) && self.given_until_ms.iter().all(is_over)
     }
 
     /// Who has not granted for the moment: whom a primary that cannot serve is waiting for.

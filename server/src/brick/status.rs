@@ -39,6 +39,20 @@ pub struct BrickStatus {
     /// Members that this one brings in sync, with how many keys are left of each.
     #[serde(default)]
     pub left: Vec<(BrickId, u64)>,
+    /// Only for an open replica, and since release 0.3.0.
+    #[serde(default)]
+    pub readiness: Option<Readiness>,
+}
+
+/// What a planned stop needs to know of a replica.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Readiness {
+    /// It is the primary, and admits requests.
+    pub serves: bool,
+    /// If the primary handed over now, it could serve without waiting for a lease to expire.
+    pub can_take_over: bool,
+    /// Its node is about to exit.
+    pub is_stopping: bool,
 }
 
 /// How a node's brick of a set is; `None` if it has none.
@@ -66,6 +80,11 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot, reserve_perc
     });
     Some(BrickStatus {
         left: left.unwrap_or_default(),
+        readiness: replica.map(|replica| Readiness {
+            serves: replica.leads && replica.admit(&[], false).is_ok(),
+            can_take_over: replica.member.lease().is_bound_only_to_primary(replica.now_ms()),
+            is_stopping: replica.is_stopping,
+        }),
         brick: member.brick,
         set: set.id,
         path: member.path.clone(),

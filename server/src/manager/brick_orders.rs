@@ -136,6 +136,11 @@ pub enum BrickOrder {
     },
     /// A question or order about mounts.
     Activity(ActivityOrder),
+    /// The Raft leader is stopping: start an election. Answers whether the node did.
+    Campaign {
+        /// The sender's term.
+        term: u64,
+    },
 }
 
 impl BrickOrder {
@@ -148,6 +153,7 @@ impl BrickOrder {
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
             BrickOrder::Inspect {} => None,
+            BrickOrder::Campaign { .. } => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -203,6 +209,10 @@ impl Manager {
                 let is_there = self.state()?.volume_by_id(volume).is_some();
                 create::end_create(&self.records, volume, is_done || is_there)?;
                 serde_json::to_vec(&())?
+            }
+            BrickOrder::Campaign { term } => {
+                let member = self.node.member.clone();
+                serde_json::to_vec(&self.block_on(async move { member.take_over(term).await })?)?
             }
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,

@@ -92,6 +92,7 @@ mod tests {
         };
         let sights = silent.iter().map(sight).collect();
         Look {
+            is_stopping: false,
             node: id(own),
             version: String::new(),
             protocol: brickfs_common::versions::PEER_VERSIONS,

@@ -51,6 +51,7 @@ mod set_asks;
 mod set_care;
 mod standstill;
 pub mod startup;
+pub mod stopping;
 mod ticks;
 mod volume_sync;
 
@@ -270,6 +271,7 @@ impl Manager {
                 bail!("not a change")
             }
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
+            AdminCall::PeerCanStop { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
             AdminCall::ClientAdd { .. } => bail!("internal error: adding a client is not a single command"),
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => bail!("not a change"),
@@ -377,6 +379,7 @@ impl Manager {
                 AdminResult::Raft(self.block_on(async move { reports::raft_report(&node).await })??)
             }
             AdminCall::InspectHosts {} => AdminResult::Hosts(inspection::inspect_hosts(self)?),
+            AdminCall::PeerCanStop { node } => AdminResult::CanStop(stopping::check::run(self, node.as_deref())?),
             AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
             AdminCall::PeerToken { valid_s } => {
                 let made_by = caller.to_owned();
@@ -409,7 +412,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
-        AdminCall::VolumeResetBrick { .. } => true,
+        AdminCall::VolumeResetBrick { .. } | AdminCall::PeerCanStop { .. } => true,
         AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRebalance { .. } => true,
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,

@@ -147,6 +147,7 @@ impl Node {
             raft: self.member.status(),
             commands: self.member.state().map_or(0, |state| state.applied),
             sights: self.peers.sights(),
+            is_stopping: self.member.is_retiring(),
             store: StoreLook {
                 sync_ms: u64::try_from(self.member.db().sync_time().as_millis()).unwrap_or(u64::MAX),
                 is_recovering: self.member.is_recovering(),

@@ -106,7 +106,7 @@ fn describe(call: &AdminCall) -> Option<String> {
             format!("cluster restore as {}", as_node.as_deref().unwrap_or("the node of this name"))
         }
         AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => return None,
-        AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } => return None,
+        AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerCanStop { .. } => return None,
         AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => return None,
         AdminCall::ClientList {} | AdminCall::InspectHosts {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,

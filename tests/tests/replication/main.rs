@@ -10,6 +10,7 @@ mod fault_sequences;
 mod hanging_disks;
 mod heal;
 mod long_leases;
+mod planned_stops;
 mod read_check;
 mod replica_sets;
 mod restored_backups;

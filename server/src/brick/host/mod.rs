@@ -171,6 +171,17 @@ impl Host {
         self.context.is_voter_lost.store(is_lost, Ordering::Relaxed);
     }
 
+    /// Tells the open replicas that the node is about to exit. Waits for the shards that respond.
+    pub fn note_stopping(&self) {
+        let started: Vec<_> = lock(&self.table).started.values().cloned().collect();
+        for served in started {
+            served.ask_all(|volume| {
+                let mut state = volume.lock();
+                state.bricks().filter_map(|engine| engine.replica.as_mut()).for_each(|it| it.is_stopping = true);
+            });
+        }
+    }
+
     /// A volume that is started and open.
     pub fn served(&self, id: VolumeId) -> Option<Arc<Served>> {
         lock(&self.table).started.get(&id).filter(|served| served.is_open()).cloned()

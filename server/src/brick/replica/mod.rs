@@ -94,6 +94,8 @@ pub struct Replica {
     pub since_epoch: u64,
     /// It leads, and what its set holds in memory is that of a primary.
     pub leads: bool,
+    /// Its node is about to exit, so it must not catch up once it is out of sync.
+    pub is_stopping: bool,
     around: Arc<dyn Surroundings>,
     /// Since when the set takes no changes.
     read_only_since_ms: Option<u64>,
@@ -239,6 +241,7 @@ impl Replica {
             me,
             since_epoch,
             leads: false,
+            is_stopping: false,
             around,
             read_only_since_ms: None,
             stuck_since_ms: None,
@@ -540,6 +543,7 @@ impl Replica {
         self.queue.extend(self.member.take_actions());
         while let Some(action) = self.queue.pop_front() {
             match action {
+                Action::Send { message: Message::Here, .. } if self.is_stopping => {}
                 // Caught up from its page cache, it would hold up the next fsync again.
                 Action::Send { message: Message::Here, .. } if self.is_long(self.flushing_since_ms) => {}
                 Action::Send { to, message } => self.tell(to, message),

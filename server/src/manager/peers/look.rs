@@ -27,6 +27,9 @@ pub struct Look {
     /// How its cluster store is.
     #[serde(default)]
     pub store: StoreLook,
+    /// It is about to exit.
+    #[serde(default)]
+    pub is_stopping: bool,
 }
 
 fn first_version() -> Versions {

@@ -41,6 +41,8 @@ pub struct RaftMember {
     heard: Arc<Mutex<Instant>>,
     /// See `restrain`.
     may_elect: Arc<AtomicBool>,
+    /// See `retire`.
+    is_retiring: Arc<AtomicBool>,
     /// See `Opening::saved`.
     is_recovering: Arc<AtomicBool>,
     /// See `ReceiveError::Diverged`.
@@ -100,6 +102,7 @@ impl RaftMember {
             heard: Arc::new(Mutex::new(Instant::now())),
             may_elect: Arc::new(AtomicBool::new(!has_peers)),
             is_recovering,
+            is_retiring: Arc::default(),
             has_diverged: Arc::default(),
             allowance_ms: Arc::default(),
             db: db.clone(),
@@ -333,11 +336,22 @@ impl RaftMember {
     /// Whether the member may ask for votes where it hears no leader, and whether it goes on leading; else the others elect
     /// another one, as after its death.
     pub fn restrain(&self, may_elect: bool, may_lead: bool) {
+        let may_elect = may_elect && !self.is_retiring();
         self.may_elect.store(may_elect, Ordering::Relaxed);
         let config = self.raft.runtime_config();
         // With slow disks openraft's fixed timeouts would only interrupt elections: see `slow_election`.
         config.elect(may_elect && self.allowance().is_zero());
         config.heartbeat(may_lead);
+    }
+
+    /// The node is about to exit. It still leads and votes, but `restrain` allows it no more elections.
+    pub fn retire(&self) {
+        self.is_retiring.store(true, Ordering::Relaxed);
+    }
+
+    /// See `retire`.
+    pub fn is_retiring(&self) -> bool {
+        self.is_retiring.load(Ordering::Relaxed)
     }
 
     /// How the member stands.

@@ -26,6 +26,17 @@ pub(super) fn compute_wait(
 }
 
 impl RaftMember {
+    /// Starts an election at the request of a stopping leader, unless its term is over. Returns whether it did.
+    pub async fn take_over(&self, term: u64) -> bool {
+        let is_able = self.may_elect() && !self.is_retiring() && self.allowance().is_zero();
+        let elects = is_able && self.status().term <= term;
+        if elects {
+            tracing::info!("the leader is stopping: starting an election");
+            self.elect().await;
+        }
+        elects
+    }
+
     /// This leader does not answer: asks for votes when it is this member's turn, unless the leader was heard again or
     /// another has asked.
     pub async fn succeed(&self, leader: NodeId) {

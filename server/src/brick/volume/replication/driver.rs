@@ -91,6 +91,9 @@ pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId
     disks::report_disk_at_start(&mut state, set, from, &message);
     let Some(engine) = state.replicated(set) else { return };
     let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == to) else { return };
+    if replica.is_stopping && !replica.member.map().in_sync.contains(&to) {
+        return;
+    }
     replica.early.keep(replica.member.map().epoch, from, &message);
     match replica.member.find_rollback(from, &message) {
         None => {

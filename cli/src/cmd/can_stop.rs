@@ -1,0 +1,37 @@
+//! `brickctl peer can-stop`.
+
+use crate::Outcome;
+use crate::admin::{call, unexpected};
+use crate::args::{Format, Global};
+use crate::door::Door;
+use crate::output::{print_json, write_out};
+use brickfs_common::cluster::admin::{AdminCall, AdminResult};
+use brickfs_common::cluster::stop_report::StopReport;
+
+/// Prints the verdict on a node, by default on the one that is asked.
+pub fn run(global: &Global, door: &Door, node: Option<String>) -> anyhow::Result<Outcome> {
+    let report = match call(door, &AdminCall::PeerCanStop { node }) {
+        Ok(AdminResult::CanStop(report)) => report,
+        Ok(other) => return Err(unexpected(&other)),
+        Err(error) if error.to_string().contains("not an admin call") => anyhow::bail!(
+            "this brickd is older than 0.3.0: ask an upgraded node, or use 'brickctl cluster status --check'"
+        ),
+        Err(error) => return Err(error),
+    };
+    match global.output {
+        Format::Json => print_json(&report)?,
+        Format::Text => write_out(&describe(&report))?,
+    }
+    Ok(if report.safe { Outcome::Fine } else { Outcome::Degraded })
+}
+
+fn describe(report: &StopReport) -> String {
+    if report.safe {
+        return format!("Node '{}' can be stopped safely.\n", report.node);
+    }
+    let mut lines = vec![format!("Node '{}' cannot be stopped safely:", report.node)];
+    lines.extend(report.reasons.iter().map(|reason| reason.message.clone()));
+    let hidden = report.reasons_count.saturating_sub(report.reasons.len());
+    lines.extend((hidden > 0).then(|| format!("and {hidden} more")));
+    lines.join("\n  ") + "\n"
+}

@@ -1,0 +1,55 @@
+//! Planned stops of a node.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `plan` | decides, without I/O, whether a set can spare the node, and the next step of leaving it |
+//! | `handover` | takes those steps after SIGTERM, and passes on the Raft leadership |
+//! | `check` | answers `peer can-stop` |
+
+pub mod check;
+pub mod handover;
+mod plan;
+
+use crate::brick::status::BrickStatus;
+use crate::manager::{BrickOrder, Manager};
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::NodeId;
+use plan::{Condition, Conditions};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Shorter than the time after which a node that lags answers from an old state.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Questions at once. They share their connections with Raft.
+const QUESTIONS_MAX: usize = 32;
+
+/// The sets of started volumes that have a brick on the node.
+fn sets_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item = (&VolumeMap, &SetMap)> {
+    let maps = state.volumes.values().filter(|volume| volume.started).map(|volume| &volume.map);
+    maps.flat_map(|map| map.live_sets().map(move |set| (map, set)))
+        .filter(move |(_, set)| set.member_on(node).is_some())
+}
+
+/// Asks about all replicas of those sets. A node answers only once its bricks follow `state`.
+fn ask_replicas(manager: &Manager, state: &ClusterState, node: NodeId) -> anyhow::Result<Conditions> {
+    let replicated = sets_on(state, node).filter(|(_, set)| set.bricks().count() > 1);
+    let asked: BTreeSet<_> = replicated.flat_map(|(map, set)| set.bricks().map(|brick| (map.id, brick.node))).collect();
+    let mut conditions = Conditions::new();
+    for some in Vec::from_iter(asked).chunks(QUESTIONS_MAX) {
+        let present = some.iter().filter(|(_, node)| !manager.node.peers.is_known_away(*node));
+        let orders = present.map(|&(volume, node)| (node, BrickOrder::Status { volume, applied: state.applied }));
+        let answers = manager.give_within::<Vec<BrickStatus>>(orders.collect(), ANSWER_TIMEOUT)?;
+        conditions.extend(answers.iter().flatten().flatten().map(|status| (status.brick, condition_of(status))));
+    }
+    Ok(conditions)
+}
+
+fn condition_of(status: &BrickStatus) -> Condition {
+    Condition {
+        is_intact: status.online && status.error.is_none() && status.damage.is_empty(),
+        is_recovering: status.is_mending,
+        behind: status.left.iter().map(|(brick, _)| *brick).collect(),
+        readiness: status.readiness,
+    }
+}
