@@ -28,6 +28,9 @@ pub use brickfs_transport::same_host::{
     descriptors, polling, ring, shared_buffer as lent, unix_socket as quiet_socket,
 };
 
+#[doc(hidden)]
+pub use brickfs_host::client_lease::client_lease;
+
 /// Certificates and TLS, from `brickfs-transport`.
 pub mod security {
     pub use brickfs_transport::security::{

@@ -146,6 +146,7 @@ impl Config {
     pub fn load() -> anyhow::Result<Config> {
         brickfs_packaging::write_manual_if_asked::<Args>(8);
         let args = Args::parse();
+        brickfs_host::client_lease::from_environment().map_err(anyhow::Error::msg)?;
         let file = match &args.config {
             Some(path) => config_file::read(path, SERVER_KEYS)?,
             None if Path::new(SERVER_CONFIG).exists() => config_file::read(Path::new(SERVER_CONFIG), SERVER_KEYS)?,

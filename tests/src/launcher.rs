@@ -21,7 +21,7 @@ impl Launcher {
     pub fn start() -> anyhow::Result<Launcher> {
         let mut command = Command::new("sh");
         command.args(["-c", LOOP]).current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut shell = command.spawn().context("cannot start sh")?;
+        let mut shell = command.envs(crate::lease::environment()).spawn().context("cannot start sh")?;
         let lines = shell.stdin.take();
         let pids = BufReader::new(shell.stdout.take().context("sh has no output")?);
         Ok(Launcher { shell, lines, pids })

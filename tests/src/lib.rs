@@ -18,6 +18,7 @@ pub mod impostor;
 pub mod install;
 pub mod kernel_mounts;
 pub mod launcher;
+pub mod lease;
 pub mod load;
 pub mod locks;
 pub mod loop_fs;

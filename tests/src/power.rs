@@ -90,6 +90,7 @@ pub fn lose_power_on_each<M: Powered>(
     count: u64,
     rounds: fn(&Case, &mut M, Rounds) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    crate::lease::shorten();
     let (mut machines, mut first) = (Vec::new(), 0);
     for (what, make, choose) in kinds {
         let mut machine = make(case)?;

@@ -20,6 +20,7 @@ pub struct Ran {
 /// Runs a command to its end.
 pub fn run(command: &mut Command) -> anyhow::Result<Ran> {
     let shown = format!("{command:?}");
+    command.envs(crate::lease::environment());
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {shown}"))?;
     Ok(Ran {
         command: shown,

@@ -11,11 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{join_all, try_join_all};
 use std::future::Future;
 use std::ops::Range;
-use std::time::{Duration, Instant};
-
-/// Locks are kept at the home, and the parts know nothing of them. So a change under a lock is sent to a part only within
-/// this time after the home has confirmed the client's lease. It is a third of that lease.
-const FENCE: Duration = Duration::from_secs(5);
+use std::time::Instant;
 
 /// A file, and on whose behalf it is used.
 #[derive(Clone, Copy)]
@@ -210,7 +206,9 @@ impl File<'_> {
     async fn call_fenced(&self, call: &Fop, mut kill_priv: bool, lock_losses: Option<u64>) -> Result<FopReply, Errno> {
         let began = Instant::now();
         while self.striper.timeout.is_none_or(|timeout| began.elapsed() < timeout) {
-            let until = Instant::now() + FENCE;
+            // The parts know nothing of locks. So a change under a lock is sent to a part only within a third of the lease
+            // after the home has confirmed that lease.
+            let until = Instant::now() + self.striper.links.first().lease() / 3;
             if kill_priv || lock_losses.is_some() {
                 let flags = WriteFlags { kill_priv, ..WriteFlags::default() };
                 self.call(Fop::Write { object: self.object, offset: 0, data: Bytes::new(), flags }).await.result?;

@@ -2,7 +2,6 @@
 //! each lease at least every 5 s. If one node hears a mount much later than a primary's node last did, the mount is alive and
 //! its path to the primary is broken. This needs no help from the mount.
 
-use crate::brick::volume::sessions::clients::CLIENT_LEASE;
 use crate::brick::volume::sessions::contacts::{Contact, Contacts};
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
@@ -12,10 +11,13 @@ use brickfs_common::cluster::client_paths::{BROKEN_PATHS_SHOWN, BrokenPath};
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{ClientId, NodeId, VolumeId};
+use brickfs_host::client_lease::client_lease;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The last messages of a dead mount to two nodes lie up to one renewal interval apart. A larger gap is a broken path.
-const GAP_MS: u64 = 8_000;
+fn gap_ms() -> u64 {
+    client_lease().as_millis() as u64 * 8 / 15
+}
 
 /// Answers `BrickOrder::Contacts`.
 pub(super) fn contacts_here(bricks: &Bricks, volume: VolumeId) -> Option<Contacts> {
@@ -61,11 +63,11 @@ fn unheard_by(node: &Contacts, all: &BTreeMap<NodeId, Contacts>) -> BTreeMap<Cli
     // A mount that the node does not know has been silent for a lease, unless the mount or the node is younger than that.
     let silent_ms = |elsewhere: &Contact| match known.get(&elsewhere.mount) {
         Some(silent_ms) => *silent_ms,
-        None => (CLIENT_LEASE.as_millis() as u64).min(node.served_ms).min(elsewhere.leased_ms),
+        None => (client_lease().as_millis() as u64).min(node.served_ms).min(elsewhere.leased_ms),
     };
     let mut unheard = BTreeMap::new();
     for (other, contacts) in all {
-        for contact in contacts.mounts.iter().filter(|contact| silent_ms(contact) > contact.silent_ms + GAP_MS) {
+        for contact in contacts.mounts.iter().filter(|contact| silent_ms(contact) > contact.silent_ms + gap_ms()) {
             unheard.entry(contact.mount).or_insert((contact.owner, Vec::new())).1.push(*other);
         }
     }

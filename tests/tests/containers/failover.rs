@@ -4,6 +4,7 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::lease;
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::nodes::{VOLUME, name_of};
 use brickfs_tests::process::Process;
@@ -102,6 +103,8 @@ fn a_container_moves_with_its_changes_and_never_runs_twice() {
 /// up and only the copy of the layer protects beta. `taken` is supervised. Nobody takes `spared` over.
 #[test]
 fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
+    // The test has a third of the lease to see the container frozen and still owned.
+    lease::shorten_to(std::time::Duration::from_secs(12));
     case(LXC, |case| {
         let world = World::start(case, 1, "rw")?;
         let (alpha, beta) = (&world.alpha, &world.beta);

@@ -148,6 +148,7 @@ impl Host {
         let mut command = Command::new(find_program("nsenter").context("nsenter is missing")?);
         command.args(["--target", &self.namespaces.id().to_string(), "--mount", "--uts", "--net", "sh", "-ec", line]);
         command.env("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin")).stdin(Stdio::null());
+        command.envs(brickfs_tests::lease::environment());
         command.env("DIR", &self.dir).env("VOLUME", &self.volume).env("BRICKFS_STORE", self.volume.join("lxc"));
         command.env("BRICKFS_LXCPATH", self.dir.join("lxc")).env("TMPDIR", self.dir.join("tmp"));
         Ok(command)

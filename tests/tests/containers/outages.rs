@@ -4,6 +4,7 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::lease;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
 use brickfs_tests::nodes::Nodes;
@@ -52,6 +53,7 @@ impl Writer {
 
 /// Nothing on alpha restrains `taken`, because its supervisor and holder are stopped. Nobody takes `spared` over.
 fn take_over_during_writes(case: &Case, servers: usize, volume_options: &[&str]) -> anyhow::Result<()> {
+    lease::shorten();
     let world = World::with_volume(case, servers, "rw", volume_options, None)?;
     let (alpha, beta) = (&world.alpha, &world.beta);
     ["taken", "spared"].iter().try_for_each(|name| alpha.launch(name, "--size 64M"))?;

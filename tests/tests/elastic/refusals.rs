@@ -5,6 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::lease;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::{VOLUME, brick_on};
 use brickfs_tests::wire::{Session, block_on, hello};
@@ -112,6 +113,7 @@ fn a_node_that_has_just_restarted_is_not_refused() {
 
 #[test]
 fn a_connected_mount_of_the_previous_release_is_refused() {
+    lease::shorten();
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 2, 2, 1)?;
         let mount = pool.mount("current")?;

@@ -5,6 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::lease;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
@@ -82,6 +83,7 @@ fn clients_lists_each_mount_with_its_origin_open_files_and_traffic() {
 
 #[test]
 fn evicting_a_holder_gives_its_lock_to_the_waiter_and_fences_its_writes() {
+    lease::shorten();
     case(MOUNT, |case| {
         let volume = Copies::start(case, 1, 2)?;
         let (holder, waiter) =
@@ -123,6 +125,7 @@ fn evicting_a_holder_gives_its_lock_to_the_waiter_and_fences_its_writes() {
 
 #[test]
 fn a_busy_mount_that_is_evicted_loses_only_its_locks() {
+    lease::shorten();
     case(MOUNT, |case| {
         let volume = Copies::start(case, 2, 2)?;
         let mount = volume.mount_with(3, "mount", &["-o", "strict,timeout=120"])?;

@@ -6,6 +6,7 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::eventually::eventually;
+use brickfs_tests::lease;
 use brickfs_tests::locks::{self, Found, Lock, is_refused};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
@@ -360,6 +361,7 @@ fn locks_outlive_a_restart_of_brickd() {
 
 #[test] // PROTOCOL 16
 fn the_locks_of_a_mount_end_with_its_lease_and_one_that_comes_back_says_so() {
+    lease::shorten();
     case(MOUNT, |case| {
         let (cluster, other, ours, theirs) = two_mounts(case)?;
         theirs.write_all_at(b"before", 0)?;

@@ -8,6 +8,7 @@ use brickfs_tests::bricks::{self, Bricks};
 use brickfs_tests::case::{case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::eventually::eventually;
+use brickfs_tests::lease;
 use brickfs_tests::load::{Progress, run_under_faults};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, is_soak};
@@ -24,8 +25,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const WRITERS: usize = 4;
-/// Of DESIGN 7: after so long a client that says nothing is gone.
-const LEASE: Duration = Duration::from_secs(15);
 /// What `--timeout 3` may be late or early.
 const WAIT_MIN: Duration = Duration::from_millis(2500);
 const WAIT_MAX: Duration = Duration::from_secs(7);
@@ -306,6 +305,7 @@ fn end_by(mut waiting: Child, signal: Signal) -> anyhow::Result<()> {
 
 #[test]
 fn a_killed_client_leaves_nothing_behind_and_a_living_one_keeps_its_files() {
+    lease::shorten();
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let (killed, living) = (cluster.second_mount("killed", &[])?, cluster.second_mount("living", &[])?);
@@ -320,7 +320,7 @@ fn a_killed_client_leaves_nothing_behind_and_a_living_one_keeps_its_files() {
         cluster.start_brickd()?;
         killed.kill()?;
         drop(theirs);
-        let lapses = LEASE + Duration::from_secs(10);
+        let lapses = lease::SHORT + Duration::from_secs(10);
         eventually("the killed client's file is gone", lapses, || orphans(&cluster).is_ok_and(|left| left.len() < 2))?;
         let mut content = [0; 5];
         ours.read_exact_at(&mut content, 0).at("the living client's file")?;

@@ -4,6 +4,7 @@ use crate::striped::{BLOCK, PATIENCE, Striped, file_of, is_eio, must_contain, pa
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::lease;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{CUTS, MOUNT};
@@ -127,6 +128,7 @@ fn a_replica_that_was_away_gets_the_parts_and_serves_them() {
 
 #[test]
 fn a_client_that_has_lost_its_lock_cannot_write_to_the_parts() {
+    lease::shorten();
     case(CUTS, |case| {
         let dir = case.in_memory()?;
         let net = Net::make(&dir, 5)?;

@@ -31,7 +31,10 @@ use std::time::{Duration, Instant};
 
 /// A mount sends writes to the parts of a striped file for this long after the file's home has confirmed its lock. Its
 /// lease at a part's server can therefore end this much later than the lock.
-const STRIPE_LEASE_MARGIN: Duration = Duration::from_secs(5);
+fn stripe_lease_margin() -> Duration {
+    brickfs_client::client_lease() / 3
+}
+
 /// How long to wait for a reader, such as a `container mount` that has just been unmounted.
 const READER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an owner that is about to let go.
@@ -197,7 +200,7 @@ impl<'a> Owner<'a> {
             disk::wait_for_lock(&old).and_then(|layer| {
                 // A stalled server extends its leases, so the margin counts from when every part has answered.
                 layer.sync_data()?;
-                std::thread::sleep(STRIPE_LEASE_MARGIN);
+                std::thread::sleep(stripe_lease_margin());
                 layer.sync_data()?;
                 self.set(Phase::Stopped)
             })

@@ -9,15 +9,17 @@
 
 use super::lock;
 use crate::brick::volume::Volume;
-use crate::brick::volume::sessions::clients::CLIENT_LEASE;
 use brickfs_common::ids::ClientId;
+use brickfs_host::client_lease::client_lease;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest pause between two calls of a session. A client renews its lease after 5 s.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The longest pause between two calls of a session. A client renews its lease after a third of it.
+fn pause_max() -> Duration {
+    client_lease() * 2 / 3
+}
 
 /// The last sign of life of each client.
 #[derive(Default)]
@@ -42,7 +44,7 @@ impl Leases {
     /// Records a call. Returns false if it comes so late that the session has to end instead.
     pub fn note(&self, client: ClientId, heard: &mut Heard, lowest_unanswered: u64) -> bool {
         let (mut all, now) = (lock(&self.0), Instant::now());
-        if now.duration_since(heard.at) > PAUSE_MAX {
+        if now.duration_since(heard.at) > pause_max() {
             return false;
         }
         *heard = Heard { at: now, lowest_unanswered, ..*heard };
@@ -57,7 +59,7 @@ impl Leases {
     pub(super) fn renew_in(&self, volume: &Volume) {
         let mut state = volume.lock();
         let mut all = lock(&self.0);
-        all.retain(|_, heard| heard.at.elapsed() <= CLIENT_LEASE);
+        all.retain(|_, heard| heard.at.elapsed() <= client_lease());
         for (id, heard) in all.iter() {
             // The shard may have been stalled at the newest handshake.
             let known = state.clients.by_id.get_mut(id).filter(|client| (1..=heard.session).contains(&client.session));
@@ -78,10 +80,10 @@ mod tests {
     async fn a_call_after_a_long_pause_ends_its_session_and_renews_nothing() {
         let (leases, client, mut old, mut new) = (Leases::default(), ClientId([1; 16]), Heard::new(1), Heard::new(2));
         let recorded = || lock(&leases.0).get(&client).map(|heard| (heard.session, heard.lowest_unanswered));
-        tokio::time::advance(PAUSE_MAX).await;
+        tokio::time::advance(pause_max()).await;
         assert!(leases.note(client, &mut new, 5) && leases.note(client, &mut old, 9));
         assert_eq!(recorded(), Some((2, 5)), "an older session does not replace a newer one");
-        tokio::time::advance(PAUSE_MAX + Duration::from_millis(1)).await;
+        tokio::time::advance(pause_max() + Duration::from_millis(1)).await;
         assert!(!leases.note(client, &mut new, 6));
         assert_eq!(recorded(), Some((2, 5)));
     }

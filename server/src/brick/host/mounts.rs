@@ -8,7 +8,6 @@ use super::{Host, Served};
 use crate::brick::activity::report::Holdings;
 use crate::brick::activity::{Activity, paths};
 use crate::brick::volume::Volume;
-use crate::brick::volume::sessions::clients::CLIENT_LEASE;
 use crate::brick::volume::sessions::contacts::Contacts;
 use anyhow::{Context as _, bail};
 use brickfs_common::activity::{ActivityReport, View};
@@ -17,8 +16,8 @@ use brickfs_common::ids::{ClientId, Gfid, VolumeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long an eviction is waited for. A stall of this node extends the lease.
-pub const EVICTION_TIMEOUT: Duration = CLIENT_LEASE.saturating_mul(2);
+/// How long an eviction is waited for: two leases, because a stall of this node extends the lease.
+pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 
 const NOT_RESPONDING: &str = "a brick of the volume is not responding";

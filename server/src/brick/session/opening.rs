@@ -6,12 +6,12 @@ use super::routes::{NOT_RESPONDING, Routes};
 use crate::brick::host::Served;
 use crate::brick::visitors::Visitor;
 use crate::brick::volume::namespace::lookup;
-use crate::brick::volume::sessions::clients::CLIENT_LEASE;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::NodeId;
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
+use brickfs_host::client_lease::client_lease;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -79,7 +79,7 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, end
     let welcome = Welcome {
         protocol,
         features: 0,
-        lease_ms: CLIENT_LEASE.as_millis() as u32,
+        lease_ms: client_lease().as_millis() as u32,
         locks_lost: accepted.locks_lost,
         node: host.node(),
         news: VolumeNews { arrivals: accepted.arrivals, ..host.news(&routes.served)? },

@@ -15,7 +15,10 @@ use std::time::{Duration, Instant};
 
 /// Two thirds of a mount's 15 s lease, so the container is frozen before another host can get the lock. A failover
 /// between replicas takes about half as long.
-const FREEZE_AFTER: Duration = Duration::from_secs(10);
+fn freeze_after() -> Duration {
+    brickfs_client::client_lease() * 2 / 3
+}
+
 const TICK: Duration = Duration::from_millis(200);
 /// How long a stop waits for a volume that does not answer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,7 +119,7 @@ impl Supervisor<'_> {
     }
 
     fn is_confirmed(&self) -> bool {
-        uptime().saturating_sub(self.confirmed_at) < FREEZE_AFTER
+        uptime().saturating_sub(self.confirmed_at) < freeze_after()
     }
 
     /// Without a reply, the hook fails the start.

@@ -7,13 +7,11 @@ use crate::brick::visitors::{self, MOUNTS_MAX};
 use crate::brick::volume::data::change_counters::Changers;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::membership::set::FIRST_EPOCH;
+use brickfs_host::client_lease::client_lease;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a silent client keeps what it has open.
-pub const CLIENT_LEASE: Duration = Duration::from_secs(15);
 
 /// How long results are kept of a client that is not heard here. Its calls wait for longer than its lease lasts; or it is
 /// heard where another member leads, and asks again here once that one is lost.
@@ -21,8 +19,6 @@ const RESULTS_KEPT: Duration = Duration::from_secs(3_600);
 /// Of sets that are led here these are its newest so many, or the second number where all clients have `RESULTS_MAX` together.
 const RESULTS_LEFT: (usize, usize) = (1_024, 8);
 
-/// A look for silent clients that comes so late was held up.
-const STALL: Duration = Duration::from_secs(4);
 /// Most results kept for one client. It asks again for what was on its way when a connection broke, which is never
 /// more than it lets wait; what is older has been answered.
 const RESULTS_MAX: usize = 65_536;
@@ -126,7 +122,7 @@ impl Clients {
             served_since: Instant::now(),
             open_counts: Arc::new(HashMap::new()),
             compared: HashSet::new(),
-            grace_until: Instant::now() + CLIENT_LEASE,
+            grace_until: Instant::now() + client_lease(),
             looked_at: Instant::now(),
         }
     }
@@ -137,7 +133,7 @@ impl Clients {
             self.expected.insert(id);
             self.awaited.insert(id);
         }
-        self.grace_until = Instant::now() + CLIENT_LEASE;
+        self.grace_until = Instant::now() + client_lease();
     }
 
     /// A set is led here since an epoch. Its clients may announce their open files within a lease, but locks wait only for
@@ -346,7 +342,8 @@ impl Clients {
     fn forgive_stall(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.looked_at);
         self.looked_at = now;
-        if gap <= STALL {
+        // `host::leases` relies on this being less than a third of the lease.
+        if gap <= client_lease() * 4 / 15 {
             return;
         }
         tracing::warn!(
@@ -430,7 +427,7 @@ impl Clients {
 
 impl Client {
     fn is_silent(&self, now: Instant) -> bool {
-        self.last_seen.is_none_or(|at| now.saturating_duration_since(at) > CLIENT_LEASE)
+        self.last_seen.is_none_or(|at| now.saturating_duration_since(at) > client_lease())
     }
 
     /// Whether it has results, and was heard not too long ago to ask for them.

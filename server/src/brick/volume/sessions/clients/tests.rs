@@ -27,7 +27,7 @@ fn an_object_is_open_as_long_as_any_client_has_it_open() {
     assert!(!clients.opens().is_open(&F));
     clients.announce(B, HashMap::from([(F, (SetId(0), 2))]));
     assert!(clients.announce(B, HashMap::from([(F, (SetId(0), 1))])).is_empty());
-    let end = Instant::now() + CLIENT_LEASE + Duration::from_secs(1);
+    let end = Instant::now() + client_lease() + Duration::from_secs(1);
     assert_eq!(looks_until(&mut clients, end), [(F, SetId(0))]);
     assert!(clients.by_id.is_empty());
 }
@@ -58,12 +58,12 @@ fn a_server_that_stood_still_does_not_take_its_clients_for_silent() {
     clients.expect([B]);
     clients.client(A).seen(1);
     assert!(!clients.count_open(A, F, SetId(0), 1));
-    let back = Instant::now() + 10 * CLIENT_LEASE;
+    let back = Instant::now() + 10 * client_lease();
     assert!(clients.end_silent(back, &[]).is_empty());
     assert!(clients.opens().is_open(&F) && clients.expected.contains(&B));
     clients.client(A).last_seen = Some(back);
-    assert!(looks_until(&mut clients, back + CLIENT_LEASE / 2).is_empty());
-    assert_eq!(looks_until(&mut clients, back + 2 * CLIENT_LEASE), [(F, SetId(0))]);
+    assert!(looks_until(&mut clients, back + client_lease() / 2).is_empty());
+    assert_eq!(looks_until(&mut clients, back + 2 * client_lease()), [(F, SetId(0))]);
     assert!(clients.expected.is_empty());
 }
 
@@ -133,7 +133,7 @@ fn results_outlive_the_lease() {
         clients.looked_at = Instant::now() + after - Duration::from_secs(1);
         clients.end_silent(Instant::now() + after, &led_elsewhere)
     };
-    assert_eq!(later(&mut clients, CLIENT_LEASE * 2), [(F, SetId(1))]);
+    assert_eq!(later(&mut clients, client_lease() * 2), [(F, SetId(1))]);
     assert!(!clients.has_result(&effect(0)) && clients.has_result(&effect(1)));
     assert!(!clients.has_lease(&A) && clients.behind(SetId(1), 9).len() == 1);
     assert!(later(&mut clients, RESULTS_KEPT / 2).is_empty());
