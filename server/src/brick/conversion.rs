@@ -44,6 +44,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+/// The free space that a brick in use should have before its conversion: twice the size of the new log.
+pub const ROOM_BYTES: u64 = 16 << 20;
+
 const LOG: &str = "log";
 const NEW_LOG: &str = "log.new";
 /// In the log directory of a former member that is alone now.

@@ -68,6 +68,9 @@ impl Bricks {
         let nothing = ClusterState { volumes: BTreeMap::new(), ..state.clone() };
         for step in plan_steps(followed.state.as_ref().unwrap_or(&nothing), state) {
             match step {
+                Step::Stop(volume) if state.volume_by_id(volume).is_some_and(|it| it.started) => {
+                    self.host.stop_to_reopen(volume);
+                }
                 Step::Stop(volume) => self.host.stop_volume(volume),
                 Step::Update(map) => self.host.update_map(state.applied, map),
                 Step::Start(map) => {

@@ -33,8 +33,8 @@ fn started(state: &ClusterState) -> impl Iterator<Item = &VolumeState> {
 }
 
 /// The same volume in another state, started: one that was deleted and made again under its name is another one, and one with
-/// another lease was stopped in between, whether anybody looked then or not (PROTOCOL 15). So was one whose replica count
-/// went from or to 1.
+/// another lease was stopped in between, whether anybody looked then or not (PROTOCOL 15). One whose replica count
+/// went from or to 1 has to be reopened too.
 fn find<'a>(state: &'a ClusterState, like: &VolumeState) -> Option<&'a VolumeState> {
     let lease = |volume: &VolumeState| lease_ms(&volume.map.options);
     let fixed = |volume: &VolumeState| (volume.map.id, lease(volume), volume.replica == 1);

@@ -3,7 +3,7 @@
 //! New bricks are created like those of any add-brick, and the ordinary catch-up fills them. Before bricks are removed, the
 //! nodes examine the ones that stay, because the map may not know yet that one of them is dead or out of date.
 
-use crate::brick::conversion::check_complete;
+use crate::brick::conversion::{ROOM_BYTES, check_complete};
 use crate::manager::brick_path::parse_brick;
 use crate::manager::create::{Site, place_bricks};
 use crate::manager::heal::precheck::{Change, require_agreement};
@@ -12,6 +12,7 @@ use crate::manager::replace;
 use crate::manager::reset_set::with_names;
 use crate::manager::resize;
 use crate::manager::resize::add::{self, MakeAdded};
+use crate::manager::volume_sync;
 use crate::manager::{BrickOrder, CommandId, Manager};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_common::cluster::command::replicas::{AddReplicas, RemoveReplicas, check_addition};
@@ -82,12 +83,15 @@ fn check_new_replicas(
     force: bool,
 ) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
     let (state, volume) = (manager.state()?, manager.volume(order.name)?);
-    let each = check_addition(&volume, order.replica, order.bricks.len())?;
+    let each = check_addition(&state, &volume, order.replica, order.bricks.len())?;
     let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(&state, order.name, force, &placed)?;
     // Copies of a wrong primary would outvote the correct replica from then on.
     require_agreement(manager, &volume, all_sets(&volume), Change::Copy(None))?;
+    if volume.started && volume.replica == 1 {
+        prepare_conversion(manager, &volume)?;
+    }
     let new = |site: &Site| NewBrick {
         brick: BrickId(rand::random()),
         node: site.node,
@@ -99,6 +103,23 @@ fn check_new_replicas(
     try_out(&state, &command)?;
     let nodes = sites.iter().map(|site| site.node).collect();
     Ok((MakeAdded { id, volume, command, force, made_ms: now_ms(), applied: state.applied }, nodes))
+}
+
+/// Programs wait while the lone bricks of a started volume are flushed and converted, so that must be quick and succeed.
+fn prepare_conversion(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
+    let (name, (served, _)) = (&volume.map.name, manager.statuses(volume)?);
+    for member in volume.members() {
+        let Some(status) = served.iter().find(|it| it.brick == member.brick && it.online && it.error.is_none()) else {
+            bail!("brick {} is down: see 'brickctl volume status {name}' and try again", shown(member));
+        };
+        ensure!(
+            status.free_bytes >= ROOM_BYTES,
+            "brick {} needs {} MiB free to get a replica: free some space and try again",
+            shown(member),
+            ROOM_BYTES >> 20
+        );
+    }
+    volume_sync::run(manager, name)
 }
 
 /// Lowers the replica count. The removed bricks keep their files.

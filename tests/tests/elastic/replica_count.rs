@@ -5,12 +5,15 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::needs::Need;
-use brickfs_tests::nodes::brick_on;
+use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::{LOOP_MOUNT, Need};
+use brickfs_tests::nodes::{Nodes, brick_on};
 use brickfs_tests::run::{Ran, shell};
 use brickfs_tests::tree::{Detail, Tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -142,7 +145,6 @@ fn a_volume_goes_from_one_replica_to_two_then_to_one_then_to_three() {
         let mut site = Site::start(case, 1)?;
         let mount = site.0.mount(1, "m")?;
         fill(mount.path(), "one")?;
-        refused(site.add(2, &site.column(1)), "must be stopped")?;
         // Its brick is converted without having been closed.
         site.0.nodes.kill(2)?;
         site.volume(&["stop"])?.ok()?;
@@ -180,6 +182,90 @@ fn a_volume_goes_from_one_replica_to_two_then_to_one_then_to_three() {
         fill(fresh.path(), "three")?;
         fresh.unmount()?;
         mount.unmount()
+    });
+}
+
+/// Runs `change` while programs create, rename and append. None of them may get an error, or lose a lock or an unlinked file.
+fn under_load(site: &Site, change: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
+    let (mount, other) = (site.0.mount(1, "m")?, site.0.mount(3, "other")?);
+    let open = |name: &str| fs::File::options().append(true).create(true).open(mount.path().join(name));
+    let (mut log, mut unlinked, mut written) = (open("log")?, open("unlinked")?, vec![7; 200_000]);
+    fs::remove_file(mount.path().join("unlinked"))?;
+    locks::set(&log, Lock::Exclusive, (0, 0))?;
+    log.write_all(&written)?;
+    let workers = Workers::start(other.path(), 3);
+    let done = std::thread::scope(|scope| {
+        workers.go_on(3)?;
+        let changing = scope.spawn(change);
+        while !changing.is_finished() {
+            let line = format!("{:999}\n", written.len());
+            log.write_all(line.as_bytes())?;
+            written.extend(line.bytes());
+        }
+        changing.join().ok().context("the change has panicked")??;
+        workers.go_on(3)
+    });
+    all_is_there(mount.path(), &workers.end(done)?)?;
+    log.sync_all()?;
+    unlinked.write_all(b"still here").and_then(|()| unlinked.sync_all())?;
+    ensure!(fs::read(other.path().join("log"))? == written, "an append was lost or ran twice");
+    ensure!(locks::is_refused(&locks::set(&fs::File::open(other.path().join("log"))?, Lock::Shared, (0, 0))));
+    drop((log, unlinked));
+    other.unmount()?;
+    mount.unmount()?;
+    site.0.heal(1, "check", 0).map(drop)
+}
+
+#[test]
+fn programs_get_no_error_while_a_second_replica_is_added_and_the_first_is_replaced() {
+    case(NEEDS, |case| {
+        let site = Site::start(case, 1)?;
+        under_load(&site, || {
+            site.add(2, &site.column(1))?.ok()?;
+            site.0.wait_whole(1)?;
+            // The set has no brick to spare during the replacement.
+            site.volume(&["set", "min-in-sync", "2"])?.ok()?;
+            let [old, new] = [0, 2].map(|member| site.column(member)).map(|[(node, path), _]| brick_on(node, &path));
+            site.volume(&["replace-brick", &old, &new, "--force"])?.ok()?;
+            site.0.wait_whole(1)
+        })
+    });
+}
+
+#[test]
+fn programs_get_no_error_while_a_striped_volume_goes_from_one_replica_to_three() {
+    case(NEEDS, |case| {
+        let dir = case.in_memory()?;
+        let site = Site(Copies::start_with(Nodes::cluster(&dir, 3)?, dir, 2, 1, &["--stripe=2", "--block-size=64K"])?);
+        let ([a0, a1], [b0, b1]) = (site.column(1), site.column(2));
+        under_load(&site, || site.add(3, &[a0, b0, a1, b1])?.ok().and_then(|_| site.0.wait_whole(1)))
+    });
+}
+
+#[test]
+fn a_lone_brick_in_use_gets_no_replica_without_room_for_its_new_log() {
+    case(LOOP_MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let disk = LoopFs::make(&dir, "disk-1", Kind::Ext4, 128)?;
+        let site = Site(Copies::start_in(dir, 2, 1)?);
+        let filler = disk.path().join("filler");
+        shell(r#"cat /dev/zero >"$1"; truncate -s -4M "$1""#, &[&filler])?.ok()?;
+        refused(site.add(2, &site.column(1)), "needs 16 MiB free")?;
+        shell(r#"truncate -s 0 "$1" && sync -f "$1""#, &[&filler])?.ok()?;
+        site.add(2, &site.column(1))?.ok()?;
+        site.0.wait_whole(1)
+    });
+}
+
+#[test]
+fn the_first_replica_needs_a_stopped_volume_until_the_cluster_is_upgraded() {
+    case(&[Need::Root], |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::none(&dir)?;
+        (0..2).try_for_each(|_| nodes.add(&["--max-protocol", "2"]).map(drop))?;
+        nodes.join_all()?;
+        let site = Site(Copies::start_on(nodes, dir, 1, 1)?);
+        refused(site.add(2, &site.column(1)[..1]), "must be stopped")
     });
 }
 

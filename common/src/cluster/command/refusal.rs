@@ -184,7 +184,9 @@ pub enum Refusal {
         brick: BrickId,
     },
     /// Another disk for the only copy.
-    #[error("volume '{0}' is not replicated: there is no replica to fill another brick from")]
+    #[error(
+        "volume '{0}' is not replicated: there is no replica to fill another brick from; use add-brick, then remove-brick"
+    )]
     OneCopy(String),
     /// More sets than a command may have.
     #[error("a command changes at most {SETS_PER_COMMAND_MAX} sets: send several")]

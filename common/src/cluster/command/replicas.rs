@@ -9,6 +9,7 @@ use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, SetId, VolumeId};
 use crate::membership::replica_count::{add_members, remove_members};
 use crate::membership::transition::SetRefusal;
+use crate::versions::CLUSTER_VERSION_0_3;
 use crate::volume_spec::{MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, parse_min_in_sync};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -75,21 +76,22 @@ pub enum ReplicasRefusal {
 }
 
 /// The checks that both directions share. Returns the number of bricks per set.
-fn check_change(volume: &VolumeState, to: u16, given: usize) -> Result<usize, Refusal> {
+fn check_change(state: &ClusterState, volume: &VolumeState, to: u16, given: usize) -> Result<usize, Refusal> {
     let (each, sets) = (usize::from(to.abs_diff(volume.replica)), volume.map.live_sets().count());
     if given != each * sets {
         return Err(ReplicasRefusal::BrickCount { each, sets, given }.into());
     }
     check_idle(&volume.map)?;
-    // A lone brick runs without leases and keeps another kind of log, and mounts read its files directly.
-    if volume.started && to.min(volume.replica) == 1 {
+    // A lone brick runs without leases and keeps another kind of log, and mounts read its files directly. So the nodes
+    // reopen the volume, which older releases cannot hide from programs. A brick that is to stay alone is examined closed.
+    if volume.started && (to == 1 || volume.replica == 1 && state.cluster_version < CLUSTER_VERSION_0_3) {
         return Err(ReplicasRefusal::MustBeStopped { name: volume.map.name.clone(), from: volume.replica, to }.into());
     }
     Ok(each)
 }
 
 /// The checks of an addition that need only the number of bricks. Returns the number of bricks per set.
-pub fn check_addition(volume: &VolumeState, to: u16, given: usize) -> Result<usize, Refusal> {
+pub fn check_addition(state: &ClusterState, volume: &VolumeState, to: u16, given: usize) -> Result<usize, Refusal> {
     if to <= volume.replica {
         return Err(ReplicasRefusal::NotMore { name: volume.map.name.clone(), count: volume.replica }.into());
     }
@@ -100,7 +102,7 @@ pub fn check_addition(volume: &VolumeState, to: u16, given: usize) -> Result<usi
     if total > VOLUME_BRICKS_MAX {
         return Err(Refusal::BadBrickCount(total));
     }
-    check_change(volume, to, given)
+    check_change(state, volume, to, given)
 }
 
 fn find(state: &ClusterState, id: VolumeId) -> Result<&VolumeState, Refusal> {
@@ -129,7 +131,7 @@ fn change_sets(
 
 pub(super) fn add(state: &mut ClusterState, add: &AddReplicas) -> Result<(), Refusal> {
     let volume = find(state, add.volume)?.clone();
-    let each = check_addition(&volume, add.replica, add.bricks.len())?;
+    let each = check_addition(state, &volume, add.replica, add.bricks.len())?;
     // As sets of one: `add_members` checks the nodes.
     let (name, bricks) = (volume.map.name.clone(), add.bricks.clone());
     check_bricks(state, &CreateVolume { name, id: add.volume, replica: 1, stripe: 1, force: false, bricks })?;
@@ -153,7 +155,7 @@ pub(super) fn remove(state: &mut ClusterState, remove: &RemoveReplicas) -> Resul
     if to >= volume.replica {
         return Err(ReplicasRefusal::NotFewer { name, count: volume.replica }.into());
     }
-    let each = check_change(&volume, to, remove.bricks.len())?;
+    let each = check_change(state, &volume, to, remove.bricks.len())?;
     for set in volume.map.live_sets() {
         let given = set.members.iter().filter(|member| remove.bricks.contains(&member.brick)).count();
         if given != each {

@@ -11,6 +11,7 @@
 //! | `leases` | keeps a client's lease in the shards that get none of its calls |
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
 //! | `periodic` | a shard's timers |
+//! | `silence` | hides from others that a volume is closed to be reopened |
 //! | `stalls` | detects a shard that hangs, and gives its sets away |
 //! | `queries`, `closed`, `mounts` | what the manager asks about bricks and mounts |
 //!
@@ -25,11 +26,13 @@ mod placement;
 mod queries;
 mod served;
 mod shard;
+mod silence;
 mod stalls;
 
 pub use leases::Heard;
 pub use served::Served;
 pub use shard::{ANSWER_TIMEOUT, Shard};
+pub use silence::Silence;
 
 use crate::brick::replica::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
@@ -133,7 +136,13 @@ impl Host {
         table.closing.push(served);
     }
 
-    /// Waits for what the three functions above have begun, for one volume or for all. It gives up on a volume that
+    /// The same for a volume that is started again at once. Its clients reconnect and get no error.
+    pub fn stop_to_reopen(&self, id: VolumeId) {
+        lock(&self.table).started.get(&id).into_iter().for_each(|served| served.silence.begin());
+        self.stop_volume(id);
+    }
+
+    /// Waits for what the functions above have begun, for one volume or for all. It gives up on a volume that
     /// takes too long, and then returns false.
     pub fn settle(&self, only: Option<VolumeId>) -> bool {
         let table = lock(&self.table);

@@ -10,7 +10,7 @@
 use super::leases::Leases;
 use super::placement::Placement;
 use super::shard::Shard;
-use super::{Context, lock, periodic, queries, stalls};
+use super::{Context, Silence, lock, periodic, queries, stalls};
 use crate::brick::activity::Activity;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::upkeep;
@@ -37,6 +37,8 @@ pub struct Served {
     pub activity: Arc<Activity>,
     /// When its clients were last heard, if it has several shards.
     pub leases: Leases,
+    /// Begins if the volume is stopped to be reopened.
+    pub silence: Silence,
     pub(super) context: Arc<Context>,
     /// Set before the bricks are opened.
     placement: OnceLock<Arc<Placement>>,
@@ -101,6 +103,7 @@ impl Served {
             activity,
             context: context.clone(),
             leases: Leases::default(),
+            silence: Silence::default(),
             placement: OnceLock::new(),
             shards: OnceLock::new(),
             life: Mutex::new(life),

@@ -1,9 +1,9 @@
 //! A `Volume` with the worker and the threads that run it. Everything that decides about the shard's sets runs on its
 //! worker, in the order of arrival. Nothing here waits for the volume's lock on the caller's thread.
 
-use super::Served;
 use super::placement::Placement;
 use super::stalls::{self, Health};
+use super::{Served, Silence};
 use crate::brick::open::open_volume;
 use crate::brick::replica::MemberMessage;
 use crate::brick::volume::recovery::pending_scan;
@@ -56,6 +56,7 @@ pub struct Shard {
     pub(super) ways: Ways,
     /// Signals a new map during a layout change.
     pub(super) map_changes: watch::Sender<()>,
+    silence: Silence,
     files: Lane,
     background: Lane,
     questions: Lane,
@@ -71,8 +72,12 @@ pub struct Shard {
 /// The way from a shard to other sets. Those of the node's other shards are called like those of another node, and are
 /// away until the whole volume is open.
 fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
+    let silence = served.silence.clone();
     let (own_node, remote, served) = (served.context.node, served.context.ways.ask.clone(), Arc::downgrade(served));
     Arc::new(move |node: NodeId, volume: VolumeId, set: SetId, call: PeerCall| {
+        if silence.has_begun() {
+            return Box::pin(ready(Err(Errno::EHOSTDOWN)));
+        }
         if node != own_node {
             return remote(node, volume, set, call);
         }
@@ -107,6 +112,7 @@ impl Shard {
             health,
             ways,
             map_changes: watch::Sender::new(()),
+            silence: served.silence.clone(),
             files: context.scheduler.lane(FILE_THREADS),
             background,
             questions: context.scheduler.lane(QUESTION_THREADS),
@@ -173,7 +179,8 @@ impl Shard {
         let (shard, health) = (self.clone(), self.health.clone());
         let receiver = self.spawn_cancellable(async move {
             drop(room);
-            shard.answer_peer(to, call).await
+            let answer = shard.answer_peer(to, call).await;
+            if shard.silence.has_begun() { Err(Errno::EHOSTDOWN) } else { answer }
         });
         Box::pin(async move {
             let answered = health.unless_stalled(receiver).await;

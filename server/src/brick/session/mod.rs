@@ -15,7 +15,7 @@ mod routes;
 pub use caller::Caller;
 
 use crate::brick::activity::Source;
-use crate::brick::host::{Host, Served};
+use crate::brick::host::{Host, Served, Silence};
 use crate::brick::memory::Shared;
 use crate::brick::visitors::{self, Visitor, Visitors};
 use crate::brick::volume::rebalance::holders;
@@ -95,7 +95,7 @@ impl Fops for FopsService {
         };
         let access = visitor.as_ref().map(|visitor| visitor.access.clone());
         let (sender, receiver) = mpsc::channel(if access.is_some() { visitors::REPLIES_MAX } else { REPLIES_MAX });
-        let (service, replies) = (self.clone(), Replies { sender, same_host, access });
+        let (service, replies) = (self.clone(), Replies { sender, same_host, access, silence: Silence::default() });
         tokio::spawn(async move {
             if let Err(status) = service.run_session((who, source), visitor, request.into_inner(), &replies).await {
                 tracing::info!("a session ended: {}", status.message());
@@ -147,7 +147,8 @@ impl FopsService {
         let mut welcome = Reply::from(ServerMessage::Welcome(welcome));
         let (same_host, mut calls) = replies.same_host.negotiate(hello.features, &mut welcome, calls, &self.activity);
         replies.put(Ok(welcome), None).await?;
-        let (served, replies) = (routes.served.clone(), Arc::new(Replies { same_host, ..replies.clone() }));
+        let served = routes.served.clone();
+        let replies = Arc::new(Replies { same_host, silence: served.silence.clone(), ..replies.clone() });
         served.activity.connected(&hello, source);
         let refused = || self.note_refusal(who.clone(), &hello.volume, "a read-only client attempted a change");
         let ended = tokio::select! {
@@ -187,6 +188,9 @@ impl FopsService {
                 }
                 Err(error) => tracing::error!("cannot notify a client of a change: {error}"),
             }
+        }
+        if served.silence.has_begun() {
+            return Err(Status::unavailable("the volume is being reopened: reconnect"));
         }
         // Its calls fail from now on, but it would go on reading the files that it was passed.
         replies.send(ServerMessage::FilesVoid, None).await

@@ -76,6 +76,10 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, end
     let changes = served.changes();
     let opening = Routes::open(served, (host.node(), owner), hello, ender);
     let (routes, accepted) = timeout(BRICK_TIMEOUT, opening).await.map_err(|_| NOT_RESPONDING)??;
+    if routes.served.is_stopped() {
+        // It may have forgotten its clients already, and would tell this one that its locks are lost.
+        return Err(format!("volume '{}' is being closed on this node", routes.served.map().name));
+    }
     let welcome = Welcome {
         protocol,
         features: 0,

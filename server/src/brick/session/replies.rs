@@ -1,6 +1,7 @@
 //! The way back to a session's client. Workers and their threads put replies here directly.
 
 use crate::brick::access::Access;
+use crate::brick::host::Silence;
 use crate::brick::memory::Taken;
 use brickfs_common::fop::FopReply;
 use brickfs_proto::convert::fops::ServerMessage;
@@ -40,6 +41,8 @@ pub(super) struct Replies {
     pub same_host: SameHost,
     /// What a remote client may do and see.
     pub access: Option<Arc<Access>>,
+    /// Replies are dropped once it has begun.
+    pub silence: Silence,
 }
 
 impl Replies {
@@ -57,6 +60,7 @@ impl Replies {
     /// Waits while too many messages are queued. Fails only if the client is gone.
     pub async fn send(&self, message: ServerMessage, room: Room) -> Result<(), Status> {
         let message = match message {
+            ServerMessage::Reply(_) if self.silence.has_begun() => return Ok(()),
             ServerMessage::Reply(reply) => self.to_wire(reply),
             other => other.into(),
         };
