@@ -1,13 +1,14 @@
-//! The locks that this client holds, as far as it knows. A greeting announces them, and the server takes that as the
-//! whole truth (PROTOCOL 16); calls sent again after it count on top. So a lock counts from its answer on, and is given
+//! The locks that this client holds, as far as it knows. A greeting announces them with their proofs, in place
+//! of what the server has (PROTOCOL 16); calls sent again after it count on top. So a lock counts from its answer on, and is given
 //! up when the call that gives it up is made.
 //!
 //! A call that was given up while it waited for a lock may have got it all the same. Its answer tells; then the server
 //! is told again what this owner holds, once no other of its calls is on the way.
 
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
+use brickfs_common::fop::{Answer, Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::lock_proofs::{FileProofs, LockProof};
 use brickfs_common::locks::{FileLocks, LockKind, LockRange};
 use std::collections::{HashMap, HashSet};
 
@@ -23,8 +24,8 @@ pub struct LockCall {
     pub waits: bool,
 }
 
-/// The locks of a file.
-pub type HeldFile = (ObjectRef, FileLocks<u64>);
+/// The locks of a file, and their proofs.
+pub type HeldFile = (ObjectRef, FileLocks<u64>, FileProofs<u64>);
 
 /// A file and an owner.
 type Key = (Gfid, u64);
@@ -56,7 +57,7 @@ pub struct HeldLocks {
     files: HashMap<Gfid, HeldFile>,
     /// Calls on their way, by file and owner.
     asking: HashMap<Key, usize>,
-    /// Those of them that ask for a lock for reading. A greeting has to count on their being granted.
+    /// Those of them that unlock, or ask for a lock for reading. A greeting has to count on their being granted.
     weakening: Vec<LockCall>,
     /// Calls that were given up, until their answers come.
     abandoned: HashMap<u64, LockCall>,
@@ -73,21 +74,27 @@ impl HeldLocks {
     /// A call is made.
     pub fn asked(&mut self, call: &LockCall) {
         self.comes(call);
-        if call.kind.is_none() && !self.splits_too_far(call) {
-            self.set(call);
+        if call.kind.is_none() {
+            self.weaken(call);
         }
     }
 
     /// The server refuses to leave two locks of one where there are too many.
     fn splits_too_far(&self, call: &LockCall) -> bool {
-        let splits = |(_, locks): &HeldFile| locks.splits(call.owner, call.range);
+        let splits = |(_, locks, _): &HeldFile| locks.splits(call.owner, call.range);
         self.files.get(&call.object.gfid).is_some_and(splits)
-            && self.files.values().map(|(_, locks)| locks.len()).sum::<usize>() >= LOCKS_OF_CLIENT_MAX
+            && self.files.values().map(|(_, locks, _)| locks.len()).sum::<usize>() >= LOCKS_OF_CLIENT_MAX
     }
 
-    /// Locks for writing in the range become locks for reading.
+    /// Gives up what an unlock or a downgrade gives up, without waiting for its answer.
     fn weaken(&mut self, call: &LockCall) {
-        let Some((_, locks)) = self.files.get_mut(&call.object.gfid) else { return };
+        if call.kind.is_none() {
+            if !self.splits_too_far(call) {
+                self.set(call, None);
+            }
+            return;
+        }
+        let Some((_, locks, _)) = self.files.get_mut(&call.object.gfid) else { return };
         let strong = locks.of(call.owner).iter().filter(|lock| lock.kind == LockKind::Exclusive);
         let ranges: Vec<LockRange> = strong.filter_map(|lock| lock.range.common(&call.range)).collect();
         for range in ranges {
@@ -104,8 +111,10 @@ impl HeldLocks {
     /// It was answered. Answers what is to be asked now.
     pub fn answered(&mut self, call: &LockCall, reply: &FopReply) -> Vec<Fop> {
         // An unlock too: a lock that was asked for before it may have been answered since.
-        if reply.result.is_ok() {
-            self.set(call);
+        match &reply.result {
+            Ok(Answer::Data(proof)) => self.set(call, LockProof::decode(proof)),
+            Ok(_) => self.set(call, None),
+            Err(_) => {}
         }
         self.is_over(call)
     }
@@ -139,8 +148,10 @@ impl HeldLocks {
         self.is_over(&call)
     }
 
-    fn set(&mut self, call: &LockCall) {
-        let (_, locks) = self.files.entry(call.object.gfid).or_insert_with(|| (call.object, FileLocks::default()));
+    fn set(&mut self, call: &LockCall, proof: Option<LockProof>) {
+        let empty = || (call.object, FileLocks::default(), FileProofs::default());
+        let (_, locks, proofs) = self.files.entry(call.object.gfid).or_insert_with(empty);
+        proofs.set(call.owner, proof.map_or(call.range, |proof| proof.range), proof);
         // The server refuses what is too much before it is known here.
         locks.set(call.owner, call.range, call.kind, call.pid).ok();
         if locks.is_empty() {
@@ -168,7 +179,7 @@ impl HeldLocks {
         let set = |range, kind, pid| Fop::Lock { object, owner, range, kind, pid, waits: false };
         let mut fops = Vec::new();
         let mut at = Some(0);
-        let held = self.files.get(&object.gfid).map_or(&[][..], |(_, locks)| locks.of(owner));
+        let held = self.files.get(&object.gfid).map_or(&[][..], |(_, locks, _)| locks.of(owner));
         for lock in held {
             if let Some(first) = at.filter(|first| *first < lock.range.first())
                 && let Ok(gap) = LockRange::new(first, lock.range.first() - 1)
@@ -189,7 +200,7 @@ impl HeldLocks {
     pub fn take_of(&mut self, is_of: impl Fn(SetId) -> bool) -> Vec<HeldFile> {
         let given_up: Vec<_> = self.weakening.extract_if(.., |call| is_of(call.object.home)).collect();
         given_up.iter().for_each(|call| self.weaken(call));
-        self.files.extract_if(|_, (object, _)| is_of(object.home)).map(|(_, file)| file).collect()
+        self.files.extract_if(|_, (object, ..)| is_of(object.home)).map(|(_, file)| file).collect()
     }
 
     /// Takes the locks of a file that has got another home, as `take_of` does for a set.
@@ -213,7 +224,7 @@ impl HeldLocks {
 
     /// A call comes that was another node's.
     pub fn comes(&mut self, call: &LockCall) {
-        self.weakening.extend(Some(*call).filter(|call| call.kind == Some(LockKind::Shared)));
+        self.weakening.extend(Some(*call).filter(|call| call.kind != Some(LockKind::Exclusive)));
         *self.asking.entry(call.key()).or_default() += 1;
     }
 
@@ -224,15 +235,20 @@ impl HeldLocks {
             self.is_over(&call);
         }
         self.in_doubt.clear();
-        let all =
-            self.files.iter().flat_map(|(gfid, (_, locks))| locks.all().map(|(owner, lock)| (*gfid, owner, lock)));
-        all.map(|(gfid, owner, lock)| OwnedLock { gfid, owner, lock }).collect()
+        let mut all = Vec::new();
+        for (&gfid, (_, locks, proofs)) in &self.files {
+            for (owner, lock) in locks.all() {
+                let pieces = proofs.split(owner, lock).into_iter();
+                all.extend(pieces.map(|(lock, proof)| OwnedLock { gfid, owner, lock, proof }));
+            }
+        }
+        all
     }
 
     /// All locks were lost; answers the files.
     pub fn lose_all(&mut self) -> Vec<ObjectRef> {
         self.in_doubt.clear();
-        std::mem::take(&mut self.files).into_values().map(|(object, _)| object).collect()
+        std::mem::take(&mut self.files).into_values().map(|(object, ..)| object).collect()
     }
 }
 
@@ -364,6 +380,7 @@ mod tests {
         held.asked(&take);
         held.asked(&give);
         held.answered(&take, &done(1));
+        assert!(announced(&mut held).is_empty(), "another client may have the lock by now");
         held.answered(&give, &done(2));
         assert!(announced(&mut held).is_empty());
         held.asked(&take);

@@ -8,6 +8,7 @@ use crate::activity::Origin;
 use crate::attr::{Attr, Kind, SetAttr, StatFs};
 use crate::errno::Errno;
 use crate::ids::{ClientId, ClusterId, Gfid, NodeId, SetId, VolumeId};
+use crate::lock_proofs::LockProof;
 use crate::locks::{HeldLock, LockKind, LockRange};
 use crate::name::Name;
 use bytes::Bytes;
@@ -552,6 +553,8 @@ pub struct OwnedLock {
     pub owner: u64,
     /// The lock.
     pub lock: HeldLock,
+    /// The proof that came with its grant.
+    pub proof: Option<LockProof>,
 }
 
 /// The server's answer to `Hello`.
@@ -616,6 +619,6 @@ pub const CONTENT_MAX_BYTES: u32 = 60 * 1024;
 /// Longest message that a decoder accepts, in bytes: one piece, its names and some room.
 pub const MESSAGE_MAX_BYTES: usize = PIECE_BYTES + 256 * 1024;
 /// Longest message that a server accepts, in bytes: a greeting tells of all that a client has open and locked.
-pub const GREETING_MAX_BYTES: usize = 2 * MESSAGE_MAX_BYTES;
+pub const GREETING_MAX_BYTES: usize = 3 * MESSAGE_MAX_BYTES;
 /// Most locks that a client may hold, so that a greeting can tell of them; beyond it ENOLCK.
 pub const LOCKS_OF_CLIENT_MAX: usize = 12_000;

@@ -15,6 +15,7 @@ pub mod fop;
 pub mod heal;
 pub mod ids;
 pub mod layout;
+pub mod lock_proofs;
 pub mod locks;
 pub mod membership;
 pub mod name;

@@ -60,7 +60,7 @@ impl LockRange {
     }
 
     /// What is left of the range before and behind another one.
-    fn without(&self, other: &LockRange) -> [Option<LockRange>; 2] {
+    pub(crate) fn without(&self, other: &LockRange) -> [Option<LockRange>; 2] {
         if !self.overlaps(other) {
             return [Some(*self), None];
         }

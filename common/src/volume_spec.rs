@@ -26,6 +26,8 @@ pub const READ_WITHOUT_LEASE: &str = "read-without-lease";
 pub const MIN_FREE_DISK: &str = "min-free-disk";
 /// The option that says how much of its time a rebalance leaves to applications.
 pub const REBALANCE_THROTTLE: &str = "rebalance-throttle";
+/// The option that says whether a lock can be reclaimed without a proof.
+pub const LOCK_RECLAIM: &str = "lock-reclaim";
 /// The options that only volumes with replicas have.
 pub const SET_OPTIONS: [&str; 4] = [LEASE, MIN_IN_SYNC, READ_CHECK, READ_WITHOUT_LEASE];
 /// Lengths that a lease may have, in milliseconds. Below, a primary that asks for its grants each 0.5 s would lose them
@@ -85,6 +87,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Milliseconds(*LEASE_RANGE_MS.start(), *LEASE_RANGE_MS.end()),
         default: "2000ms",
         help: "primary lease duration; if a replica's node fails, I/O to its replica set pauses for about this long",
+    },
+    OptionSpec {
+        key: LOCK_RECLAIM,
+        kind: OptionKind::Choice(&["compatible", "verified"]),
+        default: "compatible",
+        help: "verified: only locks that come with a server's proof survive a failover, which excludes mounts before 0.3.0",
     },
     OptionSpec {
         key: MIN_FREE_DISK,

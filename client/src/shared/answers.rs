@@ -5,7 +5,7 @@ use super::{HOPS_MAX, NewCall, Shared, State, homes};
 use crate::opens::OpenEffect;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply};
+use brickfs_common::fop::{Answer, Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1::Op;
 use std::sync::{Arc, MutexGuard};
@@ -74,6 +74,10 @@ impl Shared {
                 }
                 state.opens.answered(pending.open_effect, &reply);
                 let to_ask = pending.lock.as_ref().map_or(Vec::new(), |call| state.locks.answered(call, &reply));
+                if pending.lock.is_some() {
+                    // The proof stays in `locks`.
+                    reply.result = reply.result.map(|_| Answer::Done);
+                }
                 if let OpenEffect::Releases(object) = pending.open_effect
                     && !state.opens.is_open(&object.gfid)
                 {

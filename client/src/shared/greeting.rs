@@ -11,6 +11,7 @@ use brickfs_common::fop::{
     Hello, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
+use brickfs_common::lock_proofs::{FEATURE_LOCK_PROOFS, FEATURE_UNPROVEN_LOCKS};
 use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
 use brickfs_common::versions::MOUNT_VERSIONS;
 use brickfs_proto::v1;
@@ -51,6 +52,8 @@ impl Shared {
         let stand_in = if self.told.stand_in() == Some(self.place) { FEATURE_STAND_IN } else { 0 };
         state.has_told_locks = self.told.lock_use.has_locks() || !state.locks.is_empty();
         let no_locks = if state.has_told_locks { 0 } else { FEATURE_NO_LOCKS };
+        let locks = state.locks.announce();
+        let unproven = if locks.iter().all(|lock| lock.proof.is_some()) { 0 } else { FEATURE_UNPROVEN_LOCKS };
         let hello = Hello {
             protocol_min: MOUNT_VERSIONS.min,
             protocol_max: MOUNT_VERSIONS.max,
@@ -59,6 +62,8 @@ impl Shared {
                 | FEATURE_ELASTIC
                 | FEATURE_STRIPES
                 | FEATURE_UNSYNCED_TRUNCATION
+                | FEATURE_LOCK_PROOFS
+                | unproven
                 | stand_in
                 | no_locks,
             cluster: map.as_ref().map(|map| map.cluster),
@@ -67,7 +72,7 @@ impl Shared {
             client: self.client,
             session,
             open_objects: state.opens.announce(),
-            locks: state.locks.announce(),
+            locks,
             lowest_unanswered: state.pending.lowest_unanswered(),
             // Those by which what is announced was given to this session.
             epochs: self.told.epochs_of_replicas(),
@@ -126,7 +131,7 @@ impl Shared {
         };
         let files: Vec<String> = lost.iter().take(8).map(|object| object.gfid.to_string()).collect();
         let volume = &self.options.volume;
-        tracing::error!(%volume, count = lost.len(), ?files, "this client's lease has expired: its locks are lost");
+        tracing::error!(%volume, count = lost.len(), ?files, "this client's lease has expired, or its reclaim was refused: its locks are lost");
         if let Some(on_locks_lost) = self.on_locks_lost.get() {
             on_locks_lost(&lost);
         }

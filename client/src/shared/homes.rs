@@ -63,7 +63,7 @@ fn carry_over(
     let target = &mut *states[to];
     target.opens.add(object, count);
     match locks {
-        Some((_, held)) if keeps_locks => target.locks.add((object, held)),
+        Some((_, held, proofs)) if keeps_locks => target.locks.add((object, held, proofs)),
         Some(_) => target.expired.push(object),
         None => {}
     }

@@ -136,7 +136,7 @@ impl State {
         let mut expired: Vec<_> = self.expired.extract_if(.., |object| is_moved(object.home)).collect();
         if !self.lease.is_zero() && self.confirmed.is_some_and(|at| at.elapsed() > self.lease) {
             // That node may have given them to others, and the next one cannot know.
-            expired.extend(locks.drain(..).map(|(object, _)| object));
+            expired.extend(locks.drain(..).map(|(object, ..)| object));
         }
         Moved { calls, opens: self.opens.take_of(&is_moved), locks, expired }
     }

@@ -54,6 +54,9 @@ pub struct ClusterState {
     pub clients: BTreeMap<String, ClientState>,
     /// Revoked certificates and when they end by themselves, in milliseconds since 1970.
     pub revoked: BTreeMap<CertSerial, u64>,
+    /// The secret that authenticates proofs of locks, from cluster version 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_key: Option<GrantKey>,
     /// Its volumes by name. Shared between states, so that a command copies only what it changes.
     #[serde(with = "shared_volumes")]
     pub volumes: BTreeMap<String, Arc<VolumeState>>,
@@ -168,6 +171,7 @@ impl ClusterState {
             tokens: BTreeMap::new(),
             clients: BTreeMap::new(),
             revoked: BTreeMap::new(),
+            lock_key: None,
             volumes: BTreeMap::new(),
         }
     }

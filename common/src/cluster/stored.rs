@@ -108,6 +108,7 @@ fn from_v1(old: StateV1) -> ClusterState {
         tokens: BTreeMap::new(),
         clients: BTreeMap::new(),
         revoked: BTreeMap::new(),
+        lock_key: None,
         volumes: old.volumes.into_iter().map(|(name, volume)| (name, Arc::new(volume))).collect(),
     }
 }
@@ -122,6 +123,7 @@ fn from_v2(old: StateV2) -> ClusterState {
         tokens: old.tokens,
         clients: old.clients.into_iter().filter_map(|(name, client)| Some((name, from_client_v2(client)?))).collect(),
         revoked: old.revoked,
+        lock_key: None,
         volumes: old.volumes.into_iter().map(|(name, volume)| (name, Arc::new(volume))).collect(),
     }
 }

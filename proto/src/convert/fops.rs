@@ -11,6 +11,7 @@ use brickfs_common::fop::{
     VolumeNews, Welcome, WriteFlags,
 };
 use brickfs_common::ids::{ClientId, ClusterId, Gfid, VolumeId};
+use brickfs_common::lock_proofs::LockProof;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_common::name::{NAME_MAX, Name, TARGET_MAX};
 use bytes::Bytes;
@@ -99,6 +100,10 @@ impl From<Hello> for v1::Call {
             home: u32::from(object.home.0),
             count,
         };
+        let lock = |owned: &OwnedLock| v1::Lock {
+            proof: owned.proof.map(|proof| proof.encode()).unwrap_or_default(),
+            ..lock_to_wire(Some(owned.gfid), owned.owner, &owned.lock)
+        };
         let hello = v1::Hello {
             protocol_min: h.protocol_min,
             protocol_max: h.protocol_max,
@@ -110,7 +115,7 @@ impl From<Hello> for v1::Call {
             session: h.session,
             open_objects: h.open_objects.into_iter().map(open).collect(),
             lowest_unanswered: h.lowest_unanswered,
-            locks: h.locks.iter().map(|owned| lock_to_wire(Some(owned.gfid), owned.owner, &owned.lock)).collect(),
+            locks: h.locks.iter().map(lock).collect(),
             epochs: h.epochs,
             host: h.origin.host.unwrap_or_default(),
             pid: h.origin.pid.unwrap_or_default(),
@@ -128,6 +133,7 @@ pub(super) fn lock_to_wire(gfid: Option<Gfid>, owner: u64, lock: &HeldLock) -> v
         last: lock.range.last(),
         exclusive: lock.kind == LockKind::Exclusive,
         pid: lock.pid,
+        proof: Bytes::new(),
     }
 }
 
@@ -352,7 +358,14 @@ fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
         .iter()
         .map(|o| Ok((ObjectRef { gfid: gfid(&o.gfid)?, home: set_id(o.home)? }, o.count)))
         .collect::<Result<Vec<_>, Errno>>()?;
-    let owned = |lock: &v1::Lock| Ok(OwnedLock { gfid: gfid(&lock.gfid)?, owner: lock.owner, lock: read_lock(lock)? });
+    let owned = |lock: &v1::Lock| {
+        Ok(OwnedLock {
+            gfid: gfid(&lock.gfid)?,
+            owner: lock.owner,
+            lock: read_lock(lock)?,
+            proof: LockProof::decode(&lock.proof),
+        })
+    };
     let locks = h.locks.iter().map(owned).collect::<Result<Vec<_>, Errno>>()?;
     Ok(Hello {
         protocol_min: h.protocol_min,

@@ -203,7 +203,7 @@ fn hello(volume_id: Option<VolumeId>) -> Hello {
         session: 1,
         open_objects: vec![(object(1), 1)],
         lowest_unanswered: 1,
-        locks: vec![OwnedLock { gfid: Gfid([1; 16]), owner: 1, lock }],
+        locks: vec![OwnedLock { gfid: Gfid([1; 16]), owner: 1, lock, proof: None }],
         epochs: Vec::new(),
         origin: Origin::default(),
     }

@@ -8,11 +8,11 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{NodeId, SetId, VolumeId};
+use brickfs_common::ids::{GrantKey, NodeId, SetId, VolumeId};
 use futures::executor::block_on;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Asks a set of a volume on another node.
@@ -44,6 +44,8 @@ pub struct Ways {
     pub machine: Arc<dyn Machine>,
     /// See `World::cluster_version`.
     pub cluster_version: Arc<AtomicU32>,
+    /// See `World::lock_key`.
+    pub lock_key: Arc<OnceLock<GrantKey>>,
 }
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
@@ -55,6 +57,7 @@ pub struct ThisNode {
     serves: Serves,
     worker: Arc<Worker>,
     blocking: Lane,
+    lock_key: Arc<OnceLock<GrantKey>>,
     cluster_version: Arc<AtomicU32>,
 }
 
@@ -67,8 +70,8 @@ impl ThisNode {
     /// The world of a volume with this map. Its tasks run on `worker`, and its blocking work on `blocking`.
     pub fn new(map: &VolumeMap, ways: &Ways, serves: Serves, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
         let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
-        let cluster_version = ways.cluster_version.clone();
-        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking, cluster_version })
+        let (cluster_version, lock_key) = (ways.cluster_version.clone(), ways.lock_key.clone());
+        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking, lock_key, cluster_version })
     }
 
     /// The same for a volume without a host, on an event loop that all tests share.
@@ -108,6 +111,10 @@ impl World for ThisNode {
 
     fn cluster_version(&self) -> u32 {
         self.cluster_version.load(Ordering::Relaxed)
+    }
+
+    fn lock_key(&self) -> Option<GrantKey> {
+        self.lock_key.get().copied()
     }
 
     fn follow(&self, map: &VolumeMap) {

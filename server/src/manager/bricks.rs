@@ -65,6 +65,9 @@ impl Bricks {
             return;
         }
         self.host.note_cluster_version(state.cluster_version);
+        if let Some(key) = state.lock_key {
+            self.host.note_lock_key(key);
+        }
         let nothing = ClusterState { volumes: BTreeMap::new(), ..state.clone() };
         for step in plan_steps(followed.state.as_ref().unwrap_or(&nothing), state) {
             match step {

@@ -11,7 +11,8 @@ use crate::security::authority::Authority;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::cluster::voters::{VoterChange, apply_step, choose_voters, next_step};
-use brickfs_common::ids::NodeId;
+use brickfs_common::ids::{GrantKey, NodeId};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_proto::v1::TakeAuthorityKeyRequest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,6 +42,8 @@ pub enum Step {
     Drop(NodeId),
     /// Use the commands of this cluster version, which every node supports.
     Raise(u32),
+    /// Give an upgraded cluster its key for proofs of locks.
+    SetLockKey(GrantKey),
 }
 
 /// The next step of a leader, if any.
@@ -89,6 +92,11 @@ fn plan_raise(state: &ClusterState) -> Option<Step> {
     (supported > state.cluster_version).then_some(Step::Raise(supported))
 }
 
+/// A new key for proofs of locks, if the cluster can have one and has none.
+pub(super) fn missing_lock_key(state: &ClusterState) -> Option<GrantKey> {
+    (state.lock_key.is_none() && state.cluster_version >= CLUSTER_VERSION_0_3).then(|| GrantKey(rand::random()))
+}
+
 /// Cares for the members while this node leads, until it is dropped.
 pub async fn run(node: Arc<Node>) {
     let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
@@ -106,7 +114,8 @@ pub async fn run(node: Arc<Node>) {
         }
         let is_leading = status.leader == Some(node.id);
         let step = match node.state() {
-            Ok(state) if is_leading => plan_step(&state, &status, &reachable(&node, &state), &node.peers.keyless()),
+            Ok(state) if is_leading => plan_step(&state, &status, &reachable(&node, &state), &node.peers.keyless())
+                .or_else(|| missing_lock_key(&state).map(Step::SetLockKey)),
             _ => None,
         };
         match step {
@@ -143,17 +152,19 @@ fn reachable(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
     state.nodes.keys().copied().filter(|other| *other == node.id || node.peers.is_reachable(*other)).collect()
 }
 
+async fn propose(node: &Node, command: Command) -> Result<(), String> {
+    let applied = node.run(rand::random(), command).await;
+    applied.map_err(|error| error.to_string())?.refusal.map_or(Ok(()), Err)
+}
+
 async fn take_step(node: &Node, step: &Step) -> Result<(), String> {
     let deadline = Instant::now() + node.stretched(STEP_TIMEOUT);
     let text = |error: ChangeError| error.to_string();
     match step {
         Step::Follow(other) => node.member.add_learner(*other, deadline).await.map_err(text),
         Step::GiveKey(other) => give_key(node, *other).await,
-        Step::Raise(version) => {
-            let raised = node.run(rand::random(), Command::RaiseVersion { version: *version }).await;
-            let refusal = raised.map_err(|error| error.to_string())?.refusal;
-            refusal.map_or(Ok(()), Err)
-        }
+        Step::Raise(version) => propose(node, Command::RaiseVersion { version: *version }).await,
+        Step::SetLockKey(key) => propose(node, Command::SetLockKey(*key)).await,
         Step::Drop(other) => node.member.remove_learner(*other, deadline).await.map_err(text),
         Step::Finish(voters) => node.member.change_voters(voters.clone(), deadline).await.map_err(text),
         Step::Vote { voters, new } => {

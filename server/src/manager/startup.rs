@@ -135,7 +135,8 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     if own.is_founding {
         let state =
             restoring.as_ref().map(|restoring| &restoring.state).or(old.as_ref().map(|old| &old.state)).cloned();
-        let state = state.unwrap_or_else(|| first_state(own, &given_name, settings.protocol));
+        let mut state = state.unwrap_or_else(|| first_state(own, &given_name, settings.protocol));
+        state.lock_key = state.lock_key.or(super::care::missing_lock_key(&state));
         found(&thread, &member, own, state)?;
         records.set_own(Own { is_founding: false, ..own })?;
     }
@@ -309,6 +310,7 @@ impl Opened {
             machine: Arc::new(LocalMachine { notes: notes.clone() }),
             notes,
             cluster_version: Arc::default(),
+            lock_key: Arc::default(),
         }
     }
 

@@ -9,6 +9,7 @@ mod elections;
 mod gluster_habits;
 mod interrupted_creates;
 mod joins;
+mod lock_reclaims;
 mod lost_stores;
 mod membership;
 mod partitions;

@@ -47,6 +47,7 @@ fn use_all(files: &[File], second: &Path, text: &str) -> anyhow::Result<()> {
 
 fn open_files_move(case: &Case, nodes: usize, replica: usize) -> anyhow::Result<()> {
     let mut pool = Pool::start(case, nodes, 1, replica)?;
+    pool.volume("set", &["lock-reclaim", "verified"])?.ok()?;
     let (first, second) = (pool.mount_with("first", &[])?, pool.mount("second")?);
     let mut files = Vec::new();
     for number in 0..=FILES {

@@ -26,10 +26,10 @@ pub use token::AddToken;
 pub use volume::{CreateVolume, NewBrick, check_block_size, check_new_volume, check_nodes_of_sets};
 
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
-use crate::ids::{CertSerial, NodeId, VolumeId};
+use crate::ids::{CertSerial, GrantKey, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
 use crate::volume_spec::{
-    MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
+    LOCK_RECLAIM, MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
 };
 use serde::{Deserialize, Serialize};
 
@@ -144,6 +144,8 @@ pub enum Command {
     },
     /// A step of add-brick, rebalance or remove-brick.
     Resize(Resize),
+    /// Set the key for proofs of locks, unless the cluster has one.
+    SetLockKey(GrantKey),
     /// Raise the replica count of a volume.
     AddReplicas(replicas::AddReplicas),
     /// Lower the replica count of a volume.
@@ -165,6 +167,8 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
+            Command::SetLockKey(_) => 7,
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. } if key == LOCK_RECLAIM => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == MIN_FREE_DISK || key == REBALANCE_THROTTLE =>
             {
@@ -221,6 +225,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::ReplaceBrick(replace) => replace::begin(&mut next, replace)?,
         Command::EndReplace(at) => replace::end(&mut next, at)?,
         Command::RenewBrick(at) => replace::renew(&mut next, at)?,
+        Command::SetLockKey(key) => next.lock_key = state.lock_key.or(Some(*key)),
         Command::AddReplicas(add) => replicas::add(&mut next, add)?,
         Command::RemoveReplicas(remove) => replicas::remove(&mut next, remove)?,
         Command::GiveUpCreate { .. } => return Err(Refusal::GivenUp),

@@ -38,7 +38,7 @@ fn the_first_message_of_a_session_keeps_its_golden_bytes() {
     let read = v1::Call::decode(&bytes[..]).unwrap();
     assert_eq!(ClientMessage::try_from(read), Ok(ClientMessage::Hello(hello())));
     let lock = HeldLock { range: LockRange::new(5, LockRange::END).unwrap(), kind: LockKind::Exclusive, pid: 8 };
-    let locking = Hello { locks: vec![OwnedLock { gfid: Gfid([9; 16]), owner: 300, lock }], ..hello() };
+    let locking = Hello { locks: vec![OwnedLock { gfid: Gfid([9; 16]), owner: 300, lock, proof: None }], ..hello() };
     let bytes = v1::Call::from(locking.clone()).encode_to_vec();
     let with_lock = golden.replacen("f2015c", "f2018301", 1)
         + "5a250a100909090909090909090909090909090910ac02180520ffffffffffffffff7f28013008";

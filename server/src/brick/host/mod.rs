@@ -41,7 +41,7 @@ use crate::workers::Scheduler;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, VolumeNews};
-use brickfs_common::ids::{ClusterId, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -173,6 +173,11 @@ impl Host {
     /// Takes over the version of a cluster state, before its maps.
     pub fn note_cluster_version(&self, version: u32) {
         self.context.ways.cluster_version.store(version, Ordering::Relaxed);
+    }
+
+    /// Takes over the cluster's key for proofs of locks, which never changes.
+    pub fn note_lock_key(&self, key: GrantKey) {
+        self.context.ways.lock_key.get_or_init(|| key);
     }
 
     /// Says whether this is one of two nodes, and the other one has the only vote and is silent (PROTOCOL 24).

@@ -6,6 +6,7 @@ use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::{lookup, permissions};
 use crate::brick::volume::pipeline::{self, Outcome, Request, Stop};
 use crate::brick::volume::replication::leaseless_reads;
+use crate::brick::volume::sessions::lock_table::LockOwner;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello};
 use brickfs_common::ids::ClientId;
@@ -60,6 +61,13 @@ impl Caller {
 
     /// Runs one call if its user has the permission. That may have to be asked of other sets.
     pub(super) async fn call_judged(&self, header: &CallHeader, fop: Fop) -> Outcome {
+        // A mount corrects the locks of an owner after an interrupted request, on behalf of no user.
+        if let Fop::Lock { object, owner: number, range, kind: Some(kind), .. } = fop {
+            let owner = LockOwner { client: self.client, number };
+            if self.volume.lock().locks.with(|table| table.holds(&object.gfid, owner, range, kind)) {
+                return self.call(header, fop);
+            }
+        }
         match permissions::judge(&self.volume_for(&fop), header.uid, &fop).await {
             Ok(()) => self.call(header, fop),
             Err(errno) => self.refuse(header, fop, errno.into()),

@@ -9,6 +9,7 @@ use crate::brick::volume::namespace::lookup;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::NodeId;
+use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
 use brickfs_host::client_lease::client_lease;
@@ -50,6 +51,9 @@ pub(super) async fn open(
         access.note_striped();
     }
     access.admit_hello(hello)?;
+    if access.grant().client.read_only {
+        hello.features |= FEATURE_READ_ONLY;
+    }
     let served = served?;
     let root = match &access.grant().client.subdir {
         None => None,

@@ -52,6 +52,7 @@ impl Simulated {
             notes: self.0.cluster.directory.path().join(format!("node{}/notes", self.0.node)),
             machine: self.clone(),
             cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
+            lock_key: Arc::default(),
         }
     }
 }

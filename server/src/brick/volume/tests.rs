@@ -70,6 +70,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         machine: Arc::new(open::LocalMachine { notes: notes.to_owned() }),
         notes: notes.to_owned(),
         cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
+        lock_key: Arc::default(),
     }
 }
 

@@ -5,7 +5,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::CLUSTER_VERSION;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{GrantKey, SetId};
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
@@ -43,6 +43,10 @@ pub trait World: Send + Sync + 'static {
     /// The cluster version, as far as this node knows. It never falls, and other nodes may learn of a rise later.
     fn cluster_version(&self) -> u32 {
         CLUSTER_VERSION
+    }
+    /// The key for proofs of locks, once this node knows it.
+    fn lock_key(&self) -> Option<GrantKey> {
+        None
     }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}

@@ -72,6 +72,11 @@ pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
         Fop::GetXattr { object, name } => check_xattr(&attr_to_check(volume, who, *object).await?, who, name, false),
         Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs | Fop::Renew => Ok(()),
         Fop::Release { .. } | Fop::Fsync { .. } | Fop::SyncFs => Ok(()),
+        // A handshake can announce any file as open.
+        Fop::Lock { object, kind: Some(_), .. } => {
+            let attr = attr_to_check(volume, who, *object).await?;
+            check_open(&attr, who, false).or(check_open(&attr, who, true))
+        }
         Fop::Lock { .. } | Fop::TestLock { .. } => Ok(()),
         Fop::CancelLock { .. } => Ok(()),
     }

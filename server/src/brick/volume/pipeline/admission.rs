@@ -143,7 +143,7 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
     }
     // Once its lease has ended, other clients may hold what this one had (PROTOCOL 16).
     let is_elastic = state.map.elastic.is_some();
-    let known = state.clients.by_id.get_mut(&client).filter(|known| known.session > 0);
+    let known = state.clients.by_id.get_mut(&client).filter(|known| known.session > 0 && known.lost_files.is_empty());
     let known = known.filter(|known| !(known.is_evicted || known.is_too_old && is_elastic));
     let Some(known) = known else { return Standing::SessionOver };
     // A request that waits for a lock does not count as unanswered, so only mutations can be too old.

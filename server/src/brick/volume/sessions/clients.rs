@@ -58,6 +58,8 @@ pub struct Client {
     pub has_no_locks: bool,
     /// The sets whose locks were granted to others without waiting for it, each with the epoch of that failover.
     pub unawaited: HashMap<SetId, u64>,
+    /// Files whose locks it has lost (`reclaims`). Its requests are refused until a handshake comes without them.
+    pub lost_files: HashSet<Gfid>,
     /// It is known by results alone that were kept or copied: it may be long gone, and is not waited for.
     is_hearsay: bool,
 }

@@ -1,16 +1,18 @@
 //! The volume's side of a session handshake: checks the client, and takes over its open files and locks (PROTOCOL 16).
 
+use super::clients::epoch_of;
+use super::reclaims::{self, Reclaim};
 use super::{locks, orphans};
 use crate::brick::slots;
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{State, Volume, stripes};
-use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef, OwnedLock};
+use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use std::collections::HashSet;
 
 /// What the answer to a handshake has to say about the volume.
 pub struct Accepted {
-    /// The client's lease had expired, so its locks are gone. It has to repeat the handshake without them.
+    /// The client's lease had expired or its reclaim is refused. It has to repeat the handshake without its locks.
     pub locks_lost: bool,
     /// The client's open files that have moved here.
     pub arrivals: Vec<ObjectRef>,
@@ -37,10 +39,17 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId
         // now. It stays unknown until then, or that announcement would be trusted.
         return Ok(accepted);
     }
+    let reclaim = match reclaims::verify(&mut state, hello) {
+        Ok(reclaim) => reclaim,
+        Err(refusal) => {
+            reclaims::refuse(&mut state, hello.client, refusal);
+            return Ok(Accepted { locks_lost: true, ..accepted });
+        }
+    };
     if !is_known {
         note_client(&mut state, hello);
     }
-    take_announced(&mut state, hello, owner);
+    take_announced(&mut state, hello, owner, reclaim);
     Ok(Accepted { arrivals: holders::arrivals_for(&mut state, hello.client), ..accepted })
 }
 
@@ -62,7 +71,26 @@ fn check(state: &mut State, hello: &Hello, owner: Option<NodeId>) -> Result<(), 
     if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
         return Err("an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned());
     }
+    if has_taken_locks_to_successor(state, hello) {
+        return Err("this node has not heard yet that one of its sets has a new primary".to_owned());
+    }
     Ok(())
+}
+
+/// Whether the client omits a locked file because it knows of a newer primary than this node does. Accepting that would
+/// release the lock here, and grant it to a waiter while the client still holds it.
+fn has_taken_locks_to_successor(state: &State, hello: &Hello) -> bool {
+    let Some(client) = state.clients.by_id.get(&hello.client) else { return false };
+    let announced: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
+    let is_behind = |set: SetId| {
+        state.map.sets.get(usize::from(set.0)).is_some_and(|known| epoch_of(&hello.epochs, set) > known.epoch)
+    };
+    client.opens.iter().any(|(gfid, (home, _))| {
+        is_behind(*home)
+            && state.is_here(*home)
+            && !announced.contains(gfid)
+            && state.locks.with(|table| table.is_locked_by(gfid, hello.client))
+    })
 }
 
 /// Notes a new client on the bricks.
@@ -81,7 +109,7 @@ fn is_too_old(hello: &Hello) -> bool {
 }
 
 /// Starts a client's session with the open files and locks that it announces.
-fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>) {
+fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>, reclaim: Reclaim) {
     // One that has heard of no map yet has nothing of any set: it begins with the one that it is answered.
     let epochs = match hello.epochs.is_empty() {
         true => state.map.sets.iter().map(|set| set.epoch).collect(),
@@ -94,9 +122,7 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>) {
     client.features = hello.features;
     client.epochs.clone_from(&epochs);
     client.seen(hello.lowest_unanswered);
-    let open: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
-    let locks: Vec<OwnedLock> = hello.locks.iter().filter(|owned| open.contains(&owned.gfid)).copied().collect();
-    state.locks.with(|table| table.announce(hello.client, &locks));
+    reclaim.apply(state, hello.client);
     state.clients.note_handshake(hello);
     holders::note_announced(state, hello.client, &hello.open_objects);
     stripes::reaper::note_announced(state, &hello.open_objects);

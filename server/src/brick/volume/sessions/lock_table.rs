@@ -8,6 +8,7 @@ use brickfs_common::activity::LockReport;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{LOCKS_OF_CLIENT_MAX, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid};
+use brickfs_common::lock_proofs::{FileProofs, GrantTime, LockProof};
 use brickfs_common::locks::{FileLocks, HeldLock, LockKind, LockRange};
 use std::collections::{HashMap, HashSet};
 use tokio::sync::oneshot;
@@ -58,6 +59,7 @@ struct Waiting {
 #[derive(Default)]
 struct File {
     held: FileLocks<LockOwner>,
+    proofs: FileProofs<LockOwner>,
     waiting: Vec<Waiting>,
 }
 
@@ -138,15 +140,55 @@ impl LockTable {
     /// All that a client has is what it says it has; what it waited for is asked again.
     pub fn announce(&mut self, client: ClientId, locks: &[OwnedLock]) {
         let mut touched = self.take_of(client, |_| true);
-        for OwnedLock { gfid, owner, lock } in locks.iter().copied() {
+        for OwnedLock { gfid, owner, lock, proof } in locks.iter().copied() {
             let owner = LockOwner { client, number: owner };
             let wanted = Wanted { owner, range: lock.range, kind: lock.kind, pid: lock.pid };
             if self.files.entry(gfid).or_default().grant(&wanted, &mut self.of_client).is_err() {
                 tracing::error!(%client, %gfid, "a reclaimed lock exceeds the lock limit");
+            } else {
+                self.note_proof(&gfid, owner, lock.range, proof);
             }
             touched.push(gfid);
         }
         touched.into_iter().for_each(|gfid| self.look_again(gfid));
+    }
+
+    /// The locks of an owner in a file, in order.
+    pub fn held_by(&self, gfid: &Gfid, owner: LockOwner) -> &[HeldLock] {
+        self.files.get(gfid).map_or(&[], |file| file.held.of(owner))
+    }
+
+    /// Whether a client has any lock in a file.
+    pub fn is_locked_by(&self, gfid: &Gfid, client: ClientId) -> bool {
+        self.files.get(gfid).is_some_and(|file| file.held.all().any(|(owner, _)| owner.client == client))
+    }
+
+    /// Whether an owner holds every byte of a range with at least this kind of lock.
+    pub fn holds(&self, gfid: &Gfid, owner: LockOwner, range: LockRange, kind: LockKind) -> bool {
+        let length = |range: LockRange| range.last() - range.first() + 1;
+        let held = self.held_by(gfid, owner).iter().filter(|held| held.kind >= kind);
+        held.filter_map(|held| held.range.common(&range)).map(length).sum::<u64>() == length(range)
+    }
+
+    /// Keeps the proof for a range that an owner holds.
+    pub fn note_proof(&mut self, gfid: &Gfid, owner: LockOwner, range: LockRange, proof: Option<LockProof>) {
+        if let Some(file) = self.files.get_mut(gfid) {
+            file.proofs.set(owner, range, proof);
+        }
+    }
+
+    /// The other clients whose locks conflict with a reclaimed one, and when each of those was granted, if that is proven.
+    pub fn rivals(&self, client: ClientId, claim: &OwnedLock) -> Vec<(ClientId, Option<GrantTime>)> {
+        let Some(file) = self.files.get(&claim.gfid) else { return Vec::new() };
+        let conflicts =
+            file.held.conflicts(LockOwner { client, number: claim.owner }, claim.lock.range, claim.lock.kind);
+        let mut rivals = Vec::new();
+        for (owner, lock) in conflicts.filter(|(owner, _)| owner.client != client) {
+            let pieces = file.proofs.split(owner, lock).into_iter();
+            let disputed = pieces.filter(|(piece, _)| piece.range.overlaps(&claim.lock.range));
+            rivals.extend(disputed.map(|(_, proof)| (owner.client, proof.map(|proof| proof.granted))));
+        }
+        rivals
     }
 
     /// A client is gone.
@@ -198,6 +240,7 @@ impl LockTable {
                 self.end_waiting(gfid, |waiting| (waiting.wanted.owner.client == client).then_some(Errno::EIO));
             let Some(file) = self.files.get_mut(&gfid) else { continue };
             let dropped = file.held.drop_owners(|owner| owner.client == client);
+            file.proofs.drop_owners(|owner| owner.client == client);
             count(&mut self.of_client, client, -(dropped as isize));
             if dropped > 0 || has_ended {
                 touched.push(gfid);
@@ -341,6 +384,7 @@ impl File {
     ) -> Result<(), Errno> {
         let before = self.held.of(owner).len();
         self.held.set(owner, range, kind, pid)?;
+        self.proofs.set(owner, range, None);
         count(of_client, owner.client, self.held.of(owner).len() as isize - before as isize);
         Ok(())
     }
@@ -457,7 +501,7 @@ mod tests {
         let mut trying = later(table.ask(F, 2, wanted(2, 2, 0, 0, Shared), false));
         let mut free = later(table.ask(F, 3, wanted(2, 3, 5, 5, Exclusive), false));
         let held = HeldLock { range: LockRange::new(0, 0).unwrap(), kind: Exclusive, pid: 4 };
-        table.announce(ClientId([1; 16]), &[OwnedLock { gfid: F, owner: 1, lock: held }]);
+        table.announce(ClientId([1; 16]), &[OwnedLock { gfid: F, owner: 1, lock: held, proof: None }]);
         assert!([&mut blocking, &mut trying, &mut free].into_iter().all(|answer| answer.try_recv().is_err()));
         table.set_grace(false);
         assert!(blocking.try_recv().is_err());
@@ -475,7 +519,7 @@ mod tests {
         let mut other = later(table.ask(F, 1, wanted(2, 1, 0, 0, Shared), true));
         let mut own = later(table.ask(G, 2, wanted(3, 1, 0, 9, Shared), true));
         let held = HeldLock { range: LockRange::ALL, kind: Exclusive, pid: 0 };
-        table.announce(ClientId([1; 16]), &[OwnedLock { gfid: G, owner: 1, lock: held }]);
+        table.announce(ClientId([1; 16]), &[OwnedLock { gfid: G, owner: 1, lock: held, proof: None }]);
         assert_eq!(other.try_recv(), Ok(Ok(())));
         assert!(own.try_recv().is_err());
         table.announce(ClientId([3; 16]), &[]);

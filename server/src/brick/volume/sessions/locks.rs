@@ -1,15 +1,16 @@
 //! The lock operations. A client can lock only files that it has open, and its locks end with its lease.
 
 use super::lock_table::{Asked, LockOwner, Wanted};
+use super::reclaims;
 use crate::brick::volume::data::change_counters;
 use crate::brick::volume::pipeline::Outcome;
 use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
-use brickfs_common::ids::ClientId;
 use brickfs_common::locks::{LockKind, LockRange};
 
 /// A lock as a client asks for it.
+#[derive(Clone, Copy)]
 struct Asking {
     object: ObjectRef,
     owner: LockOwner,
@@ -50,16 +51,15 @@ pub fn run_locks(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Outcome> {
 }
 
 fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
-    let (object, client) = (asking.object, asking.owner.client);
     let asked = ask_for_lock(&mut volume.lock(), request, asking);
     match asked {
-        Asked::Now(result) => Outcome::Reply(locked(&mut volume.lock(), client, request, object, result)),
+        Asked::Now(result) => Outcome::Reply(locked(&mut volume.lock(), request, asking, result)),
         Asked::Later(answer) => {
             let me = volume.clone();
             Outcome::Waiting(Box::pin(async move {
                 // Without an answer the volume is stopped.
                 let result = answer.await.unwrap_or(Err(Errno::EIO));
-                locked(&mut me.lock(), client, request, object, result)
+                locked(&mut me.lock(), request, asking, result)
             }))
         }
     }
@@ -78,11 +78,14 @@ fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
 }
 
 /// The reply, with the file as it is now: who has got a lock sees all that was written before.
-fn locked(state: &mut State, client: ClientId, request: u64, object: ObjectRef, result: Result<(), Errno>) -> FopReply {
+fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), Errno>) -> FopReply {
     match result {
         Ok(()) => {
+            let Asking { object, owner, range, kind, .. } = asking;
+            let proof = kind.and_then(|_| reclaims::prove(state, object, owner, range));
+            let result = Ok(proof.map_or(Answer::Done, |proof| Answer::Data(proof.encode())));
             let attr = state.attr_at_home(object).ok();
-            change_counters::with_others(state, client, FopReply { attr, ..done(request) })
+            change_counters::with_others(state, owner.client, FopReply { result, attr, ..done(request) })
         }
         Err(errno) => FopReply::failed(request, errno),
     }

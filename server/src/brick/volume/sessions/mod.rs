@@ -6,6 +6,7 @@
 //! | `clients` | leases, open files and stored results |
 //! | `contacts` | when each mount was last heard |
 //! | `locks`, `lock_table`, `node_locks`, `lock_grace` | file locks, and their reclaim after a failover |
+//! | `reclaims` | proves granted locks and verifies reclaimed ones |
 //! | `orphans` | deletes unlinked files once no client has them open |
 
 pub mod clients;
@@ -16,3 +17,4 @@ pub mod lock_table;
 pub mod locks;
 pub mod node_locks;
 pub mod orphans;
+mod reclaims;
