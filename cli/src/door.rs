@@ -56,7 +56,7 @@ impl Door {
             },
         };
         let away = Away::open(&file, Some(addresses_for(&Installed::read(&file)?.bundle, &[typed])))?;
-        if let Err(error) = away.renew_if_due() {
+        if let Err(error) = away.follow_ca_rotation().and(away.renew_if_due()) {
             eprintln!("brickctl: the certificate in {} could not be renewed: {error:#}", file.display());
         }
         Ok(Door::Host { host: host.to_owned(), away })

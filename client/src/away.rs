@@ -3,11 +3,15 @@
 //!
 //! Several processes of a machine may use one file. Who renews holds a lock on the file's directory and looks at the file
 //! first: another one may have done it already, and a client may have few certificates.
+//!
+//! When a handshake announces a new CA, the client renews under that CA, stores the bundle and then confirms the switch.
 
+use crate::security::authority::AuthorityCertificate;
 use crate::security::bundle::Bundle;
 use crate::security::connect::{connect_to_any, describe};
 use crate::security::identity::{Identity, NewKey};
 use crate::security::revocation::Revocations;
+use crate::security::role::Serial;
 use crate::security::tls::{ClientTls, Credentials};
 use crate::volume::ConnectError;
 use anyhow::{Context as _, bail};
@@ -24,6 +28,8 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Longest pause between two looks at the own certificate, so that a clock that was set is noticed.
 const LOOK_MAX: Duration = Duration::from_secs(600);
+/// Pause between two attempts to switch to a new CA.
+const SWITCH_PAUSE: Duration = Duration::from_secs(3);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// See the file's head.
@@ -38,8 +44,10 @@ pub struct Away {
 struct Keys {
     file: PathBuf,
     credentials: Arc<Credentials>,
-    /// Dropping it ends the pause of who renews.
-    renewing: Mutex<Option<mpsc::Sender<()>>>,
+    /// Wakes the renewing thread. Dropping it ends that thread.
+    renewing: Mutex<Option<mpsc::SyncSender<()>>>,
+    /// The certificate of a new CA that this process has reported as stored.
+    confirmed: Mutex<Option<Serial>>,
 }
 
 impl Away {
@@ -47,7 +55,12 @@ impl Away {
     pub fn open(file: &Path, addresses: Option<Vec<String>>) -> anyhow::Result<Away> {
         let bundle = read(file)?;
         let credentials = Credentials::new(identity_of(&bundle)?, Revocations::default());
-        let keys = Arc::new(Keys { file: file.to_owned(), credentials, renewing: Mutex::default() });
+        let keys = Arc::new(Keys {
+            file: file.to_owned(),
+            credentials,
+            renewing: Mutex::default(),
+            confirmed: Mutex::default(),
+        });
         Ok(Away { addresses: addresses.unwrap_or(bundle.addresses), keys })
     }
 
@@ -74,22 +87,46 @@ impl Away {
     /// Renews the certificate whenever it is time to, on a thread of its own, for as long as this or a clone of it lives.
     pub fn keep_renewed(&self) -> std::io::Result<()> {
         let (keys, addresses) = (Arc::downgrade(&self.keys), self.addresses.clone());
-        let (renewing, ended) = mpsc::channel();
+        let (renewing, ended) = mpsc::sync_channel(1);
         *self.keys.renewing.lock().unwrap_or_else(PoisonError::into_inner) = Some(renewing);
+        let woken = keys.clone();
+        self.keys.credentials.on_announcement(move || woken.upgrade().iter().for_each(|keys| keys.wake()));
         let run = move || keep_renewed(&keys, &addresses, &ended);
         std::thread::Builder::new().name("brickfs-renew".into()).spawn(run).map(drop)
     }
 
     /// Gets another certificate now if a third of the time, or less, is left of the one in the file.
     pub fn renew_if_due(&self) -> anyhow::Result<()> {
-        self.keys.renew_if_due(&self.addresses)
+        self.keys.renew_if(&self.addresses, is_due)
     }
+
+    /// Like `renew_if_due`, and also replaces a certificate from before release 0.3.0, which cannot follow a CA rotation.
+    pub fn renew_if_outdated(&self) -> anyhow::Result<()> {
+        self.keys
+            .renew_if(&self.addresses, |identity| is_due(identity) || !identity.who().serial.in_state().names_key())
+    }
+
+    /// Connects to each address, and switches to a new CA if one is announced. Returns whether any node answered.
+    pub fn follow_ca_rotation(&self) -> anyhow::Result<bool> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let tls = ClientTls::member(self.credentials(), None)?;
+        let probes = self.addresses.chunks(1).map(|address| connect_to_any(address, &tls, None));
+        let has_answer = runtime.block_on(futures::future::join_all(probes)).iter().any(Result::is_ok);
+        self.keys.switch_ca(&self.addresses).map(|()| has_answer)
+    }
+}
+
+fn is_due(identity: &Identity) -> bool {
+    identity.wants_renewal(SystemTime::now())
 }
 
 fn keep_renewed(keys: &Weak<Keys>, addresses: &[String], ended: &mpsc::Receiver<()>) {
     let mut last = String::new();
     while let Some(keys) = keys.upgrade() {
-        match keys.renew_if_due(addresses) {
+        keys.reload();
+        let switched = keys.switch_ca(addresses);
+        let pause_max = if switched.is_ok() { LOOK_MAX } else { SWITCH_PAUSE };
+        match switched.and(keys.renew_if(addresses, is_due)) {
             Ok(()) => last.clear(),
             Err(error) => {
                 let error = format!("{error:#}");
@@ -102,57 +139,115 @@ fn keep_renewed(keys: &Weak<Keys>, addresses: &[String], ended: &mpsc::Receiver<
                 last = error;
             }
         }
-        let pause = keys.credentials.identity().renewal_pause().min(LOOK_MAX);
+        let pause = keys.credentials.identity().renewal_pause().min(pause_max);
         drop(keys);
-        if ended.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout) {
+        if ended.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Disconnected) {
             return;
         }
     }
 }
 
 impl Keys {
-    fn renew_if_due(&self, addresses: &[String]) -> anyhow::Result<()> {
-        if !self.credentials.identity().wants_renewal(SystemTime::now()) {
-            return Ok(());
+    fn wake(&self) {
+        if let Some(renewing) = &*self.renewing.lock().unwrap_or_else(PoisonError::into_inner) {
+            // If the channel is full, the thread is about to wake anyway.
+            renewing.try_send(()).ok();
         }
-        let dir = self.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let lock = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            // Somebody else renews it; the next look sees what came of that.
-            Err(rustix::io::Errno::WOULDBLOCK) => return Ok(()),
-            Err(error) => return Err(error).with_context(|| format!("cannot lock {}", dir.display())),
+    }
+
+    /// Adopts a bundle that another process has renewed or an operator has installed. Renewals report a bad file.
+    fn reload(&self) {
+        let Ok(found) = self.read_own().and_then(|bundle| identity_of(&bundle)) else { return };
+        let own = self.credentials.identity();
+        if found.authority() != own.authority() {
+            // All sessions reconnect now, and hear the announcement again if it still applies.
+            self.credentials.set_announced(None);
+        } else if found.expires() <= own.expires() {
+            return;
         }
+        self.credentials.replace_identity(found);
+    }
+
+    fn read_own(&self) -> anyhow::Result<Bundle> {
         let bundle = read(&self.file)?;
         if bundle.who().id != self.credentials.identity().who().id {
             bail!("{} now belongs to another client", self.file.display());
         }
-        let found = identity_of(&bundle)?;
-        let is_due = found.wants_renewal(SystemTime::now());
-        self.credentials.replace_identity(found);
-        if !is_due {
+        Ok(bundle)
+    }
+
+    fn store(&self, bundle: &Bundle) -> anyhow::Result<()> {
+        crate::security::files::rewrite(&self.file, bundle.text()?.as_bytes())
+    }
+
+    /// Locks the file's directory; `None` if that would block.
+    fn lock(&self, how: FlockOperation) -> anyhow::Result<Option<File>> {
+        let dir = self.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let lock = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
+        match flock(&lock, how) {
+            Ok(()) => Ok(Some(lock)),
+            Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("cannot lock {}", dir.display())),
+        }
+    }
+
+    /// Takes the remaining steps to an announced CA.
+    fn switch_ca(&self, addresses: &[String]) -> anyhow::Result<()> {
+        let Some(ca) = self.credentials.announced() else { return Ok(()) };
+        let mut confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = self.credentials.identity();
+        if *own.authority() == ca && *confirmed == Some(own.who().serial) {
             return Ok(());
         }
-        let key = NewKey::make()?;
-        let known = addresses.iter().chain(bundle.addresses.iter().filter(|known| !addresses.contains(known)));
-        let certificate = self.ask(known.cloned().collect(), key.request())?;
-        let renewed = bundle.renewed(&key, &certificate)?;
+        let _lock = self.lock(FlockOperation::LockExclusive)?;
+        let mut bundle = self.read_own()?;
+        if *bundle.authority() != ca {
+            // A client gets few certificates, so it first checks that it can store one.
+            self.store(&bundle)?;
+            bundle = self.request(addresses, &bundle, &ca)?;
+            self.store(&bundle)?;
+            tracing::info!(file = %self.file.display(), "this client has switched to the new CA");
+        }
+        self.credentials.replace_identity(identity_of(&bundle)?);
+        self.ask(addresses, &bundle, &RenewRequest { is_confirmation: true, ..RenewRequest::default() })?;
+        *confirmed = Some(bundle.who().serial);
+        Ok(())
+    }
+
+    /// Gets a certificate of this CA for a new key.
+    fn request(&self, addresses: &[String], bundle: &Bundle, ca: &AuthorityCertificate) -> anyhow::Result<Bundle> {
+        let (key, authority) = (NewKey::make()?, ca.hash().to_vec().into());
+        let request = RenewRequest { request: key.request().to_owned(), authority, ..RenewRequest::default() };
+        bundle.renewed_by(&key, &self.ask(addresses, bundle, &request)?, ca)
+    }
+
+    fn renew_if(&self, addresses: &[String], is_due: fn(&Identity) -> bool) -> anyhow::Result<()> {
+        if !is_due(&self.credentials.identity()) {
+            return Ok(());
+        }
+        // If another process is renewing it, the next look sees the result.
+        let Some(_lock) = self.lock(FlockOperation::NonBlockingLockExclusive)? else { return Ok(()) };
+        let bundle = self.read_own()?;
+        self.credentials.replace_identity(identity_of(&bundle)?);
+        if !is_due(&self.credentials.identity()) {
+            return Ok(());
+        }
+        let renewed = self.request(addresses, &bundle, bundle.authority())?;
         let identity = identity_of(&renewed)?;
         // Used also where it cannot be kept: it is one of the few that this client may have.
         self.credentials.replace_identity(identity);
-        renewed.write(&self.file)?;
+        self.store(&renewed)?;
         tracing::info!(file = %self.file.display(), "the certificate of this client was renewed");
         Ok(())
     }
 
     /// Asks one node after the other: one that is no member any more, or cut off from the others, may answer and not sign.
-    fn ask(&self, addresses: Vec<String>, request: &str) -> anyhow::Result<String> {
+    fn ask(&self, addresses: &[String], bundle: &Bundle, request: &RenewRequest) -> anyhow::Result<String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let request = RenewRequest { request: request.to_owned(), ..RenewRequest::default() };
         let mut last = anyhow::anyhow!("no node address is known");
-        for address in addresses {
+        for address in addresses.iter().chain(bundle.addresses.iter().filter(|known| !addresses.contains(known))) {
             let asked = async {
-                let mut client = ClusterClient::new(connect(vec![address], &self.credentials).await?);
+                let mut client = ClusterClient::new(connect(vec![address.clone()], &self.credentials).await?);
                 let reply = client.renew(request.clone()).await;
                 reply.map_err(|status| anyhow::anyhow!("{}", explain(&describe(&status))))
             };
@@ -200,6 +295,10 @@ pub fn explain(reason: &str) -> String {
     }
     if is("CertificateExpired") {
         return "the node reports that this client's certificate has expired: compare the clocks".to_owned();
+    }
+    if is("CertificateUnknown") {
+        return "the node refuses this bundle during a CA rotation: replace it with 'brickctl client reissue'"
+            .to_owned();
     }
     if is("UnknownCA") || is("UnknownIssuer") {
         return "the node belongs to a different cluster than this client's bundle".to_owned();

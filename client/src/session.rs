@@ -230,7 +230,11 @@ async fn greet_beside(shared: &Arc<Shared>) -> Result<Session, ConnectError> {
             let path = path.ok_or_else(|| no_node("this machine has no certificate for it".into()))?;
             let identity = Identity::load_file(&path).map_err(|error| no_node(format!("{error:#}")))?;
             let identity = identity.ok_or_else(|| no_node(format!("{} does not exist", path.display())))?;
-            Credentials::new(identity, Revocations::default())
+            let credentials = Credentials::new(identity, Revocations::default());
+            // The other nodes may have dropped the old CA while this machine's node was down.
+            let next = Identity::load_file(&brickfs_transport::security::trust::next_identity_path(&path));
+            credentials.change_trust(|trust| trust.next = next.ok().flatten().map(Arc::new));
+            credentials
         }
     };
     let tls = ClientTls::member(&credentials, Some(node)).map_err(|error| no_node(error.to_string()))?;

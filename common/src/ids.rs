@@ -99,10 +99,16 @@ id128!(
     TxId
 );
 id128!(
-    /// Serial number of a certificate: 16 bytes, the first of them 1 to 127, so that X.509 writes all 16
-    /// and takes the number as a positive one.
+    /// Serial number of a certificate: 16 bytes, the first of them below 128, so that X.509 takes it as positive.
     CertSerial
 );
+
+impl CertSerial {
+    /// Whether it ends with a hash of the certificate's key. Before release 0.3.0, it was random and never started with 0.
+    pub fn names_key(&self) -> bool {
+        self.0[0] == 0
+    }
+}
 
 /// Key of a client's grant: what the client names objects by on the wire is enciphered with it. A secret of the nodes:
 /// it is stored like an id, and never shown.

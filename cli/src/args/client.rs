@@ -26,9 +26,25 @@ pub enum ClientCommand {
         /// Allow remote administration with 'brickctl --host' instead of mounting
         #[arg(long, conflicts_with_all = ["volume", "ro", "subdir", "squash_root"])]
         admin: bool,
+        /// Allow only reading metrics, for a scraper such as Prometheus
+        #[arg(long, conflicts_with_all = ["volume", "ro", "subdir", "squash_root", "admin"])]
+        metrics: bool,
         /// Write the bundle to this file, which must not exist [default: standard output]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
+    },
+    /// Write a new bundle for an existing client; its earlier bundles are not revoked
+    Reissue {
+        /// The client
+        name: String,
+        /// Write the bundle to this file, which must not exist [default: standard output]
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Renew bundles on this machine if they are due or the CA is being replaced
+    Renew {
+        /// The bundle [default: all installed bundles]
+        file: Option<PathBuf>,
     },
     /// List the clients and their access rights
     List,

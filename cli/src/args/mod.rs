@@ -250,6 +250,11 @@ pub enum ClusterCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// Replace the cluster's certificate authority (CA) while volumes stay in use
+    RotateCa {
+        #[command(subcommand)]
+        step: RotateCa,
+    },
     /// Back up the cluster configuration (nodes, volumes, options, clients); file data is not included
     Backup {
         /// The backup file
@@ -271,6 +276,21 @@ pub enum ClusterCommand {
         /// Create a new CA even if the backup contains one; clients then need new bundles
         #[arg(long, conflicts_with = "passphrase_file")]
         new_authority: bool,
+    },
+}
+
+/// `brickctl cluster rotate-ca ...`
+#[derive(Subcommand, Debug)]
+pub enum RotateCa {
+    /// Create a new CA, and accept the old one only for certificates that the cluster has recorded
+    Start,
+    /// Show the nodes and clients that still need new credentials
+    Status,
+    /// Drop the old CA, and close the connections that depend on it
+    Finish {
+        /// Continue even if some clients lose access
+        #[arg(long)]
+        force: bool,
     },
 }
 

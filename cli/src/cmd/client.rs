@@ -7,6 +7,7 @@ use crate::clock::date;
 use crate::output::{confirm, print_done, print_json, table, write_out};
 use crate::{Outcome, UsageError, playground};
 use anyhow::{Context as _, bail};
+use brickfs_client::away::Away;
 use brickfs_client::security::bundle::Bundle;
 use brickfs_client::security::installed;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, BundleText, ClientInfo};
@@ -23,7 +24,14 @@ const BUNDLE_MAX_BYTES: u64 = 64 << 10;
 /// Runs a command of the group.
 pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> {
     match command {
-        ClientCommand::Add { name, volume, ro, subdir, squash_root, admin, out } => {
+        ClientCommand::Add { name, metrics: true, out, .. } => {
+            add_client(global, name, &AdminCall::ScraperAdd { name: name.clone() }, out.as_deref())?;
+        }
+        ClientCommand::Reissue { name, out } => {
+            add_client(global, name, &AdminCall::ClientReissue { name: name.clone() }, out.as_deref())?;
+        }
+        ClientCommand::Renew { file } => renew(global, file.as_deref())?,
+        ClientCommand::Add { name, volume, ro, subdir, squash_root, admin, out, metrics: false } => {
             let add = AdminCall::ClientAdd {
                 name: name.clone(),
                 is_admin: *admin,
@@ -61,18 +69,57 @@ fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) 
         AdminResult::Bundle(bundle) => bundle,
         other => return Err(unexpected(&other)),
     };
-    let Some(file) = file else { return print_bundle(global, &bundle) };
+    let Some(file) = file else { return print_bundle(global, add, &bundle) };
     let path = file.keep(bundle.bundle.0.as_bytes())?;
-    let text = format!(
-        "Client '{name}' is added. Its certificate is valid until {} and renews automatically.\nNext, copy {path} \
-         to the client over a secure channel and run there:\n  brickctl client install {path}",
-        date(bundle.ends_ms),
-        path = path.display()
+    let done = if matches!(add, AdminCall::ClientReissue { .. }) { "has a new bundle" } else { "is added" };
+    let shown = path.display();
+    let install = format!(
+        "\nNext, copy {shown} to the client over a secure channel and run there:\n  brickctl client install {shown}"
     );
+    let text = format!("Client '{name}' {done}. Its certificate {}", validity(add, &bundle, &install));
     match global.output {
         Format::Json => print_json(&serde_json::json!({ "file": path, "ends_ms": bundle.ends_ms })),
         Format::Text => write_out(&format!("{text}\n")),
     }
+}
+
+/// How long a new bundle's certificate lasts, and what to do next.
+fn validity(add: &AdminCall, bundle: &BundleText, install: &str) -> String {
+    let until = date(bundle.ends_ms);
+    match add {
+        AdminCall::ScraperAdd { .. } => format!(
+            "is valid until {until}.\nNext, give the bundle to the scraper as its certificate and key file, and run \
+             there daily:\n  brickctl client renew FILE"
+        ),
+        _ => format!("is valid until {until} and renews automatically.{install}"),
+    }
+}
+
+/// Renews one bundle, or all installed ones. A failure does not stop the others.
+fn renew(global: &Global, file: Option<&Path>) -> anyhow::Result<()> {
+    let (bundles, mut errors) = match file {
+        Some(file) => (vec![installed::Installed::read(file)?], Vec::new()),
+        None => installed::load(&installed::dir_of(Path::new(installed::CLIENT_CONFIG)))?,
+    };
+    let mut lines = Vec::new();
+    for installed::Installed { file, .. } in bundles {
+        match renew_file(&file) {
+            Ok(ends_ms) => lines.push(format!("{} is valid until {}.", file.display(), date(ends_ms))),
+            Err(error) => errors.push(format!("cannot renew {}: {error:#}", file.display())),
+        }
+    }
+    anyhow::ensure!(errors.is_empty(), "{}", errors.join("; "));
+    anyhow::ensure!(!lines.is_empty(), "no bundle is installed: name the file to renew");
+    print_done(global, &lines.join("\n"))
+}
+
+fn renew_file(file: &Path) -> anyhow::Result<u64> {
+    let away = Away::open(file, None)?;
+    if !away.follow_ca_rotation()? {
+        bail!("no node with its CA is reachable: check the network, or replace it with 'brickctl client reissue'");
+    }
+    away.renew_if_outdated()?;
+    Ok(away.credentials().identity().who().not_after_s.saturating_mul(1_000))
 }
 
 /// A file that did not exist, for its owner alone. Not kept, it goes again.
@@ -106,16 +153,13 @@ impl Drop for NewFile {
     }
 }
 
-fn print_bundle(global: &Global, bundle: &BundleText) -> anyhow::Result<()> {
+fn print_bundle(global: &Global, add: &AdminCall, bundle: &BundleText) -> anyhow::Result<()> {
     if global.output == Format::Json {
         return print_json(bundle);
     }
     write_out(&bundle.bundle.0)?;
-    eprintln!(
-        "The certificate is valid until {} and renews automatically. Next, run on the client, with the bundle on \
-         standard input:\n  brickctl client install -",
-        date(bundle.ends_ms)
-    );
+    let install = " Next, run on the client, with the bundle on standard input:\n  brickctl client install -";
+    eprintln!("The certificate {}", validity(add, bundle, install));
     Ok(())
 }
 
@@ -171,9 +215,9 @@ fn describe_clients(clients: &[ClientInfo]) -> String {
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     let date_of = |ms: Option<u64>| ms.filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), date);
     rows.extend(clients.iter().map(|client| {
-        let is_admin = client.role == "admin";
-        let volume = client.volume.clone().unwrap_or_else(|| if is_admin { "-" } else { "(all)" }.to_owned());
-        let directory = client.subdir.clone().unwrap_or_else(|| if is_admin { "-" } else { "/" }.to_owned());
+        let cannot_mount = client.role != "client";
+        let volume = client.volume.clone().unwrap_or_else(|| if cannot_mount { "-" } else { "(all)" }.to_owned());
+        let directory = client.subdir.clone().unwrap_or_else(|| if cannot_mount { "-" } else { "/" }.to_owned());
         let (added, ends) = (date_of(Some(client.added_ms)), date_of(client.certificate_ends_ms));
         vec![client.name.clone(), volume, directory, rights(client), added, ends]
     }));
@@ -183,6 +227,9 @@ fn describe_clients(clients: &[ClientInfo]) -> String {
 fn rights(client: &ClientInfo) -> String {
     if client.role == "admin" {
         return "administrator".to_owned();
+    }
+    if client.role == "metrics" {
+        return "metrics only".to_owned();
     }
     let rights = if client.read_only { "read" } else { "read, write" };
     if client.squash_root { format!("{rights}, root squashed") } else { rights.to_owned() }

@@ -39,6 +39,7 @@ pub fn run(global: &Global, command: &ClusterCommand) -> anyhow::Result<Outcome>
             }
         }
         ClusterCommand::Raft { watch: true } => watch_raft(global),
+        ClusterCommand::RotateCa { step } => super::rotate_ca::run(global, step),
         ClusterCommand::Backup { file, passphrase_file } => backup(global, file, passphrase_file.as_deref()),
         ClusterCommand::Restore { file, passphrase_file, as_node, new_authority } => {
             let (passphrase_file, as_node) = (passphrase_file.as_deref(), as_node.as_deref());

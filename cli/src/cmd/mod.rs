@@ -13,5 +13,6 @@ mod locate;
 pub mod peer;
 pub mod replicas;
 pub mod resize;
+mod rotate_ca;
 pub mod volume;
 pub mod volume_sync;

@@ -36,8 +36,11 @@ pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
         PeerCommand::Remove { node } => {
             confirm(global, &format!("Node '{node}' will be removed from the cluster permanently. Continue?"))?;
             call(&door, &AdminCall::PeerRemove { node: node.clone() })?;
-            let text =
-                format!("Node '{node}' is removed. To join again it needs an empty state directory and a token.");
+            let text = format!(
+                "Node '{node}' is removed. To join again it needs an empty state directory and a token.\n\
+                 If it was ever a voter, it may still have the CA key. To lock it out, replace the CA:\n  \
+                 brickctl cluster rotate-ca start"
+            );
             print_done(global, &text)?;
         }
     }

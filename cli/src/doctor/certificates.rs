@@ -27,9 +27,10 @@ pub fn check_authority(findings: &mut Findings, authority: &AuthorityCertificate
     let ends_ms = authority.not_after_s().saturating_mul(1_000);
     let mut about = findings.about(Check::Certificates, "cluster CA");
     let fix = "check the clock; if it is right, the cluster needs a new CA: see 'Restore the configuration' in docs/operations.md";
+    let rotate = "replace it before then with 'brickctl cluster rotate-ca start'";
     match ends_ms.checked_sub(now_ms()) {
         None => about.problem(format!("it expired on {}", date(ends_ms)), fix),
-        Some(..AUTHORITY_WARNING_MS) => about.warning(format!("it expires on {}", date(ends_ms)), fix),
+        Some(..AUTHORITY_WARNING_MS) => about.warning(format!("it expires on {}", date(ends_ms)), rotate),
         Some(_) => about.ok(format!("valid until {}", date(ends_ms))),
     }
 }
@@ -51,7 +52,7 @@ pub fn check_client(about: &mut About<'_>, ends_ms: u64, is_needed: bool) {
         None => about.warning(expired, fix),
         Some(..CLIENT_WARNING_MS) => about.warning(
             format!("its certificate expires on {}", date(ends_ms)),
-            "use the bundle before then: a mount or 'brickctl --host' renews it",
+            "use the bundle before then: a mount, 'brickctl --host' or 'brickctl client renew' renews it",
         ),
         Some(_) => about.ok(format!("valid until {}", date(ends_ms))),
     }

@@ -215,6 +215,19 @@ pub enum AdminCall {
         subdir: Option<String>,
         squash_root: bool,
     },
+    /// Adds a client that may only read metrics, and makes its bundle.
+    ScraperAdd {
+        name: String,
+    },
+    /// Makes another bundle for an existing client.
+    ClientReissue {
+        name: String,
+    },
+    RotateCaStart {},
+    RotateCaStatus {},
+    RotateCaFinish {
+        force: bool,
+    },
     ClientList {},
     ClientRemove {
         name: String,
@@ -245,6 +258,8 @@ impl AdminCall {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => false,
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
             AdminCall::InspectHosts {} => false,
+            AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => false,
+            AdminCall::RotateCaStart {} | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
             // Its id tells a repetition from a restore on a node that has volumes.
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => true,
@@ -308,6 +323,8 @@ pub enum AdminResult {
     Peers(Vec<PeerInfo>),
     /// To `ClientAdd`.
     Bundle(BundleText),
+    /// To the calls of a CA rotation.
+    Ca(crate::cluster::ca_rotation::CaReport),
     /// To `ClientList`.
     Clients(Vec<ClientInfo>),
     /// To `ClusterBackup`.
@@ -346,7 +363,7 @@ pub struct ClientInfo {
     pub name: String,
     /// What its certificates and the audit log call it.
     pub id: NodeId,
-    /// `client`, or `admin` for one that administrates and mounts nothing.
+    /// `client`, `admin` or `metrics`. Only the first can mount.
     pub role: String,
     /// The volume that it may use; none for all. A volume that was deleted is shown by its id.
     pub volume: Option<String>,

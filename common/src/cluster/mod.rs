@@ -3,6 +3,7 @@
 pub mod address;
 pub mod admin;
 pub mod backup;
+pub mod ca_rotation;
 pub mod client_paths;
 pub mod command;
 pub mod elastic;

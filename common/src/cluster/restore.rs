@@ -80,9 +80,14 @@ pub fn restored_state(
     if keeps_authority {
         state.revoked.extend(old.into_iter().map(|certificate| (certificate.serial, certificate.ends_ms)));
         state.revoked.retain(|_, ends_ms| *ends_ms > now_ms);
+        // A backup does not contain the key of the new CA.
+        if state.ca.rotation.is_some() {
+            state.ca.begin_round();
+        }
     } else {
         state.revoked.clear();
         state.clients.clear();
+        state.ca = Default::default();
     }
     state
 }

@@ -1,6 +1,7 @@
 //! The cluster state: nodes, join tokens, clients, revoked certificates and volumes. Only
 //! `cluster::command::apply` makes a new one from an old one.
 
+use crate::cluster::ca_rotation::CaState;
 use crate::cluster::elastic::Progress;
 use crate::cluster::map::{MemberMap, VolumeMap};
 use crate::cluster::token::{TokenHash, TokenState};
@@ -54,6 +55,9 @@ pub struct ClusterState {
     pub clients: BTreeMap<String, ClientState>,
     /// Revoked certificates and when they end by themselves, in milliseconds since 1970.
     pub revoked: BTreeMap<CertSerial, u64>,
+    /// Rotations of its CA.
+    #[serde(default, skip_serializing_if = "CaState::is_empty")]
+    pub ca: CaState,
     /// The secret that authenticates proofs of locks, from cluster version 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_key: Option<GrantKey>,
@@ -110,6 +114,9 @@ pub struct ClientState {
     pub id: NodeId,
     /// Whether it administrates; it mounts nothing then.
     pub is_admin: bool,
+    /// Whether it may only read metrics.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_scraper: bool,
     /// The volume that it may use; `None` for all. By id: a volume of the same name that is made later is
     /// another one, which nobody has let this client into.
     pub volume: Option<VolumeId>,
@@ -171,6 +178,7 @@ impl ClusterState {
             tokens: BTreeMap::new(),
             clients: BTreeMap::new(),
             revoked: BTreeMap::new(),
+            ca: CaState::default(),
             lock_key: None,
             volumes: BTreeMap::new(),
         }

@@ -108,6 +108,7 @@ fn from_v1(old: StateV1) -> ClusterState {
         tokens: BTreeMap::new(),
         clients: BTreeMap::new(),
         revoked: BTreeMap::new(),
+        ca: Default::default(),
         lock_key: None,
         volumes: old.volumes.into_iter().map(|(name, volume)| (name, Arc::new(volume))).collect(),
     }
@@ -123,6 +124,7 @@ fn from_v2(old: StateV2) -> ClusterState {
         tokens: old.tokens,
         clients: old.clients.into_iter().filter_map(|(name, client)| Some((name, from_client_v2(client)?))).collect(),
         revoked: old.revoked,
+        ca: Default::default(),
         lock_key: None,
         volumes: old.volumes.into_iter().map(|(name, volume)| (name, Arc::new(volume))).collect(),
     }
@@ -134,6 +136,7 @@ fn from_client_v2(old: ClientV2) -> Option<ClientState> {
     let client = ClientState {
         id: NodeId(old.certificate.serial.0),
         is_admin: false,
+        is_scraper: false,
         volume: old.volume,
         read_only: old.read_only,
         subdir: None,

@@ -52,6 +52,9 @@ impl Access {
     /// A greeting's mount and what it announces, as the bricks name them. One is refused that asks for another volume.
     pub fn admit_hello(&self, hello: &mut Hello) -> Result<(), String> {
         let Grant { name, client } = &*self.grant;
+        if client.is_scraper {
+            return Err(format!("client '{name}' can only read metrics"));
+        }
         if client.is_admin {
             return Err(format!("client '{name}' is an administrator and cannot mount"));
         }

@@ -18,6 +18,7 @@ fn client() -> ClientState {
     ClientState {
         id: NodeId([5; 16]),
         is_admin: false,
+        is_scraper: false,
         volume: Some(VOLUME),
         read_only: false,
         subdir: None,

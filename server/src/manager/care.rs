@@ -110,6 +110,9 @@ pub async fn run(node: Arc<Node>) {
         if matches!(node.state(), Err(CommandError::Removed)) {
             tracing::error!("this node was removed from its cluster: stopping Raft");
             drop_key(&node);
+            if let Err(error) = node.staging().clear() {
+                tracing::error!("cannot delete the key of the new CA: {error:#}");
+            }
             return node.member.stop().await;
         }
         let is_leading = status.leader == Some(node.id);

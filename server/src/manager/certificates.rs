@@ -5,11 +5,14 @@ use crate::manager::node::{CommandError, Node, now_ms};
 use crate::manager::peers::describe;
 use crate::security::authority::Grant;
 use crate::security::identity::{Identity, NewKey};
-use crate::security::role::{Holder, Role, Serial};
+use crate::security::role::{Holder, Role};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{Command, RenewCertificate};
+use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_proto::v1::RenewRequest;
+use brickfs_transport::security::trust::serial_for;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,6 +22,8 @@ use tokio::time::{sleep, timeout};
 pub const CERTIFICATE_LIFE_S: u64 = 90 * 24 * 3_600;
 /// Longest pause between two looks at the own certificate, so that a clock that was set is noticed.
 const LOOK_MAX: Duration = Duration::from_secs(600);
+/// The same while the certificate is from before release 0.3.0, which prevents a CA rotation.
+const LOOK_OUTDATED: Duration = Duration::from_secs(2);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A certificate that may be signed: its number is in the cluster state.
@@ -32,20 +37,33 @@ pub struct Planned {
 
 impl Node {
     /// What the next certificate of a node would say.
-    pub fn plan_certificate(&self, node: NodeId) -> Planned {
+    pub fn plan_certificate(&self, node: NodeId, request: &str) -> anyhow::Result<Planned> {
         let grant = Grant {
             holder: Holder { role: Role::Peer, id: node },
-            serial: Serial::random(),
+            serial: serial_for(request)?,
             lifetime: self.certificate_life,
         };
         let life_ms = u64::try_from(self.certificate_life.as_millis()).unwrap_or(u64::MAX);
-        Planned { grant, ends_ms: now_ms().saturating_add(life_ms) }
+        Ok(Planned { grant, ends_ms: now_ms().saturating_add(life_ms) })
+    }
+
+    /// The command that records this node's certificate, if the node has signed it without the cluster.
+    pub(super) fn unrecorded_certificate(&self, state: &ClusterState) -> Option<Command> {
+        let who = *self.credentials.identity().who();
+        let (serial, ends_ms) = (who.serial.in_state(), who.not_after_s.saturating_mul(1_000));
+        let is_known = state.nodes.get(&self.id)?.certificates.iter().any(|known| known.serial == serial);
+        let renew = RenewCertificate { node: self.id, serial, ends_ms, now_ms: now_ms() };
+        (!is_known).then_some(Command::RenewCertificate(renew))
+    }
+
+    fn has_outdated_certificate(&self) -> bool {
+        !self.credentials.identity().who().serial.in_state().names_key()
     }
 
     /// Signs a further certificate for a member; only with the authority's key.
     pub async fn sign_renewal(&self, node: NodeId, request: &str) -> anyhow::Result<String> {
         let authority = self.authority().context("this node is not a voter: it cannot sign certificates")?;
-        let planned = self.plan_certificate(node);
+        let planned = self.plan_certificate(node, request)?;
         let certificate = authority.sign(request, &planned.grant, SystemTime::now())?;
         let (serial, ends_ms) = (planned.grant.serial.in_state(), planned.ends_ms);
         let renew = RenewCertificate { node, serial, ends_ms, now_ms: now_ms() };
@@ -58,12 +76,15 @@ impl Node {
 
     /// Gets a new certificate for this node and uses it from now on.
     async fn renew(&self) -> anyhow::Result<()> {
-        let key = NewKey::make()?;
+        // In a CA rotation, other nodes recognise this one by its key, even if they or it miss the rest of this renewal.
+        let keeps_key = self.has_outdated_certificate() || self.credentials.trust().pins.is_some();
+        let key = if keeps_key { NewKey::reuse(&Identity::path(&self.state_dir))? } else { NewKey::make()? };
         let certificate = match self.authority() {
             Some(_) => self.sign_renewal(self.id, key.request()).await?,
-            None => self.ask_for_renewal(key.request(), None).await?,
+            None => self.ask_for_renewal(key.request(), None, &[]).await?,
         };
         let (now, holder) = (SystemTime::now(), Holder { role: Role::Peer, id: self.id });
+        let _files = self.staging();
         let authority = self.credentials.identity().authority().clone();
         let identity = Identity::install(&self.state_dir, &key, &certificate, &authority, holder, now)?;
         self.credentials.replace_identity(identity);
@@ -71,13 +92,18 @@ impl Node {
         Ok(())
     }
 
-    /// Asks the voters for a further certificate, of this node or of a client.
-    pub(super) async fn ask_for_renewal(&self, request: &str, of: Option<NodeId>) -> anyhow::Result<String> {
+    /// Asks the voters for a further certificate, of this node or of a client. `ca` is as in `RenewRequest`.
+    pub(super) async fn ask_for_renewal(&self, request: &str, of: Option<NodeId>, ca: &[u8]) -> anyhow::Result<String> {
         let mut last = CommandError::NoState.to_string();
         for voter in self.member.voters() {
             let Some(mut client) = self.peers.client(voter) else { continue };
             let of = of.map(|id| Bytes::copy_from_slice(&id.0)).unwrap_or_default();
-            let request = RenewRequest { request: request.to_owned(), client: of };
+            let request = RenewRequest {
+                request: request.to_owned(),
+                client: of,
+                authority: Bytes::copy_from_slice(ca),
+                is_confirmation: false,
+            };
             match timeout(RENEW_TIMEOUT, client.renew(request)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
                 Ok(Err(status)) => last = describe(&status),
@@ -91,14 +117,17 @@ impl Node {
     pub async fn keep_certificate(self: Arc<Self>) {
         loop {
             let identity = self.credentials.identity();
-            if identity.wants_renewal(SystemTime::now())
+            let is_outdated = self.has_outdated_certificate();
+            let is_upgraded = self.state().is_ok_and(|state| state.cluster_version >= CLUSTER_VERSION_0_3);
+            if (identity.wants_renewal(SystemTime::now()) || is_outdated && is_upgraded)
                 && let Err(error) = self.renew().await
             {
                 let left = identity.expires().duration_since(SystemTime::now()).unwrap_or_default();
                 let error = format!("{error:#}");
                 tracing::warn!(left_s = left.as_secs(), error, "the certificate of this node could not be renewed");
             }
-            sleep(self.credentials.identity().renewal_pause().min(LOOK_MAX)).await;
+            sleep(self.credentials.identity().renewal_pause().min(if is_outdated { LOOK_OUTDATED } else { LOOK_MAX }))
+                .await;
         }
     }
 }

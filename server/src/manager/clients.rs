@@ -10,14 +10,16 @@ use crate::manager::node::{CommandError, Node, now_ms};
 use crate::manager::{CommandId, Manager};
 use crate::security::authority::Grant;
 use crate::security::identity::NewKey;
-use crate::security::role::{Holder, Role, Serial};
+use crate::security::role::{Holder, Role};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, BundleText, ClientInfo};
-use brickfs_common::cluster::command::{AddClient, Command, RenewClient};
+use brickfs_common::cluster::command::{AddClient, Command, Refusal, RenewClient};
 use brickfs_common::cluster::secret_text::SecretText;
 use brickfs_common::cluster::state::{CLIENT_CERTIFICATES_MAX, ClientState, ClusterState};
 use brickfs_common::ids::{GrantKey, NodeId};
+use brickfs_common::volume_spec::shorten;
 use brickfs_transport::security::bundle::Bundle;
+use brickfs_transport::security::trust::serial_for;
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
@@ -33,15 +35,20 @@ pub(super) fn add_client(manager: &Manager, id: CommandId, call: AdminCall) -> a
 }
 
 async fn register_client(node: &Node, id: CommandId, call: AdminCall) -> anyhow::Result<BundleText> {
-    let AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } = call else {
-        bail!("not a client to add");
+    let command = if matches!(call, AdminCall::ScraperAdd { .. }) { Command::AddScraper } else { Command::AddClient };
+    let (name, is_admin, volume, read_only, subdir, squash_root) = match call {
+        AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } => {
+            (name, is_admin, volume, read_only, subdir, squash_root)
+        }
+        AdminCall::ScraperAdd { name } => (name, false, None, true, None, false),
+        _ => bail!("not a client to add"),
     };
     let addresses = addresses_of(&*node.state()?)?;
     let (client, key) = (NodeId(id), GrantKey(rand::random()));
     let (name_of_bundle, volume_of_bundle) = (name.clone(), volume.clone());
     let now_ms = now_ms();
     let add = AddClient { name, id: client, is_admin, volume, read_only, subdir, squash_root, key, now_ms };
-    if let Some(refusal) = node.run(id, Command::AddClient(add)).await?.refusal {
+    if let Some(refusal) = node.run(id, command(add)).await?.refusal {
         bail!("{refusal}");
     }
     let (name, volume) = (name_of_bundle, volume_of_bundle);
@@ -57,6 +64,20 @@ async fn register_client(node: &Node, id: CommandId, call: AdminCall) -> anyhow:
             }
         }
     }
+}
+
+/// Makes another bundle for a client. It keeps its ID, so its running mounts can adopt the bundle.
+pub(super) async fn reissue(node: std::sync::Arc<Node>, name: String) -> anyhow::Result<BundleText> {
+    let state = node.state()?;
+    let client = state.clients.get(&name).ok_or_else(|| Refusal::NoSuchClient(shorten(&name)))?;
+    let volume = client.volume.map(|id| state.volume_by_id(id).context("the volume of this client was deleted"));
+    let volume = volume.transpose()?.map(|volume| volume.map.name.as_str());
+    make_bundle(&node, client.id, &name, volume, addresses_of(&state)?).await
+}
+
+/// Whom a client's certificates name. A scraper's rights are in the cluster state, not in its certificate.
+pub(super) fn holder_of(client: &ClientState) -> Holder {
+    Holder { role: if client.is_admin { Role::Admin } else { Role::Client }, id: client.id }
 }
 
 async fn make_bundle(
@@ -78,7 +99,7 @@ async fn make_bundle(
 pub async fn client_certificate(node: &Node, client: NodeId, request: &str) -> anyhow::Result<String> {
     match node.authority() {
         Some(_) => sign_client(node, client, request).await,
-        None => node.ask_for_renewal(request, Some(client)).await,
+        None => node.ask_for_renewal(request, Some(client), &[]).await,
     }
 }
 
@@ -91,9 +112,7 @@ pub async fn sign_client(node: &Node, client: NodeId, request: &str) -> anyhow::
     if known.certificates.iter().filter(|certificate| certificate.ends_ms > now).count() >= CLIENT_CERTIFICATES_MAX {
         bail!("this client already has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit");
     }
-    let role = if known.is_admin { Role::Admin } else { Role::Client };
-    let grant =
-        Grant { holder: Holder { role, id: client }, serial: Serial::random(), lifetime: node.certificate_life };
+    let grant = Grant { holder: holder_of(&known), serial: serial_for(request)?, lifetime: node.certificate_life };
     let certificate = authority.sign(request, &grant, SystemTime::now())?;
     let life_ms = u64::try_from(node.certificate_life.as_millis()).unwrap_or(u64::MAX);
     let (serial, ends_ms) = (grant.serial.in_state(), now.saturating_add(life_ms));
@@ -137,7 +156,7 @@ fn info(state: &ClusterState, name: &str, client: &ClientState) -> ClientInfo {
     ClientInfo {
         name: name.to_owned(),
         id: client.id,
-        role: if client.is_admin { "admin" } else { "client" }.to_owned(),
+        role: if client.is_scraper { "metrics" } else { holder_of(client).role.as_str() }.to_owned(),
         volume: client.volume.map(volume_name),
         read_only: client.read_only,
         subdir: client.subdir.clone(),

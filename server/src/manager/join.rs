@@ -79,7 +79,7 @@ impl Node {
         if let Err(refusal) = self.check_token(&state, &token, node) {
             return Ok(JoinReply { refusal: refusal.to_string(), ..JoinReply::default() });
         }
-        let planned = self.plan_certificate(node);
+        let planned = self.plan_certificate(node, &request.request)?;
         // Signed before it is written down: a request that cannot be signed changes nothing. Nobody gets to see the
         // certificate before its number is in the state.
         let certificate = authority.sign(&request.request, &planned.grant, SystemTime::now())?;

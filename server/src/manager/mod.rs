@@ -18,6 +18,7 @@ pub mod backup;
 mod brick_orders;
 mod brick_path;
 mod bricks;
+mod ca_rotation;
 mod candidacy;
 mod care;
 mod certificates;
@@ -64,6 +65,7 @@ use crate::manager::join::Wish;
 use crate::manager::raft::ManagerThread;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
+use brickfs_common::cluster::ca_rotation::CaStep;
 use brickfs_common::cluster::command::check_block_size;
 use brickfs_common::cluster::command::{Command, Refusal};
 use brickfs_common::cluster::state::{ClusterState, NodeRole, VolumeState};
@@ -191,7 +193,7 @@ impl Manager {
                 replicas::remove_replicas(self, id, &ReplicaOrder { name, replica: *replica, bricks })?;
             }
             AdminCall::ClusterRestore { .. } => return restore::restore(self, id, &call),
-            AdminCall::ClientAdd { .. } => return clients::add_client(self, id, call),
+            AdminCall::ClientAdd { .. } | AdminCall::ScraperAdd { .. } => return clients::add_client(self, id, call),
             AdminCall::PeerRemove { node } => {
                 let command = self.command_of(&call)?;
                 let is_unknown = matches!(command, Command::RemoveNode { node, .. } if node == NodeId::default());
@@ -273,7 +275,14 @@ impl Manager {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::PeerCanStop { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
-            AdminCall::ClientAdd { .. } => bail!("internal error: adding a client is not a single command"),
+            AdminCall::RotateCaStart {} => {
+                Command::RotateCa(CaStep::Start { current: self.node.credentials.identity().authority().pem() })
+            }
+            AdminCall::RotateCaFinish { force } => Command::RotateCa(CaStep::Finish { force }),
+            AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => bail!("not a change"),
+            AdminCall::ClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
+                bail!("internal error: adding a client is not a single command")
+            }
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => bail!("not a change"),
             AdminCall::ClusterRestore { .. } => bail!("internal error: a restore is not a command"),
         })
@@ -370,6 +379,11 @@ impl Manager {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => AdminResult::Done {},
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => AdminResult::Done {},
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => AdminResult::Done {},
+            AdminCall::ScraperAdd { .. } => AdminResult::Done {},
+            AdminCall::ClientReissue { name } => AdminResult::Bundle(self.block_on(clients::reissue(node, name))??),
+            AdminCall::RotateCaStart {} | AdminCall::RotateCaStatus {} | AdminCall::RotateCaFinish { .. } => {
+                AdminResult::Ca(ca_rotation::report(&node)?)
+            }
             AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
             AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
             AdminCall::ClusterStatus {} => {
@@ -409,6 +423,8 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeCreate { .. } | AdminCall::PeerRemove { .. } | AdminCall::ClientAdd { .. } => true,
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => true,
+        AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
+        AdminCall::RotateCaStart {} | AdminCall::RotateCaFinish { .. } => false,
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,

@@ -2,6 +2,7 @@
 //! to the leader and back.
 
 use crate::manager::CommandId;
+use crate::manager::ca_rotation::staging::Staging;
 use crate::manager::peers::look::{Look, StoreLook};
 use crate::manager::peers::{Peers, describe};
 use crate::manager::raft::{Outcome, Proposal, ProposeError, RaftMember};
@@ -79,6 +80,8 @@ pub struct Node {
     pub certificate_life: Duration,
     /// The authority with its key, on a voter.
     pub(super) authority: Mutex<Option<Arc<Authority>>>,
+    /// What is prepared for a new CA. Also guards all changes to `tls/`, and is locked before `authority`.
+    pub(super) staging: Mutex<Staging>,
     /// What members of this node's sets ask for.
     pub(super) asks: SetAsks,
     /// Set once the node has joined another cluster: everything starts anew.
@@ -118,7 +121,22 @@ impl Node {
         *self.authority_slot() = authority.map(Arc::new);
     }
 
-    fn authority_slot(&self) -> MutexGuard<'_, Option<Arc<Authority>>> {
+    /// Stores and uses the key of the CA in use.
+    pub(super) fn keep_authority(&self, authority: Authority) -> anyhow::Result<()> {
+        let _files = self.staging();
+        if authority.certificate() != self.credentials.identity().authority() {
+            anyhow::bail!("this key does not belong to this node's CA");
+        }
+        authority.store(&self.state_dir)?;
+        self.set_authority(Some(authority));
+        Ok(())
+    }
+
+    pub(super) fn staging(&self) -> MutexGuard<'_, Staging> {
+        self.staging.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn authority_slot(&self) -> MutexGuard<'_, Option<Arc<Authority>>> {
         self.authority.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -6,6 +6,7 @@
 //! the state is in Raft. Before that file is there nothing has changed.
 
 use crate::manager::backup::{Backup, write_backup};
+use crate::manager::ca_rotation::staging::Staging;
 use crate::manager::cluster_db::ClusterDb;
 use crate::manager::node::now_ms;
 use crate::manager::raft::forget_cluster;
@@ -92,6 +93,7 @@ impl Restoring {
     /// Makes this node what it becomes, but for the state. May be done again after a crash at any place.
     pub fn begin(&self, dir: &Path, db: &ClusterDb, records: &Records) -> anyhow::Result<()> {
         tracing::info!(cluster = %self.state.cluster, node = %self.node, "restoring a backup");
+        Staging::open(dir).clear()?;
         self.authority.store(dir)?;
         Identity::remove(dir)?;
         futures::executor::block_on(forget_cluster(db))?;
@@ -109,6 +111,9 @@ impl Restoring {
 pub(super) fn backup(manager: &Manager, passphrase: Option<&SecretText>) -> anyhow::Result<BackupText> {
     let state = manager.state()?;
     let authority = manager.node.authority();
+    if !state.ca.is_empty() && authority.as_ref().is_some_and(|it| it.certificate().pem() != state.ca.current) {
+        bail!("this node is switching to the new CA: try again");
+    }
     let sealed = match (passphrase, &authority) {
         (None, _) => None,
         (Some(passphrase), Some(authority)) => Some((&**authority, passphrase.0.as_str())),

@@ -99,6 +99,11 @@ fn describe(call: &AdminCall) -> Option<String> {
             let (volume, subdir) = (volume.unwrap_or_default(), subdir.unwrap_or_default());
             format!("client add {name}{}{volume}{ro}{subdir}{squash}", flag(is_admin, " --admin"))
         }
+        AdminCall::ScraperAdd { name } => format!("client add {name} --metrics"),
+        AdminCall::ClientReissue { name } => format!("client reissue {name}"),
+        AdminCall::RotateCaStart {} => "cluster rotate-ca start".to_owned(),
+        AdminCall::RotateCaFinish { force: false } => "cluster rotate-ca finish".to_owned(),
+        AdminCall::RotateCaFinish { force: true } => "cluster rotate-ca finish --force".to_owned(),
         AdminCall::ClientRemove { name } => format!("client remove {name}"),
         AdminCall::ClusterBackup { passphrase: None } => "cluster backup".to_owned(),
         AdminCall::ClusterBackup { passphrase: Some(_) } => "cluster backup with the authority's key".to_owned(),
@@ -108,7 +113,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => return None,
         AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerCanStop { .. } => return None,
         AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => return None,
-        AdminCall::ClientList {} | AdminCall::InspectHosts {} => return None,
+        AdminCall::ClientList {} | AdminCall::RotateCaStatus {} | AdminCall::InspectHosts {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
     })

@@ -14,9 +14,10 @@ use crate::brick::open::LocalMachine;
 use crate::brick::replica::SetAsk;
 use crate::brick::world::{AskManager, AskResize, Ways};
 use crate::config::Config;
+use crate::manager::ca_rotation::{self, staging::Staging};
 use crate::manager::care;
 use crate::manager::cluster_db::ClusterDb;
-use crate::manager::node::{Node, now_ms};
+use crate::manager::node::Node;
 use crate::manager::old_store::{self, OldStore};
 use crate::manager::peers::Peers;
 use crate::manager::peers::protocol::check_cluster;
@@ -38,11 +39,12 @@ use crate::security::role::{Holder, Role, Serial};
 use crate::security::tls::Credentials;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::parse_address;
-use brickfs_common::cluster::command::{Command, RenewCertificate};
+use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClusterId, NodeId};
 use brickfs_common::versions::Versions;
 use brickfs_transport::same_host::polling::Activity;
+use brickfs_transport::security::trust::serial_for;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -157,6 +159,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         audit,
         certificate_life: settings.certificate_life,
         authority,
+        staging: Mutex::new(Staging::open(dir)),
         asks: SetAsks::default(),
         is_rejoined: watch::Sender::new(false),
     });
@@ -218,6 +221,7 @@ fn open_identity(
             bail!("{} holds the certificate of {who}, and this is node {}", dir.display(), own.node);
         }
         if who.cluster != own.cluster {
+            Staging::open(dir).clear()?;
             Authority::store_certificate(identity.authority(), dir)?;
             futures::executor::block_on(forget_cluster(db))?;
             let own = Own { node: who.id, cluster: who.cluster, is_founding: false };
@@ -254,9 +258,11 @@ fn open_identity(
 }
 
 fn sign_own(dir: &Path, authority: &Authority, node: NodeId, lifetime: Duration) -> anyhow::Result<Identity> {
-    let (key, now) = (NewKey::make()?, SystemTime::now());
+    // The key stays: if a CA rotation has started meanwhile, other nodes accept no other.
+    let (key, now) = (NewKey::reuse(&Identity::path(dir))?, SystemTime::now());
     let holder = Holder { role: Role::Peer, id: node };
-    let certificate = authority.sign(key.request(), &Grant { holder, serial: Serial::random(), lifetime }, now)?;
+    let certificate =
+        authority.sign(key.request(), &Grant { holder, serial: serial_for(key.request())?, lifetime }, now)?;
     Identity::install(dir, &key, &certificate, authority.certificate(), holder, now)
 }
 
@@ -283,6 +289,7 @@ impl Opened {
         drop(self.thread.run(care::run(node.clone())));
         drop(self.thread.run(set_care::run(node.clone())));
         drop(self.thread.run(node.clone().keep_certificate()));
+        drop(self.thread.run(ca_rotation::prepare::run(node.clone())));
         drop(self.thread.run(node.clone().follow_clock(settings.clone())));
         drop(self.thread.run(node.clone().elect_on_slow_disks()));
         drop(self.thread.run(recovery::watch_store(node.clone())));
@@ -372,18 +379,24 @@ impl Node {
         let mut telling = JoinSet::new();
         loop {
             ticks.tick().await;
-            let is_valid = self.credentials.identity().is_valid_at(SystemTime::now());
-            let Some(authority) = self.authority().filter(|_| !is_valid) else { continue };
-            match sign_own(&self.state_dir, &authority, self.id, self.certificate_life) {
-                Ok(identity) => {
+            match self.replace_invalid_certificate() {
+                Ok(false) => {}
+                Ok(true) => {
                     tracing::warn!("the certificate of this node was not valid at the current time and was replaced");
-                    self.credentials.replace_identity(identity);
                     telling.shutdown().await;
                     telling.spawn(self.clone().keep_telling(settings.clone()));
                 }
                 Err(error) => tracing::debug!("cannot replace the certificate of this node: {error:#}"),
             }
         }
+    }
+
+    fn replace_invalid_certificate(&self) -> anyhow::Result<bool> {
+        let _files = self.staging();
+        let is_valid = self.credentials.identity().is_valid_at(SystemTime::now());
+        let Some(authority) = self.authority().filter(|_| !is_valid) else { return Ok(false) };
+        self.credentials.replace_identity(sign_own(&self.state_dir, &authority, self.id, self.certificate_life)?);
+        Ok(true)
     }
 
     /// Takes over what a state says of other nodes and of certificates.
@@ -395,6 +408,8 @@ impl Node {
             self.credentials.replace_revocations(revocations);
         }
         self.grants.follow(state);
+        // The rotation's own task repeats this after an error, and reports it.
+        ca_rotation::follow(self).ok();
     }
 
     /// Does so at each change, until it is dropped.
@@ -458,13 +473,7 @@ impl Node {
         if own.supports != supports {
             return Ok(Some(Command::SetSupports { node, supports }));
         }
-        let who = *self.credentials.identity().who();
-        let serial = who.serial.in_state();
-        if own.certificates.iter().any(|known| known.serial == serial) {
-            return Ok(None);
-        }
-        let (ends_ms, now_ms) = (who.not_after_s.saturating_mul(1_000), now_ms());
-        Ok(Some(Command::RenewCertificate(RenewCertificate { node, serial, ends_ms, now_ms })))
+        Ok(self.unrecorded_certificate(&state))
     }
 }
 

@@ -58,6 +58,11 @@ impl Grants {
         }
     }
 
+    /// Whether the holder of a certificate may only read metrics.
+    pub fn is_scraper(&self, identity: &PeerIdentity) -> bool {
+        self.of(identity.id).is_some_and(|grant| grant.client.is_scraper)
+    }
+
     /// Ends when a client is not known any more.
     pub fn ended(&self, client: NodeId) -> impl Future<Output = ()> + use<> {
         let mut known = self.0.subscribe();

@@ -5,7 +5,7 @@ use crate::security::accept::Remote;
 use crate::security::audit::{Audit, Entry};
 use crate::security::grants::Grants;
 use crate::security::role::{PeerIdentity, Role};
-use crate::security::rules::{Refusal, SESSION, Verdict, check};
+use crate::security::rules::{Refusal, SESSION, Verdict, check, check_scraper};
 use brickfs_transport::same_host::unix_socket::Peer;
 use http::{Extensions, Request, Response};
 use http_body_util::Limited;
@@ -93,6 +93,9 @@ where
 
 /// What the rules say of a call, and the table of those who are let in.
 pub fn judge(grants: &Grants, path: &str, identity: Option<&PeerIdentity>, user: Option<u32>) -> Verdict {
+    if identity.is_some_and(|identity| grants.is_scraper(identity)) {
+        return check_scraper(path);
+    }
     match check(path, identity, user) {
         Verdict::Allowed if identity.is_some_and(|identity| !grants.has(identity)) => {
             Verdict::Refused(Refusal::Unknown)

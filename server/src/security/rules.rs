@@ -2,7 +2,7 @@
 //! without a row. What a caller may do within a call (a client with its volumes) is the call's own matter.
 
 use crate::security::role::{PeerIdentity, Role};
-use Caller::{Admin, Client, Local, Peer, Stranger};
+use Caller::{Admin, Client, Local, Peer, Scraper, Stranger};
 
 /// Who calls, as the table knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +15,8 @@ pub enum Caller {
     Admin,
     /// A client.
     Client,
+    /// A client that the cluster state restricts to metrics.
+    Scraper,
     /// Somebody over TLS without a certificate. For joining: the call itself asks for a token.
     Stranger,
 }
@@ -29,6 +31,7 @@ struct Rule {
 const RULES: &[Rule] = &[
     Rule { path: "/brickfs.v1.Admin/Run", callers: &[Local, Admin] },
     Rule { path: "/brickfs.v1.Cluster/Bricks", callers: &[Peer] },
+    Rule { path: "/brickfs.v1.Cluster/FetchAuthorityKey", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/Heal", callers: &[Peer] },
     // A joining node has a token and no certificate; a node that cannot sign passes the call on.
     Rule { path: "/brickfs.v1.Cluster/Join", callers: &[Stranger, Peer] },
@@ -38,14 +41,14 @@ const RULES: &[Rule] = &[
     Rule { path: "/brickfs.v1.Cluster/Raft", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/ReadIndex", callers: &[Peer] },
     // A client for itself alone; a node that cannot sign passes it on.
-    Rule { path: "/brickfs.v1.Cluster/Renew", callers: &[Peer, Admin, Client] },
+    Rule { path: "/brickfs.v1.Cluster/Renew", callers: &[Peer, Admin, Client, Scraper] },
     Rule { path: "/brickfs.v1.Cluster/TakeAuthorityKey", callers: &[Peer] },
     // A node mounts with its own certificate, a client by its grant.
     Rule { path: "/brickfs.v1.Fops/Session", callers: &[Local, Peer, Client] },
     Rule { path: Line::Members.path(), callers: &[Peer] },
     Rule { path: Line::Sets.path(), callers: &[Peer] },
     // No RPC, and on a port of its own: figures of all volumes, which are not for who may use a part of one.
-    Rule { path: METRICS, callers: &[Peer, Admin] },
+    Rule { path: METRICS, callers: &[Peer, Admin, Scraper] },
 ];
 
 /// Where metrics are read over TLS.
@@ -100,6 +103,9 @@ pub enum Refusal {
     /// With a certificate of a client that is not in the cluster state.
     #[error("this client is unknown or was removed")]
     Unknown,
+    /// With the certificate of a scraper.
+    #[error("this bundle can only read metrics")]
+    OnlyMetrics,
     /// Over the local socket what only comes from other nodes.
     #[error("only other nodes may make this call")]
     NotLocal,
@@ -114,6 +120,11 @@ pub fn check(path: &str, identity: Option<&PeerIdentity>, via_unix_socket: Optio
     check_in(RULES, path, identity, via_unix_socket)
 }
 
+/// Whether a scraper's call may go on.
+pub fn check_scraper(path: &str) -> Verdict {
+    look_up(RULES, path, Scraper, Refusal::OnlyMetrics)
+}
+
 fn check_in(rules: &[Rule], path: &str, identity: Option<&PeerIdentity>, via_unix_socket: Option<u32>) -> Verdict {
     let (caller, refusal) = match (via_unix_socket, identity) {
         (Some(uid), None) if uid == 0 || uid == rustix::process::geteuid().as_raw() => (Local, Refusal::NotLocal),
@@ -122,6 +133,10 @@ fn check_in(rules: &[Rule], path: &str, identity: Option<&PeerIdentity>, via_uni
         (None, None) => (Stranger, Refusal::NoCertificate),
         (None, Some(identity)) => (of_role(identity.role), Refusal::Role(identity.role)),
     };
+    look_up(rules, path, caller, refusal)
+}
+
+fn look_up(rules: &[Rule], path: &str, caller: Caller, refusal: Refusal) -> Verdict {
     match rules.iter().find(|rule| rule.path == path) {
         None => Verdict::Refused(Refusal::NoRule),
         Some(rule) if rule.callers.contains(&caller) => Verdict::Allowed,

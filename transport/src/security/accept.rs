@@ -7,8 +7,9 @@ use crate::security::connection_limits::{Place, Places};
 use crate::security::link::Link;
 use crate::security::rate_limit::Allowance;
 use crate::security::role::PeerIdentity;
-use crate::security::tls::{ClientTls, ServerTls, explain};
-use rustls::pki_types::ServerName;
+use crate::security::tls::{ClientTls, Credentials, ServerTls, explain};
+use crate::security::trust::Verified;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -192,6 +193,7 @@ async fn handshake(door: &Door, socket: TcpStream, address: SocketAddr) -> Resul
     socket.set_nodelay(true).map_err(|error| error.to_string())?;
     let limit = door.limits.handshake_timeout;
     let socket = BufReader::with_capacity(READ_BYTES, socket);
+    let was_announcing = door.tls.credentials.trust().announces;
     let accept = TlsAcceptor::from(door.tls.config.clone()).accept(socket).into_fallible();
     let stream = match timeout(limit, accept).await {
         Ok(Ok(stream)) => stream,
@@ -202,15 +204,23 @@ async fn handshake(door: &Door, socket: TcpStream, address: SocketAddr) -> Resul
         Err(_) => return Err(format!("no handshake within {} ms", limit.as_millis())),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    // Verified in the handshake, which has read it too.
-    let identity = certificate.map(|certificate| PeerIdentity::of_certificate(certificate)).transpose();
-    let remote = Remote { identity: identity.map_err(|error| error.to_string())?, address };
+    let peer = certificate.map(|certificate| identify(&door.tls.credentials, certificate)).transpose();
+    let peer = peer.map_err(|error| explain(&error))?;
+    let remote = Remote { identity: peer.map(|peer| peer.who), address };
     let place = door.places.take(&remote)?;
-    let link = match remote.identity {
-        Some(identity) => Link::known(stream, door.tls.credentials.clone(), identity),
+    let link = match peer {
+        Some(peer) => Link::verified(stream, door.tls.credentials.clone(), peer, was_announcing),
         None => Link::stranger(stream, door.limits.stranger_time),
     };
     Ok(Connection { link, remote, _place: place })
+}
+
+/// Finds the CA of a certificate that a handshake has accepted. rustls does not pass on what its verifier found.
+fn identify(credentials: &Credentials, certificate: &CertificateDer<'_>) -> io::Result<Verified> {
+    credentials
+        .trust()
+        .verify(certificate, |chain| chain.check_client(certificate, UnixTime::now()))
+        .map_err(io::Error::other)
 }
 
 /// Ends a connection so that the other end reads the alert that was written. Closing a socket with bytes unread
@@ -237,7 +247,11 @@ pub async fn connect(
         };
         socket.set_nodelay(true)?;
         let socket = BufReader::with_capacity(READ_BYTES, socket);
-        TlsConnector::from(tls.config.clone()).connect(ServerName::IpAddress(address.ip().into()), socket).await
+        let name = match &tls.credentials {
+            Some(credentials) => ServerName::try_from(credentials.trust().server_name()).map_err(io::Error::other)?,
+            None => ServerName::IpAddress(address.ip().into()),
+        };
+        TlsConnector::from(tls.config.clone()).connect(name, socket).await
     };
     let late = || io::Error::new(ErrorKind::TimedOut, format!("no handshake within {} ms", limit.as_millis()));
     let stream = timeout(limit, connect).await.map_err(|_| late())??;
@@ -245,7 +259,10 @@ pub async fn connect(
     let certificate = certificate.ok_or_else(|| io::Error::other("the node presented no certificate"))?;
     let identity = PeerIdentity::of_certificate(certificate).map_err(io::Error::other)?;
     let link = match &tls.credentials {
-        Some(credentials) => Link::known(stream, credentials.clone(), identity),
+        Some(credentials) => {
+            let peer = identify(credentials, certificate)?;
+            Link::verified(stream, credentials.clone(), peer, false)
+        }
         None => Link::endless(stream),
     };
     Ok((link, identity))

@@ -82,6 +82,11 @@ impl AuthorityCertificate {
         self.cluster
     }
 
+    /// The hash in hexadecimal.
+    pub fn fingerprint(&self) -> String {
+        self.hash().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
     /// SHA-256 of the certificate, which join tokens pin.
     pub fn hash(&self) -> [u8; 32] {
         Sha256::digest(&self.der).into()
@@ -240,7 +245,7 @@ fn certificate_params(parts: [&str; 3], serial: Serial) -> CertificateParams {
 }
 
 /// The public key of a request that was signed with its private one.
-fn requested_key(request: &str) -> anyhow::Result<SubjectPublicKeyInfo> {
+pub(super) fn requested_key(request: &str) -> anyhow::Result<SubjectPublicKeyInfo> {
     if request.len() > REQUEST_MAX_BYTES {
         bail!("a certificate request has at most {REQUEST_MAX_BYTES} bytes");
     }

@@ -142,10 +142,14 @@ impl Bundle {
 
     /// The same client with another key and certificate, if they belong together and are its own.
     pub fn renewed(&self, key: &NewKey, certificate: &str) -> anyhow::Result<Bundle> {
+        self.renewed_by(key, certificate, &self.authority)
+    }
+
+    /// The same with a certificate of this CA, which replaces the bundle's.
+    pub fn renewed_by(&self, key: &NewKey, certificate: &str, ca: &AuthorityCertificate) -> anyhow::Result<Bundle> {
         let volume = self.volume.as_deref();
-        let renewed =
-            Bundle::new(&self.name, volume, self.addresses.clone(), certificate, &key.pem(), &self.authority)?;
-        if renewed.who.holder() != self.who.holder() {
+        let renewed = Bundle::new(&self.name, volume, self.addresses.clone(), certificate, &key.pem(), ca)?;
+        if renewed.who.holder() != self.who.holder() || renewed.who.cluster != self.who.cluster {
             bail!("the new certificate belongs to {}, not to {}", renewed.who, self.who);
         }
         Ok(renewed)

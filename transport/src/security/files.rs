@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use zeroize::Zeroizing;
 
@@ -30,6 +30,15 @@ pub fn make_dir(dir: &Path) -> anyhow::Result<()> {
 
 /// Writes a file that only its owner may read. It is on disk, whole, when this returns.
 pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    replace(path, bytes, false)
+}
+
+/// Like `write`, but the file keeps its owner.
+pub fn rewrite(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    replace(path, bytes, true)
+}
+
+fn replace(path: &Path, bytes: &[u8], keeps_owner: bool) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
         let mut name = path.as_os_str().to_owned();
         name.push(".tmp");
@@ -37,6 +46,14 @@ pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
         // What a crash left there may have another owner's mode or be a link.
         remove_file(tmp)?;
         let mut file = OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(tmp)?;
+        // When root renews a service's bundle, the service must still be able to read it.
+        if let Ok(old) = fs::symlink_metadata(path)
+            && old.is_file()
+            && keeps_owner
+            && old.uid() != file.metadata()?.uid()
+        {
+            std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        }
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(tmp, path)?;

@@ -32,7 +32,17 @@ pub struct NewKey {
 impl NewKey {
     /// Makes both. The request names nobody: the signer decides whose the certificate is.
     pub fn make() -> anyhow::Result<NewKey> {
-        let key = Zeroizing::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
+        NewKey::of(Zeroizing::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
+    }
+
+    /// Requests another certificate for the key in a node's identity file. Makes a new key if there is no such file.
+    pub fn reuse(path: &Path) -> anyhow::Result<NewKey> {
+        let Some(text) = files::read(path)? else { return NewKey::make() };
+        let [key, ..] = pem::decode(&text, [pem::PRIVATE_KEY, pem::CERTIFICATE, pem::CERTIFICATE])?;
+        NewKey::of(Zeroizing::new(KeyPair::try_from(key.as_slice())?))
+    }
+
+    fn of(key: Zeroizing<KeyPair>) -> anyhow::Result<NewKey> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let request = pem::encode(pem::REQUEST, params.serialize_request(&*key)?.der());
@@ -137,12 +147,23 @@ impl Identity {
         holder: Holder,
         now: SystemTime,
     ) -> anyhow::Result<Identity> {
+        Identity::install_file(&Identity::path(state), key, certificate, authority, holder, now)
+    }
+
+    /// The same for any file.
+    pub fn install_file(
+        path: &Path,
+        key: &NewKey,
+        certificate: &str,
+        authority: &AuthorityCertificate,
+        holder: Holder,
+        now: SystemTime,
+    ) -> anyhow::Result<Identity> {
         let key = key.pem();
         let identity = Identity::new(&key, certificate, authority, holder, now)?;
-        let dir = state.join(TLS_DIR);
-        files::make_dir(&dir)?;
+        path.parent().map_or(Ok(()), files::make_dir)?;
         let text = Zeroizing::new([key.as_str(), certificate, &authority.pem()].concat());
-        files::write(&dir.join(FILE), text.as_bytes())?;
+        files::write(path, text.as_bytes())?;
         Ok(identity)
     }
 

@@ -1,10 +1,11 @@
-//! A connection that closes when the peer's certificate is revoked or expires. A peer without a certificate may only join
-//! the cluster, so its connection closes after a short time.
+//! A connection that closes when the peer's certificate is revoked, expires or loses its CA. A peer without a certificate
+//! may only join the cluster, so its connection closes after a short time.
 //!
 //! An open connection survives the renewal of either side's certificate, until the old certificate expires.
 
-use crate::security::role::PeerIdentity;
+use crate::security::role::{PeerIdentity, Role};
 use crate::security::tls::Credentials;
+use crate::security::trust::{Trust, Verified};
 use std::fmt;
 use std::future::Future;
 use std::io::{self, ErrorKind, IoSlice};
@@ -31,11 +32,34 @@ pub struct Link<S> {
 impl<S> Link<S> {
     /// With an end whose certificate says this.
     pub fn known(stream: S, credentials: Arc<Credentials>, identity: PeerIdentity) -> Link<S> {
+        Link::watching(stream, credentials, identity, |_| None)
+    }
+
+    /// Like `known`, and also follows a CA rotation. `was_announcing` is from before the handshake.
+    pub(super) fn verified(stream: S, credentials: Arc<Credentials>, peer: Verified, was_announcing: bool) -> Link<S> {
+        Link::watching(stream, credentials, peer.who, move |trust| {
+            if trust.admit(&peer).is_err() {
+                return Some("the certificate of the other end belongs to a CA that is being replaced");
+            }
+            let must_learn = trust.announces && !was_announcing && peer.who.role == Role::Client;
+            must_learn.then_some("the client has to reconnect to learn of the new CA")
+        })
+    }
+
+    fn watching(
+        stream: S,
+        credentials: Arc<Credentials>,
+        identity: PeerIdentity,
+        objection: impl Fn(&Trust) -> Option<&'static str> + Send + 'static,
+    ) -> Link<S> {
         let end = Box::pin(async move {
             let mut changes = credentials.changes();
             loop {
                 if credentials.revocations().is_revoked(identity.serial) {
                     return "the certificate of the other end was revoked";
+                }
+                if let Some(reason) = objection(&credentials.trust()) {
+                    return reason;
                 }
                 let expires = SystemTime::UNIX_EPOCH + Duration::from_secs(identity.not_after_s);
                 let Ok(left) = expires.duration_since(SystemTime::now()) else {
@@ -124,7 +148,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Link<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::security::role::Role;
     use crate::security::testing::{authority, credentials};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -4,7 +4,7 @@
 //! | Modules | Job |
 //! |---|---|
 //! | `role`, `authority`, `identity`, `revocation` | the contents of a certificate; signing, storing and revoking it |
-//! | `tls`, `verify` | TLS configuration and certificate verification |
+//! | `tls`, `verify`, `trust` | TLS configuration and certificate verification |
 //! | `accept`, `connect`, `resolver`, `link` | accepting, opening and closing connections |
 //! | `connection_limits`, `rate_limit` | limits on connections and handshakes |
 //! | `token`, `bundle`, `installed` | credentials that an operator copies to a new node or a client |
@@ -28,6 +28,7 @@ pub mod revocation;
 pub mod role;
 pub mod tls;
 pub mod token;
+pub mod trust;
 mod verify;
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ impl fmt::Display for Role {
 pub struct Serial(pub u128);
 
 impl Serial {
-    /// A new number. Its first byte is 1 to 127, as the cluster state wants it.
+    /// A new number. Its first byte is 1 to 127, which distinguishes it from those of `trust::serial_for`.
     pub fn random() -> Serial {
         let mut bytes: [u8; 16] = rand::random();
         bytes[0] = (bytes[0] & 0x7f).max(1);

@@ -3,8 +3,10 @@
 //! Session resumption is disabled, both tickets and the cache. A resumed session skips certificate verification, so it could
 //! outlive a revocation or an expiry. Connections are long-lived, so the cost of a full handshake is negligible.
 
+use crate::security::authority::AuthorityCertificate;
 use crate::security::identity::Identity;
 use crate::security::revocation::Revocations;
+use crate::security::trust::Trust;
 use crate::security::verify::{OfClients, OfServers, PROVIDER};
 use brickfs_common::ids::NodeId;
 use rustls::client::{ResolvesClientCert, Resumption};
@@ -13,16 +15,19 @@ use rustls::sign::CertifiedKey;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, ServerConfig, SignatureScheme, version};
 use std::fmt;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use tokio::sync::watch;
 
 /// gRPC is HTTP/2; naming it keeps these certificates from being used for another protocol.
 const PROTOCOL: &[u8] = b"h2";
 
 /// What the own side has and whom it refuses. Both can be replaced at any time: handshakes from then on use the
-/// new ones, connections that are open live on.
+/// new ones, and open connections live on while their certificates are accepted.
 pub struct Credentials {
-    identity: RwLock<Arc<Identity>>,
+    trust: RwLock<Arc<Trust>>,
+    /// The new CA that a node has announced in a handshake.
+    announced: Mutex<Option<AuthorityCertificate>>,
+    on_announcement: OnceLock<Box<dyn Fn() + Send + Sync>>,
     revocations: RwLock<Arc<Revocations>>,
     changed: watch::Sender<()>,
 }
@@ -30,13 +35,47 @@ pub struct Credentials {
 impl Credentials {
     /// Those at the start.
     pub fn new(identity: Identity, revocations: Revocations) -> Arc<Credentials> {
-        let (identity, revocations) = (RwLock::new(Arc::new(identity)), RwLock::new(Arc::new(revocations)));
-        Arc::new(Credentials { identity, revocations, changed: watch::Sender::new(()) })
+        Arc::new(Credentials {
+            trust: RwLock::new(Arc::new(Trust::only(Arc::new(identity)))),
+            announced: Mutex::default(),
+            on_announcement: OnceLock::new(),
+            revocations: RwLock::new(Arc::new(revocations)),
+            changed: watch::Sender::new(()),
+        })
     }
 
     /// The certificate in use.
     pub fn identity(&self) -> Arc<Identity> {
-        self.identity.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.trust().current.clone()
+    }
+
+    /// Which certificates are presented and accepted.
+    pub fn trust(&self) -> Arc<Trust> {
+        self.trust.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Changes that atomically. Connections whose certificates are no longer accepted end.
+    pub fn change_trust(&self, change: impl FnOnce(&mut Trust)) {
+        change(Arc::make_mut(&mut self.trust.write().unwrap_or_else(PoisonError::into_inner)));
+        self.changed.send_replace(());
+    }
+
+    /// The new CA that a node has announced most recently.
+    pub fn announced(&self) -> Option<AuthorityCertificate> {
+        self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records or forgets an announcement.
+    pub fn set_announced(&self, ca: Option<AuthorityCertificate>) {
+        let before = std::mem::replace(&mut *self.announced.lock().unwrap_or_else(PoisonError::into_inner), ca.clone());
+        if let Some(notify) = self.on_announcement.get().filter(|_| before != ca) {
+            notify();
+        }
+    }
+
+    /// Sets the one function that is called when the announced CA changes. It must not block.
+    pub fn on_announcement(&self, notify: impl Fn() + Send + Sync + 'static) {
+        self.on_announcement.get_or_init(|| Box::new(notify));
     }
 
     /// Whom we refuse.
@@ -46,7 +85,7 @@ impl Credentials {
 
     /// Uses another certificate from now on: a renewed one, or one of the cluster that was joined.
     pub fn replace_identity(&self, identity: Identity) {
-        *self.identity.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(identity);
+        self.change_trust(|trust| trust.current = Arc::new(identity));
     }
 
     /// Takes over what the cluster state has revoked. Open connections of those that are new in it end.
@@ -55,7 +94,7 @@ impl Credentials {
         self.changed.send_replace(());
     }
 
-    /// Tells of each change of the revocations.
+    /// Tells of each change of the revocations or the trust.
     pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -69,14 +108,34 @@ impl fmt::Debug for Credentials {
 }
 
 impl ResolvesServerCert for Credentials {
-    fn resolve(&self, _client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.identity().certified.clone())
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.trust().chain_for(hello.server_name()))
     }
 }
 
 impl ResolvesClientCert for Credentials {
     fn resolve(&self, _root_hint_subjects: &[&[u8]], _sigschemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.identity().certified.clone())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// The certificate with which the connecting side answers: its own under the CA that the node has just presented.
+#[derive(Debug, Default)]
+pub(super) struct Answer(Mutex<Option<Arc<Identity>>>);
+
+impl Answer {
+    pub(super) fn choose(&self, identity: Option<Arc<Identity>>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = identity;
+    }
+}
+
+impl ResolvesClientCert for Answer {
+    fn resolve(&self, _root_hint_subjects: &[&[u8]], _sigschemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|identity| identity.certified.clone())
     }
 
     fn has_certs(&self) -> bool {
@@ -128,12 +187,13 @@ pub struct ClientTls {
 impl ClientTls {
     /// To any node of the own cluster, or to this one alone where one is given.
     pub fn member(credentials: &Arc<Credentials>, expected: Option<NodeId>) -> Result<ClientTls, Error> {
-        let verifier = OfServers::Member { credentials: credentials.clone(), expected };
+        let answer = Arc::new(Answer::default());
+        let verifier = OfServers::Member { credentials: credentials.clone(), expected, answer: answer.clone() };
         let config = ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(credentials.clone());
+            .with_client_cert_resolver(answer);
         Ok(ClientTls { config: finish(config), credentials: Some(credentials.clone()) })
     }
 
@@ -163,7 +223,6 @@ impl ClientTls {
 fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     config.resumption = Resumption::disabled();
-    config.enable_sni = false;
     Arc::new(config)
 }
 

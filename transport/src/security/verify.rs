@@ -3,7 +3,8 @@
 
 use crate::security::authority::AuthorityCertificate;
 use crate::security::role::{PeerIdentity, Role};
-use crate::security::tls::Credentials;
+use crate::security::tls::{Answer, Credentials};
+use crate::security::trust::announcement;
 use brickfs_common::ids::{ClusterId, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -29,7 +30,7 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
 #[error("{0}")]
 struct Refusal(String);
 
-fn refusal(reason: impl Into<String>) -> Error {
+pub fn refusal(reason: impl Into<String>) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refusal(reason.into())))))
 }
 
@@ -96,8 +97,10 @@ impl ClientCertVerifier for OfClients {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let identity = self.0.identity().chain.check_client(end_entity, now)?;
-        check_revoked(&self.0, &identity)?;
+        let trust = self.0.trust();
+        let verified = trust.verify(end_entity, |chain| chain.check_client(end_entity, now))?;
+        check_revoked(&self.0, &verified.who)?;
+        trust.admit(&verified)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -126,13 +129,15 @@ impl ClientCertVerifier for OfClients {
 
 /// Of the side that connects. Host names count for nothing, since a node's addresses may change: its certificate
 /// says that it is a node of the cluster, and which.
-pub enum OfServers {
+pub(super) enum OfServers {
     /// With a certificate of the cluster.
     Member {
         /// Has the authority that is believed.
         credentials: Arc<Credentials>,
         /// The one node that may answer; else any may.
         expected: Option<NodeId>,
+        /// Receives the certificate to answer with.
+        answer: Arc<Answer>,
     },
     /// To join: believed is who shows the authority's certificate with this SHA-256 and is vouched for by it.
     Joining([u8; 32]),
@@ -148,11 +153,18 @@ impl ServerCertVerifier for OfServers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self {
-            OfServers::Member { credentials, expected } => {
-                let identity = credentials.identity().chain.check_server(end_entity, now)?;
+            OfServers::Member { credentials, expected, answer } => {
+                let trust = credentials.trust();
+                let verified = trust.verify(end_entity, |chain| chain.check_server(end_entity, now))?;
+                let identity = verified.who;
                 check_revoked(credentials, &identity)?;
+                trust.admit(&verified)?;
                 if let Some(expected) = expected.filter(|expected| *expected != identity.id) {
                     return Err(refusal(format!("node {} answered instead of {expected}", identity.id)));
+                }
+                answer.choose(trust.under(verified.issuer).cloned());
+                if let Some(ca) = announcement(intermediates) {
+                    credentials.set_announced(Some(ca));
                 }
             }
             OfServers::Joining(hash) => {

@@ -45,7 +45,7 @@ pub struct RenewClient {
     pub now_ms: u64,
 }
 
-pub(super) fn add(state: &mut ClusterState, add: &AddClient) -> Result<(), Refusal> {
+pub(super) fn add(state: &mut ClusterState, add: &AddClient, is_scraper: bool) -> Result<(), Refusal> {
     if state.clients.get(&add.name).is_some_and(|known| known.id == add.id) {
         // The reply was lost. What it may do stays as it was.
         return Ok(());
@@ -83,6 +83,7 @@ pub(super) fn add(state: &mut ClusterState, add: &AddClient) -> Result<(), Refus
     let client = ClientState {
         id: add.id,
         is_admin: add.is_admin,
+        is_scraper,
         volume,
         read_only: add.read_only,
         subdir: add.subdir.clone(),
@@ -107,12 +108,14 @@ pub(super) fn renew(state: &mut ClusterState, renew: &RenewClient) -> Result<(),
         return Err(Refusal::TooManyCertificates);
     }
     client.certificates.push(Certificate { serial: renew.serial, ends_ms: renew.ends_ms });
+    // During a rotation this certificate is of the old CA, so the client has to switch again.
+    state.ca.forget(renew.client);
     Ok(())
 }
 
 pub(super) fn remove(state: &mut ClusterState, name: &str, now_ms: u64) -> Result<(), Refusal> {
     let client = state.clients.remove(name).ok_or_else(|| Refusal::NoSuchClient(shorten(name)))?;
-    for certificate in client.certificates {
+    for certificate in client.certificates.into_iter().chain(state.ca.forget(client.id)) {
         match revoke(state, certificate.serial, certificate.ends_ms, now_ms) {
             // A client that the state does not have is let in nowhere, whatever its certificate says.
             Ok(()) | Err(Refusal::TooManyRevoked) => {}

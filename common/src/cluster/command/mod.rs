@@ -25,6 +25,7 @@ pub use set::{ChangeSet, NodeLost, SetAt, cared_for};
 pub use token::AddToken;
 pub use volume::{CreateVolume, NewBrick, check_block_size, check_new_volume, check_nodes_of_sets};
 
+use crate::cluster::ca_rotation::{self, CaStep};
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, GrantKey, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
@@ -111,6 +112,10 @@ pub enum Command {
     },
     /// Let a client in.
     AddClient(AddClient),
+    /// Add a client that may only read metrics.
+    AddScraper(AddClient),
+    /// A step in replacing the cluster's CA.
+    RotateCa(CaStep),
     /// A client has a new certificate.
     RenewClient(RenewClient),
     /// Forget a client and revoke its certificates.
@@ -164,6 +169,7 @@ impl Command {
     /// supports less would not know it.
     pub fn needs_version(&self) -> u32 {
         match self {
+            Command::AddScraper(_) | Command::RotateCa(_) => crate::versions::CLUSTER_VERSION_0_3,
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
@@ -217,7 +223,9 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::RenewCertificate(renew) => node::renew(&mut next, renew)?,
         Command::SetSupports { node, supports } => node::set_supports(&mut next, *node, *supports)?,
         Command::RaiseVersion { version } => node::raise_version(&mut next, *version)?,
-        Command::AddClient(add) => client::add(&mut next, add)?,
+        Command::AddClient(add) => client::add(&mut next, add, false)?,
+        Command::AddScraper(add) => client::add(&mut next, add, true)?,
+        Command::RotateCa(step) => ca_rotation::apply(&mut next, step)?,
         Command::RenewClient(renew) => client::renew(&mut next, renew)?,
         Command::RemoveClient { name, now_ms } => client::remove(&mut next, name, *now_ms)?,
         Command::ChangeSet(change) => set::change(&mut next, change)?,

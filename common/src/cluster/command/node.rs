@@ -141,9 +141,10 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId, now_ms: u64) -> Res
         return Err(Refusal::NodeHasBricks { node: name, bricks: named });
     }
     let removed = state.nodes.remove(&node).ok_or(Refusal::UnknownNode(node))?;
-    for certificate in removed.certificates {
+    for certificate in removed.certificates.into_iter().chain(state.ca.forget(node)) {
         revoke(state, certificate.serial, certificate.ends_ms, now_ms)?;
     }
+    state.ca.note_node_removed();
     Ok(())
 }
 

@@ -20,6 +20,9 @@ pub enum Refusal {
     /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
     #[error(transparent)]
     Resize(#[from] ResizeRefusal),
+    /// A step that does not fit the state of the CA rotation.
+    #[error(transparent)]
+    Ca(#[from] crate::cluster::ca_rotation::CaRefusal),
     /// A change of the replica count that does not fit the volume.
     #[error(transparent)]
     Replicas(#[from] ReplicasRefusal),

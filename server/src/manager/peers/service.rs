@@ -5,24 +5,24 @@ use crate::brick::host::Host;
 use crate::brick::host::closed::answer_any;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
-use crate::manager::clients;
 use crate::manager::node::{COMMAND_TIMEOUT, Node, write_reply};
 use crate::manager::peers::{WIRE_MAX_BYTES, describe};
 use crate::manager::raft::RaftCall;
 use crate::manager::read_index::READ_TIMEOUT;
+use crate::manager::{ca_rotation, clients};
 use crate::security::accept::Remote;
 use crate::security::audit::Entry;
 use crate::security::authority::Authority;
 use crate::security::layer::entry_of;
-use crate::security::role::Role;
+use crate::security::role::{PeerIdentity, Role};
 use brickfs_common::cluster::command::Command;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_proto::v1::cluster_server::{Cluster, ClusterServer};
 use brickfs_proto::v1::raft_request::Kind;
 use brickfs_proto::v1::{
-    BricksReply, BricksRequest, HealReply, HealRequest, JoinReply, JoinRequest, LookReply, LookRequest,
-    PassRaftRequest, ProposeReply, ProposeRequest, RaftReply, RaftRequest, ReadIndexReply, ReadIndexRequest,
-    RenewReply, RenewRequest, TakeAuthorityKeyReply, TakeAuthorityKeyRequest,
+    BricksReply, BricksRequest, FetchAuthorityKeyReply, FetchAuthorityKeyRequest, HealReply, HealRequest, JoinReply,
+    JoinRequest, LookReply, LookRequest, PassRaftRequest, ProposeReply, ProposeRequest, RaftReply, RaftRequest,
+    ReadIndexReply, ReadIndexRequest, RenewReply, RenewRequest, TakeAuthorityKeyReply, TakeAuthorityKeyRequest,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,6 +61,26 @@ async fn admit(node: &Node, who: Entry, request: &JoinRequest) -> anyhow::Result
     admitted
 }
 
+fn caller_of<T>(request: &Request<T>) -> Result<PeerIdentity, Status> {
+    let identity = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
+    identity.ok_or_else(|| Status::permission_denied("this call needs a certificate"))
+}
+
+/// Signs a certificate for the caller, or for the client `of` on whose behalf a node calls.
+async fn sign(node: &Node, caller: &PeerIdentity, of: Option<NodeId>, asked: &RenewRequest) -> anyhow::Result<String> {
+    ca_rotation::check_renewal(node, caller)?;
+    let (request, ca) = (asked.request.as_str(), &asked.authority[..]);
+    let is_next = !ca.is_empty() && node.credentials.identity().authority().hash() != ca;
+    match (caller.role, of) {
+        (Role::Peer, _) if is_next => ca_rotation::sign(node, of.unwrap_or(caller.id), request, ca).await,
+        (Role::Peer, None) => node.sign_renewal(caller.id, request).await,
+        (Role::Peer, Some(client)) => clients::sign_client(node, client, request).await,
+        (_, Some(_)) => anyhow::bail!("a client can renew only its own certificate"),
+        (_, None) if is_next => ca_rotation::obtain(node, Some(caller.id), request, ca).await,
+        (_, None) => clients::client_certificate(node, caller.id, request).await,
+    }
+}
+
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn bricks(&self, request: Request<BricksRequest>) -> Result<Response<BricksReply>, Status> {
@@ -74,6 +94,19 @@ impl Cluster for ClusterService {
             Ok(json) => BricksReply { refusal: String::new(), json: json.into() },
             Err(error) => BricksReply { refusal: format!("{error:#}"), ..BricksReply::default() },
         }))
+    }
+
+    async fn fetch_authority_key(
+        &self,
+        request: Request<FetchAuthorityKeyRequest>,
+    ) -> Result<Response<FetchAuthorityKeyReply>, Status> {
+        let shared = ca_rotation::share_key(&self.node, caller_of(&request)?.id, &request.get_ref().authority);
+        let shared = shared.transpose().ok_or_else(|| Status::not_found("this node does not have that key"))?;
+        let (who, what) = (entry_of(request.extensions()), Some("request for the CA key".to_owned()));
+        match self.node.audit.record_change(who, what, || shared) {
+            Ok(authority) => Ok(Response::new(FetchAuthorityKeyReply { key: authority.key_pem().to_string() })),
+            Err(error) => Err(Status::failed_precondition(format!("{error:#}"))),
+        }
     }
 
     async fn heal(&self, request: Request<HealRequest>) -> Result<Response<HealReply>, Status> {
@@ -163,21 +196,18 @@ impl Cluster for ClusterService {
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
-        let identity = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
-        let Some(identity) = identity else { return Err(Status::permission_denied("this call needs a certificate")) };
-        let RenewRequest { request: asked, client } = request.get_ref();
+        let identity = caller_of(&request)?;
+        let RenewRequest { client, is_confirmation, .. } = request.get_ref();
+        if *is_confirmation {
+            let confirmed = ca_rotation::confirm(&self.node, &identity).await;
+            confirmed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+            return Ok(Response::new(RenewReply::default()));
+        }
         let of = NodeId::from_slice(client).filter(|_| !client.is_empty());
         if of.is_none() && !client.is_empty() {
             return Err(Status::invalid_argument("a client's id has 16 bytes"));
         }
-        let signed = match (identity.role, of) {
-            (Role::Peer, None) => self.node.sign_renewal(identity.id, asked).await,
-            (Role::Peer, Some(client)) => clients::sign_client(&self.node, client, asked).await,
-            (Role::Client | Role::Admin, None) => clients::client_certificate(&self.node, identity.id, asked).await,
-            (Role::Client | Role::Admin, Some(_)) => {
-                Err(anyhow::anyhow!("a client can renew only its own certificate"))
-            }
-        };
+        let signed = sign(&self.node, &identity, of, request.get_ref()).await;
         let result = signed.as_ref().map_or_else(|error| format!("{error:#}"), |_| "ok".to_owned());
         let what = of.map_or_else(String::new, |client| format!(" of client {client}"));
         let entry =
@@ -201,13 +231,7 @@ impl Cluster for ClusterService {
         let given = request.get_ref();
         let (who, what) = (entry_of(request.extensions()), Some("the authority's key".to_owned()));
         let taken = self.node.audit.record_change(who, what, || {
-            let authority = Authority::from_pem(&given.certificate, &given.key)?;
-            if authority.certificate().hash() != self.node.credentials.identity().authority().hash() {
-                anyhow::bail!("this key does not belong to this node's CA");
-            }
-            authority.store(&self.node.state_dir)?;
-            self.node.set_authority(Some(authority));
-            Ok(())
+            self.node.keep_authority(Authority::from_pem(&given.certificate, &given.key)?)
         });
         match taken {
             Ok(()) => Ok(Response::new(TakeAuthorityKeyReply {})),

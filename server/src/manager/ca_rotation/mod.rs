@@ -1,0 +1,141 @@
+//! A node's part in replacing the cluster's CA. `common::cluster::ca_rotation` has the steps, and `transport`'s `trust` the
+//! handshakes. Each node derives what to do from the cluster state and its own files, so a rotation resumes after any crash.
+//!
+//! This file adjusts what the node trusts and answers requests. `prepare` obtains what `staging` stores.
+
+pub mod prepare;
+pub mod staging;
+
+use crate::manager::node::{Node, now_ms};
+use crate::security::authority::{Authority, AuthorityCertificate};
+use crate::security::role::{Holder, PeerIdentity, Role};
+use anyhow::{Context as _, bail, ensure};
+use brickfs_common::cluster::ca_rotation::{CaRefusal, CaReport, CaStep, pending_clients, pending_nodes};
+use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::state::{Certificate, ClusterState};
+use brickfs_common::ids::NodeId;
+use brickfs_transport::security::trust::{Pins, Trust};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Brings the node's trust and files in line with the newest applied state. The trust changes even if the disk refuses.
+pub fn follow(node: &Node) -> anyhow::Result<()> {
+    let mut staging = node.staging();
+    // A node that replays the log sees rotations from before it joined.
+    let state = node.state().ok().filter(|state| !state.ca.is_empty());
+    let Some(state) = state else {
+        if let Some(next) = staging.identity() {
+            node.credentials.change_trust(|trust| trust.next = Some(next));
+        }
+        return Ok(());
+    };
+    let is_current = |ca: &AuthorityCertificate| ca.pem() == state.ca.current;
+    let promoted = staging.identity().filter(|identity| is_current(identity.authority()));
+    node.credentials.change_trust(|trust| {
+        let current = promoted.clone().unwrap_or_else(|| trust.current.clone());
+        let rotation = state.ca.rotation.as_ref().filter(|_| is_current(current.authority()));
+        let next = staging.identity().filter(|_| promoted.is_none() && staging.round() >= state.ca.round);
+        let announces = next.is_some() && rotation.is_some_and(|rotation| rotation.is_announced);
+        *trust = Trust { current, next, announces, pins: rotation.map(|_| pins_of(&state)) };
+    });
+    if let Some(identity) = promoted {
+        let mut keys = staging.authority().into_iter().chain(node.authority());
+        *node.authority_slot() = keys.find(|authority| is_current(authority.certificate()));
+        staging.promote(identity.authority())?;
+        tracing::info!(fingerprint = identity.authority().fingerprint(), "this node has switched to the new CA");
+    }
+    if state.ca.rotation.is_some() && staging.round() < state.ca.round {
+        staging.begin(state.ca.round)?;
+    }
+    Ok(())
+}
+
+fn pins_of(state: &ClusterState) -> Pins {
+    let nodes = state.nodes.iter().map(|(id, node)| (Holder { role: Role::Peer, id: *id }, &node.certificates));
+    let clients = state.clients.values().map(|client| (super::clients::holder_of(client), &client.certificates));
+    let mut pins = Pins::default();
+    for (holder, certificates) in nodes.chain(clients) {
+        certificates.iter().for_each(|certificate| pins.add(holder, certificate.serial.into()));
+    }
+    pins
+}
+
+/// The progress of the rotation.
+pub fn report(node: &Node) -> anyhow::Result<CaReport> {
+    follow(node)?;
+    let state = node.state()?;
+    Ok(CaReport {
+        fingerprint: node.credentials.identity().authority().fingerprint(),
+        rotating: state.ca.rotation.is_some(),
+        rotate_again: state.ca.is_exposed,
+        pending_nodes: pending_nodes(&state),
+        pending_clients: pending_clients(&state),
+    })
+}
+
+async fn commit(node: &Node, step: CaStep) -> anyhow::Result<()> {
+    node.run(rand::random(), Command::RotateCa(step)).await?.refusal.map_or(Ok(()), |refusal| bail!("{refusal}"))
+}
+
+/// The CA with this hash, if this node has its key.
+fn key_of(node: &Node, hash: &[u8]) -> Option<Arc<Authority>> {
+    let next = node.staging().authority();
+    next.into_iter().chain(node.authority()).find(|authority| authority.certificate().hash() == hash)
+}
+
+/// Answers a voter that lacks the key of a CA.
+pub fn share_key(node: &Node, caller: NodeId, hash: &[u8]) -> anyhow::Result<Option<Arc<Authority>>> {
+    let is_voter = node.state()?.nodes.contains_key(&caller) && node.member.voters().contains(&caller);
+    ensure!(is_voter, "only voters may have the CA key");
+    Ok(key_of(node, hash))
+}
+
+/// Refuses to renew a client certificate that may be a forgery. Handshakes have checked all other certificates.
+pub fn check_renewal(node: &Node, caller: &PeerIdentity) -> anyhow::Result<()> {
+    ensure!(
+        caller.role != Role::Client || caller.serial.in_state().names_key() || node.state()?.ca.rotation.is_none(),
+        "a bundle from before release 0.3.0 cannot be renewed during a CA rotation: run 'brickctl client reissue'"
+    );
+    Ok(())
+}
+
+/// Gets a certificate of the new CA for this node, or for a client, from whichever node has the key.
+pub async fn obtain(node: &Node, client: Option<NodeId>, request: &str, hash: &[u8]) -> anyhow::Result<String> {
+    // A node that is behind has not checked the client against the recorded keys.
+    ensure!(node.credentials.trust().pins.is_some(), CaRefusal::NotStarted);
+    match key_of(node, hash) {
+        Some(_) => sign(node, client.unwrap_or(node.id), request, hash).await,
+        None => node.ask_for_renewal(request, client, hash).await,
+    }
+}
+
+/// Signs a certificate with the new CA, and records it.
+pub async fn sign(node: &Node, id: NodeId, request: &str, hash: &[u8]) -> anyhow::Result<String> {
+    let (state, now_ms) = (node.state()?, now_ms());
+    let rotation = state.ca.rotation.as_ref().ok_or(CaRefusal::NotStarted)?;
+    let authority = key_of(node, hash).filter(|authority| rotation.next == Some(authority.certificate().pem()));
+    let authority = authority.context("this node does not have the key of the new CA")?;
+    let mut planned = node.plan_certificate(id, request)?;
+    if !state.nodes.contains_key(&id) {
+        // Checked here too, so that a client's refused requests cost no log entries.
+        let (_, client) = state.client_by_id(id).filter(|_| rotation.is_announced).ok_or(CaRefusal::Outdated)?;
+        ensure!(!rotation.is_at_limit(id, now_ms), CaRefusal::TooManyCertificates);
+        planned.grant.holder = super::clients::holder_of(client);
+    }
+    let signed = authority.sign(request, &planned.grant, SystemTime::now())?;
+    let certificate = Certificate { serial: planned.grant.serial.in_state(), ends_ms: planned.ends_ms };
+    commit(node, CaStep::Issue { round: state.ca.round, holder: id, certificate, now_ms }).await?;
+    Ok(signed)
+}
+
+/// Records that a holder has stored this certificate, if it is one of the new CA.
+pub async fn confirm(node: &Node, who: &PeerIdentity) -> anyhow::Result<()> {
+    ensure!(node.read_index().await, "this node cannot reach the leader");
+    let (state, holder, serial) = (node.state()?, who.id, who.serial.in_state());
+    match &state.ca.rotation {
+        Some(rotation) if rotation.has_issued(holder, serial) && !rotation.ready.contains(&holder) => {
+            commit(node, CaStep::Ready { holder, serial }).await
+        }
+        _ => Ok(()),
+    }
+}
