@@ -142,7 +142,7 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools: deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar
+tools: deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
 	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
 
@@ -173,6 +173,11 @@ $(TOOLS)/debian.tar:
 	(cd "$$work/root/root"; mv ../var/cache/apt/archives/passwd_*.deb .; apt-get download -qq -o APT::Sandbox::User=root hello); \
 	rm -f "$$work"/root/var/cache/apt/archives/*.deb "$$work"/root/var/lib/apt/lists/*_*; \
 	tar --numeric-owner --xattrs --xattrs-include='*' -cf $@.new -C "$$work/root" .; mv $@.new $@
+
+# The root file system of the machines on which the tests run the manual's procedures.
+$(TOOLS)/machine: tests/tests/project/manual/image.sh $(TOOLS)/debian.tar
+	@echo "preparing: Debian for the manual's tests (in $@)"
+	@apt-get update -qq && $^ $@
 
 fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))

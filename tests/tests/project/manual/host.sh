@@ -1,41 +1,57 @@
 #!/bin/bash
-# Turns fresh mount and UTS namespaces into a machine on which the manual's commands can run unchanged.
-# Usage: host.sh SITE NAME PROJECT PROGRAMS. Prints "ready"; when standard input closes, kills the machine's processes.
+# Boots one of the manual's machines: systemd in a container whose root is an overlay on the image from image.sh.
+# Usage, in the machine's own network namespace: host.sh SITE NAME IMAGE WORKING_DIRECTORY PROGRAMS
+# Prints the process ID of its init. Kills the machine when standard input closes. Its files last until the next boot.
 set -euo pipefail
-site="$1" name="$2" project="$3" programs="$4"
+site="$1" name="$2" image="$3" working_directory="$4" programs="$5"
 own="$site/$name"
 
-power_off() {
-  for process in /proc/[0-9]*; do
-    if [ "$process" != "/proc/$$" ] && [ "$process/ns/uts" -ef "/proc/$$/ns/uts" ]; then
-      kill -KILL "${process#/proc/}" 2>/dev/null || true
-    fi
-  done
+clean_up() {
+  jobs -pr | xargs -r kill -KILL 2>/dev/null || true
+  while grep -q 'populated 1' "$group/cgroup.events"; do sleep 0.05; done
+  find "$group" -type d -delete
 }
 
-# The new namespace holds copies of other tests' mounts, which would keep those alive.
-awk '/ - fuse\.brickfs / || $5 ~ /\/brickfs-tests\/|^\/run\/netns\// { print $5 }' /proc/self/mountinfo | tac |
-  while read -r point; do umount --lazy --no-canonicalize "$point" 2>/dev/null || true; done
+if [ $$ != 1 ]; then
+  hierarchy="$(findmnt --first-only --noheadings --output TARGET --types cgroup2)"
+  group="$(mktemp -d "$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)/brickfs-test-XXXXXX")"
+  chmod 755 "$group"
+  trap clean_up EXIT
+  (
+    echo 0 >"$group/cgroup.procs"
+    exec unshare --mount --uts --ipc --cgroup --pid --kill-child "$0" "$@" 2>"$own/boot.log"
+  ) &
+  exec >/dev/null
+  read -r _ || true
+  exit
+fi
 
-# The checkout may lie below a directory that is covered next.
-mkdir -p "$own/source" "$own/programs"
-mount --bind -o ro "$project" "$own/source"
-mount --bind -o ro "$programs" "$own/programs"
-for dir in /etc /usr /sbin; do
-  [ -L "$dir" ] && continue
-  mkdir -p "$own/upper$dir" "$own/work$dir"
-  mount -t overlay overlay -o "lowerdir=$dir,upperdir=$own/upper$dir,workdir=$own/work$dir" "$dir"
-done
-for dir in /run /mnt /root /srv /var/lib /var/log /var/tmp; do
-  mount -t tmpfs tmpfs "$dir"
-done
+read -r outer_pid _ </proc/self/stat
+mkdir -p "$own"/{upper,work,root}
+mount -t overlay overlay -o "lowerdir=$image,upperdir=$own/upper,workdir=$own/work" "$own/root"
+cd "$own/root"
+mkdir -p site source programs disks
+mount --bind "$site" site
+mount --bind -o ro "$working_directory" source
+mount --bind -o ro "$programs" programs
+cp "$site/hosts" etc/hosts
+echo "$name" >etc/hostname
+# In a container, systemd ignores the lines of /etc/fstab whose source is below /dev.
+cp -a "$(<"$own/DISK")" disks/first
+cp -a "$(<"$own/NEW_DISK")" disks/new
 
-echo "$name" >/proc/sys/kernel/hostname
-rm -rf /etc/brickfs /etc/fstab /etc/hosts
-cp "$site/hosts" /etc/hosts
-touch /etc/fstab
-echo $$ >"$own/pid"
+# The kernel's settings are read-only, and only harmless devices exist.
+mount -t proc proc proc
+mount --bind -o ro proc/sys proc/sys
+mount -t sysfs -o ro sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount -t tmpfs -o mode=755 tmpfs dev
+cp -a /dev/{null,zero,full,random,urandom,tty,fuse} dev/
 
-trap power_off EXIT
-echo ready
-read -r _ || true
+# This also drops the copies of other tests' mounts, which would keep those alive.
+pivot_root . mnt
+hash -r
+umount --lazy --no-mtab /mnt
+echo "$outer_pid"
+dropped=-sys_time,-sys_module,-sys_rawio,-sys_boot,-syslog,-wake_alarm,-audit_control,-audit_read,-audit_write,-mac_admin
+exec setpriv --bounding-set "$dropped" env -i container=brickfs-test /sbin/init >&2

@@ -1,5 +1,6 @@
 //! Checks that the manual is true: its procedures work, and its reference pages are complete.
 
+mod boot;
 mod hosts;
 mod packages;
 mod procedures;

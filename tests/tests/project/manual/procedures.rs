@@ -5,17 +5,17 @@ use super::hosts::{Hosts, NEEDS};
 use super::read_page;
 use super::transcript::{Section, Step, parse};
 use anyhow::{Context as _, bail, ensure};
-use brickfs_tests::case::case;
+use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::run::project_dir;
 use std::time::Duration;
 
 /// The hosts that the prompt `nodes#` stands for.
-const CLUSTER: [&str; 3] = ["node1", "node2", "node3"];
-/// The first installation section after the programs are installed.
-pub const FIRST_SETUP_SECTION: &str = "Prepare the disks";
-/// The installation sections after this one are not needed for the operations page.
-pub const LAST_SETUP_SECTION: &str = "Mount at boot";
-/// The installation sections before this one also run on the spare node, node4.
+pub const CLUSTER: [&str; 3] = ["node1", "node2", "node3"];
+const SPARE: &str = "node4";
+/// Takes the place of the first installation section, which `packages` runs.
+pub const SOURCE_SECTION: &str = "Install from source";
+/// The installation sections before this one also run on the spare node.
 const FIRST_CLUSTER_SECTION: &str = "Form the cluster";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The operations sections are dealt out to this many tests, so that they run in parallel.
@@ -24,7 +24,7 @@ const PARTS: usize = 3;
 /// Whether a command only reports state. The pages tell operators to repeat those until they show the expected output.
 fn is_status(command: &str) -> bool {
     let words: Vec<&str> = command.split_whitespace().collect();
-    matches!(words[..], ["brickctl", "volume", "heal", _])
+    matches!(words[..], ["brickctl", "volume", "heal", _] | ["brickctl", "peer", "can-stop", ..])
         || (command.starts_with("brickctl ") && words.contains(&"status"))
 }
 
@@ -53,19 +53,24 @@ pub fn run_section(hosts: &Hosts, section: &Section, spare_nodes: &[&str]) -> an
     Ok(())
 }
 
-pub fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
+fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
     sections.iter().position(|section| section.title == title).with_context(|| format!("no section '{title}'"))
 }
 
-fn install(hosts: &Hosts, sections: &[Section]) -> anyhow::Result<()> {
-    let (every_node, cluster) = sections.split_at(position(sections, FIRST_CLUSTER_SECTION)?);
-    every_node.iter().try_for_each(|section| run_section(hosts, section, &["node4"]))?;
-    cluster.iter().try_for_each(|section| run_section(hosts, section, &[]))
+/// Boots new machines, and sets up the cluster from source as the installation page says.
+fn install(case: &Case, spare_nodes: &[&'static str]) -> anyhow::Result<Hosts> {
+    let hosts = Hosts::start(&case.in_memory()?, &project_dir(), &[&CLUSTER[..], spare_nodes, &["client1"]].concat())?;
+    let mut sections = parse("install.md", &read_page("install.md")?)?;
+    sections[0] = sections.remove(position(&sections, SOURCE_SECTION)?);
+    let (every_node, cluster) = sections.split_at(position(&sections, FIRST_CLUSTER_SECTION)?);
+    every_node.iter().try_for_each(|section| run_section(&hosts, section, spare_nodes))?;
+    cluster.iter().try_for_each(|section| run_section(&hosts, section, &[]))?;
+    Ok(hosts)
 }
 
 /// After any procedure, a new mount still has the file that the installation wrote, and can write another.
 pub fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
-    let line = "umount /mnt/data && mount /mnt/data && cat /mnt/data/hello.txt && date > /mnt/data/last.txt \
+    let line = "umount /mnt/data && mount -o fg /mnt/data && cat /mnt/data/hello.txt && date > /mnt/data/last.txt \
                 && sync /mnt/data/last.txt";
     let contents = hosts.run("client1", line)?.ok()?;
     ensure!(contents == "hello\n", "hello.txt holds {contents:?}");
@@ -74,16 +79,10 @@ pub fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
 
 #[test]
 fn the_installation_page_works() {
-    case(NEEDS, |case| {
-        let hosts = Hosts::start(&case.in_memory()?)?;
-        install(&hosts, &parse("install.md", &read_page("install.md")?)?)?;
-        check_volume(&hosts)
-    });
+    case(NEEDS, |case| check_volume(&install(case, &[])?));
 }
 
 fn run_operations(part: usize) -> anyhow::Result<()> {
-    let installation = parse("install.md", &read_page("install.md")?)?;
-    let setup = &installation[..=position(&installation, LAST_SETUP_SECTION)?];
     let wanted = std::env::var("MANUAL_SECTION").unwrap_or_default();
     let mut sections = parse("operations.md", &read_page("operations.md")?)?;
     sections.retain(|section| section.title.contains(&wanted));
@@ -91,8 +90,8 @@ fn run_operations(part: usize) -> anyhow::Result<()> {
     for section in sections.iter().skip(part).step_by(PARTS) {
         case(NEEDS, |case| {
             println!("section: {}", section.title);
-            let hosts = Hosts::start(&case.in_memory()?)?;
-            install(&hosts, setup)?;
+            let uses_spare = section.steps.iter().any(|step| step.host == SPARE || step.command.contains(SPARE));
+            let hosts = install(case, uses_spare.then_some(SPARE).as_slice())?;
             run_section(&hosts, section, &[])?;
             check_volume(&hosts).with_context(|| format!("after '{}'", section.title))
         });
