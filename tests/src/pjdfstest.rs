@@ -2,6 +2,7 @@
 //! kernel's FUSE interface cannot do, each with its reason.
 
 use crate::at::At as _;
+use crate::needs::is_soak;
 use crate::run::{project_dir, run};
 use anyhow::{Context as _, bail, ensure};
 use std::collections::BTreeMap;
@@ -57,6 +58,13 @@ pub enum Part {
     With(&'static str),
     /// Those that remount the file system read-only and back. BrickFS has to be installed.
     Erofs,
+}
+
+impl Part {
+    /// The whole suite in a soak, and otherwise the `count` tests with `word` in their names. Also returns how many must run.
+    pub fn sample(word: &'static str, count: usize) -> (Part, usize) {
+        if is_soak() { (Part::All, TESTS_WITHOUT_REMOUNT_MIN) } else { (Part::With(word), count) }
+    }
 }
 
 /// What the tests have said, of one run or several.

@@ -72,10 +72,9 @@ fn passes_while_files_move(
 }
 
 #[test]
-fn pjdfstest_passes_while_files_move() {
+fn soak_pjdfstest_passes_while_files_move() {
     case(MOUNT, |case| {
-        let replicas: &[usize] = if is_soak() { &[1, 2, 3] } else { &[2] };
-        replicas.iter().try_for_each(|replica| {
+        [1, 2, 3].iter().try_for_each(|replica| {
             passes_while_files_move(case, *replica, |dir, mount| {
                 let mut suite = Suite::default();
                 suite.run(dir, mount, Part::All)?;
@@ -88,7 +87,7 @@ fn pjdfstest_passes_while_files_move() {
 #[test]
 fn fsx_passes_while_files_move() {
     case(MOUNT, |case| {
-        let (replicas, operations): (&[usize], u32) = if is_soak() { (&[1, 2, 3], 200_000) } else { (&[1], 8000) };
+        let (replicas, operations): (&[usize], u32) = if is_soak() { (&[1, 2, 3], 200_000) } else { (&[1], 4000) };
         let load = Load { file_mib: 8, seeds: 1, operations };
         replicas
             .iter()

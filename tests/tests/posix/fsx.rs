@@ -17,6 +17,6 @@ fn fsx_passes_on_a_file_of_8_mib() {
 }
 
 #[test]
-fn fsx_passes_on_a_file_of_64_mib() {
+fn soak_fsx_passes_on_a_file_of_64_mib() {
     case(MOUNT, |case| fsx_passes(case, 64));
 }

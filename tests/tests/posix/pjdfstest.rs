@@ -8,7 +8,7 @@ use brickfs_tests::needs::MOUNT;
 use brickfs_tests::pjdfstest::{Part, Suite, TESTS_MIN};
 
 #[test]
-fn pjdfstest_passes_with_bricks_in_memory() {
+fn soak_pjdfstest_passes_with_bricks_in_memory() {
     case(MOUNT, |case| run_suite(case, &Cluster::in_memory(case)?));
 }
 

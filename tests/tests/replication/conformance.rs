@@ -7,7 +7,7 @@ use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::copies::Copies;
 use brickfs_tests::fsx::Load;
 use brickfs_tests::needs::{MOUNT, is_soak};
-use brickfs_tests::pjdfstest::{Part, Suite, TESTS_WITHOUT_REMOUNT_MIN};
+use brickfs_tests::pjdfstest::{Part, Suite};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
@@ -29,20 +29,21 @@ fn all_are_equal(copies: &Copies) -> anyhow::Result<()> {
     copies.members_are_equal()
 }
 
-/// The whole suite. `with_one_away`: after its first part one node is killed, and started again after the last.
+/// With `with_one_away`, one node is killed after the first tests and started again after the last.
 fn pjdfstest_passes(case: &Case, replica: usize, with_one_away: bool) -> anyhow::Result<()> {
     let mut copies = Copies::start(case, SETS, replica)?;
     let mount = copies.mount(1, "m")?;
     let (dir, mut suite) = (case.in_memory()?, Suite::default());
     if with_one_away {
-        suite.run(&dir, mount.path(), Part::With("link"))?;
+        suite.run(&dir, mount.path(), Part::With(if is_soak() { "link" } else { "rmdir" }))?;
         copies.nodes.kill(AWAY)?;
     }
-    suite.run(&dir, mount.path(), Part::All)?;
+    let (part, count_min) = Part::sample("rename", 59);
+    suite.run(&dir, mount.path(), part)?;
     if with_one_away {
         copies.nodes.start(AWAY)?;
     }
-    let count = suite.must_have_passed(TESTS_WITHOUT_REMOUNT_MIN)?;
+    let count = suite.must_have_passed(count_min)?;
     say(&format!("{}: {replica} copies, one away: {with_one_away}: {count} tests", case.name()));
     all_are_equal(&copies)?;
     mount.unmount()?;
@@ -114,12 +115,8 @@ fn pjdfstest_passes_on_copies_of_which_one_is_away() {
 }
 
 #[test]
-fn fsx_passes_while_members_are_killed() {
+fn soak_fsx_passes_while_members_are_killed() {
     case(MOUNT, |case| {
-        if !is_soak() {
-            let load = Load { file_mib: 8, seeds: 1, operations: 8_000 };
-            return fsx_passes(case, 3, Members::AreKilledInTurn, load);
-        }
         for (replica, file_mib) in [(2, 8), (3, 8), (2, 64), (3, 64)] {
             for members in [Members::AreThere, Members::OneIsAway, Members::AreKilledInTurn] {
                 fsx_passes(case, replica, members, Load { file_mib, seeds: 2, operations: 100_000 })?;

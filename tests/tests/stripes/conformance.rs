@@ -6,7 +6,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::fsx::Load;
 use brickfs_tests::needs::{MOUNT, is_soak};
-use brickfs_tests::pjdfstest::{Part, Suite, TESTS_WITHOUT_REMOUNT_MIN};
+use brickfs_tests::pjdfstest::{Part, Suite};
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -50,8 +50,9 @@ fn run(
 fn pjdfstest(case: &Case, shape: (usize, usize, bool)) -> anyhow::Result<()> {
     run(case, shape, |dir, mount| {
         let mut suite = Suite::default();
-        suite.run(dir, mount, Part::All)?;
-        suite.must_have_passed(TESTS_WITHOUT_REMOUNT_MIN).map(drop)
+        let (part, count_min) = Part::sample("truncate", 24);
+        suite.run(dir, mount, part)?;
+        suite.must_have_passed(count_min).map(drop)
     })
 }
 
@@ -73,12 +74,12 @@ fn pjdfstest_passes_on_four_stripes() {
 }
 
 #[test]
-fn pjdfstest_passes_on_replicated_stripes_while_nodes_are_killed() {
+fn soak_pjdfstest_passes_on_replicated_stripes_while_nodes_are_killed() {
     case(MOUNT, |case| pjdfstest(case, (2, 2, true)));
 }
 
 #[test]
-fn fsx_passes_on_four_stripes() {
+fn soak_fsx_passes_on_four_stripes() {
     case(MOUNT, |case| fsx(case, (4, 1, false)));
 }
 
