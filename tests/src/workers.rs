@@ -62,11 +62,15 @@ impl Workers {
     /// Waits until each has done so many more.
     pub fn go_on(&self, more: u64) -> anyhow::Result<()> {
         let before: Vec<u64> = self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect();
+        (1..=more).try_for_each(|done| self.wait_for(&before, done))
+    }
+
+    fn wait_for(&self, before: &[u64], more: u64) -> anyhow::Result<()> {
         eventually_ok("all workers go on", GOES_ON_WITHIN, || {
             if self.threads.iter().any(|worker| worker.is_finished()) {
                 return Ok(Err(anyhow!("a worker has ended")));
             }
-            for (count, before) in self.counts.iter().zip(&before) {
+            for (count, before) in self.counts.iter().zip(before) {
                 let now = count.load(Ordering::Relaxed);
                 ensure!(now >= before + more, "{now} files, {before} before");
             }

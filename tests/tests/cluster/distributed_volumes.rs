@@ -29,6 +29,11 @@ fn stands_still() -> Duration {
     Duration::from_secs(if is_soak() { 10 } else { 7 })
 }
 
+/// For each worker. A file takes about 40 requests on a strict mount.
+fn files_between_faults() -> u64 {
+    if is_soak() { 20 } else { 5 }
+}
+
 /// A cluster with a started volume of two bricks on each node.
 struct Wide {
     nodes: Nodes,
@@ -141,12 +146,12 @@ fn a_node_that_is_killed_is_a_pause_for_programs_and_nothing_is_lost() {
         let workers = Workers::start(mount.path(), 3);
         let kills = if is_soak() { 4 } else { 3 };
         let run = (0..kills).try_for_each(|round| {
-            workers.go_on(20)?;
+            workers.go_on(files_between_faults())?;
             // The third one is mounted through.
             let node = [2, 3, 1, 2][round % 4];
             wide.nodes.kill(node)?;
             wide.nodes.start(node)?;
-            workers.go_on(20)
+            workers.go_on(files_between_faults())
         });
         let counts = workers.end(run)?;
         mount.unmount()?;
@@ -163,7 +168,7 @@ fn a_node_that_stands_still_is_a_pause_for_programs_and_nothing_is_lost() {
         let mount = wide.mount(1, "m")?;
         let mut admin = wide.nodes.admin(3)?;
         let workers = Workers::start(mount.path(), 4);
-        let run = workers.go_on(20).and_then(|()| {
+        let run = workers.go_on(files_between_faults()).and_then(|()| {
             let (node, since) = (2, Instant::now());
             wide.nodes.pause(node)?;
             eventually_ok("the others see that it is away", SEEN_WITHIN, || {
@@ -176,7 +181,7 @@ fn a_node_that_stands_still_is_a_pause_for_programs_and_nothing_is_lost() {
             // So long is the fault; what is waited for is the programs' going on after it.
             thread::sleep(stands_still().saturating_sub(since.elapsed()));
             wide.nodes.resume(node)?;
-            workers.go_on(20)
+            workers.go_on(files_between_faults())
         });
         let counts = workers.end(run)?;
         mount.unmount()?;
@@ -203,7 +208,7 @@ fn a_node_that_moves_to_another_address_is_a_pause_for_programs_and_nothing_is_l
             })
             .collect::<anyhow::Result<_>>()?;
         let run = [2, 3].into_iter().try_for_each(|node| {
-            workers.iter().try_for_each(|workers| workers.go_on(20))?;
+            workers.iter().try_for_each(|workers| workers.go_on(files_between_faults()))?;
             let (old, new) = (wide.nodes.address(node).to_owned(), format!("127.0.0.1:{}", free_port()?));
             wide.nodes.stop(node)?;
             wide.nodes.place_mut(node).address = new.clone();
@@ -219,7 +224,7 @@ fn a_node_that_moves_to_another_address_is_a_pause_for_programs_and_nothing_is_l
                     Ok(())
                 })?;
             }
-            workers.iter().try_for_each(|workers| workers.go_on(20))
+            workers.iter().try_for_each(|workers| workers.go_on(files_between_faults()))
         });
         let mut run = Some(run);
         let mut counts = Vec::new();
