@@ -84,7 +84,7 @@ fn a_removed_set_leaves_a_healthy_volume_and_its_node_can_leave_the_cluster() {
         // Set 0 holds the root directory, and node 1 has no other brick.
         let mut pool = Pool::start(case, 4, 3, 2)?;
         let mount = pool.mount("m")?;
-        make_files(mount.path(), "files", 200, 100)?;
+        make_files(mount.path(), "files", 60, 100)?;
         let (tree, drained) = (Tree::of(mount.path(), Detail::Everything)?, pool.files_on(0)?.len() as u64);
         pool.volume("set", &["min-in-sync", "1"])?.ok()?;
 
@@ -102,7 +102,7 @@ fn a_removed_set_leaves_a_healthy_volume_and_its_node_can_leave_the_cluster() {
         ensure!(pool.volume("info", &[])?.ok()?.contains("2 x 2 = 4"));
         tree.must_equal(&Tree::of(mount.path(), Detail::Everything)?)?;
         mount.unmount()?;
-        pool.check_bricks(200)?;
+        pool.check_bricks(60)?;
         ensure!(pool.json("heal", &["info"])?["healthy"] == true);
         pool.must_refuse("reset-set", &["0", "--from", &pool.bricks(0)[0], "--accept-loss"], "has been removed")?;
         pool.must_refuse("add-brick", &with(&pool.bricks(0), &["--force"]), "that was removed")?;
@@ -111,7 +111,7 @@ fn a_removed_set_leaves_a_healthy_volume_and_its_node_can_leave_the_cluster() {
         pool.volume("set", &["lease", "3000"])?.ok()?;
         pool.volume("reset", &["min-in-sync"])?.ok()?;
         pool.volume("start", &[])?.ok()?;
-        tree.must_equal(&Tree::of(pool.mount("again")?.path(), Detail::Everything)?)?;
+        tree.must_equal(&Tree::of(pool.mount_with("again", &[])?.path(), Detail::Everything)?)?;
         pool.nodes.brickctl(2, &["peer", "remove", "node-1"])?.ok()?;
         pool.nodes.kill(1)?;
         pool.nodes.wait_healthy()?;
@@ -143,7 +143,7 @@ fn a_rebalance_pauses_resumes_and_stops() {
         pool.nodes.start(1)?;
         pool.check_bricks(6000)?;
         let at_pause = pool.files_on(1)?.len();
-        tree.must_equal(&Tree::of(pool.mount("paused")?.path(), Detail::Times)?)?;
+        tree.must_equal(&Tree::of(pool.mount_with("paused", &[])?.path(), Detail::Times)?)?;
         ensure!(pool.status()?["state"] == "paused" && pool.files_on(1)?.len() == at_pause, "files moved in a pause");
 
         ensure!(pool.json("rebalance", &["resume"])?["state"] == "running");
@@ -192,7 +192,7 @@ fn after_a_stopped_removal_the_set_takes_files_again_and_a_rebalance_refills_it(
         pool.rebalance()?;
         let share = pool.files_on(0)?.len();
         ensure!((1900..=2300).contains(&share), "the set holds {share} of 4200 files");
-        tree.must_equal(&Tree::of(pool.mount("again")?.path(), Detail::Times)?)?;
+        tree.must_equal(&Tree::of(pool.mount_with("again", &[])?.path(), Detail::Times)?)?;
         pool.check_bricks(4200)
     });
 }

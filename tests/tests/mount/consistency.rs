@@ -267,8 +267,8 @@ fn look_around_for(dir: &Path, time: Duration) -> anyhow::Result<()> {
 #[test]
 fn of_those_who_race_for_a_name_one_wins() {
     case(MOUNT, |case| {
-        race(case, &[], scaled(400, 25_000), 3)?;
-        race(case, &["-o", "strict"], scaled(200, 10_000), 0)
+        race(case, &[], scaled(200, 25_000), 3)?;
+        race(case, &["-o", "strict"], scaled(70, 10_000), 0)
     });
 }
 

@@ -23,6 +23,6 @@ fn renames_that_were_not_synced() {
             },
         ),
     ];
-    let count = if is_soak() { 30 } else { 4 };
+    let count = if is_soak() { 30 } else { 2 };
     case(LOOP_MOUNT, |case| lose_power_on_each(case, &kinds, count, movers::rounds));
 }

@@ -272,7 +272,7 @@ fn a_catch_up_moves_what_has_changed_and_little_more() {
     case(NEEDS, |case| {
         let mut site = Site::start(case, 3, 2)?;
         let mount = site.mount(1)?;
-        let (files, image_mib) = if is_soak() { (10_000, 1024) } else { (1_000, 64) };
+        let (files, image_mib) = if is_soak() { (10_000, 1024) } else { (300, 64) };
         let (dir, path) = (mount.path().join("many"), mount.path().join("image"));
         fs::create_dir(&dir).at(&dir)?;
         let image = fs::File::create(&path).at(&path)?;

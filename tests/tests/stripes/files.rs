@@ -7,7 +7,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::close::close;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::locks::{self, Lock};
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
@@ -219,31 +219,33 @@ fn a_restricted_client_uses_the_parts_with_the_rights_of_the_file() {
 }
 
 #[test]
-fn a_file_of_three_gib_fits_on_four_bricks_of_one_gib() {
+fn a_file_three_times_the_size_of_a_brick_fits_on_four_bricks() {
     case(MOUNT, |case| {
+        let brick_mib: u64 = if is_soak() { 1024 } else { 128 };
+        let file_mib = 3 * brick_mib;
         let dir = case.in_memory()?;
-        let disks =
-            r#"for node in 1 2 3 4; do mkdir "$1/disk-$node" && mount -t tmpfs -o size=1g tmpfs "$1/disk-$node"; done"#;
-        shell(disks, &[&dir])?.ok()?;
+        let disks = r#"for node in 1 2 3 4; do mkdir "$1/disk-$node" && mount -t tmpfs -o size="$2"m tmpfs "$1/disk-$node"; done"#;
+        shell(disks, &[&dir, &brick_mib.to_string()])?.ok()?;
         let volume = Striped::start_on(Nodes::cluster(&dir, 4)?, dir, (4, 1), &[])?;
         let mount = volume.mount_as("m", &[], "rw")?;
         let (mut file, mut chunk) = (File::create(mount.path().join("large"))?, pattern(5, 1 << 20));
-        for number in 0..3_u64 << 10 {
+        for number in 0..file_mib {
             chunk[..8].copy_from_slice(&number.to_le_bytes());
             file.write_all(&chunk)?;
         }
         close(file)?;
         let other = volume.mount("other")?;
         let (file, mut read) = (open(&other.path().join("large"))?, vec![0; 1 << 20]);
-        ensure!(file.metadata()?.len() == 3 << 30 && file.metadata()?.blocks() * 512 == 3 << 30);
-        for number in 0..3_u64 << 10 {
+        ensure!(file.metadata()?.len() == file_mib << 20 && file.metadata()?.blocks() * 512 == file_mib << 20);
+        for number in 0..file_mib {
             chunk[..8].copy_from_slice(&number.to_le_bytes());
             file.read_exact_at(&mut read, number << 20)?;
             ensure!(read == chunk, "block {number} is wrong");
         }
         // Beyond the four bricks the writer is told so, and the file can be deleted.
-        let filled = (3_u64 << 10..5 << 10).try_for_each(|number| file.write_all_at(&chunk, number << 20));
-        let error = filled.and_then(|()| file.sync_all()).err().context("5 GiB fit")?;
+        let filled = (file_mib..5 * brick_mib).try_for_each(|number| file.write_all_at(&chunk, number << 20));
+        let error =
+            filled.and_then(|()| file.sync_all()).err().context("more than the four bricks hold was written")?;
         ensure!(error.raw_os_error() == Some(libc::ENOSPC), "{error}");
         drop(file);
         fs::remove_file(other.path().join("large"))?;

@@ -146,22 +146,22 @@ fn check(dir: &Path, acknowledged: u64) {
 
 #[test]
 fn every_acknowledged_command_survives_a_kill_at_any_moment() {
-    kill_often(1);
+    kill_often(1, KILLS);
 }
 
 /// The same where the state is so large that sled keeps it in files of its own.
 #[test]
 fn every_acknowledged_command_survives_a_kill_where_the_state_is_large() {
-    kill_often(2000);
+    kill_often(2000, if std::env::var_os("SOAK").is_some() { KILLS } else { 2 });
 }
 
-fn kill_often(nodes: u64) {
+fn kill_often(nodes: u64, kills: u64) {
     let dir = tempfile::tempdir().unwrap();
     let (live, count) = (dir.path().join("live"), dir.path().join("acknowledged"));
     fs::create_dir(&live).unwrap();
     let mut copies = Vec::new();
     let mut acknowledged = 0;
-    for kill in 0..KILLS {
+    for kill in 0..kills {
         let mut proposer = Proposer::start(&live, count.clone(), nodes);
         for copy in 0..COPIES {
             proposer.wait_acknowledged(acknowledged + 1 + copy * 11);
