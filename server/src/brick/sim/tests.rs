@@ -5,7 +5,7 @@
 use super::cluster::{Event, Report, lock};
 use super::mistakes::Mistake;
 use super::run;
-use super::scenario::Scenario;
+use super::scenario::{Fault, Scenario};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Mutex, OnceLock};
@@ -90,10 +90,21 @@ fn a_seed_always_gives_the_same_history() {
     }
 }
 
+/// Whether a scenario has the faults that are most likely to expose a mistake.
+fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
+    match mistake {
+        Mistake::SkipsSync => scenario.faults.contains(&Fault::Blackout),
+        Mistake::RepliesEarly => !scenario.loses_power(),
+        _ => true,
+    }
+}
+
 /// Requires a seed that passes without the mistake to end in a finding that contains `symptom`.
 fn assert_found(mistake: Mistake, symptom: &str) {
     let shows = |seed: &u64| mistake.during(|| run(*seed)).findings.iter().any(|finding| finding.contains(symptom));
-    let seed = (0..SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).find(shows);
+    let mut seeds: Vec<u64> = (0..SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).collect();
+    seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
+    let seed = seeds.into_iter().find(shows);
     let seed = seed.unwrap_or_else(|| panic!("no seed shows {mistake:?} as '{symptom}'"));
     eprintln!("seed {seed} shows {mistake:?}");
     assert_eq!(run(seed).findings, Vec::<String>::new(), "seed {seed} fails without the mistake too");
