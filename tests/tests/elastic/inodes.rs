@@ -126,6 +126,8 @@ fn hard_linked_files_use_up_the_reserve_of_neither_source_nor_destination() {
             let mut pool = few_inodes(case, small, 1)?;
             let mount = pool.mount_with("m", &[])?;
             make_backups(mount.path(), 50)?;
+            // A mount connects to the new brick in its own time, and the brick's record of it takes an inode.
+            mount.unmount()?;
             pool.add_set()?;
             pool.volume("set", &["min-free-disk", "0%"])?.ok()?;
             let disk = pool.dir.join(format!("disk-{small}"));
@@ -134,8 +136,9 @@ fn hard_linked_files_use_up_the_reserve_of_neither_source_nor_destination() {
             (left..free_inodes()?).try_for_each(|n| fs::write(disk.join(format!("filler{n}")), "")).at(&disk)?;
             let status = pool.rebalance()?;
             ensure!(status["skipped"][0]["reason"].as_str().is_some_and(|it| it.contains(reason)), "{status:#}");
-            // A brick's own records, such as that of a new client, come and go. The 50 backups would take far more.
-            ensure!(free_inodes()? + 3 >= left, "{} inodes are left on set {small}", free_inodes()?);
+            // The disk probe of a running brick takes an inode for a moment.
+            pool.volume("stop", &[])?.ok()?;
+            ensure!(free_inodes()? >= left, "{} inodes are left on set {small}", free_inodes()?);
         }
         Ok(())
     });
