@@ -61,7 +61,7 @@ help:
 	@echo "make test      run all tests with cargo-nextest (as root)"
 	@echo "  AREA=posix   only one area: $(notdir $(wildcard tests/tests/*)) unit"
 	@echo "  TEST=text    only the integration tests with this text in their name; unit tests if there is none"
-	@echo "               A test that this machine cannot run is skipped; with CI=true a missing program fails it."
+	@echo "               A test that this machine cannot run is skipped; with ALLOWED_SKIPS= it fails."
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
 	@echo "make reference regenerate docs/reference.md from the programs' help"
 	@echo "make verify    lint, build the API documentation and test"

@@ -48,14 +48,17 @@ fi
 
 # A running test cannot report itself as skipped. So each integration test is first asked what this machine lacks for
 # it (tests/src/needs.rs), and those that lack something are filtered out, which nextest counts as skipped.
+# ALLOWED_SKIPS is a regular expression for the reasons that excuse a test. Any other test runs, and fails with its reason.
+allowed_skips="${ALLOWED_SKIPS-.}"
 survey="$(mktemp)"
 trap 'rm -f "$survey"' EXIT
-if [ "$area" != unit ]; then
+if [ "$area" != unit ] && [ -n "$allowed_skips" ]; then
   # Its failures are left to the real run to report.
   BRICKFS_SURVEY="$survey" nextest run "$@" -E 'kind(test)' >/dev/null 2>&1 || true
 fi
 filter="all()"
 while read -r binary test reason; do
+  [[ $reason =~ $allowed_skips ]] || continue
   echo "SKIP $test: $reason"
   filter+=" - (binary_id(=$binary) & test(=$test))"
 done <"$survey"

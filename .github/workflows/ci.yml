@@ -28,3 +28,5 @@ jobs:
           apt-get install -y -qq python3-venv
           rustup component add clippy rustfmt
       - run: .ci/run
+        env:
+          ALLOWED_SKIPS: it needs Linux|/var/tmp is not on the root file system

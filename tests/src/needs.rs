@@ -102,11 +102,6 @@ impl Need {
             }
         }
     }
-
-    /// Whether `make deps` should have installed it.
-    fn is_installable(&self) -> bool {
-        matches!(self, Need::Program(_) | Need::Postgres)
-    }
 }
 
 /// The file to report to, if this process is part of a survey.
@@ -114,12 +109,9 @@ pub(crate) fn survey_file() -> Option<PathBuf> {
     std::env::var_os(SURVEY_VARIABLE).map(PathBuf::from)
 }
 
-/// Appends a line `BINARY TEST REASON` to `file` if the current test is to be skipped. In CI a missing program is no
-/// reason to skip a test, so the test runs and fails.
+/// Appends a line `BINARY TEST REASON` to `file` if the current test is to be skipped.
 pub(crate) fn survey(needs: &[Need], file: &Path) -> anyhow::Result<()> {
-    let is_ci = std::env::var_os("CI").is_some_and(|value| value == "true");
-    let mut excusable = needs.iter().filter(|need| !(is_ci && need.is_installable()));
-    let Some(reason) = excusable.find_map(Need::what_lacks) else { return Ok(()) };
+    let Some(reason) = needs.iter().find_map(Need::what_lacks) else { return Ok(()) };
     let (binary, test) = (std::env::var("NEXTEST_BINARY_ID")?, std::env::var("NEXTEST_TEST_NAME")?);
     let line = format!("{binary} {test} {reason}\n");
     Ok(fs::File::options().append(true).open(file)?.write_all(line.as_bytes())?)

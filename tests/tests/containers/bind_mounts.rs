@@ -2,8 +2,9 @@
 
 use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
-use brickfs_tests::case::{case, say};
+use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::needs::Need;
 use brickfs_tests::run::project_dir;
 use rustix::process::Signal;
 use std::fs;
@@ -80,13 +81,7 @@ fn the_hook_refuses_to_start_without_the_volume() {
 
 #[test]
 fn an_idmapped_mount_stores_the_container_s_own_ids() {
-    case(LXC, |case| {
-        let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
-        let version: Vec<u32> = release.split(['.', '-']).take(2).filter_map(|part| part.parse().ok()).collect();
-        if version < vec![6, 12] {
-            say(&format!("SKIPPED {}: ID-mapped FUSE mounts need Linux 6.12", case.name()));
-            return Ok(());
-        }
+    case(&[LXC, &[Need::Linux(6, 12)]].concat(), |case| {
         let world = World::start(case, 1, "idmap")?;
         let alpha = &world.alpha;
         alpha.sh("mkdir $VOLUME/www")?.ok()?;

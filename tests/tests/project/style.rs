@@ -132,6 +132,21 @@ fn every_file_says_what_it_is_for_and_is_not_too_long() -> anyhow::Result<()> {
 }
 
 #[test]
+fn only_speed_tests_and_child_processes_are_ignored() -> anyhow::Result<()> {
+    let mut wrong = Vec::new();
+    for path in files_with(&["rs"])? {
+        let text = fs::read_to_string(&path).at(&path)?;
+        for (line, next) in text.lines().zip(text.lines().skip(1)) {
+            if line.trim_start().starts_with("#[ignore") && !line.contains("not a test") && !next.contains("fn speed_")
+            {
+                wrong.push(format!("{}: {}", short(&path), next.trim()));
+            }
+        }
+    }
+    must_be_empty("ignored tests that nothing runs", &wrong)
+}
+
+#[test]
 fn no_type_spreads_its_methods_over_many_files() -> anyhow::Result<()> {
     let mut sources = Vec::new();
     for path in files_with(&["rs"])? {
