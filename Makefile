@@ -52,7 +52,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools deb-tools fuzz-tools root build release try test lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
+.PHONY: help run-deps deps tools deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -184,6 +184,9 @@ fuzz-tools:
 
 build:
 	$(CARGO) build --workspace $(NOT_TESTED)
+
+build-tests:
+	$(CARGO) build --workspace $(NOT_TESTED) --bins --tests
 
 release:
 	$(CARGO) build --release $(PROGRAMS)
