@@ -52,7 +52,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
+.PHONY: help run-deps deps tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -62,6 +62,7 @@ help:
 	@echo "  AREA=posix   only one area: $(notdir $(wildcard tests/tests/*)) unit"
 	@echo "  TEST=text    only the integration tests with this text in their name; unit tests if there is none"
 	@echo "               A test that this machine cannot run is skipped; with ALLOWED_SKIPS= it fails."
+	@echo "make check     lint, then run the unit tests, simulations and style checks that need no root"
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
 	@echo "make reference regenerate docs/reference.md from the programs' help"
 	@echo "make verify    lint, build the API documentation and test"
@@ -142,9 +143,11 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools: deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
-	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION) \
-	  $(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
+tools: nextest deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
+	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
+
+nextest:
+	$(call install_tools,$(shell cargo-nextest nextest show-config version >/dev/null 2>&1 || echo cargo-nextest:$(NEXTEST_VERSION)))
 
 # Without its default features cargo-deb runs the system's xz instead of compiling one.
 deb-tools:
@@ -197,6 +200,9 @@ try: root run-deps build
 
 test: root deps tools
 	@tests/run.sh
+
+check: lint nextest
+	@ALLOWED_SKIPS= tests/run.sh --profile check
 
 lint: lint-scripts
 	$(CARGO) fmt --all --check

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Builds and runs the tests for 'make test', 'make soak' and 'make bench'. AREA and TEST select tests ('make help');
-# arguments are passed to 'cargo nextest run'.
+# Builds and runs the tests for 'make test', 'make check', 'make soak' and 'make bench'. AREA and TEST select tests
+# ('make help'); arguments are passed to 'cargo nextest run'.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PWD/target/tools/bin:$PATH"
@@ -63,7 +63,8 @@ while read -r binary test reason; do
   filter+=" - (binary_id(=$binary) & test(=$test))"
 done <"$survey"
 
-if ! unshare --mount --net true 2>/dev/null; then
+# The tests that run without root need no isolation.
+if [ "$EUID" = 0 ] && ! unshare --mount --net true 2>/dev/null; then
   echo "cannot create namespaces to isolate the tests: running one test at a time"
   export NEXTEST_TEST_THREADS=1
 fi

@@ -33,7 +33,8 @@ impl Scratch {
 
     fn new(parent: &Path) -> anyhow::Result<Scratch> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let base = parent.join(BASE);
+        let user = rustix::process::geteuid();
+        let base = parent.join(if user.is_root() { BASE.to_owned() } else { format!("{BASE}-{}", user.as_raw()) });
         fs::create_dir_all(&base).at(&base)?;
         clear_abandoned(&base)?;
         loop {
