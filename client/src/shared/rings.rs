@@ -94,3 +94,32 @@ impl Shared {
         Poll::Ready(None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driving::{drive, take_turn};
+    use crate::lent::{Borrowed, Lender};
+    use crate::shared::Client;
+    use crate::volume::{Caller, ConnectOptions, Target};
+    use brickfs_common::fop::{Fop, FopReply};
+    use brickfs_common::ids::{ClientId, SetId};
+
+    #[test]
+    fn replies_are_accepted_in_the_ring_after_a_poll_and_until_the_thread_sleeps() {
+        let options =
+            ConnectOptions { target: Target::Sockets(Vec::new()), volume: String::new(), timeout: None, poll: true };
+        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
+        let (shared, (server, memory)) = (Arc::new(Shared::new(options, &client, 0)), Lender::lend(true).unwrap());
+        shared.lock().rings = Some(Arc::new(Rings::new(0, Borrowed::map(memory).unwrap().ring_ends().unwrap())));
+        shared.submit_to(SetId(0), Caller::default(), Fop::StatFs, Box::new(drop::<FopReply>));
+        let (mut replies, reply) = (server.ring_ends().unwrap().0, Reply::default());
+        assert!(!replies.offer(&reply));
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        take_turn(&shared, &runtime);
+        assert!(replies.offer(&reply));
+        drive(&shared, &runtime);
+        assert!(!replies.offer(&reply));
+    }
+}

@@ -8,6 +8,9 @@ use brickfs_tests::cluster::Cluster;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::process::Process;
+use rustix::fs::XattrFlags;
+use rustix::process::Signal;
 use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -21,6 +24,10 @@ const LOOKUP_BYTES: u64 = 40;
 const HEAD_OFFSET: u64 = 128;
 /// Where the rings of calls and of replies begin in the lent memory (`docs/internals/formats.md`).
 const RING_OFFSETS: [u64; 2] = [16 << 20, (16 << 20) + (260 << 10)];
+/// The top byte of a ring's tail, and its value while the receiver polls.
+const POLLING_OFFSET: u64 = if cfg!(target_endian = "little") { 7 } else { 0 };
+const POLLING: u8 = 0x80;
+const WITHIN: Duration = Duration::from_secs(20);
 
 /// How often a process has written to anything.
 fn writes_of(pid: u32) -> anyhow::Result<u64> {
@@ -39,25 +46,67 @@ fn writes_for_lookups(cluster: &Cluster, mount: &Mount) -> anyhow::Result<u64> {
     Ok(writes_of(pid)? - before)
 }
 
-/// Waits for a moment in which nobody else wants the CPUs: polling pauses where somebody does.
+/// Runs `work` while all threads of a process are stopped.
+fn while_stopped<T>(process: &Process, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    process.signal(Signal::STOP)?;
+    let stopped = eventually_ok("the process has stopped", WITHIN, || {
+        for task in fs::read_dir(format!("/proc/{}/task", process.pid()))? {
+            ensure!(fs::read_to_string(task?.path().join("stat"))?.contains(") T "));
+        }
+        Ok(())
+    });
+    let result = stopped.and_then(|()| work());
+    process.signal(Signal::CONT).and(result)
+}
+
+fn must_hold(memory: &fs::File, ring: u64, text: &str) -> anyhow::Result<()> {
+    let mut bytes = vec![0; usize::try_from(RING_OFFSETS[1] - RING_OFFSETS[0])?];
+    memory.read_exact_at(&mut bytes, ring)?;
+    ensure!(String::from_utf8_lossy(&bytes).contains(text), "the ring does not hold {text:?}");
+    Ok(())
+}
+
+/// Sends one request, and finds it and its reply in the rings. Whether a receiver is polling when a message is sent
+/// depends on the machine's load. So the test stops each receiver, and sets the flag that says that it is polling.
 fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
-    let memory = lent_memory(mount)?;
-    let taken_of_calls = || {
-        let mut word = [0; 8];
-        memory.read_exact_at(&mut word, RING_OFFSETS[0] + HEAD_OFFSET).map(|()| u64::from_ne_bytes(word))
+    let (name, value, [calls, replies]) = ("trusted.in-the-request", "in the reply", RING_OFFSETS);
+    rustix::fs::setxattr(cluster.mount(), name, value.as_bytes(), XattrFlags::empty())?;
+    let (memory, root, server) = (lent_memory(mount)?, fs::File::open(mount.path())?, cluster.brickd()?);
+    let set_flag = |ring: u64, flag: u8| memory.write_all_at(&[flag], ring + POLLING_OFFSET);
+    let ask = || {
+        let mut bytes = [0; 64];
+        rustix::fs::fgetxattr(&root, name, &mut bytes[..]).map(|length| bytes[..length].to_vec())
     };
-    eventually_ok("calls and replies go by the rings", Duration::from_secs(60), || {
-        let before = taken_of_calls()?;
-        let writes = writes_for_lookups(cluster, mount)?;
-        let taken = taken_of_calls()? - before;
-        ensure!(taken > LOOKUPS / 2 * LOOKUP_BYTES, "{taken} bytes of {LOOKUPS} lookups went by the ring");
-        ensure!(writes < LOOKUPS / 2, "{writes} writes for {LOOKUPS} lookups");
+    let answer = || {
+        set_flag(replies, POLLING)?;
+        server.signal(Signal::CONT)?;
+        eventually_ok("brickd polls, and replies through the ring", WITHIN, || {
+            let mut flag = [POLLING];
+            memory.read_exact_at(&mut flag, calls + POLLING_OFFSET)?;
+            // A ring wakes nobody. Another mount's requests make brickd poll.
+            rustix::fs::statvfs(cluster.mount())?;
+            // brickd clears the flag only after it has set it itself.
+            ensure!(flag == [0], "brickd has not announced its polling");
+            must_hold(&memory, replies, value)
+        })?;
+        Ok(set_flag(replies, 0)?)
+    };
+    std::thread::scope(|scope| {
+        let asker = while_stopped(server, || {
+            set_flag(calls, POLLING)?;
+            let asker = scope.spawn(ask);
+            eventually_ok("the request is in the ring", WITHIN, || must_hold(&memory, calls, name))?;
+            while_stopped(&mount.process()?, answer).map(|()| asker)
+        })?;
+        // The next reply wakes the mount, which takes the earlier one from the ring first.
+        rustix::fs::fstatvfs(&root)?;
+        ensure!(asker.join().expect("the asking thread panicked")? == value.as_bytes());
         Ok(())
     })
 }
 
 #[test]
-fn a_mount_that_polls_is_answered_without_the_socket() {
+fn messages_use_the_rings_only_while_their_receiver_polls() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let sleeping = cluster.second_mount("sleeping", &["-o", "strict,poll=off"])?;
@@ -66,6 +115,22 @@ fn a_mount_that_polls_is_answered_without_the_socket() {
         let polling = cluster.second_mount("polling", &["-o", "strict"])?;
         must_use_rings(&cluster, &polling)?;
         [sleeping, polling].into_iter().try_for_each(Mount::unmount)
+    });
+}
+
+#[test]
+#[ignore = "measures speed: make bench"]
+fn speed_of_an_idle_machine_keeps_most_lookups_off_the_socket() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let (mount, rounds) = (cluster.second_mount("polling", &["-o", "strict"])?, 250);
+        let writes = (0..rounds).map(|_| writes_for_lookups(&cluster, &mount)).sum::<anyhow::Result<u64>>()?;
+        let mut head = [0; 8];
+        lent_memory(&mount)?.read_exact_at(&mut head, RING_OFFSETS[0] + HEAD_OFFSET)?;
+        let (taken, lookups) = (u64::from_ne_bytes(head), rounds * LOOKUPS);
+        ensure!(taken > lookups / 2 * LOOKUP_BYTES, "{taken} bytes of {lookups} lookups went by the ring");
+        ensure!(writes < lookups / 2, "{writes} writes for {lookups} lookups");
+        mount.unmount()
     });
 }
 
