@@ -23,6 +23,8 @@ pub enum Need {
     Postgres,
     /// Network namespaces, and being allowed to make them.
     NetNamespaces,
+    /// Permission to use real-time scheduling.
+    RealTime,
     /// A kernel with overlayfs.
     Overlay,
     /// A kernel with EROFS.
@@ -77,6 +79,10 @@ impl Need {
             Need::NetNamespaces => {
                 let made = Command::new("unshare").args(["--net", "true"]).stderr(Stdio::null()).status();
                 (!made.is_ok_and(|status| status.success())).then(|| "it may not make network namespaces".to_owned())
+            }
+            Need::RealTime => {
+                let ran = Command::new("chrt").args(["--fifo", "1", "true"]).stderr(Stdio::null()).status();
+                (!ran.is_ok_and(|status| status.success())).then(|| "it may not use real-time scheduling".to_owned())
             }
             Need::Program(name) => find_program(name).is_none().then(|| format!("{name} is not installed")),
             Need::Overlay => {

@@ -1,28 +1,35 @@
 //! The sequential round trips of small operations on a remote mount, as the table in `docs/performance.md` gives them.
 //!
 //! The mount and the servers log the start and the end of each wait for another machine. An operation's count is the
-//! longest chain of waits that do not overlap. A slow machine can only add to that count: a cache entry expires, or
-//! parallel requests happen not to overlap. So each operation is repeated on a new mount until it shows the documented
-//! count, which it never does if it needs more.
+//! longest chain of waits that do not overlap. Each operation runs on a new mount of an idle volume, and must show
+//! exactly the documented count. The counts assume warm caches, so a higher count is discarded if the clock shows that the
+//! machine was slow enough for a cache to expire.
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
+use brickfs_tests::bricks;
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::close::close;
 use brickfs_tests::copies::{Copies, VOLUME};
-use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::Nodes;
-use std::cell::Cell;
-use std::fs::{self, File, Permissions};
+use brickfs_tests::run::shell;
+use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const LOG_FILTER: &str = "brickfs::round_trips=trace";
-const WITHIN: Duration = Duration::from_secs(120);
+const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::RealTime];
+/// How long a mount caches names and attributes, less a tick of the kernel's clock.
+const NAMES_CACHED_FOR: Duration = Duration::from_millis(990);
+/// How long it keeps the contents that came with an open.
+const CONTENTS_CACHED_FOR: Duration = Duration::from_millis(100);
+/// How many measurements of one operation may outlast a cache.
+const EXPIRED_MAX: usize = 20;
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/performance.md");
 const BODY: [u8; 4096] = [7; 4096];
 /// More names than the kernel takes with attributes at the start of a listing.
@@ -42,17 +49,23 @@ struct Lab {
     sets: usize,
     /// A mount that prepares files, so that the measured mount has nothing cached.
     other: Mount,
-    names: Cell<usize>,
+    names: AtomicUsize,
 }
 
-/// One attempt: a new remote mount, and a new directory as that mount and the other one see it.
-struct Attempt<'a> {
+/// A new directory for one operation, as the measured mount and the other one see it.
+struct Trial<'a> {
     lab: &'a Lab,
-    mount: Mount,
+    point: PathBuf,
     dir: PathBuf,
     other_dir: PathBuf,
-    /// The log of the measured operation.
+}
+
+/// What one operation did.
+struct Measurement {
+    /// Its lines in the logs.
     lines: Vec<String>,
+    /// Whether it took so long that something may have dropped out of a cache.
+    has_expired: bool,
 }
 
 impl Lab {
@@ -66,22 +79,33 @@ impl Lab {
         let copies = Copies::start_on(nodes, dir, sets, 3)?;
         copies.nodes.brickctl(1, &["client", "add", "remote", "--out", &bundle])?.ok()?;
         copies.wait_whole(1)?;
-        let other = copies.mount(1, "other")?;
-        Ok(Lab { copies, sets, other, names: Cell::new(0) })
+        let other = copies.mount_with(1, "other", &[])?;
+        Ok(Lab { copies, sets, other, names: AtomicUsize::new(0) })
+    }
+
+    fn new_name(&self) -> String {
+        format!("n{}", self.names.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Whether `set` stores the object that has this path on a mount.
+    fn is_on(&self, set: usize, path: &Path) -> bool {
+        let inside: PathBuf = path.iter().skip(self.copies.dir.iter().count() + 1).collect();
+        self.copies.members(set % self.sets)[0].1.join(inside).exists()
     }
 
     /// Creates objects under new names in `parent` until one is stored on `set`, and returns its name.
     fn make_on(&self, set: usize, parent: &Path, is_dir: bool) -> anyhow::Result<String> {
-        let inside: PathBuf = parent.strip_prefix(&self.copies.dir)?.iter().skip(1).collect();
-        let on_brick = self.copies.members(set % self.sets)[0].1.join(inside);
         loop {
-            let name = format!("n{}", self.names.replace(self.names.get() + 1));
+            let name = self.new_name();
             let path = parent.join(&name);
             if is_dir { fs::create_dir(&path) } else { fs::write(&path, BODY) }.at(&path)?;
-            if on_brick.join(&name).exists() {
+            if self.is_on(set, &path) {
                 return Ok(name);
             }
-            if is_dir { fs::remove_dir(&path) } else { fs::remove_file(&path) }.at(&path)?;
+            // Removing a directory would leave a transaction to finish in the background.
+            if !is_dir {
+                fs::remove_file(&path).at(&path)?;
+            }
         }
     }
 
@@ -92,49 +116,97 @@ impl Lab {
         Ok(name)
     }
 
-    fn attempt(&self) -> anyhow::Result<Attempt<'_>> {
+    fn trial(&self) -> anyhow::Result<Trial<'_>> {
         let name = self.make_on(PARENT_SET, self.other.path(), true)?;
-        let (dir, source) = (&self.copies.dir, format!("{}:/{VOLUME}", self.copies.nodes.address(1)));
-        let options = format!("bundle={},log-level={LOG_FILTER}", dir.join("bundle").display());
-        let point = dir.join(format!("remote-{name}"));
-        let mount = Mount::of_client(&dir.join("client.toml"), Some(&source), &point, &["-o", &options])?;
-        Ok(Attempt { lab: self, mount, dir: point.join(&name), other_dir: self.other.path().join(name), lines: vec![] })
+        let point = self.copies.dir.join(format!("remote-{name}"));
+        Ok(Trial { lab: self, dir: point.join(&name), other_dir: self.other.path().join(name), point })
     }
 }
 
-impl Attempt<'_> {
-    /// Runs an operation with its directory in the kernel's cache, and keeps the log lines of that time.
-    fn measure(&mut self, operation: impl FnOnce() -> std::io::Result<()>) -> anyhow::Result<()> {
-        fs::metadata(&self.dir).at(&self.dir)?;
-        let now_us = || UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
-        let nodes = &self.lab.copies.nodes;
-        let logs = || nodes.numbers().map(|node| nodes.log(node)).chain([self.mount.log()]).collect::<Vec<_>>();
-        let (before, start) = (logs(), now_us());
-        operation()?;
-        let end = now_us();
-        for (old, log) in before.iter().zip(logs()) {
-            let is_within = |line: &&str| interval(line).is_none_or(|(from, to)| start <= from && to <= end);
-            let lines = log[old.len()..]
-                .lines()
-                .filter(|line| line.contains("leg=") || line.contains("redirected"))
-                .filter(is_within);
-            self.lines.extend(lines.filter(|line| !BACKGROUND.iter().any(|it| line.contains(it))).map(str::to_owned));
-        }
-        Ok(())
+/// The measured mount.
+struct Remote<'a> {
+    nodes: &'a Nodes,
+    mount: Mount,
+    /// Nothing in its caches is older.
+    started: Instant,
+}
+
+impl Trial<'_> {
+    fn mount(&self) -> anyhow::Result<Remote<'_>> {
+        let Copies { nodes, dir, .. } = &self.lab.copies;
+        let (source, started) = (format!("{}:/{VOLUME}", nodes.address(1)), Instant::now());
+        let options = format!("bundle={},log-level={LOG_FILTER}", dir.join("bundle").display());
+        let mount = Mount::of_client(&dir.join("client.toml"), Some(&source), &self.point, &["-o", &options])?;
+        // This opens a session with every primary. A mount that opens one later forgets which names do not exist.
+        rustix::fs::statvfs(&self.point).at(&self.point)?;
+        Ok(Remote { nodes, mount, started })
     }
 
-    fn counts(&self) -> Counts {
-        let mut counts = LEGS.map(|leg| {
-            longest_chain(self.lines.iter().filter(|line| line.contains(leg)).filter_map(|it| interval(it)).collect())
-        });
-        // The client follows a redirect within one logged wait.
-        counts[0] += self.lines.iter().filter(|line| line.contains("redirected")).count();
-        counts
+    /// Runs `work` with a new mount, once the servers have finished all transactions.
+    ///
+    /// `work` and the mount's threads share one CPU without preempting each other. So the mount finds its caller asleep
+    /// when it checks the purpose of a lookup, and it submits all parallel requests before it handles a reply.
+    fn on_new_mount(&self, work: impl FnOnce(&Remote<'_>) -> Measured + Send) -> Measured {
+        bricks::settled(&Vec::from_iter((0..self.lab.sets).map(|set| self.lab.copies.members(set)[0].1.clone())))?;
+        let run = || {
+            let (cpu, thread) = (rustix::thread::sched_getcpu(), rustix::thread::gettid().as_raw_nonzero());
+            shell(&format!("taskset -cp {cpu} {thread} && chrt --fifo -p 1 {thread}"), &[])?.ok()?;
+            work(&self.mount()?)
+        };
+        std::thread::scope(|scope| scope.spawn(run).join().expect("the measuring thread panicked"))
+    }
+
+    fn measure<T>(&self, operation: impl FnOnce() -> std::io::Result<T> + Send) -> Measured {
+        self.on_new_mount(|remote| remote.measure(&self.dir, operation))
     }
 
     /// A file that the measured mount has not seen, on another set than its directory if there are several.
     fn file(&self) -> anyhow::Result<PathBuf> {
         Ok(self.dir.join(self.lab.make_on(1, &self.other_dir, false)?))
+    }
+}
+
+impl Remote<'_> {
+    /// Runs an operation with `dir` in the kernel's cache. Its result is dropped after the measurement.
+    fn measure<T>(&self, dir: &Path, operation: impl FnOnce() -> std::io::Result<T>) -> Measured {
+        fs::metadata(dir).at(dir)?;
+        let start = UNIX_EPOCH.elapsed()?.as_micros();
+        let logs = || Vec::from_iter(self.nodes.numbers().map(|node| self.nodes.log(node)).chain([self.mount.log()]));
+        let before = logs();
+        let _result = operation()?;
+        let (end, has_expired) = (UNIX_EPOCH.elapsed()?.as_micros(), self.started.elapsed() >= NAMES_CACHED_FOR);
+        let after = logs();
+        let lines = before.iter().zip(&after).flat_map(|(old, log)| log[old.len()..].lines());
+        let lines = lines
+            .filter(|line| interval(line).map_or(line.contains("redirected"), |(from, to)| start <= from && to <= end))
+            .filter(|line| !BACKGROUND.iter().any(|it| line.contains(it)));
+        Ok(Measurement { lines: lines.map(str::to_owned).collect(), has_expired })
+    }
+
+    fn measure_read(&self, dir: &Path, path: &Path) -> Measured {
+        let mut took = Duration::ZERO;
+        let measured = self.measure(dir, || {
+            let start = Instant::now();
+            read_whole(path).inspect(|_| took = start.elapsed())
+        })?;
+        Ok(Measurement { has_expired: measured.has_expired || took >= CONTENTS_CACHED_FOR, ..measured })
+    }
+}
+
+impl Measurement {
+    fn counts(&self) -> Counts {
+        let of_leg = |leg: &'static str| self.lines.iter().filter(move |line| line.contains(leg));
+        // Sets that were called in parallel wait for their backups in parallel, even if one of them is late. So such a
+        // wait counts for as long as the call that it answers.
+        let span = |line: &String| {
+            let (from, to) = interval(line)?;
+            let mut calls = of_leg(LEGS[2]).filter(|_| line.contains("answer{")).filter_map(|call| interval(call));
+            calls.find(|(start, end)| *start <= from && to <= *end).or(Some((from, to)))
+        };
+        let mut counts = LEGS.map(|leg| longest_chain(of_leg(leg).filter_map(span).collect()));
+        // The client follows a redirect within one logged wait.
+        counts[0] += of_leg("redirected").count();
+        counts
     }
 }
 
@@ -151,7 +223,7 @@ fn longest_chain(mut intervals: Vec<(u128, u128)>) -> usize {
     intervals.into_iter().fold((0, 0), step).0
 }
 
-fn create(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn create(it: &Trial<'_>) -> Measured {
     let path = it.dir.join(it.lab.name_on(1, &it.other_dir)?);
     it.measure(|| {
         let mut file = File::create_new(path)?;
@@ -160,55 +232,68 @@ fn create(it: &mut Attempt<'_>) -> anyhow::Result<()> {
     })
 }
 
-fn unpack(it: &mut Attempt<'_>) -> anyhow::Result<()> {
-    it.dir = it.mount.path().join(it.lab.make_on(PARENT_SET, it.mount.path(), true)?);
-    let path = it.dir.join(it.lab.name_on(1, &it.dir)?);
-    it.measure(|| {
-        let mut file = File::create_new(path)?;
-        file.write_all(&BODY)?;
-        file.set_modified(SystemTime::UNIX_EPOCH)?;
-        fchown(&file, Some(0), Some(0))?;
-        file.set_permissions(Permissions::from_mode(0o755))?;
-        close(file)
+fn unpack_file(path: &Path) -> std::io::Result<()> {
+    let mut file = File::create_new(path)?;
+    file.write_all(&BODY)?;
+    file.set_modified(SystemTime::UNIX_EPOCH)?;
+    fchown(&file, Some(0), Some(0))?;
+    file.set_permissions(Permissions::from_mode(0o755))?;
+    close(file)
+}
+
+fn unpack(it: &Trial<'_>) -> Measured {
+    it.on_new_mount(|remote| {
+        let dir = it.point.join(it.lab.make_on(PARENT_SET, &it.point, true)?);
+        let path = dir.join(it.lab.name_on(1, &dir)?);
+        remote.measure(&dir, || unpack_file(&path))
     })
 }
 
-fn read_whole(path: &Path) -> std::io::Result<()> {
-    File::open(path)?.read_exact(&mut [0; BODY.len()])
+/// Opens, reads and closes a file. The returned duplicate delays the release, after which the mount updates the access
+/// time in the background.
+fn read_whole(path: &Path) -> std::io::Result<File> {
+    let mut file = File::open(path)?;
+    file.read_exact(&mut [0; BODY.len()])?;
+    file.try_clone()
 }
 
-fn read_first(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn read_first(it: &Trial<'_>) -> Measured {
     let path = it.file()?;
-    it.measure(|| read_whole(&path))
+    it.on_new_mount(|remote| remote.measure_read(&it.dir, &path))
 }
 
-fn read_next(it: &mut Attempt<'_>) -> anyhow::Result<()> {
-    let (first, path) = (it.file()?, it.file()?);
-    read_whole(&first)?;
-    it.measure(|| read_whole(&path))
+fn read_next(it: &Trial<'_>) -> Measured {
+    let (first, path) = (it.lab.make_on(1, &it.other_dir, false)?, it.file()?);
+    // The first file's access time needs no update, which would fall into the measurement.
+    let recent = FileTimes::new().set_accessed(SystemTime::now() + Duration::from_secs(3600));
+    File::open(it.other_dir.join(&first))?.set_times(recent)?;
+    it.on_new_mount(|remote| {
+        read_whole(&it.dir.join(first))?;
+        remote.measure_read(&it.dir, &path)
+    })
 }
 
-fn stat(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn stat(it: &Trial<'_>) -> Measured {
     let path = it.file()?;
     it.measure(|| fs::metadata(path).map(drop))
 }
 
-fn unlink(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn unlink(it: &Trial<'_>) -> Measured {
     let path = it.file()?;
     it.measure(|| fs::remove_file(path))
 }
 
-fn rmdir(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn rmdir(it: &Trial<'_>) -> Measured {
     let path = it.dir.join(it.lab.make_on(1, &it.other_dir, true)?);
     it.measure(|| fs::remove_dir(path))
 }
 
-fn rename(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn rename(it: &Trial<'_>) -> Measured {
     let (from, to) = (it.file()?, it.dir.join(it.lab.name_on(2, &it.other_dir)?));
     it.measure(|| fs::rename(from, to))
 }
 
-fn set_setgid(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn set_setgid(it: &Trial<'_>) -> Measured {
     (0..it.lab.sets).try_for_each(|set| it.lab.make_on(set, &it.other_dir, false).map(drop))?;
     let dir = it.dir.clone();
     it.measure(|| fs::set_permissions(dir, Permissions::from_mode(0o2755)))
@@ -219,27 +304,32 @@ fn list(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// As `rm -rf` does it: the whole listing first.
-fn remove_tree(it: &mut Attempt<'_>) -> anyhow::Result<()> {
+fn remove_tree(it: &Trial<'_>) -> Measured {
     let name = it.lab.make_on(1, &it.other_dir, true)?;
     (0..4).try_for_each(|_| it.lab.make_on(2, &it.other_dir.join(&name), false).map(drop))?;
     let dir = it.dir.join(name);
     it.measure(|| list(&dir)?.iter().try_for_each(fs::remove_file).and_then(|()| fs::remove_dir(&dir)))
 }
 
-/// Fills a directory, and lists it through the measured mount. Returns the last name, of those on the second set.
-fn last_of_a_listing(it: &Attempt<'_>) -> anyhow::Result<PathBuf> {
-    (0..LISTED_FILES).try_for_each(|number| File::create_new(it.other_dir.join(number.to_string())).map(drop))?;
-    let on_brick = it.lab.copies.members(1 % it.lab.sets)[0].1.join(it.dir.strip_prefix(it.mount.path())?);
-    let is_on_set = |path: &PathBuf| path.file_name().is_some_and(|name| on_brick.join(name).exists());
-    list(&it.dir)?.into_iter().rfind(is_on_set).context("the set has no file")
+fn fill(it: &Trial<'_>) -> std::io::Result<()> {
+    (0..LISTED_FILES).try_for_each(|number| File::create_new(it.other_dir.join(number.to_string())).map(drop))
 }
 
-fn unlink_listed(it: &mut Attempt<'_>) -> anyhow::Result<()> {
-    let path = last_of_a_listing(it)?;
-    it.measure(|| fs::remove_file(path))
+/// Lists the directory through the measured mount. Returns the last name, of those on the second set.
+fn last_of_a_listing(it: &Trial<'_>) -> anyhow::Result<PathBuf> {
+    list(&it.dir)?.into_iter().rfind(|path| it.lab.is_on(1, path)).context("the set has no file")
 }
 
-type Operation = fn(&mut Attempt<'_>) -> anyhow::Result<()>;
+fn unlink_listed(it: &Trial<'_>) -> Measured {
+    fill(it)?;
+    it.on_new_mount(|remote| {
+        let path = last_of_a_listing(it)?;
+        remote.measure(&it.dir, || fs::remove_file(path))
+    })
+}
+
+type Measured = anyhow::Result<Measurement>;
+type Operation = fn(&Trial<'_>) -> Measured;
 
 /// The operations, by the first cell of their row in the manual.
 const OPERATIONS: [(&str, Operation); 11] = [
@@ -268,41 +358,44 @@ fn documented(operation: &str, sets: usize) -> anyhow::Result<Counts> {
     }
 }
 
+fn check_operation(lab: &Lab, name: &str, operation: Operation) -> anyhow::Result<()> {
+    let wanted = documented(name, lab.sets)?;
+    for _ in 0..EXPIRED_MAX {
+        let measured = operation(&lab.trial()?)?;
+        let counts = measured.counts();
+        if !measured.has_expired || counts[0] <= wanted[0] {
+            ensure!(counts == wanted, "it took {counts:?} round trips, not {wanted:?}:\n{}", measured.lines.join("\n"));
+            return Ok(());
+        }
+        say(&format!("{name}: {counts:?} after a cache had expired"));
+    }
+    anyhow::bail!("none of {EXPIRED_MAX} measurements ended before the mount's caches expired")
+}
+
 fn check_counts(case: &Case, sets: usize) -> anyhow::Result<()> {
     let lab = Lab::start(case, sets)?;
-    for (name, operation) in OPERATIONS {
-        let (wanted, mut attempts) = (documented(name, sets).context(name)?, 0);
-        eventually_ok(&format!("{name} takes {wanted:?} round trips"), WITHIN, || {
-            attempts += 1;
-            let mut attempt = lab.attempt()?;
-            operation(&mut attempt)?;
-            let (counts, log) = (attempt.counts(), attempt.lines.join("\n"));
-            attempt.mount.unmount()?;
-            ensure!(counts == wanted, "it took {counts:?}:\n{log}");
-            Ok(())
-        })?;
-        say(&format!("{name}: {wanted:?} in attempt {attempts}"));
-    }
-    Ok(())
+    OPERATIONS.into_iter().try_for_each(|(name, operation)| check_operation(&lab, name, operation).context(name))
 }
 
 #[test]
 fn operations_on_one_set_take_the_documented_round_trips() {
-    case(MOUNT, |case| check_counts(case, 1));
+    case(NEEDS, |case| check_counts(case, 1));
 }
 
 #[test]
 fn operations_on_three_sets_take_the_documented_round_trips() {
-    case(MOUNT, |case| check_counts(case, 3));
+    case(NEEDS, |case| check_counts(case, 3));
 }
 
 #[test]
 fn a_listing_does_not_make_an_exclusive_create_fail() {
     case(MOUNT, |case| {
         let lab = Lab::start(case, 1)?;
-        let attempt = lab.attempt()?;
-        let path = last_of_a_listing(&attempt)?;
-        let other_path = attempt.other_dir.join(path.file_name().context("no name")?);
+        let trial = lab.trial()?;
+        fill(&trial)?;
+        let _remote = trial.mount()?;
+        let path = last_of_a_listing(&trial)?;
+        let other_path = trial.other_dir.join(path.file_name().context("no name")?);
         fs::remove_file(&other_path).at(&other_path)?;
         File::create_new(&path).at(&path)?;
         ensure!(File::create_new(&other_path).is_err_and(|error| error.kind() == ErrorKind::AlreadyExists));
