@@ -2,6 +2,7 @@
 
 use crate::clock::{date, span};
 use crate::output::{not_healthy, size, table};
+use crate::problem_text::{describe_problems, describe_reason};
 use brickfs_common::cluster::heal_report::{CompareReport, Difference, HealInfo, HealJob, MemberHeal};
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub fn describe_info(info: &HealInfo) -> String {
         for member in &set.members {
             if let Some(reason) = member.reason {
                 let since = member.since_ms.map_or_else(String::new, |since_ms| format!(" since {}", date(since_ms)));
-                let (state, why) = (state_of(member), reason.describe());
+                let (state, why) = (state_of(member), describe_reason(reason, &member.brick, &info.problems));
                 let _ = writeln!(text, "set {}: {} is {state}{since}: {why}", set.set, member.brick);
             }
             if let Some(failure) = &member.last_failure {
@@ -46,7 +47,7 @@ pub fn describe_info(info: &HealInfo) -> String {
             }
         }
     }
-    text
+    text + &describe_problems(&info.problems, |_| Some(String::new()))
 }
 
 fn state_of(member: &MemberHeal) -> &'static str {
@@ -180,7 +181,13 @@ mod tests {
         };
         let (members, undecided) = (vec![well, healing], vec![file]);
         let set = SetHeal { set: SetId(1), state: "degraded".into(), note, members, undecided };
-        let text = describe_info(&HealInfo { volume: "v".into(), healthy: false, may_be_old: false, sets: vec![set] });
+        let text = describe_info(&HealInfo {
+            volume: "v".into(),
+            healthy: false,
+            problems: Vec::new(),
+            may_be_old: false,
+            sets: vec![set],
+        });
         assert!(text.contains("1    n2:/b  catching up (healing)  3      2        2.0 KiB  40%   1.5 s\n"), "{text}");
         assert!(text.contains("set 1: n2:/b is catching up since 1970-01-01 00:00:00 UTC: lost: its node"), "{text}");
         assert!(text.contains("last failure at 1970-01-01 00:00:00 UTC: no room\n"), "{text}");

@@ -17,6 +17,7 @@ mod members;
 mod output;
 mod path_text;
 mod playground;
+mod problem_text;
 mod raft_table;
 mod resize_text;
 mod volume_text;

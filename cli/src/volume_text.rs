@@ -2,9 +2,11 @@
 
 use crate::clock::date;
 use crate::output::{not_healthy, size, table};
+use crate::problem_text::{causes_of, describe_problems, describe_reason};
 use crate::raft_table::describe_no_majority;
 use brickfs_common::cluster::admin::{VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::set_report::{LeftReport, ReplaceReport, SetReport};
+use brickfs_common::health::{Cause, Problem};
 use std::fmt::Write as _;
 
 /// A volume as `volume info` prints it.
@@ -57,15 +59,19 @@ pub fn describe_status(status: &VolumeStatus) -> String {
     }
     text.push_str(&table(&rows));
     if !status.sets.is_empty() {
-        text.push_str(&describe_sets(&status.sets));
+        text.push_str(&describe_sets(&status.sets, &status.problems));
     }
     text.push_str(&describe_no_majority(status.no_majority.as_ref()));
     text.extend(status.broken_paths.iter().map(crate::path_text::describe_broken_path));
+    let is_new = |problem: &Problem| !matches!(problem.cause, Cause::NoMajority | Cause::BrokenPath | Cause::Stopped);
+    text.push_str(&describe_problems(&status.problems, |problem| is_new(problem).then(String::new)));
     for brick in &status.bricks {
-        if let Some(error) = &brick.error {
+        // The list of problems has a limit, and an older brickd sends none.
+        let is_listed = causes_of(&status.problems, &format!("{}:{}", brick.node, brick.path)).next().is_some();
+        if let Some(error) = brick.error.as_ref().filter(|_| !is_listed) {
             let _ = writeln!(text, "{}:{}: {error}", brick.node, brick.path);
         }
-        if brick.full {
+        if brick.full && !is_listed {
             let what = "full, so writes to its set fail with ENOSPC: delete files, grow its file system or add bricks";
             let _ = writeln!(text, "{}:{}: {what}", brick.node, brick.path);
         }
@@ -83,7 +89,7 @@ pub fn describe_status(status: &VolumeStatus) -> String {
 }
 
 /// A line for each set, and one for each brick that is not in sync, or is held.
-fn describe_sets(sets: &[SetReport]) -> String {
+fn describe_sets(sets: &[SetReport], problems: &[Problem]) -> String {
     let mut rows =
         vec![["SET", "STATE", "EPOCH", "PRIMARY", "IN SYNC", "CATCHING UP", "OUT"].map(str::to_owned).to_vec()];
     rows.extend(sets.iter().map(|set| {
@@ -102,7 +108,7 @@ fn describe_sets(sets: &[SetReport]) -> String {
     for set in sets {
         let held = "is held (no changes are accepted until it is back or another brick has caught up)";
         for (left, what) in [(&set.held, held), (&set.catching_up, "is catching up"), (&set.out, "is out")] {
-            left.iter().for_each(|left| text.push_str(&describe_left(set, left, what)));
+            left.iter().for_each(|left| text.push_str(&describe_left(set, left, what, problems)));
         }
         for brick in &set.waits_for {
             let _ =
@@ -126,9 +132,10 @@ fn describe_sets(sets: &[SetReport]) -> String {
     text
 }
 
-fn describe_left(set: &SetReport, left: &LeftReport, what: &str) -> String {
+fn describe_left(set: &SetReport, left: &LeftReport, what: &str, problems: &[Problem]) -> String {
+    let why = describe_reason(left.reason, &left.brick, problems);
     let since = left.since_ms.map_or_else(String::new, |since_ms| format!(" since {}", date(since_ms)));
-    format!("set {}: {} {what}{since} (epoch {}): {}\n", set.set, left.brick, left.epoch, left.reason.describe())
+    format!("set {}: {} {what}{since} (epoch {}): {}\n", set.set, left.brick, left.epoch, why)
 }
 
 #[cfg(test)]
@@ -160,6 +167,7 @@ mod tests {
             name: "vol".into(),
             started: true,
             healthy: false,
+            problems: Vec::new(),
             may_be_old: false,
             bricks: Vec::new(),
             sets: vec![set.clone()],
@@ -172,12 +180,12 @@ mod tests {
         assert!(text.ends_with(line), "{text}");
         let replacing =
             ReplaceReport { old: "n2:/b".into(), new: "n3:/b".into(), state: "catching_up".into(), since_ms: 0 };
-        let text = describe_sets(&[SetReport { replacing: Some(replacing), ..set.clone() }]);
+        let text = describe_sets(&[SetReport { replacing: Some(replacing), ..set.clone() }], &[]);
         assert!(text.contains("n3:/b is replacing n2:/b since 1970-01-01 00:00:00 UTC: it is catching up"), "{text}");
         let held = LeftReport { brick: "n1:/b".into(), reason: LeftReason::Failed, since_ms: None, epoch: 8 };
         let mut set = SetReport { held: vec![held], ..set };
         set.advise("vol");
-        let text = describe_sets(&[set]);
+        let text = describe_sets(&[set], &[]);
         assert!(text.contains("0 of 2") && text.contains("n1:/b is held (no changes are accepted"), "{text}");
         assert!(text.contains("'brickctl volume reset-set vol 1 --from NODE:/PATH --accept-loss'"), "{text}");
     }

@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod errno;
 pub mod fop;
 pub mod heal;
+pub mod health;
 pub mod ids;
 pub mod layout;
 pub mod lock_proofs;

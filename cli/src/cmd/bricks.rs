@@ -179,6 +179,7 @@ mod tests {
             name: "v".into(),
             started: true,
             healthy: true,
+            problems: Vec::new(),
             may_be_old: false,
             bricks,
             sets,

@@ -6,11 +6,13 @@ use crate::args::{ClusterCommand, Format, Global};
 use crate::cmd::activity::{WithMounts, mount_versions};
 use crate::cmd::backup::{Order, backup, restore};
 use crate::output::{not_healthy, print_json, table, write_out, write_to_reader};
+use crate::problem_text::describe_problems;
 use crate::raft_table::{describe_changes, describe_no_majority, describe_raft};
 use crate::{Outcome, members, playground};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::{ClusterReport, RaftReport};
 use brickfs_common::cluster::state::NodeRole;
+use brickfs_common::health::Cause;
 use std::time::Duration;
 
 /// How often `cluster raft --watch` looks: an election is shown while it goes on.
@@ -136,6 +138,10 @@ fn describe_cluster(report: &ClusterReport) -> String {
             report.degraded_sets.join(", ")
         ));
     }
+    text.push_str(&describe_problems(&report.problems, |problem| match &problem.volume {
+        Some(volume) => Some(format!("volume {volume}: ")),
+        None => (problem.cause != Cause::NoMajority).then(String::new),
+    }));
     text
 }
 
@@ -188,6 +194,7 @@ mod tests {
             leader: None,
             no_majority: Some(NoMajority::new(2, vec!["node-2".to_owned()], Some(0))),
             healthy: false,
+            problems: Vec::new(),
             may_be_old: false,
             degraded_sets: vec!["vol set 0".to_owned()],
             degraded_count: 2,

@@ -1,6 +1,6 @@
 //! The checks that need a running `brickd`, which answers for the whole cluster.
 
-use super::findings::{Check, Findings};
+use super::findings::{About, Check, Findings};
 use super::network::{self, Target, UPGRADE};
 use super::{certificates, machine};
 use crate::admin::{ask_once, unexpected};
@@ -11,6 +11,7 @@ use brickfs_client::security::tls::Credentials;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, NodeInfo, VolumeStatus};
 use brickfs_common::cluster::host_facts::HostReport;
 use brickfs_common::cluster::report::ClusterReport;
+use brickfs_common::health::{Cause, Problem};
 use std::path::Path;
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ async fn ask_and_check(
     if let AdminResult::Volumes(volumes) = ask(AdminCall::VolumeList {}).await? {
         for volume in volumes.into_iter().filter(|volume| volume.status == "started") {
             if let AdminResult::Status(status) = ask(AdminCall::VolumeStatus { name: volume.name }).await? {
-                check_volume(findings, &report, &status);
+                check_volume(findings, &status);
             }
         }
     }
@@ -65,15 +66,15 @@ async fn ask_and_check(
 
 fn check_nodes(findings: &mut Findings, report: &ClusterReport) {
     let mut about = findings.about(Check::Cluster, "Raft");
-    match (&report.no_majority, &report.leader) {
-        (Some(lost), _) => about.problem(
-            format!("there is no majority of the {} voters; missing: {}", lost.voters, lost.missing.join(", ")),
-            "start brickd on the missing nodes, or restore network connectivity to them",
-        ),
-        (None, None) => {
-            about.problem("there is no leader", "try again in a few seconds, then see 'brickctl cluster raft'")
-        }
-        (None, Some(leader)) => about.ok(format!("{leader} leads")),
+    // The other problems are reported below with their nodes and volumes.
+    let own = report.problems.iter().filter(|it| it.volume.is_none() && it.cause != Cause::NodeUnreachable);
+    own.for_each(|problem| add_problem(&mut about, problem, problem.describe()));
+    if !report.healthy && !report.may_be_old && report.problems.is_empty() {
+        // An older brickd does not list them.
+        about.problem("the cluster is not healthy", "see 'brickctl cluster status'");
+    }
+    if let Some(leader) = &report.leader {
+        about.ok(format!("{leader} leads"));
     }
     if report.nodes.len() == 2 {
         about.warning(
@@ -158,25 +159,23 @@ async fn check_network(
     network::check(findings, &credentials, &targets, local).await;
 }
 
-/// Adds what `volume status` knows and the disks do not show.
-fn check_volume(findings: &mut Findings, report: &ClusterReport, status: &VolumeStatus) {
+fn add_problem(about: &mut About<'_>, problem: &Problem, message: String) {
+    match problem.cause {
+        Cause::Unconfirmed => about.warning(message, &problem.fix),
+        _ => about.problem(message, &problem.fix),
+    }
+}
+
+/// Adds the verdict on a volume.
+fn check_volume(findings: &mut Findings, status: &VolumeStatus) {
     let name = &status.name;
     let see_status = format!("see 'brickctl volume status {name}' and docs/troubleshooting.md");
-    let is_reachable = |name: &str| report.nodes.iter().any(|node| node.name == name && node.is_reachable);
-    for brick in status.bricks.iter().filter(|brick| is_reachable(&brick.node)) {
-        let mut about = findings.about(Check::Bricks, format!("{}:{}", brick.node, brick.path));
-        if let Some(error) = brick.error.as_ref().filter(|_| !about.has_problem()) {
-            about.problem(error, &see_status);
-        }
-        if brick.full && !about.has_problem() {
-            about.problem(
-                "the disk is full, so writes to its replica set fail",
-                "add bricks, or free space through a mount",
-            );
-        }
-        if !brick.damage.is_empty() {
-            let fix = format!("compare the replicas with 'brickctl volume heal {name} check'");
-            about.problem(format!("the metadata of {} objects is damaged", brick.damage.len()), fix);
+    for problem in status.problems.iter().filter(|problem| problem.volume.is_some()) {
+        match &problem.brick {
+            Some(brick) => add_problem(&mut findings.about(Check::Bricks, brick), problem, problem.message.clone()),
+            None => {
+                add_problem(&mut findings.about(Check::Cluster, format!("volume {name}")), problem, problem.describe())
+            }
         }
     }
     let mut about = findings.about(Check::Cluster, format!("volume {name}"));

@@ -11,6 +11,7 @@ use crate::cluster::secret_text::SecretText;
 use crate::cluster::set_report::SetReport;
 use crate::cluster::state::{NodeRole, VolumeState};
 use crate::cluster::stop_report::StopReport;
+use crate::health::Problem;
 use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
@@ -482,6 +483,9 @@ pub struct VolumeStatus {
     pub started: bool,
     /// Whether everything that should work does.
     pub healthy: bool,
+    /// Why it is not healthy, worst first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
     /// All looks well to this node, but the leader has not confirmed that it knows the newest state: not healthy.
     #[serde(default)]
     pub may_be_old: bool,

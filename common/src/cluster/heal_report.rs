@@ -1,5 +1,6 @@
 //! What `volume heal` shows: what is left to be healed, and how members compare. Bricks are `NODE:/PATH`.
 
+use crate::health::Problem;
 use crate::ids::{Gfid, SetId};
 use crate::membership::left::LeftReason;
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,11 @@ pub const STILL_COMPARING: &str = "still comparing the replicas";
 pub struct HealInfo {
     /// Its name.
     pub volume: String,
-    /// Whether every member of every set is in sync, and nothing is left to be healed or decided.
+    /// As in `VolumeStatus`.
     pub healthy: bool,
+    /// Why it is not healthy, worst first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
     /// As in `VolumeStatus`.
     #[serde(default)]
     pub may_be_old: bool,

@@ -1,6 +1,7 @@
 //! How a cluster is, as `brickctl cluster status` and `cluster raft` show it.
 
 use crate::cluster::state::NodeRole;
+use crate::health::Problem;
 use crate::ids::{ClusterId, NodeId};
 use crate::versions::Versions;
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,11 @@ pub struct ClusterReport {
     /// Too few voters are there for anybody to lead.
     #[serde(default)]
     pub no_majority: Option<NoMajority>,
-    /// Whether somebody leads, all nodes reach each other, Raft works on all that answer, as many vote as should, and every
-    /// set of a started volume has all its bricks in sync.
+    /// Whether the cluster and its started volumes have no problem.
     pub healthy: bool,
+    /// Why it is not healthy, worst first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
     /// As in `VolumeStatus`.
     #[serde(default)]
     pub may_be_old: bool,

@@ -5,8 +5,20 @@ use brickfs_common::membership::left::LeftReason;
 
 /// Removes from a reply what was added after `version`.
 pub fn downgrade(result: &mut AdminResult, version: u32) {
+    if version < 3 {
+        remove_version_3(result);
+    }
     if version < 2 {
         remove_version_2(result);
+    }
+}
+
+fn remove_version_3(result: &mut AdminResult) {
+    match result {
+        AdminResult::Cluster(report) => report.problems.clear(),
+        AdminResult::Status(status) => status.problems.clear(),
+        AdminResult::Heal(info) => info.problems.clear(),
+        _ => {}
     }
 }
 

@@ -12,6 +12,7 @@ use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::client_paths;
 use crate::manager::create::{self, Order, Site};
+use crate::manager::health::{self, findings};
 use crate::manager::inspection;
 use crate::manager::node::now_ms;
 use crate::manager::node::{COMMAND_TIMEOUT, Node};
@@ -24,7 +25,7 @@ use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::ids::{BrickId, NodeId, VolumeId};
+use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_proto::v1::BricksRequest;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// How long a node may take for an order; bricks are made on slow disks, too.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a status waits for a node's state to be as new as the asking one's.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 /// A record that is seen twice so far apart is of a create that nobody ends: its nodes make their bricks at once, and
@@ -134,6 +135,15 @@ pub enum BrickOrder {
         /// The volume.
         volume: VolumeId,
     },
+    /// Store what a comparison has found. Since cluster version 7.
+    StoreFinding {
+        /// The volume.
+        volume: VolumeId,
+        /// The set that was compared.
+        set: SetId,
+        /// The result.
+        finding: findings::Finding,
+    },
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -152,7 +162,7 @@ impl BrickOrder {
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
-            BrickOrder::Inspect {} => None,
+            BrickOrder::Inspect {} | BrickOrder::StoreFinding { .. } => None,
             BrickOrder::Campaign { .. } => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
@@ -214,11 +224,15 @@ impl Manager {
                 let member = self.node.member.clone();
                 serde_json::to_vec(&self.block_on(async move { member.take_over(term).await })?)?
             }
+            BrickOrder::StoreFinding { volume, set, finding } => {
+                findings::store(self.bricks.host().notes_dir(), volume, set, &finding)?;
+                serde_json::to_vec(&())?
+            }
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);
-                serde_json::to_vec(&self.bricks.status(volume))?
+                serde_json::to_vec(&health::bricks_here(self, &*self.state()?, volume))?
             }
         })
     }
@@ -384,7 +398,12 @@ impl Manager {
 struct Refused(String);
 
 /// Asks another node to carry out an order, and waits for a while.
-async fn ask(client: Option<PeerClient>, name: String, json: Vec<u8>, within: Duration) -> anyhow::Result<Vec<u8>> {
+pub(super) async fn ask(
+    client: Option<PeerClient>,
+    name: String,
+    json: Vec<u8>,
+    within: Duration,
+) -> anyhow::Result<Vec<u8>> {
     let mut client = client.with_context(|| format!("node '{name}' has no address"))?;
     let reply = match timeout(within, client.bricks(BricksRequest { json: json.into() })).await {
         Ok(Ok(reply)) => reply.into_inner(),

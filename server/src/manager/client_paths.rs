@@ -3,16 +3,14 @@
 //! its path to the primary is broken. This needs no help from the mount.
 
 use crate::brick::volume::sessions::contacts::{Contact, Contacts};
-use crate::manager::Manager;
-use crate::manager::brick_orders::BrickOrder;
 use crate::manager::bricks::Bricks;
 use crate::manager::reports::name_of;
 use brickfs_common::cluster::client_paths::{BROKEN_PATHS_SHOWN, BrokenPath};
 use brickfs_common::cluster::map::SetMap;
-use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{ClientId, NodeId, VolumeId};
 use brickfs_host::client_lease::client_lease;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 /// The last messages of a dead mount to two nodes lie up to one renewal interval apart. A larger gap is a broken path.
 fn gap_ms() -> u64 {
@@ -26,35 +24,27 @@ pub(super) fn contacts_here(bricks: &Bricks, volume: VolumeId) -> Option<Contact
 
 /// The broken paths of a volume. Nodes that do not answer are left out: the status reports them anyway.
 pub(super) fn broken_paths(
-    manager: &Manager,
+    state: &ClusterState,
     volume: &VolumeState,
-    silent: &BTreeMap<NodeId, String>,
-) -> anyhow::Result<Vec<BrokenPath>> {
-    let nodes: BTreeSet<NodeId> =
-        volume.bricks().map(|brick| brick.node).filter(|node| !silent.contains_key(node)).collect();
-    if !volume.started || nodes.len() < 2 {
-        return Ok(Vec::new());
-    }
-    let orders = nodes.iter().map(|node| (*node, BrickOrder::Contacts { volume: volume.map.id }));
-    let answers = nodes.iter().zip(manager.give::<Option<Contacts>>(orders.collect())?);
-    let all: BTreeMap<NodeId, Contacts> = answers.filter_map(|(node, answer)| Some((*node, answer.ok()??))).collect();
-    let (state, mut paths) = (manager.state()?, Vec::new());
-    for (node, contacts) in &all {
+    all: &BTreeMap<NodeId, Contacts>,
+) -> Vec<BrokenPath> {
+    let mut paths = Vec::new();
+    for (node, contacts) in all {
         let is_led = |set: &&SetMap| set.member_on(*node).is_some_and(|member| member.brick == set.primary);
         let sets: Vec<_> = volume.map.live_sets().filter(is_led).map(|set| set.id).collect();
         if sets.is_empty() {
             continue;
         }
-        paths.extend(unheard_by(contacts, &all).into_iter().map(|(mount, (owner, reaches))| BrokenPath {
+        paths.extend(unheard_by(contacts, all).into_iter().map(|(mount, (owner, reaches))| BrokenPath {
             mount,
             client: owner.map(|id| state.client_by_id(id).map_or_else(|| id.to_string(), |(name, _)| name.to_owned())),
-            node: name_of(&state, *node),
+            node: name_of(state, *node),
             sets: sets.clone(),
-            reaches: reaches.into_iter().map(|other| name_of(&state, other)).collect(),
+            reaches: reaches.into_iter().map(|other| name_of(state, other)).collect(),
         }));
         paths.truncate(BROKEN_PATHS_SHOWN);
     }
-    Ok(paths)
+    paths
 }
 
 /// The mounts that a node does not hear, each with its remote client and the nodes that do hear it.

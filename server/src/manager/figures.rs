@@ -5,6 +5,7 @@ use crate::brick::status::BrickStatus;
 use crate::brick::volume::replication::compare::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
 use crate::manager::activity::{self, ActivityOrder};
+use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::reports;
 use crate::metrics::Source;
@@ -14,9 +15,7 @@ use crate::security::audit::Audit;
 use crate::security::grants::Grants;
 use crate::security::tls::Credentials;
 use brickfs_common::cluster::map::SetMap;
-use brickfs_common::cluster::report::ClusterReport;
 use brickfs_common::cluster::resize_report::ResizeStatus;
-use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, VolumeId};
 use std::fs;
@@ -83,23 +82,8 @@ fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
         per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
         bricks: bricks.iter().map(|brick| figures_of_brick(brick, activity.as_deref())).collect(),
         backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),
-        sets: replicated().map(|set| set_report(manager, id, set)).collect(),
         resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
     }
-}
-
-/// The state of a set, from what this node knows without asking others.
-fn set_report(manager: &Manager, volume: VolumeId, set: &SetMap) -> SetReport {
-    let mut report = SetReport::from(set);
-    if manager.node.member.status().led_by().is_none() {
-        let away = set.bricks().filter(|at| at.node != manager.node.id && !manager.node.peers.is_reachable(at.node));
-        let away: Vec<String> = away.map(|at| format!("{}:{}", at.node_name, at.path)).collect();
-        report.wait_for(|name| away.iter().any(|other| other == name));
-        if manager.bricks.stands_in(volume) {
-            report.note_stand_in();
-        }
-    }
-    report
 }
 
 /// What the replicas of a set lack, if its primary is on this node and knows it.
@@ -127,8 +111,9 @@ fn backlogs(manager: &Manager, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
 }
 
 /// Everything on the status page. It asks all nodes, on a thread that may block.
-fn gather_overview(manager: &Manager, cluster: ClusterReport) -> anyhow::Result<Overview> {
-    let state = manager.state()?;
+fn gather_overview(manager: &Manager) -> anyhow::Result<Overview> {
+    let assessment = assess(manager, Purpose::Scrape)?;
+    let (cluster, state) = (reports::cluster_report(manager, &assessment), &assessment.state);
     let nodes = state.bricks().map(|(_, brick)| brick.node).filter(|node| *node != manager.node.id);
     let (others, unanswered) =
         activity::ask_nodes::<Vec<VolumeFigures>>(manager, nodes, &ActivityOrder::Figures {}, ASK_TIMEOUT)?;
@@ -143,7 +128,12 @@ fn gather_overview(manager: &Manager, cluster: ClusterReport) -> anyhow::Result<
         }
         (volume.clone(), figures)
     };
-    Ok(Overview { cluster, volumes: state.volumes.values().map(describe).collect(), unanswered })
+    Ok(Overview {
+        cluster,
+        verdict: assessment.verdict,
+        volumes: state.volumes.values().map(describe).collect(),
+        unanswered,
+    })
 }
 
 /// Runs `look` on a thread that may wait for disks, unless too many others do so already.
@@ -160,16 +150,17 @@ async fn look_at_disks<T: Send + 'static>(look: impl FnOnce() -> T + Send + 'sta
 impl Source for Manager {
     async fn figures(self: Arc<Self>) -> Option<Figures> {
         let cluster = cluster_figures(&self).await;
-        look_at_disks(move || Figures { process: process_figures(), cluster, volumes: volume_figures(&self) }).await
+        look_at_disks(move || {
+            let verdict = assess(&self, Purpose::Scrape).ok().map(|assessment| assessment.verdict);
+            Figures { process: process_figures(), cluster, volumes: volume_figures(&self), verdict }
+        })
+        .await
     }
 
     async fn overview(self: Arc<Self>) -> Option<Overview> {
         // Only one at a time, so that open pages never keep a scrape waiting.
         let _turn = PAGE_TURN.lock().await;
-        let gather = move || {
-            let node = self.node.clone();
-            gather_overview(&self, self.block_on(async move { reports::cluster_report(&node).await })??)
-        };
+        let gather = move || gather_overview(&self);
         look_at_disks(gather).await?.inspect_err(|error| tracing::debug!("no status page: {error:#}")).ok()
     }
 }

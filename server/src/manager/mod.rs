@@ -29,6 +29,7 @@ mod create;
 mod figures;
 mod follow;
 pub mod heal;
+mod health;
 mod inspection;
 mod join;
 mod locate;
@@ -347,7 +348,7 @@ impl Manager {
                 AdminResult::Volume(VolumeInfo { notes, ..VolumeInfo::from(&*self.volume(&name)?) })
             }
             AdminCall::VolumeStatus { name } | AdminCall::VolumeStart { name } => {
-                AdminResult::Status(reports::volume_status(self, &*self.volume(&name)?)?)
+                AdminResult::Status(reports::volume_status(self, &name)?)
             }
             AdminCall::VolumeLocate { name, path } => AdminResult::Location(locate::run(self, &name, &path)?),
             AdminCall::VolumeActivity { name, view } => AdminResult::Activity(activity::report(self, &name, view)?),
@@ -387,7 +388,7 @@ impl Manager {
             AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
             AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
             AdminCall::ClusterStatus {} => {
-                AdminResult::Cluster(self.block_on(async move { reports::cluster_report(&node).await })??)
+                AdminResult::Cluster(reports::cluster_report(self, &health::assess(self, health::Purpose::Cluster)?))
             }
             AdminCall::ClusterRaft {} => {
                 AdminResult::Raft(self.block_on(async move { reports::raft_report(&node).await })??)
@@ -418,11 +419,13 @@ impl Manager {
 /// state at the leader, and `cluster status` shows how far each node is.
 fn reads_state(call: &AdminCall) -> bool {
     match call {
-        AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } | AdminCall::VolumeStatus { .. } => true,
+        AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => true,
+        // The verdict on health asks the leader itself.
+        AdminCall::VolumeStatus { .. } | AdminCall::VolumeHeal { .. } => false,
         AdminCall::VolumeGet { .. } | AdminCall::PeerList {} | AdminCall::ClientList {} => true,
         AdminCall::VolumeCreate { .. } | AdminCall::PeerRemove { .. } | AdminCall::ClientAdd { .. } => true,
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
-        AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => true,
+        AdminCall::VolumeHealBegin { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart {} | AdminCall::RotateCaFinish { .. } => false,
         AdminCall::VolumeHealJob { .. } => false,

@@ -46,14 +46,10 @@ impl Node {
     }
 }
 
-/// An answer from a state that no leader has confirmed calls nothing healthy. A node that has just started still has the state
-/// in which its bricks were in sync, and who believed that would stop the node with the only good copy.
+/// Marks an answer from a state that no leader has confirmed.
 pub fn unconfirmed(mut result: AdminResult) -> AdminResult {
-    match &mut result {
-        AdminResult::Status(status) => status.may_be_old = std::mem::take(&mut status.healthy),
-        AdminResult::Heal(info) => info.may_be_old = std::mem::take(&mut info.healthy),
-        AdminResult::Resize(status) => status.may_be_old = true,
-        _ => {}
+    if let AdminResult::Resize(status) = &mut result {
+        status.may_be_old = true;
     }
     result
 }

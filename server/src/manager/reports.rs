@@ -2,7 +2,7 @@
 //! say of themselves and of each other.
 
 use crate::manager::Manager;
-use crate::manager::client_paths;
+use crate::manager::health::{Assessment, Purpose, assess};
 use crate::manager::majority::find_no_majority;
 use crate::manager::node::{CommandError, Node, now_ms};
 use crate::manager::peers::look::Look;
@@ -10,41 +10,37 @@ use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
 use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeStatus};
 use brickfs_common::cluster::command::cared_for;
-use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::report::{
-    ClusterReport, DEGRADED_SHOWN, NoMajority, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole,
-    Unreachable,
+    ClusterReport, DEGRADED_SHOWN, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable,
 };
-use brickfs_common::cluster::set_report::SetReport;
-use brickfs_common::cluster::state::{ClusterState, NodeState, VolumeState};
+use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::cluster::voters::count_voters;
+use brickfs_common::health::{Cause, Observed, ObservedRaft};
 use brickfs_common::ids::NodeId;
 use std::collections::BTreeMap;
 
 type Looks = BTreeMap<NodeId, Look>;
 
 /// How the cluster is, as this node and those that it reaches see it.
-pub async fn cluster_report(node: &Node) -> Result<ClusterReport, CommandError> {
-    let state = node.state()?;
-    let looks = look_at_all(node).await;
-    let report = compute_report(&state, node.id, &looks);
-    // Bad news do not wait for a leader; good ones need its word (see `read_index::unconfirmed`).
-    if !report.healthy {
-        return Ok(report);
+pub(super) fn cluster_report(manager: &Manager, Assessment { state, observed, verdict }: &Assessment) -> ClusterReport {
+    let degraded: Vec<String> = cared_for(state)
+        .filter(|(_, set)| !set.is_whole())
+        .filter_map(|(volume, set)| Some(format!("{} set {}", state.volume_by_id(volume)?.map.name, set.id)))
+        .collect();
+    let health = verdict.cluster();
+    ClusterReport {
+        cluster: state.cluster,
+        version: state.cluster_version,
+        answered_by: name_of(state, manager.node.id),
+        leader: observed.raft.leader.clone(),
+        no_majority: observed.raft.no_majority.clone(),
+        healthy: health.is_healthy(),
+        problems: health.shown(),
+        may_be_old: health.is_only(Cause::Unconfirmed),
+        degraded_count: degraded.len(),
+        degraded_sets: degraded.into_iter().take(DEGRADED_SHOWN).collect(),
+        nodes: observed.nodes.clone(),
     }
-    Ok(match node.read_index().await {
-        true => compute_report(&*node.state()?, node.id, &looks),
-        false => ClusterReport { healthy: false, may_be_old: true, ..report },
-    })
-}
-
-/// Whether too few voters are there for anybody to lead.
-async fn no_majority(node: &Node) -> Option<NoMajority> {
-    if node.member.status().led_by().is_some() {
-        return None;
-    }
-    let state = node.state().ok()?;
-    find_no_majority(&state, node.id, &look_at_all(node).await, now_ms())
 }
 
 /// How Raft stands on each node.
@@ -77,8 +73,8 @@ pub fn peer_list(node: &Node) -> Result<Vec<PeerInfo>, CommandError> {
     Ok(peers)
 }
 
-/// The report of node `own`, whose own look is among `looks`.
-fn compute_report(state: &ClusterState, own: NodeId, looks: &Looks) -> ClusterReport {
+/// The nodes and Raft as node `own` sees them. Its own look is among `looks`.
+pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is_confirmed: bool) -> Observed {
     let mine = looks.get(&own).map(|look| &look.raft);
     let leader = mine.and_then(RaftStatus::led_by).and_then(|leader| state.nodes.get(&leader));
     let voters = mine.map(|raft| raft.voters.clone()).unwrap_or_default();
@@ -99,27 +95,17 @@ fn compute_report(state: &ClusterState, own: NodeId, looks: &Looks) -> ClusterRe
         })
         .collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    let is_seen = nodes.iter().all(|node| node.is_reachable && node.unreachable_from.is_empty());
-    let works = looks.values().all(|look| look.raft.role != Role::Stopped);
-    // A node that was removed votes until another one does in its place.
-    let votes =
-        voters.len() == count_voters(state.nodes.len()) && voters.iter().all(|voter| state.nodes.contains_key(voter));
-    let degraded: Vec<String> = cared_for(state)
-        .filter(|(_, set)| !set.is_whole())
-        .filter_map(|(volume, set)| Some(format!("{} set {}", state.volume_by_id(volume)?.map.name, set.id)))
-        .collect();
-    ClusterReport {
-        cluster: state.cluster,
-        version: state.cluster_version,
-        answered_by: name_of(state, own),
+    let stopped = looks.values().filter(|look| look.raft.role == Role::Stopped);
+    let raft = ObservedRaft {
         leader: leader.map(|leader| leader.name.clone()),
         no_majority: find_no_majority(state, own, looks, now_ms()),
-        healthy: leader.is_some() && is_seen && votes && works && degraded.is_empty(),
-        may_be_old: false,
-        degraded_count: degraded.len(),
-        degraded_sets: degraded.into_iter().take(DEGRADED_SHOWN).collect(),
-        nodes,
-    }
+        stopped_on: stopped.map(|look| name_of(state, look.node)).collect(),
+        // A node that was removed votes until another one does in its place.
+        are_voters_changing: voters.len() != count_voters(state.nodes.len())
+            || voters.iter().any(|voter| !state.nodes.contains_key(voter)),
+        is_confirmed,
+    };
+    Observed { raft, nodes, volumes: Vec::new() }
 }
 
 fn unreachable_from(state: &ClusterState, looks: &Looks, node: NodeId) -> Vec<Unreachable> {
@@ -185,70 +171,39 @@ pub(super) fn node_info(manager: &Manager) -> NodeInfo {
     }
 }
 
-pub(super) fn volume_status(manager: &Manager, volume: &VolumeState) -> anyhow::Result<VolumeStatus> {
-    let (served, silent) = if volume.started { manager.statuses(volume)? } else { Default::default() };
-    let absent = |node: NodeId| match silent.get(&node) {
-        Some(reason) => format!("its node does not answer: {reason}"),
-        None if volume.started => "not opened".to_owned(),
-        None => "the volume is stopped".to_owned(),
-    };
+pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<VolumeStatus> {
+    let Assessment { observed, verdict, .. } = assess(manager, Purpose::Volume(name))?;
+    let (volume, health) = (&observed.volumes[0], verdict.volume(name));
     let mut bricks = Vec::new();
-    for set in &volume.map.sets {
+    for set in &volume.state.map.sets {
         for member in set.bricks() {
-            let status = served.iter().find(|status| status.brick == member.brick);
-            let left = served.iter().flat_map(|status| &status.left).find(|(brick, _)| *brick == member.brick);
+            let status = volume.bricks.get(&member.brick);
             bricks.push(BrickReport {
                 node: member.node_name.clone(),
                 path: member.path.clone(),
                 set: set.id,
                 brick: member.brick,
                 online: status.is_some_and(|status| status.online),
-                error: match status {
-                    Some(status) => status.error.clone(),
-                    None => Some(absent(member.node)),
-                },
+                error: volume.outage(member).map(|fault| fault.message),
                 total_bytes: status.map_or(0, |status| status.total_bytes),
                 free_bytes: status.map_or(0, |status| status.free_bytes),
                 full: status.is_some_and(|status| status.is_full),
                 damage: status.map_or_else(Vec::new, |status| status.damage.clone()),
                 mending: status.is_some_and(|status| status.is_mending),
                 heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
-                left: left.map(|(_, count)| *count),
+                left: volume.backlog(set.primary, member.brick),
             });
         }
     }
-    let are_well = bricks.iter().all(|b| b.online && !b.full && b.error.is_none() && b.damage.is_empty());
-    let node = manager.node.clone();
-    let no_majority = manager.block_on(async move { no_majority(&node).await })?;
-    let is_whole = volume.map.sets.iter().all(SetMap::is_whole);
-    let broken_paths = client_paths::broken_paths(manager, volume, &silent)?;
     Ok(VolumeStatus {
-        name: volume.map.name.clone(),
-        started: volume.started,
-        healthy: volume.started && are_well && is_whole && no_majority.is_none() && broken_paths.is_empty(),
-        may_be_old: false,
-        sets: set_reports(volume, &bricks, no_majority.is_some(), manager.bricks.stands_in(volume.map.id)),
+        name: name.to_owned(),
+        started: volume.state.started,
+        healthy: health.is_healthy(),
+        problems: health.shown(),
+        may_be_old: health.is_only(Cause::Unconfirmed),
+        sets: verdict.sets(name).to_vec(),
         bricks,
-        no_majority,
-        broken_paths,
+        broken_paths: volume.broken_paths.clone(),
+        no_majority: observed.raft.no_majority,
     })
-}
-
-/// The sets of several bricks, with what follows for them where nobody can lead the cluster.
-fn set_reports(volume: &VolumeState, bricks: &[BrickReport], is_leaderless: bool, stands_in: bool) -> Vec<SetReport> {
-    let is_away = |name: &str| bricks.iter().any(|at| !at.online && format!("{}:{}", at.node, at.path) == name);
-    let several = volume.map.sets.iter().filter(|set| set.members.len() > 1);
-    let mut reports: Vec<SetReport> = several.map(SetReport::from).collect();
-    for report in &mut reports {
-        if !is_leaderless {
-            // A reset needs somebody who leads.
-            report.advise(&volume.map.name);
-        } else if volume.started {
-            report.wait_for(is_away);
-            if stands_in {
-                report.note_stand_in();
-            }
-        }
-    }
-    reports
 }

@@ -3,7 +3,7 @@
 use brickfs_common::activity::Traffic;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::cluster::resize_report::ResizeStatus;
-use brickfs_common::cluster::set_report::SetReport;
+use brickfs_common::health::Verdict;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -16,6 +16,8 @@ pub struct Figures {
     pub cluster: ClusterFigures,
     /// Of the volumes of the cluster.
     pub volumes: Vec<VolumeFigures>,
+    /// The verdict on health, once the node has a cluster state.
+    pub verdict: Option<Verdict>,
 }
 
 /// A process.
@@ -76,9 +78,6 @@ pub struct VolumeFigures {
     pub bricks: Vec<BrickFigures>,
     /// What the primaries on this node have to send to replicas that are out of sync.
     pub backlogs: Vec<Backlog>,
-    /// Its replicated sets, on whichever nodes, where it is started.
-    #[serde(skip)]
-    pub sets: Vec<SetReport>,
     /// Its current or last rebalance or remove-brick.
     #[serde(skip)]
     pub resize: Option<ResizeStatus>,

@@ -6,9 +6,12 @@ use brickfs_common::activity::Unanswered;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::report::{ClusterReport, NodeReport};
 use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatus};
+use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{NodeRole, VolumeState};
+use brickfs_common::health::{Cause, Health, Impact, PROBLEMS_SHOWN, Problem, Verdict};
 use brickfs_common::size_text::size;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// Most sets of one volume that are listed. Those in trouble are chosen first.
@@ -18,6 +21,8 @@ const SETS_MAX: usize = 128;
 pub struct Overview {
     /// The nodes and the leader.
     pub cluster: ClusterReport,
+    /// What is wrong.
+    pub verdict: Verdict,
     /// Each volume, with the figures of all nodes together.
     pub volumes: Vec<(Arc<VolumeState>, VolumeFigures)>,
     /// The nodes whose figures are missing.
@@ -45,20 +50,31 @@ impl maud::Render for Badge<'_> {
     }
 }
 
-/// From worst to best.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    Bad,
-    Unknown,
-    Good,
+fn health_badge(health: &Health<'_>) -> Badge<'static> {
+    match health.problems().first() {
+        None => Badge::Good("healthy"),
+        Some(worst) if worst.impact == Impact::Unknown => Badge::Warn("health unknown"),
+        Some(_) => Badge::Bad("not healthy"),
+    }
 }
 
-impl Health {
-    fn badge(self) -> Badge<'static> {
-        match self {
-            Health::Bad => Badge::Bad("not healthy"),
-            Health::Unknown => Badge::Warn("health unknown"),
-            Health::Good => Badge::Good("healthy"),
+fn problem_badge(problem: &Problem) -> Badge<'static> {
+    if problem.impact > Impact::Degraded { Badge::Bad(problem.cause.name()) } else { Badge::Warn(problem.cause.name()) }
+}
+
+fn problems(health: &Health<'_>) -> Markup {
+    html! {
+        h2 { "Problems" }
+        table #problems {
+            tr { th { "Cause" } th { "Impact" } th { "Volume" } th { "Details" } }
+            @for problem in health.problems().iter().take(PROBLEMS_SHOWN) {
+                tr {
+                    td { (problem_badge(problem)) }
+                    td { (problem.impact.name()) }
+                    td { (problem.volume.as_deref().unwrap_or_default()) }
+                    td { (problem.describe()) p.faint { "Fix: " (problem.fix) } }
+                }
+            }
         }
     }
 }
@@ -87,17 +103,10 @@ pub fn render(overview: Option<&Overview>) -> String {
 }
 
 fn cluster(overview: &Overview) -> Markup {
-    let Overview { cluster, volumes, unanswered } = overview;
-    let own = match cluster.healthy {
-        true => Health::Good,
-        false if cluster.may_be_old => Health::Unknown,
-        false => Health::Bad,
-    };
-    let started = volumes.iter().filter(|(volume, _)| volume.started);
-    let health =
-        started.map(|(volume, figures)| volume_health(volume, figures, cluster)).fold(own, Health::min).badge();
+    let Overview { cluster, verdict, volumes, unanswered } = overview;
+    let health = verdict.cluster();
     html! {
-        h1 { "BrickFS " (health) }
+        h1 { "BrickFS " (health_badge(&health)) }
         p.faint { "Cluster " (cluster.cluster) ", as seen by " (cluster.answered_by) ". " a href="/metrics" { "Metrics" } }
         @if let Some(lost) = &cluster.no_majority {
             p.alert { "There is no Raft majority: " (lost.stands_still) ". To recover, " (lost.to_do) "." }
@@ -105,13 +114,14 @@ fn cluster(overview: &Overview) -> Markup {
         @for Unanswered { node, reason } in unanswered {
             p.alert { "The figures of " (node) " are missing: " (reason) "." }
         }
+        @if !health.is_healthy() { (problems(&health)) }
         h2 { "Nodes" }
         table #nodes {
             tr { th { "Node" } th { "State" } th { "Role" } th { "Raft" } th { "Addresses" } th { "Version" } }
             @for report in &cluster.nodes { (node(report, cluster.leader.as_deref())) }
         }
         @if volumes.is_empty() { h2 { "No volumes" } }
-        @for (state, figures) in volumes { (volume(state, figures, cluster)) }
+        @for (state, figures) in volumes { (volume(state, figures, verdict)) }
     }
 }
 
@@ -138,32 +148,21 @@ fn figures_of<'a>(member: &MemberMap, volume: &'a VolumeFigures) -> Option<&'a B
     volume.bricks.iter().find(|brick| brick.brick == id)
 }
 
-fn set_health(set: &SetMap, volume: &VolumeFigures, cluster: &ClusterReport) -> Health {
-    let of_brick = |member: &MemberMap| match figures_of(member, volume) {
-        Some(brick) if brick.is_online && brick.error.is_none() && !brick.is_full && brick.damaged == 0 => Health::Good,
-        // A node that is up sends no figures if it is slow or runs an older release.
-        None if cluster.nodes.iter().any(|node| node.id == member.node && node.is_reachable) => Health::Unknown,
-        Some(_) | None => Health::Bad,
-    };
-    set.members.iter().map(of_brick).fold(if set.is_whole() { Health::Good } else { Health::Bad }, Health::min)
-}
-
-fn volume_health(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport) -> Health {
-    volume.map.live_sets().map(|set| set_health(set, figures, cluster)).fold(Health::Good, Health::min)
-}
-
-fn volume(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport) -> Markup {
-    let health = if volume.started { volume_health(volume, figures, cluster).badge() } else { Badge::Off("stopped") };
+fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> Markup {
+    let (health, reports) = (verdict.volume(&volume.map.name), verdict.sets(&volume.map.name));
+    let badge = if volume.started { health_badge(&health) } else { Badge::Off("stopped") };
     let mut sets: Vec<&SetMap> = volume.map.live_sets().collect();
     let hidden = sets.len().saturating_sub(SETS_MAX);
     if hidden > 0 {
-        sets.sort_by_cached_key(|set| set_health(set, figures, cluster));
+        sets.sort_by_cached_key(|set| {
+            Reverse(health.problems().iter().find(|it| it.set == Some(set.id)).map(|it| it.impact))
+        });
         sets.truncate(SETS_MAX);
     }
     let rate = figures.per_second;
     html! {
         section {
-            h2 { "Volume " (volume.map.name) " " (health) }
+            h2 { "Volume " (volume.map.name) " " (badge) }
             @if let Some(comment) = volume.map.options.get("comment") { p.comment { (comment) } }
             p.faint {
                 (volume.type_name())
@@ -178,9 +177,9 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport
                 @for set in sets {
                     @for (index, member) in set.bricks().enumerate() {
                         tr {
-                            @if index == 0 { td rowspan=(set.bricks().count()) { (set.id) " " (set_state(set, figures)) } }
+                            @if index == 0 { td rowspan=(set.bricks().count()) { (set.id) " " (set_state(set, reports)) } }
                             td.brick { (member.node_name) ":" (member.path) }
-                            td { @if volume.started { (brick_state(set, member, figures)) } }
+                            td { @if volume.started { (brick_state(set, member, figures, &health)) } }
                             td { (disk(figures_of(member, figures))) }
                         }
                     }
@@ -191,8 +190,8 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, cluster: &ClusterReport
     }
 }
 
-fn set_state(set: &SetMap, volume: &VolumeFigures) -> Markup {
-    let Some(report) = volume.sets.iter().find(|report| report.set == set.id) else { return html! {} };
+fn set_state(set: &SetMap, reports: &[SetReport]) -> Markup {
+    let Some(report) = reports.iter().find(|report| report.set == set.id) else { return html! {} };
     let badge = match report.state.as_str() {
         state @ "whole" => Badge::Good(state),
         state @ "degraded" => Badge::Warn(state),
@@ -201,19 +200,16 @@ fn set_state(set: &SetMap, volume: &VolumeFigures) -> Markup {
     html! { (badge) }
 }
 
-fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures) -> Markup {
+fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures, health: &Health<'_>) -> Markup {
     let (figures, id) = (figures_of(member, volume), member.brick.to_string());
-    let is_in_sync = set.in_sync.contains(&member.brick);
-    let state = match figures {
-        None => Badge::Off("no answer"),
-        Some(brick) if !brick.is_online => Badge::Bad("offline"),
-        Some(_) if set.catching_up.contains(&member.brick) => Badge::Warn("healing"),
-        Some(_) if !is_in_sync => Badge::Bad("out of sync"),
-        Some(brick) if brick.error.is_some() => Badge::Bad("failed"),
-        Some(brick) if brick.damaged > 0 => Badge::Bad("damaged"),
-        Some(_) if set.members.len() == 1 => Badge::Good("online"),
-        Some(_) if set.primary == member.brick => Badge::Good("primary"),
-        Some(_) => Badge::Good("in sync"),
+    let name = format!("{}:{}", member.node_name, member.path);
+    let state = match health.problems().iter().find(|problem| problem.brick.as_ref() == Some(&name)) {
+        Some(problem) if matches!(problem.cause, Cause::NodeUnreachable | Cause::NoAnswer) => Badge::Off("no answer"),
+        Some(problem) => problem_badge(problem),
+        None if set.recalled.is_some() => Badge::Off("waiting"),
+        None if set.members.len() == 1 => Badge::Good("online"),
+        None if set.primary == member.brick => Badge::Good("primary"),
+        None => Badge::Good("in sync"),
     };
     html! {
         (state)

@@ -5,10 +5,12 @@ use super::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigu
 use brickfs_common::activity::operations::{BUCKETS, OperationStats, bound_us};
 use brickfs_common::cluster::resize_report::{ResizeState, ResizeStatus};
 use brickfs_common::cluster::set_report::SetReport;
+use brickfs_common::health::Verdict;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
 use std::fmt;
 
 const SET_STATES: [&str; 5] = ["whole", "degraded", "read-only", "stands-still", "waiting"];
@@ -39,7 +41,14 @@ impl Collector for Figures {
         text.process(&self.process)?;
         text.cluster(&self.cluster)?;
         text.volumes(&volumes)?;
-        text.sets(&nested(&volumes, |volume| &volume.sets, |set| vec![("set", set.set.to_string())]))?;
+        if let Some(verdict) = &self.verdict {
+            text.health(verdict, &volumes)?;
+            text.sets(&nested(
+                &volumes,
+                |volume| verdict.sets(&volume.name),
+                |set| vec![("set", set.set.to_string())],
+            ))?;
+        }
         text.backlogs(&nested(&volumes, |volume| &volume.backlogs, |it| brick_labels(it.set, &it.brick, &it.path)))?;
         text.rebalances(&nested(&volumes, |volume| volume.resize.as_slice(), |_| Vec::new()))?;
         text.bricks(&bricks)?;
@@ -113,6 +122,24 @@ impl Text<'_> {
     fn volumes(&mut self, volumes: &[(Labels, &VolumeFigures)]) -> fmt::Result {
         self.gauges("volume_started", "Whether the volume is started.", volumes, |it| u64::from(it.is_started))?;
         self.gauges("volume_clients", "Clients of the volume that this node serves.", volumes, |it| it.clients)
+    }
+
+    fn health(&mut self, verdict: &Verdict, volumes: &[(Labels, &VolumeFigures)]) -> fmt::Result {
+        let (cluster, help) = (verdict.cluster(), "Whether the cluster and its started volumes have no problem.");
+        self.gauge("cluster_healthy", help, Some(u64::from(cluster.is_healthy())))?;
+        let started: Vec<_> = volumes.iter().filter(|(_, volume)| volume.is_started).cloned().collect();
+        let is_healthy = |volume: &VolumeFigures| u64::from(verdict.volume(&volume.name).is_healthy());
+        self.gauges("volume_healthy", "Whether the started volume has no problem.", &started, is_healthy)?;
+        let mut counts: BTreeMap<Labels, u64> = BTreeMap::new();
+        for problem in cluster.problems() {
+            let volume = vec![("volume", problem.volume.clone().unwrap_or_default())];
+            let labels = with(&with(&volume, "cause", problem.cause.name()), "impact", problem.impact.name());
+            *counts.entry(labels).or_default() += 1;
+        }
+        let counts: Vec<_> = counts.iter().map(|(labels, count)| (labels.clone(), count)).collect();
+        self.gauges("problems", "Problems by cause and impact, as in 'brickctl cluster status'.", &counts, |count| {
+            *count
+        })
     }
 
     fn sets(&mut self, sets: &[(Labels, &SetReport)]) -> fmt::Result {

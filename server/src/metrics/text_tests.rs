@@ -62,6 +62,7 @@ fn every_figure_is_in_a_text_that_parses() {
     };
     let bricks = vec![brick(0), brick(1)];
     let figures = Figures {
+        verdict: None,
         process: ProcessFigures {
             version: "0.1.0".to_owned(),
             uptime_s: 1.25,

@@ -43,12 +43,18 @@ fn a_missing_part_gives_eio_for_its_blocks_and_is_reported() {
             "{}",
             check.stdout
         );
+        let status = volume.command("status", &["--check"])?;
+        ensure!(
+            status.code == Some(3) && status.stdout.contains("set 2: a check found that it lacks parts"),
+            "{status:?}"
+        );
         let located = volume.command("locate", &[&name])?;
         ensure!(located.code != Some(0) && located.stdout.contains("missing"), "{}", located.stdout);
         drop(file);
         // Restoring it from a backup truncates it first.
         fs::write(&path, &data)?;
         must_contain(&path, &data)?;
+        volume.command("heal", &["check"])?.ok()?;
         mount.unmount()?;
         volume.must_hold(1)
     });

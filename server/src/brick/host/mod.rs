@@ -23,6 +23,7 @@ mod leases;
 pub mod mounts;
 mod periodic;
 mod placement;
+mod probes;
 mod queries;
 mod served;
 mod shard;

@@ -1,14 +1,15 @@
 //! What the manager asks about the bricks of a started volume. These functions block their caller. Those behind the
 //! status and the metrics never wait for a stalled shard; the others refuse to begin on one.
 
-use super::{Host, Served};
+use super::{Host, Served, probes};
 use crate::brick::status::{BrickStatus, brick_status};
 use crate::brick::volume::replication::compare;
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{Slot, Volume};
 use brickfs_common::errno::Errno;
+use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
-use brickfs_common::volume_spec::reserve_percent;
+use brickfs_common::volume_spec::{ReadCheck, read_check_of, reserve_percent};
 use futures::executor::block_on;
 use futures::future::join_all;
 
@@ -55,10 +56,15 @@ impl Host {
         let (Some(served), node) = (self.served(id), self.node()) else { return Vec::new() };
         let (answers, map) = (served.ask_all(move |volume| statuses(node, volume)), served.newest_map());
         let silent = map.sets.iter().filter(|set| answers[served.index_of(set.id)].is_none());
-        let not_responding = Slot::Failed("it is not responding, possibly because its disk hangs".to_owned());
         let mut bricks: Vec<BrickStatus> =
-            silent.filter_map(|set| brick_status(node, set, &not_responding, 0)).collect();
+            silent.filter_map(|set| brick_status(node, set, &Slot::Failed(String::new()), 0)).collect();
+        bricks.iter_mut().for_each(|brick| brick.take_offline(probes::not_responding()));
         bricks.extend(answers.into_iter().flatten().flatten());
+        for brick in bricks.iter_mut().filter(|brick| brick.online) {
+            if let Some(fault) = served.shard_of(brick.set).probes.fault(brick.set) {
+                brick.take_offline(fault);
+            }
+        }
         bricks.sort_by_key(|brick| brick.set);
         bricks
     }
@@ -67,7 +73,16 @@ impl Host {
 fn statuses(node: NodeId, volume: &Volume) -> Vec<BrickStatus> {
     let state = volume.lock();
     let reserve = reserve_percent(&state.map.options);
-    state.map.sets.iter().zip(&state.sets).filter_map(|(set, slot)| brick_status(node, set, slot, reserve)).collect()
+    let slots = state.map.sets.iter().zip(&state.sets);
+    let mut bricks: Vec<BrickStatus> = slots.filter_map(|(set, slot)| brick_status(node, set, slot, reserve)).collect();
+    let checks_reads = read_check_of(&state.map.options) != ReadCheck::Off;
+    drop(state);
+    for brick in bricks.iter_mut().filter(|brick| checks_reads && !compare::undecided(volume, brick.set).is_empty()) {
+        brick
+            .set_faults
+            .push(Fault::new(Cause::ReplicasDiffer, "some files are unreadable because their replicas differ"));
+    }
+    bricks
 }
 
 /// Logs what is wrong with bricks that have just been opened.

@@ -2,6 +2,7 @@
 //! worker, in the order of arrival. Nothing here waits for the volume's lock on the caller's thread.
 
 use super::placement::Placement;
+use super::probes::Probes;
 use super::stalls::{self, Health};
 use super::{Served, Silence};
 use crate::brick::open::open_volume;
@@ -52,6 +53,8 @@ pub struct Shard {
     pub worker: Arc<Worker>,
     /// Whether the worker responds.
     pub health: Arc<Health>,
+    /// Whether its disks pass their tests.
+    pub(super) probes: Probes,
     /// The ways from this shard to others.
     pub(super) ways: Ways,
     /// Signals a new map during a layout change.
@@ -111,6 +114,7 @@ impl Shard {
             worker,
             health,
             ways,
+            probes: Probes::default(),
             map_changes: watch::Sender::new(()),
             silence: served.silence.clone(),
             files: context.scheduler.lane(FILE_THREADS),

@@ -22,6 +22,7 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Request;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::{Arc, OnceLock};
 
 /// Who asked for an effect.
 #[derive(Clone, Copy)]
@@ -128,6 +129,10 @@ pub struct SetEngine {
     pub has_written: bool,
     /// Why this set takes no more changes: its disk has failed to keep some (R8).
     pub failed: Option<String>,
+    /// The disk refused the last log record. A replica without a successor stays in its set and keeps trying.
+    pub log_error: Option<Errno>,
+    /// The first disk error while reading file data. Such reads run without the volume's lock.
+    pub read_error: Arc<OnceLock<Errno>>,
     /// The other members of the set, if it has any.
     pub replica: Option<Box<Replica>>,
     /// Bytes of a file (where, how many) that this brick was writing when its process died, and nobody else has heard of.
@@ -161,6 +166,8 @@ impl SetEngine {
             flushed: 0,
             has_written: false,
             failed: None,
+            log_error: None,
+            read_error: Arc::default(),
             replica: None,
             cut_write: None,
             loss: 0,
@@ -248,7 +255,9 @@ impl SetEngine {
             replica.order(&mut effect)?;
         }
         self.position = effect.position;
-        match self.store.append(&effect) {
+        let appended = self.store.append(&effect);
+        self.log_error = appended.err().filter(|error| error.is_of_disk());
+        match appended {
             Ok(()) => Ok(effect),
             Err(error) => Err(self.disk_failed("its effect log", error)),
         }
@@ -353,6 +362,7 @@ impl SetEngine {
 
     /// An effect of another member is in the log.
     pub fn note_position(&mut self, position: Position) {
+        self.log_error = None;
         self.position = self.position.max(position);
     }
 

@@ -174,6 +174,7 @@ impl Comparing {
         self.note_unhealed()?;
         self.find_paths();
         self.note_others()?;
+        super::publish::differences(&self.asker, &self.now()?, &self.report, self.change.is_none());
         Ok(self.report)
     }
 

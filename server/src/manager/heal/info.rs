@@ -3,10 +3,12 @@
 use super::{Asker, SetNow, find_volume};
 use crate::brick::volume::replication::compare::{Answer, Health, Question};
 use crate::manager::Manager;
+use crate::manager::health::{Assessment, Purpose, assess};
 use brickfs_common::cluster::heal_report::{Difference, HealInfo, MemberHeal, MemberValue, SetHeal};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::heal::verdict::Aspect;
+use brickfs_common::health::Cause;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::membership::set::Standing;
 use brickfs_common::replicate::key::Key;
@@ -17,7 +19,8 @@ type Healths = BTreeMap<BrickId, Result<Health, String>>;
 
 /// How the healing of a volume stands.
 pub(in crate::manager) fn report(manager: &Manager, name: &str) -> anyhow::Result<HealInfo> {
-    let volume = find_volume(&*manager.state()?, name)?;
+    let Assessment { state, verdict, .. } = assess(manager, Purpose::Volume(name))?;
+    let volume = find_volume(&state, name)?;
     let asker = manager.asker();
     let is_compared = read_check_of(&volume.map.options) != ReadCheck::Off;
     let look = |set: &SetMap| {
@@ -25,11 +28,15 @@ pub(in crate::manager) fn report(manager: &Manager, name: &str) -> anyhow::Resul
         let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
         SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
     };
-    let sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
-    let is_well = |member: &MemberHeal| member.state == "in_sync" && member.left.is_none();
-    let is_whole = |set: &SetHeal| set.note.is_none() && set.undecided.is_empty() && set.members.iter().all(is_well);
-    let healthy = sets.iter().all(is_whole);
-    Ok(HealInfo { volume: name.to_owned(), healthy, may_be_old: false, sets })
+    let mut sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
+    for set in &mut sets {
+        if let Some(report) = verdict.sets(name).iter().find(|report| report.set == set.set) {
+            set.state.clone_from(&report.state);
+        }
+    }
+    let health = verdict.volume(name);
+    let (healthy, may_be_old) = (health.is_healthy(), health.is_only(Cause::Unconfirmed));
+    Ok(HealInfo { volume: name.to_owned(), healthy, problems: health.shown(), may_be_old, sets })
 }
 
 impl Asker {

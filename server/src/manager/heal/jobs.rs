@@ -168,6 +168,7 @@ fn check_stripes(asker: &Asker, volume: &VolumeState, report: CompareReport) -> 
     }
     let host = asker.bricks.upgrade().context("brickd is stopping")?.host().clone();
     let faults = host.stripe_faults(volume.map.id).map_err(|_| anyhow!("the volume was stopped meanwhile"))?;
+    super::publish::missing_parts(asker, &volume.map, &faults);
     Ok(CompareReport { equal: report.equal && faults.is_empty(), stripe_faults: Some(faults), ..report })
 }
 

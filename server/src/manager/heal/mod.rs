@@ -8,6 +8,7 @@
 //! compare.rs  one set: portions, then what is inside, then keys in the order of effects
 //! mend.rs     what differs is healed
 //! precheck.rs the comparison before a command gives up a replica
+//! publish.rs  results go into the verdict on health
 //! ```
 
 mod compare;
@@ -15,6 +16,7 @@ pub(super) mod info;
 pub(super) mod jobs;
 mod mend;
 pub(super) mod precheck;
+mod publish;
 
 use crate::brick::host::closed::answer_any;
 use crate::brick::volume::replication::compare::{Answer, Question};

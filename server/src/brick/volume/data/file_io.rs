@@ -131,10 +131,18 @@ pub fn read(
     };
     match file.read_cached(offset, size) {
         Ok(Some(data)) => Ok(read(&*file, data)).into(),
-        Ok(None) => Progress::Later(Box::new(move || {
-            let reply = file.read(offset, size).map(|data| read(&*file, data));
-            Box::pin(async { Ok(reply?) })
-        })),
+        Ok(None) => {
+            let first_error = state.set(object.home).map(|engine| engine.read_error.clone());
+            Progress::Later(Box::new(move || {
+                let reply = file.read(offset, size).map(|data| read(&*file, data));
+                if let (Err(error), Ok(first)) = (&reply, first_error)
+                    && error.is_of_disk()
+                {
+                    first.get_or_init(|| *error);
+                }
+                Box::pin(async { Ok(reply?) })
+            }))
+        }
         Err(error) => Err(error).into(),
     }
 }

@@ -308,7 +308,8 @@ fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>
     Ok(paths)
 }
 
-fn undecided(volume: &Volume, set: SetId) -> Vec<(Gfid, Aspect)> {
+/// The files that are unreadable until an operator chooses a replica. Only the primary knows them.
+pub fn undecided(volume: &Volume, set: SetId) -> Vec<(Gfid, Aspect)> {
     let mut state = volume.lock();
     let Some(engine) = state.replicated(set).filter(|engine| engine.leads()) else { return Vec::new() };
     let Some(replica) = &mut engine.replica else { return Vec::new() };

@@ -86,12 +86,15 @@ async fn check_file(
         return Ok(Vec::new());
     }
     let line = |part: Piece| {
-        let set = stripes.piece(file, part).home;
-        format!(
-            "{path}: part {part} is missing from set {set}, and its blocks give EIO: restore the file from a backup"
-        )
+        let is_missing = missing_from(stripes.piece(file, part).home);
+        format!("{path}: part {part} {is_missing} and its blocks give EIO: restore the file from a backup")
     };
     Ok(missing.into_iter().map(line).collect())
+}
+
+/// The words by which a line of the check reports a part that this set has lost.
+pub fn missing_from(set: SetId) -> String {
+    format!("is missing from set {set},")
 }
 
 async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Result<Option<String>, Errno> {

@@ -1,0 +1,100 @@
+//! The table of everything that can be wrong. The names appear in JSON and in metric labels, so they never change.
+
+use serde::{Deserialize, Serialize};
+
+/// What a problem means for the data, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Impact {
+    /// The node that judges lacks information.
+    Unknown,
+    /// Programs notice nothing, but there is less protection against the next failure.
+    Degraded,
+    /// Some writes fail.
+    ReadOnly,
+    /// Some files are unreadable or may have wrong contents.
+    Damaged,
+    /// Reads may fail as well as writes.
+    Unavailable,
+}
+
+impl Impact {
+    /// The name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Impact::Unknown => "unknown",
+            Impact::Degraded => "degraded",
+            Impact::ReadOnly => "read-only",
+            Impact::Damaged => "damaged",
+            Impact::Unavailable => "unavailable",
+        }
+    }
+}
+
+macro_rules! causes {
+    ($($cause:ident, $name:literal, $impact:ident, $fix:literal;)*) => {
+        /// A kind of trouble.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+        pub enum Cause {
+            $(#[doc = $name] #[serde(rename = $name)] $cause,)*
+            /// Reported by a node of another release.
+            #[serde(other, rename = "other")]
+            Other,
+        }
+
+        impl Cause {
+            fn row(self) -> (&'static str, Impact, &'static str) {
+                match self {
+                    $(Cause::$cause => ($name, Impact::$impact, $fix),)*
+                    Cause::Other => ("other", Impact::Degraded, "see the log of brickd and docs/troubleshooting.md"),
+                }
+            }
+        }
+    };
+}
+
+// The variant, its name, its least impact and the usual fix.
+causes! {
+    NoMajority, "no-majority", Degraded, "start brickd on the missing nodes, or restore network connectivity to them";
+    NoLeader, "no-leader", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
+    RaftStopped, "raft-stopped", Degraded, "check the disk and the free space of its state directory, then restart brickd";
+    VotersChanging, "voters-changing", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
+    Unconfirmed, "unconfirmed", Unknown, "try again in a few seconds";
+    NodeUnreachable, "node-unreachable", Degraded, "start brickd on that node, or restore network connectivity to it";
+    NoAnswer, "no-answer", Unknown, "try again, then run 'brickctl doctor' on that node";
+    Stopped, "stopped", Unavailable, "run 'brickctl volume start VOLUME'";
+    NotServed, "not-served", Degraded,
+        "mount or repair its disk; if the disk is lost, see 'Replace a failed disk' in docs/operations.md";
+    DiskFailed, "disk-failed", Degraded, "check dmesg, repair or replace the disk, and restart brickd";
+    DiskHangs, "disk-hangs", Degraded, "check dmesg and the disk; the brick returns when the disk responds";
+    ReadErrors, "read-errors", Damaged, "check dmesg and the disk, restore the unreadable files, and restart brickd";
+    OlderCopy, "older-copy", Degraded, "bring back a brick with the newer data, and wait for the heal";
+    Full, "full", ReadOnly, "delete files, grow its file system or add bricks";
+    Damaged, "damaged", Damaged,
+        "see the list in 'brickctl volume status VOLUME'; 'brickctl volume heal VOLUME full' repairs them from replicas";
+    OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
+    Held, "held", ReadOnly, "see 'Recover a set that has lost its replicas' in docs/operations.md";
+    Restored, "restored", Unavailable, "bring back all bricks of the set";
+    NoPrimary, "no-primary", Unavailable, "try again in a few seconds, then see the log of brickd on that node";
+    ReplicasDiffer, "replicas-differ", Damaged,
+        "list the files with 'brickctl volume heal VOLUME check', and repair them with 'brickctl volume heal VOLUME full'";
+    MissingParts, "missing-parts", Damaged,
+        "restore the files that 'brickctl volume heal VOLUME check' lists from a backup, then run it again";
+    BrokenPath, "broken-path", Unavailable, "restore network connectivity between the mount's host and that node";
+}
+
+impl Cause {
+    /// The name in JSON.
+    pub fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// The impact if the other bricks of the set work.
+    pub(super) fn least_impact(self) -> Impact {
+        self.row().1
+    }
+
+    pub(super) fn fix(self, volume: &str) -> String {
+        self.row().2.replace("VOLUME", volume)
+    }
+}

@@ -1,0 +1,187 @@
+//! The facts from which the verdict is computed.
+
+use super::Cause;
+use crate::cluster::client_paths::BrokenPath;
+use crate::cluster::map::MemberMap;
+use crate::cluster::report::{NoMajority, NodeReport};
+use crate::cluster::state::VolumeState;
+use crate::ids::{BrickId, NodeId, SetId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What one node has found out.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// The state of Raft.
+    pub raft: ObservedRaft,
+    /// All nodes.
+    pub nodes: Vec<NodeReport>,
+    /// The volumes to judge.
+    pub volumes: Vec<ObservedVolume>,
+}
+
+/// The state of Raft, as that node sees it.
+#[derive(Clone, Debug, Default)]
+pub struct ObservedRaft {
+    /// The leader's name.
+    pub leader: Option<String>,
+    /// Set if too few voters are reachable.
+    pub no_majority: Option<NoMajority>,
+    /// The nodes on which Raft has stopped.
+    pub stopped_on: Vec<String>,
+    /// The voters do not match the cluster's nodes yet.
+    pub are_voters_changing: bool,
+    /// The leader has confirmed that the cluster state is current. A node that has just started still has the state in
+    /// which its bricks were in sync, and an operator who believed that might stop the only good replica.
+    pub is_confirmed: bool,
+}
+
+/// A volume, and what its nodes report.
+#[derive(Clone, Debug)]
+pub struct ObservedVolume {
+    /// Its configuration.
+    pub state: Arc<VolumeState>,
+    /// The bricks that their nodes have reported.
+    pub bricks: BTreeMap<BrickId, BrickStatus>,
+    /// The nodes that have not, and why.
+    pub silent: BTreeMap<NodeId, Fault>,
+    /// Mounts that cannot reach a primary.
+    pub broken_paths: Vec<BrokenPath>,
+    /// The observing node serves reads without a lease.
+    pub stands_in: bool,
+}
+
+impl ObservedVolume {
+    /// A volume about which no node has reported yet.
+    pub fn new(state: Arc<VolumeState>) -> ObservedVolume {
+        ObservedVolume {
+            state,
+            bricks: BTreeMap::new(),
+            silent: BTreeMap::new(),
+            broken_paths: Vec::new(),
+            stands_in: false,
+        }
+    }
+
+    /// Why a brick is not known to work.
+    pub fn outage(&self, member: &MemberMap) -> Option<Fault> {
+        match (self.bricks.get(&member.brick), self.silent.get(&member.node)) {
+            (Some(status), _) => Some(Fault::new(status.cause.unwrap_or(Cause::Other), status.error.as_ref()?)),
+            (None, Some(fault)) => {
+                Some(Fault::new(fault.cause, format!("its node does not answer: {}", fault.message)))
+            }
+            (None, None) if self.state.started => Some(Fault::new(Cause::NotServed, "not opened")),
+            (None, None) => Some(Fault::new(Cause::Stopped, "the volume is stopped")),
+        }
+    }
+
+    /// How many items the primary still has to copy to a brick.
+    pub fn backlog(&self, primary: BrickId, brick: BrickId) -> Option<u64> {
+        self.bricks.get(&primary)?.left.iter().find(|(of, _)| *of == brick).map(|(_, count)| *count)
+    }
+}
+
+/// Something wrong that a node has noticed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Fault {
+    /// Its kind.
+    pub cause: Cause,
+    /// One line for people.
+    pub message: String,
+}
+
+impl Fault {
+    /// A fault with this message.
+    pub fn new(cause: Cause, message: impl Into<String>) -> Fault {
+        Fault { cause, message: message.into() }
+    }
+}
+
+/// What a node reports about one of its bricks. Older releases omit the fields that have a default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BrickStatus {
+    /// The brick.
+    pub brick: BrickId,
+    /// Its set.
+    pub set: SetId,
+    /// Its directory.
+    pub path: String,
+    /// Whether it is served.
+    pub online: bool,
+    /// Why not.
+    pub error: Option<String>,
+    /// Size of its file system in bytes.
+    pub total_bytes: u64,
+    /// Free bytes of its file system.
+    pub free_bytes: u64,
+    /// Its file system has reached the reserve.
+    #[serde(default)]
+    pub is_full: bool,
+    /// The free space below which it refuses new data.
+    #[serde(default)]
+    pub reserve_bytes: u64,
+    /// What was found damaged.
+    pub damage: Vec<String>,
+    /// A recovery scan is running after a power loss.
+    pub is_mending: bool,
+    /// What it has sent to other members to heal them, since it was opened.
+    #[serde(default)]
+    pub heal_sent_bytes: u64,
+    /// Members that this one brings in sync, with how many keys are left of each.
+    #[serde(default)]
+    pub left: Vec<(BrickId, u64)>,
+    /// The kind of `error`.
+    #[serde(default)]
+    pub cause: Option<Cause>,
+    /// Only for an open replica.
+    #[serde(default)]
+    pub readiness: Option<Readiness>,
+    /// Faults of this brick that do not take it out of service.
+    #[serde(default)]
+    pub faults: Vec<Fault>,
+    /// Faults of its set. Several replicas may report the same.
+    #[serde(default)]
+    pub set_faults: Vec<Fault>,
+}
+
+/// What a planned stop needs to know of a replica.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Readiness {
+    /// It is the primary, and admits requests.
+    pub serves: bool,
+    /// If the primary handed over now, it could serve without waiting for a lease to expire.
+    pub can_take_over: bool,
+    /// Its node is about to exit.
+    pub is_stopping: bool,
+}
+
+impl BrickStatus {
+    /// A brick that works, without its figures.
+    pub fn new(set: SetId, member: &MemberMap) -> BrickStatus {
+        BrickStatus {
+            brick: member.brick,
+            set,
+            path: member.path.clone(),
+            online: true,
+            error: None,
+            total_bytes: 0,
+            free_bytes: 0,
+            is_full: false,
+            reserve_bytes: 0,
+            damage: Vec::new(),
+            is_mending: false,
+            heal_sent_bytes: 0,
+            left: Vec::new(),
+            cause: None,
+            readiness: None,
+            faults: Vec::new(),
+            set_faults: Vec::new(),
+        }
+    }
+
+    /// Marks the brick as out of service.
+    pub fn take_offline(&mut self, fault: Fault) {
+        (self.online, self.cause, self.error) = (false, Some(fault.cause), Some(fault.message));
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests the disks of a shard regularly, so that a failure shows even while no program uses the volume.
+//!
+//! A probe runs without the volume's lock, and its result only goes into the status. A replica leaves its set when it
+//! fails a real request. So a set whose disks all fail while it is idle needs no reset afterwards.
+
+use super::lock;
+use crate::brick::format::DOT_DIR;
+use crate::brick::volume::Volume;
+use brickfs_common::errno::Errno;
+use brickfs_common::health::{Cause, Fault};
+use brickfs_common::ids::SetId;
+use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// A disk that works is probed in one of this many rounds, and one that has failed in each.
+const ROUNDS: u64 = 10;
+/// A busy disk can take many seconds for a sync.
+const HANGS_AFTER: Duration = Duration::from_secs(30);
+
+/// The results for the bricks of one shard.
+#[derive(Default)]
+pub struct Probes {
+    faults: Mutex<BTreeMap<SetId, Fault>>,
+    running: Mutex<Option<(SetId, Instant)>>,
+}
+
+impl Probes {
+    /// Probes the open bricks that are due. Call it every second; it waits for their disks.
+    pub(super) fn run(&self, volume: &Volume, round: u64) {
+        let open: BTreeMap<SetId, PathBuf> =
+            volume.lock().bricks().map(|engine| (engine.id, engine.store.path().to_owned())).collect();
+        lock(&self.faults).retain(|set, _| open.contains_key(set));
+        for (set, path) in open {
+            if round.is_multiple_of(ROUNDS) || lock(&self.faults).contains_key(&set) {
+                *lock(&self.running) = Some((set, Instant::now()));
+                match probe(&path) {
+                    Some(fault) => lock(&self.faults).insert(set, fault),
+                    None => lock(&self.faults).remove(&set),
+                };
+                *lock(&self.running) = None;
+            }
+        }
+    }
+
+    /// What is wrong with the disk of a set's brick.
+    pub(super) fn fault(&self, set: SetId) -> Option<Fault> {
+        let hangs = lock(&self.running).is_some_and(|(probed, since)| probed == set && since.elapsed() >= HANGS_AFTER);
+        if hangs { Some(not_responding()) } else { lock(&self.faults).get(&set).cloned() }
+    }
+}
+
+pub(super) fn not_responding() -> Fault {
+    Fault::new(Cause::DiskHangs, "it is not responding, possibly because its disk hangs")
+}
+
+/// Goes by the brick's path, because its open descriptors keep working after a lazy unmount.
+fn probe(brick: &Path) -> Option<Fault> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let file = rustix::fs::open(brick.join(DOT_DIR), flags, Mode::RUSR);
+    let error = file.and_then(|file| rustix::io::write(&file, &[0]).and_then(|_| rustix::fs::fsync(&file))).err()?;
+    match Errno::from(std::io::Error::from(error)) {
+        Errno::ENOENT => Some(Fault::new(Cause::NotServed, "its directory has disappeared: is its disk mounted?")),
+        error if error.is_of_disk() => Some(Fault::new(Cause::DiskFailed, format!("a test write failed ({error})"))),
+        // A full disk is reported by its free space.
+        _ => None,
+    }
+}
