@@ -110,7 +110,12 @@ mod tests {
     }
 
     fn all_heard() -> Heard {
-        Heard { heard: NODES.into(), lost: BTreeSet::new(), hears: NODES.map(|node| (node, NODES.into())).into() }
+        Heard {
+            heard: NODES.into(),
+            lost: BTreeSet::new(),
+            unserved: BTreeSet::new(),
+            hears: NODES.map(|node| (node, NODES.into())).into(),
+        }
     }
 
     #[test]

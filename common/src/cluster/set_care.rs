@@ -94,7 +94,7 @@ mod tests {
         let heard: BTreeSet<NodeId> = says.iter().map(|of| node(of[0])).collect();
         let lost = NODES.iter().filter(|id| !heard.contains(id)).copied().collect();
         let hears = says.iter().map(|of| (node(of[0]), of.iter().map(|number| node(*number)).collect())).collect();
-        Heard { heard, lost, hears }
+        Heard { heard, lost, hears, ..Heard::default() }
     }
 
     fn plan(state: &ClusterState, heard: &Heard) -> Vec<Command> {
@@ -216,6 +216,17 @@ mod tests {
             [Command::ChangeSet(ChangeSet { change: SetChange::MemberBack { .. }, .. })]
         ));
         assert_eq!(plan_set_care(&held, &silent, 5, |_, _, _| false), [], "not yet");
+    }
+
+    #[test]
+    fn a_held_brick_neither_returns_nor_leads_until_its_disk_is_back() {
+        let held = [3, 2, 1].iter().fold(state(3), |state, brick| change(&state, remove(*brick, LeaveReason::Lost)));
+        let mut all = heard(&[&[1, 2, 3], &[2, 1, 3], &[3, 1, 2]]);
+        all.unserved = (1..=3).map(|brick| BrickId([brick; 16])).collect();
+        assert_eq!(plan(&held, &all), []);
+        all.unserved.remove(&BrickId([2; 16]));
+        let (after, _) = settle(&held, &all);
+        assert_eq!((set(&after).primary, set(&after).held.len()), (BrickId([2; 16]), 1));
     }
 
     #[test] // R8

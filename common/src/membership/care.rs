@@ -30,6 +30,8 @@ pub struct Heard {
     pub lost: BTreeSet<NodeId>,
     /// Whom each node that is heard hears, as it said last.
     pub hears: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// Bricks whose nodes answer, but say that the disk is missing or hangs.
+    pub unserved: BTreeSet<BrickId>,
 }
 
 impl Heard {
@@ -58,8 +60,10 @@ impl Heard {
 /// What brings a set on whose members are held, if anything does.
 /// `may_return` says of a member that was held whether it has waited long enough.
 pub fn choose_change(set: &SetMap, heard: &Heard, may_return: impl Fn(BrickId) -> bool) -> Option<SetChange> {
+    // A brick without a disk would drop out again at once, and each change of primary starts an epoch.
+    let is_served = |brick: &&BrickId| !heard.unserved.contains(*brick);
     // The primary first: it goes on with what it has.
-    let mut held: Vec<BrickId> = set.held.keys().copied().collect();
+    let mut held: Vec<BrickId> = set.held.keys().filter(is_served).copied().collect();
     held.sort_by_key(|brick| *brick != set.primary);
     let is_there = |brick: &BrickId| set.member(*brick).is_some_and(|member| heard.is_there(set, member.node));
     let is_back =
@@ -71,7 +75,7 @@ pub fn choose_change(set: &SetMap, heard: &Heard, may_return: impl Fn(BrickId) -
         return None;
     }
     let hears_leader = |brick: &&BrickId| set.member(**brick).is_some_and(|member| heard.heard.contains(&member.node));
-    let mut fit: Vec<BrickId> = set.in_sync.iter().filter(hears_leader).copied().collect();
+    let mut fit: Vec<BrickId> = set.in_sync.iter().filter(hears_leader).filter(is_served).copied().collect();
     fit.sort_by_key(|brick| set.held.contains_key(brick));
     let promotes = |brick| SetChange::PromotePrimary { brick };
     fit.into_iter().map(promotes).find(|change| apply_change(set, set.epoch, change).is_ok())

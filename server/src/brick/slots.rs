@@ -153,6 +153,13 @@ fn open_again(volume: &Volume, applied: u64, map: &VolumeMap, set: &SetMap, node
     }
 }
 
+/// The sets whose bricks here could not be opened, or were closed.
+pub fn unopened(volume: &Volume) -> Vec<SetId> {
+    let state = volume.lock();
+    let slots = state.map.sets.iter().zip(&state.sets);
+    slots.filter(|(_, slot)| matches!(slot, Slot::Failed(_))).map(|(set, _)| set.id).collect()
+}
+
 /// Sets go on without a brick that is not served here, though its node answers (R3).
 pub fn give_up_missing(volume: &Volume, node: NodeId, ways: &Ways) {
     let state = volume.lock();

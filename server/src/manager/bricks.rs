@@ -102,7 +102,8 @@ impl Bricks {
         }
     }
 
-    /// Tells the host whether the other one of two nodes has the only vote and is lost, until it is dropped.
+    /// Tells the host whether the other one of two nodes has the only vote and is lost, and tells the node which
+    /// replicas are not served, until it is dropped.
     pub async fn mind_voter(self: Arc<Self>, node: Arc<Node>) {
         let mut ticks = every(VOTER_INTERVAL);
         loop {
@@ -112,6 +113,7 @@ impl Bricks {
                 _ => false,
             };
             self.host.note_voter_lost(is_lost);
+            node.unserved.send_replace(self.host.unserved_replicas());
         }
     }
 

@@ -101,6 +101,7 @@ mod tests {
             commands: 0,
             sights,
             store: Default::default(),
+            unserved: Vec::new(),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::security::grants::Grants;
 use crate::security::tls::Credentials;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::{ClusterState, Standing};
-use brickfs_common::ids::NodeId;
+use brickfs_common::ids::{BrickId, NodeId};
 use brickfs_proto::v1::propose_reply::Result as Answer;
 use brickfs_proto::v1::{ProposeReply, ProposeRequest};
 use bytes::Bytes;
@@ -84,6 +84,8 @@ pub struct Node {
     pub(super) staging: Mutex<Staging>,
     /// What members of this node's sets ask for.
     pub(super) asks: SetAsks,
+    /// See `Look::unserved`.
+    pub(super) unserved: watch::Sender<Vec<BrickId>>,
     /// Set once the node has joined another cluster: everything starts anew.
     pub(super) is_rejoined: watch::Sender<bool>,
 }
@@ -165,6 +167,7 @@ impl Node {
             raft: self.member.status(),
             commands: self.member.state().map_or(0, |state| state.applied),
             sights: self.peers.sights(),
+            unserved: self.unserved.borrow().clone(),
             is_stopping: self.member.is_retiring(),
             store: StoreLook {
                 sync_ms: u64::try_from(self.member.db().sync_time().as_millis()).unwrap_or(u64::MAX),

@@ -140,7 +140,9 @@ fn heard_as_leader(node: &Node, lease_ms: u64) -> Option<(Arc<ClusterState>, Hea
         return None;
     }
     let state = node.state().ok()?;
-    let heard = node.peers.heard(state.nodes.keys().copied(), lease_ms)?;
+    let mut heard = node.peers.heard(state.nodes.keys().copied(), lease_ms)?;
+    heard.unserved.extend(node.peers.last_looks().into_iter().flat_map(|look| look.unserved));
+    heard.unserved.extend(node.unserved.borrow().iter());
     Some((state, heard))
 }
 

@@ -161,6 +161,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         authority,
         staging: Mutex::new(Staging::open(dir)),
         asks: SetAsks::default(),
+        unserved: watch::Sender::default(),
         is_rejoined: watch::Sender::new(false),
     });
     let opened = Opened { node, records, cluster: own.cluster, thread };

@@ -57,6 +57,7 @@ impl Manager {
             heard: nodes(&mut self.set.bricks().filter(is_heard)),
             lost: nodes(&mut self.set.bricks().filter(|member| !is_heard(member))),
             hears: self.hears.clone(),
+            ..Heard::default()
         }
     }
 

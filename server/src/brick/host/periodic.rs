@@ -1,7 +1,8 @@
 //! The timers of a shard. They are tasks of its worker, so they pause while it hangs. The volume then sees a gap between
 //! two ticks, and extends its clients' leases by that much.
 
-use super::{Served, Shard};
+use super::{Served, Shard, lock};
+use crate::brick::slots;
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;
@@ -34,6 +35,8 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |served, shard, count| {
         upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS));
+        let unopened = slots::unopened(&shard.volume);
+        *lock(&shard.unopened) = unopened;
     });
     shard.worker.spawn(Box::pin(drive_resizes(served.clone(), shard.clone())));
 }

@@ -1,7 +1,7 @@
 //! What the manager asks about the bricks of a started volume. These functions block their caller. Those behind the
 //! status and the metrics never wait for a stalled shard; the others refuse to begin on one.
 
-use super::{Host, Served, probes};
+use super::{Host, Served, lock, probes};
 use crate::brick::status::{BrickStatus, brick_status};
 use crate::brick::volume::replication::compare;
 use crate::brick::volume::replication::compare::{Answer, Question};
@@ -49,6 +49,21 @@ impl Host {
             true => block_on(shard.ask(answer)).unwrap_or(Err(Errno::EHOSTDOWN)),
             false => answer(&shard.volume),
         }
+    }
+
+    /// The replicas whose disks are missing or hang. This one does not block.
+    pub fn unserved_replicas(&self) -> Vec<BrickId> {
+        let open: Vec<_> = lock(&self.table).started.values().filter(|served| served.is_open()).cloned().collect();
+        let mut bricks = Vec::new();
+        for served in open {
+            for set in served.newest_map().sets.iter().filter(|set| set.members.len() > 1) {
+                let shard = served.shard_of(set.id);
+                if shard.health.is_stalled() || lock(&shard.unopened).contains(&set.id) {
+                    bricks.extend(set.member_on(self.node()).map(|member| member.brick));
+                }
+            }
+        }
+        bricks
     }
 
     /// The bricks of a served volume.

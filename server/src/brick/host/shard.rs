@@ -7,6 +7,7 @@ use super::stalls::{self, Health};
 use super::{Served, Silence};
 use crate::brick::open::open_volume;
 use crate::brick::replica::MemberMessage;
+use crate::brick::slots;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::driver;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, stripes};
@@ -55,6 +56,8 @@ pub struct Shard {
     pub health: Arc<Health>,
     /// Whether its disks pass their tests.
     pub(super) probes: Probes,
+    /// A recent copy of `slots::unopened`, for threads that must not take the volume's lock.
+    pub(super) unopened: Mutex<Vec<SetId>>,
     /// The ways from this shard to others.
     pub(super) ways: Ways,
     /// Signals a new map during a layout change.
@@ -110,6 +113,7 @@ impl Shard {
         pending_scan::mend_beside(&volume);
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {
+            unopened: Mutex::new(slots::unopened(&volume)),
             volume,
             worker,
             health,

@@ -197,7 +197,7 @@ pub async fn watch_nodes(cluster: Arc<Cluster>) {
         let hears = heard.iter().map(|node| (*node, answering(Host::Node(node_index(*node))))).collect();
         let commands = {
             let mut state = lock(&cluster.manager.0);
-            state.heard = Heard { heard, lost: lost.collect(), hears };
+            state.heard = Heard { heard, lost: lost.collect(), hears, ..Heard::default() };
             plan_set_care(&state.cluster, &state.heard, 0, |_, _, _| true)
         };
         for command in commands {

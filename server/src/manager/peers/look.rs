@@ -2,7 +2,7 @@
 
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::RaftStatus;
-use brickfs_common::ids::NodeId;
+use brickfs_common::ids::{BrickId, NodeId};
 use brickfs_common::versions::Versions;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,9 @@ pub struct Look {
     /// How its cluster store is.
     #[serde(default)]
     pub store: StoreLook,
+    /// Its replicas whose disks are missing or hang.
+    #[serde(default)]
+    pub unserved: Vec<BrickId>,
     /// It is about to exit.
     #[serde(default)]
     pub is_stopping: bool,
