@@ -10,6 +10,7 @@
 //! Where the figures come from is `manager/figures.rs`.
 
 pub mod figures;
+mod host_header;
 pub mod page;
 pub mod text;
 
@@ -133,7 +134,7 @@ async fn serve_plain<S: Source>(listener: TcpListener, source: Arc<S>, limit: Du
             Ok((socket, _)) => {
                 let source = source.clone();
                 tokio::spawn(async move {
-                    answer(socket, source, None, limit).await;
+                    answer(socket, source, Access::Unauthenticated, limit).await;
                     drop(place);
                 });
             }
@@ -163,7 +164,7 @@ async fn serve_tls<S: Source>(listener: TcpListener, source: Arc<S>, tls: Server
     while let Some(connection) = connections.next().await {
         if let Ok(connection) = connection {
             let refusal = gate.refusal(connection.remote());
-            tokio::spawn(answer(connection, source.clone(), refusal, limit));
+            tokio::spawn(answer(connection, source.clone(), refusal.map_or(Access::Granted, Access::Refused), limit));
         }
     }
 }
@@ -185,19 +186,30 @@ impl Gate {
     }
 }
 
+/// What a connection's certificate allows.
+#[derive(Clone, Copy)]
+enum Access {
+    Unauthenticated,
+    Granted,
+    Refused(Refusal),
+}
+
 /// Answers one request, or says why not, and ends the connection.
 async fn answer<S: Source>(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     source: Arc<S>,
-    refusal: Option<Refusal>,
+    access: Access,
     limit: Duration,
 ) {
     let service = service_fn(move |request: Request<Incoming>| {
         let source = source.clone();
         async move {
-            Ok::<_, Infallible>(match refusal {
-                None => respond(&request, source).await,
-                Some(refusal) => plain(StatusCode::FORBIDDEN, format!("{refusal}\n")),
+            Ok::<_, Infallible>(match access {
+                Access::Unauthenticated if !host_header::is_allowed(&request) => {
+                    plain(StatusCode::FORBIDDEN, host_header::REFUSAL)
+                }
+                Access::Unauthenticated | Access::Granted => respond(&request, source).await,
+                Access::Refused(refusal) => plain(StatusCode::FORBIDDEN, format!("{refusal}\n")),
             })
         }
     });

@@ -111,9 +111,9 @@ async fn programs_of_this_machine_read_them_in_plain_http() {
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n") && head.contains("text/plain; version=0.0.4"), "{head}");
     assert_eq!(parse(body)["brickfs_raft_term"], 7.0);
     for (request, status) in [
-        ("GET / HTTP/1.1\r\nHost: x\r\n\r\n", "503"),
-        ("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx", "405"),
-        ("GET /metrics/../etc HTTP/1.1\r\nHost: x\r\n\r\n", "404"),
+        ("GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "503"),
+        ("POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx", "405"),
+        ("GET /metrics/../etc HTTP/1.1\r\nHost: localhost\r\n\r\n", "404"),
         ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx", "405"),
         ("DELETE /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "405"),
         ("nonsense\r\n\r\n", "400"),
@@ -121,6 +121,25 @@ async fn programs_of_this_machine_read_them_in_plain_http() {
         let answer = ask(address, request.as_bytes()).await;
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {answer}");
     }
+}
+
+#[tokio::test]
+async fn plain_requests_for_a_foreign_host_are_refused() {
+    let (address, ..) = listen("127.0.0.1", false).await;
+    let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let is_refused = async |path: &str, host: &str| {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        ask(address, request.as_bytes()).await.starts_with("HTTP/1.1 403 ")
+    };
+    for path in ["/", METRICS] {
+        for host in ["LocalHost:8080", "127.0.0.1", "[::1]:24181", &own] {
+            assert!(!is_refused(path, host).await, "{host}");
+        }
+        for host in ["site.example:24181", "localhost.example", "127.0.0.1.example", "two words"] {
+            assert!(is_refused(path, host).await, "{host}");
+        }
+    }
+    assert!(is_refused("/", "alias").await && !is_refused(METRICS, "alias").await);
 }
 
 #[tokio::test]
