@@ -1,9 +1,37 @@
 # Alert rules for BrickFS. Add this file to rule_files in prometheus.yml, and scrape every node in a job named "brickfs".
 # Every node reports the state of all replica sets, so those alerts also fire when the affected node is down. If one
 # Prometheus scrapes several clusters, give each a "cluster" label.
+# An alert's timer restarts when its labels change, so the rules drop the state, the cause and the primary's node.
 groups:
   - name: brickfs
     rules:
+      - alert: BrickfsVolumeFailing
+        expr: max by (cluster, volume) (brickfs_problems{impact=~"read-only|damaged|unavailable"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Some data of volume {{ $labels.volume }} is unreadable, unwritable or damaged"
+          description: >-
+            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=%q})" $labels.cluster $labels.volume
+            | query | sortByLabel "cause" }} {{ .Labels.cause }}{{ end }}. See 'brickctl volume status {{ $labels.volume }}'.
+      - alert: BrickfsVolumeNotHealthy
+        expr: min by (cluster, volume) (brickfs_volume_healthy) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} is not healthy"
+          description: >-
+            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=%q})" $labels.cluster $labels.volume
+            | query | sortByLabel "cause" }} {{ .Labels.cause }}{{ end }}. See 'brickctl volume status {{ $labels.volume }}'.
+      - alert: BrickfsClusterNotHealthy
+        expr: max by (cluster) (brickfs_problems{volume=""}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Raft or a node has a problem"
+          description: >-
+            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=''})" $labels.cluster
+            | query | sortByLabel "cause" }} {{ .Labels.cause }}{{ end }}. See 'brickctl cluster status'.
       - alert: BrickfsNodeDown
         expr: up{job="brickfs"} == 0
         for: 1m
@@ -26,11 +54,11 @@ groups:
           summary: "{{ $labels.instance }} cannot reach all other nodes"
           description: "See 'brickctl cluster status'."
       - alert: BrickfsSetNotWritable
-        expr: max by (cluster, volume, set, state) (brickfs_set_state{state=~"read-only|stands-still|waiting"}) == 1
+        expr: max by (cluster, volume, set) (brickfs_set_state{state=~"read-only|stands-still|waiting"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} accepts no writes ({{ $labels.state }})"
+          summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} accepts no writes"
           description: "See 'brickctl volume status {{ $labels.volume }}'."
       - alert: BrickfsSetDegraded
         expr: min by (cluster, volume, set) (brickfs_set_in_sync_replicas - brickfs_set_replicas) < 0
@@ -40,7 +68,9 @@ groups:
           summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} has a replica that is out of sync"
           description: "See 'brickctl volume heal {{ $labels.volume }}'."
       - alert: BrickfsHealNotShrinking
-        expr: brickfs_heal_backlog_items > 0 and brickfs_heal_backlog_items >= brickfs_heal_backlog_items offset 1h
+        expr: >-
+          max by (cluster, volume, set, brick, path) (brickfs_heal_backlog_items > 0)
+          >= max by (cluster, volume, set, brick, path) (brickfs_heal_backlog_items offset 1h)
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -74,11 +104,11 @@ groups:
           summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has reached its reserve"
           description: "Its set refuses new data. Delete files, or add bricks and rebalance."
       - alert: BrickfsOperationErrors
-        expr: sum by (cluster, instance, volume, path) (rate(brickfs_brick_operation_errors_total[5m])) > 0
+        expr: sum by (cluster, volume, set) (rate(brickfs_brick_operation_errors_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Requests to {{ $labels.path }} on {{ $labels.instance }} keep failing with EIO or ENOSPC"
+          summary: "Requests to set {{ $labels.set }} of volume {{ $labels.volume }} keep failing with EIO or ENOSPC"
           description: "See 'brickctl volume profile {{ $labels.volume }}' and the log of brickd."
       - alert: BrickfsRebalanceFailed
         expr: max by (cluster, volume) (brickfs_rebalance_state{state="failed"}) == 1
