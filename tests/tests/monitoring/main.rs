@@ -1,6 +1,7 @@
 //! What an administrator can see: mounts, locks, load, metrics and the status page.
 
 mod activity;
+mod health;
 mod metrics;
 mod status_page;
 mod watched;

@@ -7,6 +7,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::nodes::{Nodes, brick_on, free_port};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::time::Duration;
 
 pub const WITHIN: Duration = Duration::from_secs(60);
@@ -18,7 +19,11 @@ pub struct Watched {
 
 impl Watched {
     pub fn start(case: &Case) -> anyhow::Result<Watched> {
-        let dir = case.in_memory()?;
+        Watched::start_in(case.in_memory()?, 2)
+    }
+
+    /// The same with any replica count. A node's brick is on `disk-N` in the directory, if that exists.
+    pub fn start_in(dir: PathBuf, replica: usize) -> anyhow::Result<Watched> {
         let (mut nodes, mut addresses) = (Nodes::none(&dir)?, Vec::new());
         for _ in 0..3 {
             let address = format!("127.0.0.1:{}", free_port()?);
@@ -27,7 +32,7 @@ impl Watched {
         }
         nodes.join_all()?;
         nodes.wait_voters()?;
-        let volume = Copies::start_on(nodes, dir, 1, 2)?;
+        let volume = Copies::start_on(nodes, dir, 1, replica)?;
         volume.wait_whole(3)?;
         Ok(Watched { volume, addresses })
     }
