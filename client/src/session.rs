@@ -37,6 +37,8 @@ use tonic::{Status, Streaming};
 
 /// How often calls that wait for long are looked at.
 const TICK: Duration = Duration::from_millis(250);
+/// How soon a recent call is sent again after a set has put it off. Older ones wait for the tick.
+const RETRY: Duration = Duration::from_millis(30);
 /// First and longest pause between attempts to connect.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -85,7 +87,7 @@ pub fn run_beside(shared: &Arc<Shared>, runtime: &Arc<Runtime>) {
 fn drive_until_shut_down(shared: &Arc<Shared>, runtime: &Arc<Runtime>, session: Option<Session>) {
     let kept = shared.clone();
     let keep = async move { keep_sessions(&kept, session).await };
-    let tasks = [runtime.spawn(tick(shared.clone())), runtime.spawn(keep)];
+    let tasks = [runtime.spawn(tick(shared.clone())), runtime.spawn(retry(shared.clone())), runtime.spawn(keep)];
     driving::look_after(shared, runtime);
     tasks.iter().for_each(JoinHandle::abort);
     for task in tasks {
@@ -101,6 +103,15 @@ async fn tick(shared: Arc<Shared>) {
     loop {
         ticks.tick().await;
         shared.tick(Instant::now());
+    }
+}
+
+async fn retry(shared: Arc<Shared>) {
+    loop {
+        shared.put_off.notified().await;
+        tokio::time::sleep(RETRY).await;
+        shared.give_up_late(true);
+        shared.send_later();
     }
 }
 

@@ -129,6 +129,8 @@ pub struct Shared {
     pub(crate) options: ConnectOptions,
     /// No call waits any more, or the volume is shut down.
     pub(crate) quiet: Notify,
+    /// A replicated set has put off a recent call. The usual cause is a new epoch, which takes milliseconds.
+    pub(crate) put_off: Notify,
     /// The wheel was left with calls waiting, or the volume is shut down.
     wheel_left: Condvar,
     pub(crate) activity: Activity,
@@ -154,6 +156,7 @@ impl Shared {
         Shared {
             options,
             quiet: Notify::new(),
+            put_off: Notify::new(),
             wheel_left: Condvar::new(),
             activity: Activity::new(CLIENT_QUIET_MAX),
             client: client.id,

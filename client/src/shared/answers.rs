@@ -39,6 +39,9 @@ impl Shared {
             && let Some(pending) = state.pending.get_mut(reply.request)
         {
             let since = pending.since;
+            if since.elapsed() < 2 * super::PATIENCE && !self.told.lead(SetId(pending.call.set as u16)).is_alone {
+                self.put_off.notify_one();
+            }
             state.answered = state.answered.max(Some(since));
             state.later.insert(reply.request);
             self.told.note_asked_again();

@@ -76,7 +76,7 @@ impl Shared {
     }
 
     /// Fails the calls that are about to be sent again and must not be any more: those that a set has put off, or all.
-    pub(super) fn give_up_late(&self, are_put_off: bool) {
+    pub(crate) fn give_up_late(&self, are_put_off: bool) {
         let mut state = self.lock();
         if are_put_off && state.later.is_empty() {
             return;

@@ -19,6 +19,8 @@ const TICK: Duration = Duration::from_secs(1);
 const REPLICA_TICK: Duration = Duration::from_millis(100);
 /// For flushing what has changed (PROTOCOL 19).
 const FLUSH_TICK: Duration = Duration::from_secs(5);
+/// The pauses before each extra turn that unfinished transactions get in a new epoch.
+const SETTLE_PAUSES_MS: [u64; 4] = [30, 50, 80, 160];
 /// Bricks that failed to open are tried again after this many ticks.
 const RETRY_TICKS: u64 = 5;
 
@@ -38,6 +40,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
         let unopened = slots::unopened(&shard.volume);
         *lock(&shard.unopened) = unopened;
     });
+    shard.worker.spawn(Box::pin(settle_in_new_epochs(served.clone(), shard.clone())));
     shard.worker.spawn(Box::pin(drive_resizes(served.clone(), shard.clone())));
 }
 
@@ -84,6 +87,22 @@ async fn tick_replicas(served: Arc<Served>, shard: Arc<Shard>) {
             served.note_change();
         }
         sleep(REPLICA_TICK).await;
+    }
+}
+
+/// A set refuses the steps of transactions while it changes its epoch. Their names would stay locked until the next tick.
+async fn settle_in_new_epochs(served: Arc<Served>, shard: Arc<Shard>) {
+    let epochs = || served.map().sets.iter().map(|set| set.epoch).sum::<u64>();
+    let (lane, mut changes, mut seen) = (served.context.scheduler.lane(1), served.changes(), epochs());
+    while !served.is_stopped() && changes.changed().await.is_ok() {
+        if std::mem::replace(&mut seen, epochs()) == seen {
+            continue;
+        }
+        for pause_ms in SETTLE_PAUSES_MS {
+            sleep(Duration::from_millis(pause_ms)).await;
+            let shard = shard.clone();
+            lane.run(move || block_on(transactions::settle_unfinished(&shard.volume))).await;
+        }
     }
 }
 
