@@ -90,7 +90,7 @@ impl Away {
         let (renewing, ended) = mpsc::sync_channel(1);
         *self.keys.renewing.lock().unwrap_or_else(PoisonError::into_inner) = Some(renewing);
         let woken = keys.clone();
-        self.keys.credentials.on_announcement(move || woken.upgrade().iter().for_each(|keys| keys.wake()));
+        self.keys.credentials.on_other_ca(move || woken.upgrade().iter().for_each(|keys| keys.wake()));
         let run = move || keep_renewed(&keys, &addresses, &ended);
         std::thread::Builder::new().name("brickfs-renew".into()).spawn(run).map(drop)
     }
@@ -108,12 +108,19 @@ impl Away {
 
     /// Connects to each address, and switches to a new CA if one is announced. Returns whether any node answered.
     pub fn follow_ca_rotation(&self) -> anyhow::Result<bool> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let tls = ClientTls::member(self.credentials(), None)?;
-        let probes = self.addresses.chunks(1).map(|address| connect_to_any(address, &tls, None));
-        let has_answer = runtime.block_on(futures::future::join_all(probes)).iter().any(Result::is_ok);
-        self.keys.switch_ca(&self.addresses).map(|()| has_answer)
+        let answers = self.keys.announcements(&self.addresses)?;
+        self.credentials().set_announced(answers.iter().flatten().next().cloned());
+        self.keys.switch_ca(&self.addresses).map(|()| !answers.is_empty())
     }
+}
+
+fn all_addresses(given: &[String], bundle: &Bundle) -> Vec<String> {
+    given.iter().chain(bundle.addresses.iter().filter(|known| !given.contains(known))).cloned().collect()
+}
+
+/// The answer that more than half gave. A removed voter's address stays in bundles, so one node's answer is not enough.
+fn majority<T: PartialEq>(answers: &[Option<T>]) -> Option<&T> {
+    answers.iter().find(|answer| 2 * answers.iter().filter(|other| other == answer).count() > answers.len())?.as_ref()
 }
 
 fn is_due(identity: &Identity) -> bool {
@@ -141,8 +148,11 @@ fn keep_renewed(keys: &Weak<Keys>, addresses: &[String], ended: &mpsc::Receiver<
         }
         let pause = keys.credentials.identity().renewal_pause().min(pause_max);
         drop(keys);
-        if ended.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Disconnected) {
-            return;
+        match ended.recv_timeout(pause) {
+            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+            // This thread's own failed handshakes wake it too.
+            Ok(()) if !last.is_empty() => std::thread::sleep(pause.min(SWITCH_PAUSE)),
+            _ => {}
         }
     }
 }
@@ -191,6 +201,17 @@ impl Keys {
         }
     }
 
+    /// What each address that answers announces.
+    fn announcements(&self, addresses: &[String]) -> anyhow::Result<Vec<Option<AuthorityCertificate>>> {
+        let probes = addresses.chunks(1).map(|address| async move {
+            let credentials = Credentials::new((*self.credentials.identity()).clone(), Revocations::default());
+            connect_to_any(address, &ClientTls::member(&credentials, None).ok()?, None).await.ok()?;
+            Some(credentials.announced())
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(runtime.block_on(futures::future::join_all(probes)).into_iter().flatten().collect())
+    }
+
     /// Takes the remaining steps to an announced CA.
     fn switch_ca(&self, addresses: &[String]) -> anyhow::Result<()> {
         let Some(ca) = self.credentials.announced() else { return Ok(()) };
@@ -202,8 +223,10 @@ impl Keys {
         let _lock = self.lock(FlockOperation::LockExclusive)?;
         let mut bundle = self.read_own()?;
         if *bundle.authority() != ca {
-            // A client gets few certificates, so it first checks that it can store one.
-            self.store(&bundle)?;
+            let answers = self.announcements(&all_addresses(addresses, &bundle))?;
+            let ca = majority(&answers).context("most reachable nodes do not announce the new CA")?.clone();
+            self.credentials.set_announced(Some(ca.clone()));
+            crate::security::files::check_writable(&self.file)?;
             bundle = self.request(addresses, &bundle, &ca)?;
             self.store(&bundle)?;
             tracing::info!(file = %self.file.display(), "this client has switched to the new CA");
@@ -245,9 +268,9 @@ impl Keys {
     fn ask(&self, addresses: &[String], bundle: &Bundle, request: &RenewRequest) -> anyhow::Result<String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut last = anyhow::anyhow!("no node address is known");
-        for address in addresses.iter().chain(bundle.addresses.iter().filter(|known| !addresses.contains(known))) {
+        for address in all_addresses(addresses, bundle) {
             let asked = async {
-                let mut client = ClusterClient::new(connect(vec![address.clone()], &self.credentials).await?);
+                let mut client = ClusterClient::new(connect(vec![address], &self.credentials).await?);
                 let reply = client.renew(request.clone()).await;
                 reply.map_err(|status| anyhow::anyhow!("{}", explain(&describe(&status))))
             };
@@ -278,7 +301,7 @@ fn read(file: &Path) -> anyhow::Result<Bundle> {
 fn identity_of(bundle: &Bundle) -> anyhow::Result<Identity> {
     let name = &bundle.name;
     bundle.identity(SystemTime::now()).with_context(|| {
-        format!("client '{name}' is no longer authorised: remove it and add it again with 'brickctl client' on a node")
+        format!("client '{name}' is no longer authorised: get a new bundle with 'brickctl client reissue' on a node")
     })
 }
 
@@ -304,4 +327,16 @@ pub fn explain(reason: &str) -> String {
         return "the node belongs to a different cluster than this client's bundle".to_owned();
     }
     reason.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::majority;
+
+    #[test]
+    fn one_node_cannot_move_a_client_to_another_ca_against_the_others() {
+        assert_eq!(majority(&[Some("own"), Some("new"), Some("new")]), Some(&"new"));
+        assert_eq!(majority(&[Some("own"), None, None]), None);
+        assert_eq!(majority(&[Some("own"), Some("new")]), None);
+    }
 }

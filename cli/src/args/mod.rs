@@ -283,7 +283,11 @@ pub enum ClusterCommand {
 #[derive(Subcommand, Debug)]
 pub enum RotateCa {
     /// Create a new CA, and accept the old one only for certificates that the cluster has recorded
-    Start,
+    Start {
+        /// Continue even if some clients will need reissued bundles
+        #[arg(long)]
+        force: bool,
+    },
     /// Show the nodes and clients that still need new credentials
     Status,
     /// Drop the old CA, and close the connections that depend on it

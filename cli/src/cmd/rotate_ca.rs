@@ -11,12 +11,12 @@ use brickfs_common::cluster::ca_rotation::{CaReport, Need};
 pub fn run(global: &Global, step: &RotateCa) -> anyhow::Result<Outcome> {
     let door = playground::door_of(global)?;
     let request = match step {
-        RotateCa::Start => {
+        RotateCa::Start { force } => {
             // The rotation would lock out an administrator whose bundle is from an older release.
             if let crate::door::Door::Host { away, .. } = &door {
                 away.renew_if_outdated()?;
             }
-            AdminCall::RotateCaStart {}
+            AdminCall::RotateCaStart { force: *force }
         }
         RotateCa::Status => AdminCall::RotateCaStatus {},
         RotateCa::Finish { force } => AdminCall::RotateCaFinish { force: *force },
@@ -49,6 +49,7 @@ fn describe(report: &CaReport) -> String {
         let name = &client.name;
         match (client.needs, report.rotating) {
             (Need::Reissue, _) => format!("Client '{name}' needs a new bundle: run 'brickctl client reissue {name}'."),
+(Need::Remount, _) => format!("Client '{name}' has a mount on the old CA: remount with 0.3.0 or later."),
             (Need::Renew, true) => {
                 format!("Client '{name}' has not switched: mount with 0.3.0 or later, or run 'brickctl client renew' there.")
             }

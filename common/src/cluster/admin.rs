@@ -224,7 +224,9 @@ pub enum AdminCall {
     ClientReissue {
         name: String,
     },
-    RotateCaStart {},
+    RotateCaStart {
+        force: bool,
+    },
     RotateCaStatus {},
     RotateCaFinish {
         force: bool,
@@ -260,7 +262,7 @@ impl AdminCall {
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
             AdminCall::InspectHosts {} => false,
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => false,
-            AdminCall::RotateCaStart {} | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
+            AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
             // Its id tells a repetition from a restore on a node that has volumes.
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => true,

@@ -100,6 +100,15 @@ impl CaState {
         rotation.certificates.remove(&holder).unwrap_or_default()
     }
 
+    /// A client has received another certificate of the old CA, so it has to switch again, and needs room for that.
+    pub(super) fn note_renewal(&mut self, client: NodeId) {
+        let Some(rotation) = &mut self.rotation else { return };
+        rotation.ready.remove(&client);
+        if let Some(issued) = rotation.certificates.get_mut(&client).filter(|it| it.len() >= CLIENT_CERTIFICATES_MAX) {
+            issued.remove(0);
+        }
+    }
+
     /// A removed node may have the new key, perhaps its only copy. The key is replaced while that is still possible.
     pub(super) fn note_node_removed(&mut self) {
         match &self.rotation {
@@ -188,7 +197,7 @@ fn finish(state: &mut ClusterState, force: bool) -> Result<(), CaRefusal> {
     if !clients.is_empty() && !force {
         return Err(CaRefusal::ClientsPending(list(&clients)));
     }
-    let mut take = |id: &NodeId| rotation.certificates.remove(id).filter(|_| rotation.ready.contains(id));
+    let mut take = |id: &NodeId| rotation.certificates.remove(id);
     state.nodes.iter_mut().for_each(|(id, node)| node.certificates = take(id).unwrap_or_default());
     state.clients.values_mut().for_each(|client| client.certificates = take(&client.id).unwrap_or_default());
     // They contain the hash of the old CA.
@@ -204,7 +213,8 @@ fn nodes_where(state: &ClusterState, is_wanted: impl Fn(&NodeId, &NodeState) -> 
     names
 }
 
-fn list(names: &[String]) -> String {
+/// Names for a message, of limited length.
+pub fn list(names: &[String]) -> String {
     match names.split_at_checked(NAMED_MAX) {
         Some((named, rest)) if !rest.is_empty() => format!("{} and {} more", named.join(", "), rest.len()),
         _ => names.join(", "),
@@ -263,6 +273,8 @@ pub enum Need {
     Renew,
     /// Its bundle proves nothing, so an administrator has to give it another.
     Reissue,
+    /// It has switched, but one of its mounts is still connected under the old CA.
+    Remount,
 }
 
 #[cfg(test)]

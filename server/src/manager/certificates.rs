@@ -8,7 +8,7 @@ use crate::security::identity::{Identity, NewKey};
 use crate::security::role::{Holder, Role};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{Command, RenewCertificate};
-use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::ids::NodeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_proto::v1::RenewRequest;
@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 pub const CERTIFICATE_LIFE_S: u64 = 90 * 24 * 3_600;
 /// Longest pause between two looks at the own certificate, so that a clock that was set is noticed.
 const LOOK_MAX: Duration = Duration::from_secs(600);
-/// The same while the certificate is from before release 0.3.0, which prevents a CA rotation.
+/// How often a node checks whether an upgrade requires it to renew early.
 const LOOK_OUTDATED: Duration = Duration::from_secs(2);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -74,8 +74,23 @@ impl Node {
         }
     }
 
+    /// Each recorded certificate displaces an older one, so repeated failures to store one would revoke the one in use.
+    fn check_writable(&self) -> anyhow::Result<()> {
+        let _files = self.staging();
+        crate::security::files::check_writable(&Identity::path(&self.state_dir))
+    }
+
+    /// Whether the cluster has been upgraded and lacks the record of this node's key, which a CA rotation needs.
+    fn must_record_key(&self, state: &ClusterState) -> bool {
+        let lacks_key = |own: &NodeState| !own.certificates.iter().any(|it| it.serial.names_key());
+        state.cluster_version >= CLUSTER_VERSION_0_3
+            && self.has_outdated_certificate()
+            && state.nodes.get(&self.id).is_some_and(lacks_key)
+    }
+
     /// Gets a new certificate for this node and uses it from now on.
     async fn renew(&self) -> anyhow::Result<()> {
+        self.check_writable()?;
         // In a CA rotation, other nodes recognise this one by its key, even if they or it miss the rest of this renewal.
         let keeps_key = self.has_outdated_certificate() || self.credentials.trust().pins.is_some();
         let key = if keeps_key { NewKey::reuse(&Identity::path(&self.state_dir))? } else { NewKey::make()? };
@@ -117,17 +132,21 @@ impl Node {
     pub async fn keep_certificate(self: Arc<Self>) {
         loop {
             let identity = self.credentials.identity();
-            let is_outdated = self.has_outdated_certificate();
-            let is_upgraded = self.state().is_ok_and(|state| state.cluster_version >= CLUSTER_VERSION_0_3);
-            if (identity.wants_renewal(SystemTime::now()) || is_outdated && is_upgraded)
+            let must_record = self.state().is_ok_and(|state| self.must_record_key(&state));
+            if (identity.wants_renewal(SystemTime::now()) || must_record)
                 && let Err(error) = self.renew().await
             {
                 let left = identity.expires().duration_since(SystemTime::now()).unwrap_or_default();
                 let error = format!("{error:#}");
                 tracing::warn!(left_s = left.as_secs(), error, "the certificate of this node could not be renewed");
             }
-            sleep(self.credentials.identity().renewal_pause().min(if is_outdated { LOOK_OUTDATED } else { LOOK_MAX }))
-                .await;
+            let upgraded = async {
+                sleep(LOOK_OUTDATED).await;
+                while !self.state().is_ok_and(|state| self.must_record_key(&state)) {
+                    sleep(LOOK_OUTDATED).await;
+                }
+            };
+            timeout(self.credentials.identity().renewal_pause().min(LOOK_MAX), upgraded).await.ok();
         }
     }
 }

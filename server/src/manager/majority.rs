@@ -96,6 +96,7 @@ mod tests {
             node: id(own),
             version: String::new(),
             protocol: brickfs_common::versions::PEER_VERSIONS,
+            old_ca_clients: Default::default(),
             has_key: false,
             raft,
             commands: 0,

@@ -66,7 +66,6 @@ use crate::manager::join::Wish;
 use crate::manager::raft::ManagerThread;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
-use brickfs_common::cluster::ca_rotation::CaStep;
 use brickfs_common::cluster::command::check_block_size;
 use brickfs_common::cluster::command::{Command, Refusal};
 use brickfs_common::cluster::state::{ClusterState, NodeRole, VolumeState};
@@ -276,10 +275,10 @@ impl Manager {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
             AdminCall::PeerCanStop { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
-            AdminCall::RotateCaStart {} => {
-                Command::RotateCa(CaStep::Start { current: self.node.credentials.identity().authority().pem() })
+            AdminCall::RotateCaStart { force } => ca_rotation::start_command(&self.node, force)?,
+            AdminCall::RotateCaFinish { force } => {
+                self.block_on(ca_rotation::finish_command(self.node.clone(), force))??
             }
-            AdminCall::RotateCaFinish { force } => Command::RotateCa(CaStep::Finish { force }),
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => bail!("not a change"),
             AdminCall::ClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
                 bail!("internal error: adding a client is not a single command")
@@ -338,11 +337,10 @@ impl Manager {
         Ok(match call {
             AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
             AdminCall::VolumeList {} => {
-                let state = self.state()?;
-                AdminResult::Volumes(state.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
+                AdminResult::Volumes(self.state()?.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
             }
             AdminCall::VolumeInfo { name } => AdminResult::Volume(VolumeInfo::from(&*self.volume(&name)?)),
-            AdminCall::VolumeRemoveReplicas { .. } => AdminResult::Done {},
+            AdminCall::VolumeRemoveReplicas { .. } | AdminCall::ScraperAdd { .. } => AdminResult::Done {},
             AdminCall::VolumeCreate { name, replica, .. } | AdminCall::VolumeAddReplicas { name, replica, .. } => {
                 let notes = create::notes_on(&*self.state()?, replica);
                 AdminResult::Volume(VolumeInfo { notes, ..VolumeInfo::from(&*self.volume(&name)?) })
@@ -380,10 +378,9 @@ impl Manager {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => AdminResult::Done {},
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => AdminResult::Done {},
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => AdminResult::Done {},
-            AdminCall::ScraperAdd { .. } => AdminResult::Done {},
             AdminCall::ClientReissue { name } => AdminResult::Bundle(self.block_on(clients::reissue(node, name))??),
-            AdminCall::RotateCaStart {} | AdminCall::RotateCaStatus {} | AdminCall::RotateCaFinish { .. } => {
-                AdminResult::Ca(ca_rotation::report(&node)?)
+            AdminCall::RotateCaStart { .. } | AdminCall::RotateCaStatus {} | AdminCall::RotateCaFinish { .. } => {
+                AdminResult::Ca(self.block_on(ca_rotation::report(node))??)
             }
             AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
             AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
@@ -427,7 +424,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
         AdminCall::VolumeHealBegin { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
-        AdminCall::RotateCaStart {} | AdminCall::RotateCaFinish { .. } => false,
+        AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } => true,
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,

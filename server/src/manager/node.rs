@@ -163,6 +163,7 @@ impl Node {
             node: self.id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             protocol: self.peers.protocol,
+            old_ca_clients: self.credentials.old_ca_clients(),
             has_key: self.authority().is_some(),
             raft: self.member.status(),
             commands: self.member.state().map_or(0, |state| state.applied),

@@ -101,7 +101,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         }
         AdminCall::ScraperAdd { name } => format!("client add {name} --metrics"),
         AdminCall::ClientReissue { name } => format!("client reissue {name}"),
-        AdminCall::RotateCaStart {} => "cluster rotate-ca start".to_owned(),
+        AdminCall::RotateCaStart { .. } => "cluster rotate-ca start".to_owned(),
         AdminCall::RotateCaFinish { force: false } => "cluster rotate-ca finish".to_owned(),
         AdminCall::RotateCaFinish { force: true } => "cluster rotate-ca finish --force".to_owned(),
         AdminCall::ClientRemove { name } => format!("client remove {name}"),

@@ -1,5 +1,5 @@
 //! Metrics of this node for Prometheus at `/metrics`, and the status page at `/`: in plain HTTP for programs of this
-//! machine, elsewhere over TLS with the certificate of a node or an administrator.
+//! machine, elsewhere over TLS with the certificate of a node, an administrator or a scraper.
 //!
 //! ```text
 //! mod.rs     listens, and answers few at a time, each for a short time
@@ -164,7 +164,9 @@ async fn serve_tls<S: Source>(listener: TcpListener, source: Arc<S>, tls: Server
     while let Some(connection) = connections.next().await {
         if let Ok(connection) = connection {
             let refusal = gate.refusal(connection.remote());
-            tokio::spawn(answer(connection, source.clone(), refusal.map_or(Access::Granted, Access::Refused), limit));
+            let is_scraper = connection.remote().identity.is_some_and(|identity| gate.grants.is_scraper(&identity));
+            let granted = if is_scraper { Access::MetricsOnly } else { Access::Granted };
+            tokio::spawn(answer(connection, source.clone(), refusal.map_or(granted, Access::Refused), limit));
         }
     }
 }
@@ -191,6 +193,7 @@ impl Gate {
 enum Access {
     Unauthenticated,
     Granted,
+    MetricsOnly,
     Refused(Refusal),
 }
 
@@ -208,7 +211,10 @@ async fn answer<S: Source>(
                 Access::Unauthenticated if !host_header::is_allowed(&request) => {
                     plain(StatusCode::FORBIDDEN, host_header::REFUSAL)
                 }
-                Access::Unauthenticated | Access::Granted => respond(&request, source).await,
+                Access::MetricsOnly if request.uri().path() != METRICS => {
+                    plain(StatusCode::FORBIDDEN, format!("{}\n", Refusal::OnlyMetrics))
+                }
+                Access::Unauthenticated | Access::Granted | Access::MetricsOnly => respond(&request, source).await,
                 Access::Refused(refusal) => plain(StatusCode::FORBIDDEN, format!("{refusal}\n")),
             })
         }

@@ -240,6 +240,23 @@ pub async fn connect(
     tls: &ClientTls,
     limit: Duration,
 ) -> io::Result<(ToNode, PeerIdentity)> {
+    // rustls chooses the own certificate before it sees the node's, so a node without the new CA takes a second handshake.
+    if let Some(next) = tls.credentials.as_ref().and_then(|credentials| credentials.trust().next.clone()) {
+        let (link, identity) = connect_once(address, from, &tls.presenting(&next), limit).await?;
+        let chain = link.stream().get_ref().1.peer_certificates();
+        if chain.and_then(|chain| chain.get(1)) == Some(next.authority().der()) {
+            return Ok((link, identity));
+        }
+    }
+    connect_once(address, from, tls, limit).await
+}
+
+async fn connect_once(
+    address: SocketAddr,
+    from: Option<IpAddr>,
+    tls: &ClientTls,
+    limit: Duration,
+) -> io::Result<(ToNode, PeerIdentity)> {
     let connect = async {
         let socket = match from.filter(|from| from.is_ipv4() == address.is_ipv4()) {
             Some(from) => connect_from(from, address).await?,

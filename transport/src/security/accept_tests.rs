@@ -72,7 +72,7 @@ async fn plain_text_and_old_tls_are_refused() {
     let _ = socket.read_to_end(&mut answer).await;
     assert!(answer.len() < 16, "nothing but an alert comes back");
 
-    let verifier = OfServers::Member { credentials: server.clone(), expected: None, answer: Arc::default() };
+    let verifier = OfServers::Member { credentials: server.clone(), expected: None };
     let old = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&version::TLS12])
         .unwrap()

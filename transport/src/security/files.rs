@@ -38,6 +38,11 @@ pub fn rewrite(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     replace(path, bytes, true)
 }
 
+/// Fails unless an existing file can be replaced. Certificates are limited, so this precedes the request for one.
+pub fn check_writable(path: &Path) -> anyhow::Result<()> {
+    read(path)?.map_or(Ok(()), |text| rewrite(path, text.as_bytes()))
+}
+
 fn replace(path: &Path, bytes: &[u8], keeps_owner: bool) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
         let mut name = path.as_os_str().to_owned();

@@ -68,6 +68,7 @@ impl fmt::Debug for NewKey {
 }
 
 /// A key with its certificate, and the authority that both sides believe.
+#[derive(Clone)]
 pub struct Identity {
     who: PeerIdentity,
     issued_s: u64,

@@ -37,6 +37,7 @@ impl<S> Link<S> {
 
     /// Like `known`, and also follows a CA rotation. `was_announcing` is from before the handshake.
     pub(super) fn verified(stream: S, credentials: Arc<Credentials>, peer: Verified, was_announcing: bool) -> Link<S> {
+        let peer = credentials.register(peer);
         Link::watching(stream, credentials, peer.who, move |trust| {
             if trust.admit(&peer).is_err() {
                 return Some("the certificate of the other end belongs to a CA that is being replaced");

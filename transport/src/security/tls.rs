@@ -6,16 +6,18 @@
 use crate::security::authority::AuthorityCertificate;
 use crate::security::identity::Identity;
 use crate::security::revocation::Revocations;
-use crate::security::trust::Trust;
+use crate::security::role::Role;
+use crate::security::trust::{Trust, Verified};
 use crate::security::verify::{OfClients, OfServers, PROVIDER};
 use brickfs_common::ids::NodeId;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, ServerConfig, SignatureScheme, version};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use tokio::sync::watch;
 
 /// gRPC is HTTP/2; naming it keeps these certificates from being used for another protocol.
@@ -27,7 +29,9 @@ pub struct Credentials {
     trust: RwLock<Arc<Trust>>,
     /// The new CA that a node has announced in a handshake.
     announced: Mutex<Option<AuthorityCertificate>>,
-    on_announcement: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    on_other_ca: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// The other ends of the open connections.
+    connected: Mutex<Vec<Weak<Verified>>>,
     revocations: RwLock<Arc<Revocations>>,
     changed: watch::Sender<()>,
 }
@@ -38,7 +42,8 @@ impl Credentials {
         Arc::new(Credentials {
             trust: RwLock::new(Arc::new(Trust::only(Arc::new(identity)))),
             announced: Mutex::default(),
-            on_announcement: OnceLock::new(),
+            connected: Mutex::default(),
+            on_other_ca: OnceLock::new(),
             revocations: RwLock::new(Arc::new(revocations)),
             changed: watch::Sender::new(()),
         })
@@ -68,14 +73,37 @@ impl Credentials {
     /// Records or forgets an announcement.
     pub fn set_announced(&self, ca: Option<AuthorityCertificate>) {
         let before = std::mem::replace(&mut *self.announced.lock().unwrap_or_else(PoisonError::into_inner), ca.clone());
-        if let Some(notify) = self.on_announcement.get().filter(|_| before != ca) {
+        if before != ca {
+            self.note_other_ca();
+        }
+    }
+
+    pub(super) fn note_other_ca(&self) {
+        if let Some(notify) = self.on_other_ca.get() {
             notify();
         }
     }
 
-    /// Sets the one function that is called when the announced CA changes. It must not block.
-    pub fn on_announcement(&self, notify: impl Fn() + Send + Sync + 'static) {
-        self.on_announcement.get_or_init(|| Box::new(notify));
+    /// Sets the one function that is called when a node announces or presents another CA. It must not block.
+    pub fn on_other_ca(&self, notify: impl Fn() + Send + Sync + 'static) {
+        self.on_other_ca.get_or_init(|| Box::new(notify));
+    }
+
+    /// Counts a connection as open until the result is dropped.
+    pub(super) fn register(&self, peer: Verified) -> Arc<Verified> {
+        let (peer, mut connected) = (Arc::new(peer), self.connected.lock().unwrap_or_else(PoisonError::into_inner));
+        connected.retain(|peer| peer.strong_count() > 0);
+        connected.push(Arc::downgrade(&peer));
+        peer
+    }
+
+    /// The clients that are connected under the old CA although a new one has been announced.
+    pub fn old_ca_clients(&self) -> BTreeSet<NodeId> {
+        let trust = self.trust();
+        let old = trust.announces.then(|| trust.current.authority().hash());
+        let connected = self.connected.lock().unwrap_or_else(PoisonError::into_inner);
+        let clients = connected.iter().filter_map(Weak::upgrade).filter(|peer| peer.who.role == Role::Client);
+        clients.filter(|peer| Some(peer.issuer) == old).map(|peer| peer.who.id).collect()
     }
 
     /// Whom we refuse.
@@ -116,26 +144,6 @@ impl ResolvesServerCert for Credentials {
 impl ResolvesClientCert for Credentials {
     fn resolve(&self, _root_hint_subjects: &[&[u8]], _sigschemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.identity().certified.clone())
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
-}
-
-/// The certificate with which the connecting side answers: its own under the CA that the node has just presented.
-#[derive(Debug, Default)]
-pub(super) struct Answer(Mutex<Option<Arc<Identity>>>);
-
-impl Answer {
-    pub(super) fn choose(&self, identity: Option<Arc<Identity>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = identity;
-    }
-}
-
-impl ResolvesClientCert for Answer {
-    fn resolve(&self, _root_hint_subjects: &[&[u8]], _sigschemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|identity| identity.certified.clone())
     }
 
     fn has_certs(&self) -> bool {
@@ -187,14 +195,20 @@ pub struct ClientTls {
 impl ClientTls {
     /// To any node of the own cluster, or to this one alone where one is given.
     pub fn member(credentials: &Arc<Credentials>, expected: Option<NodeId>) -> Result<ClientTls, Error> {
-        let answer = Arc::new(Answer::default());
-        let verifier = OfServers::Member { credentials: credentials.clone(), expected, answer: answer.clone() };
+        let verifier = OfServers::Member { credentials: credentials.clone(), expected };
         let config = ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(answer);
+            .with_client_cert_resolver(credentials.clone());
         Ok(ClientTls { config: finish(config), credentials: Some(credentials.clone()) })
+    }
+
+    /// The same, presenting this certificate instead of the one in use.
+    pub(super) fn presenting(&self, identity: &Identity) -> ClientTls {
+        let mut config = (*self.config).clone();
+        config.client_auth_cert_resolver = Credentials::new(identity.clone(), Revocations::default());
+        ClientTls { config: Arc::new(config), credentials: self.credentials.clone() }
     }
 
     /// The same for another protocol than gRPC.

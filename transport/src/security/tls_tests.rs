@@ -24,7 +24,7 @@ fn key_der(key: &KeyPair) -> PrivateKeyDer<'static> {
 
 /// A client that shows any certificate.
 fn showing(believed: &Arc<Credentials>, chain: Vec<CertificateDer<'static>>, key: &KeyPair) -> ClientTls {
-    let verifier = OfServers::Member { credentials: believed.clone(), expected: None, answer: Arc::default() };
+    let verifier = OfServers::Member { credentials: believed.clone(), expected: None };
     let config = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&version::TLS13])
         .unwrap()

@@ -1,8 +1,8 @@
 //! Which certificates one side presents and accepts, including while the cluster's CA is being replaced.
 //!
 //! During a rotation, a node has a certificate of each CA. The connecting side names its newest CA in the SNI extension,
-//! the node answers with its certificate of that CA if it has one, and the connecting side uses the CA that was answered
-//! with. Two nodes therefore connect whichever of them has learned of a step first, and programs without SNI see the old CA.
+//! the node answers with its certificate of that CA if it has one, and otherwise the connecting side tries again with the
+//! old CA. Two nodes therefore connect whichever of them is ahead, and programs without SNI see the old CA.
 //!
 //! A signature of the old CA then proves nothing, because a removed voter may have its key. Such a certificate must also
 //! be for a key that the cluster has recorded for its holder: a serial number ends with a hash of the public key.
@@ -92,7 +92,7 @@ impl Trust {
     }
 
     /// The own identity under the CA with this hash.
-    pub(super) fn under(&self, issuer: [u8; 32]) -> Option<&Arc<Identity>> {
+    fn under(&self, issuer: [u8; 32]) -> Option<&Arc<Identity>> {
         self.next.iter().chain([&self.current]).find(|identity| identity.authority().hash() == issuer)
     }
 

@@ -3,7 +3,7 @@
 
 use crate::security::authority::AuthorityCertificate;
 use crate::security::role::{PeerIdentity, Role};
-use crate::security::tls::{Answer, Credentials};
+use crate::security::tls::Credentials;
 use crate::security::trust::announcement;
 use brickfs_common::ids::{ClusterId, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -136,8 +136,6 @@ pub(super) enum OfServers {
         credentials: Arc<Credentials>,
         /// The one node that may answer; else any may.
         expected: Option<NodeId>,
-        /// Receives the certificate to answer with.
-        answer: Arc<Answer>,
     },
     /// To join: believed is who shows the authority's certificate with this SHA-256 and is vouched for by it.
     Joining([u8; 32]),
@@ -153,16 +151,16 @@ impl ServerCertVerifier for OfServers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self {
-            OfServers::Member { credentials, expected, answer } => {
+            OfServers::Member { credentials, expected } => {
                 let trust = credentials.trust();
-                let verified = trust.verify(end_entity, |chain| chain.check_server(end_entity, now))?;
+                let verified = trust.verify(end_entity, |chain| chain.check_server(end_entity, now));
+                let verified = verified.inspect_err(|_| credentials.note_other_ca())?;
                 let identity = verified.who;
                 check_revoked(credentials, &identity)?;
                 trust.admit(&verified)?;
                 if let Some(expected) = expected.filter(|expected| *expected != identity.id) {
                     return Err(refusal(format!("node {} answered instead of {expected}", identity.id)));
                 }
-                answer.choose(trust.under(verified.issuer).cloned());
                 if let Some(ca) = announcement(intermediates) {
                     credentials.set_announced(Some(ca));
                 }

@@ -108,8 +108,7 @@ pub(super) fn renew(state: &mut ClusterState, renew: &RenewClient) -> Result<(),
         return Err(Refusal::TooManyCertificates);
     }
     client.certificates.push(Certificate { serial: renew.serial, ends_ms: renew.ends_ms });
-    // During a rotation this certificate is of the old CA, so the client has to switch again.
-    state.ca.forget(renew.client);
+    state.ca.note_renewal(renew.client);
     Ok(())
 }
 

@@ -10,7 +10,9 @@ use crate::manager::node::{Node, now_ms};
 use crate::security::authority::{Authority, AuthorityCertificate};
 use crate::security::role::{Holder, PeerIdentity, Role};
 use anyhow::{Context as _, bail, ensure};
-use brickfs_common::cluster::ca_rotation::{CaRefusal, CaReport, CaStep, pending_clients, pending_nodes};
+use brickfs_common::cluster::ca_rotation::{
+    CaRefusal, CaReport, CaStep, Need, PendingClient, list, pending_clients, pending_nodes,
+};
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::{Certificate, ClusterState};
 use brickfs_common::ids::NodeId;
@@ -60,16 +62,50 @@ fn pins_of(state: &ClusterState) -> Pins {
     pins
 }
 
-/// The progress of the rotation.
-pub fn report(node: &Node) -> anyhow::Result<CaReport> {
-    follow(node)?;
+/// The command that starts a rotation. Without `force`, no client may lose the ability to renew.
+pub fn start_command(node: &Node, force: bool) -> anyhow::Result<Command> {
     let state = node.state()?;
+    let outdated = pending_clients(&state).into_iter().filter(|client| client.needs == Need::Renew);
+    let names: Vec<String> = outdated.map(|client| client.name).collect();
+    ensure!(
+        force || names.is_empty() || state.ca.rotation.is_some(),
+        "these clients have bundles from before release 0.3.0: {}; run 'brickctl client renew' on them, or give \
+         --force and reissue their bundles",
+        list(&names)
+    );
+    Ok(Command::RotateCa(CaStep::Start { current: node.credentials.identity().authority().pem() }))
+}
+
+/// The command that finishes a rotation. Open connections are checked here, because the cluster state does not show them.
+pub async fn finish_command(node: Arc<Node>, force: bool) -> anyhow::Result<Command> {
+    let report = report(node).await?;
+    if !force && report.pending_clients.iter().any(|client| client.needs == Need::Remount) {
+        let names: Vec<String> = report.pending_clients.into_iter().map(|client| client.name).collect();
+        bail!(CaRefusal::ClientsPending(list(&names)));
+    }
+    Ok(Command::RotateCa(CaStep::Finish { force }))
+}
+
+/// The progress of the rotation.
+pub async fn report(node: Arc<Node>) -> anyhow::Result<CaReport> {
+    let state = node.state()?;
+    follow(&node)?;
+    let mut pending_clients = pending_clients(&state);
+    if let Some(rotation) = &state.ca.rotation {
+        let others = node.peers.look_at_all().await;
+        let mut connected = node.credentials.old_ca_clients();
+        connected.extend(others.into_values().flat_map(|look| look.old_ca_clients));
+        let behind = connected.intersection(&rotation.ready).filter_map(|id| state.client_by_id(*id));
+        let mounts = behind.filter(|(_, client)| !client.is_scraper);
+        pending_clients.extend(mounts.map(|(name, _)| PendingClient { name: name.to_owned(), needs: Need::Remount }));
+        pending_clients.sort_by(|a, b| a.name.cmp(&b.name));
+    }
     Ok(CaReport {
         fingerprint: node.credentials.identity().authority().fingerprint(),
         rotating: state.ca.rotation.is_some(),
         rotate_again: state.ca.is_exposed,
         pending_nodes: pending_nodes(&state),
-        pending_clients: pending_clients(&state),
+        pending_clients,
     })
 }
 

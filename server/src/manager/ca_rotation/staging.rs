@@ -56,8 +56,9 @@ impl Staging {
         self.identity.clone()
     }
 
-    /// The key of that identity, or a new one if there is none.
+    /// The key of that identity, or a new one if there is none. Fails if a certificate for it could not be stored.
     pub fn key(&self) -> anyhow::Result<NewKey> {
+        files::check_writable(&identity_file(&self.state_dir).with_file_name(ROUND_FILE))?;
         if self.identity.is_some() { NewKey::reuse(&identity_file(&self.state_dir)) } else { NewKey::make() }
     }
 

@@ -5,6 +5,7 @@ use crate::manager::raft::RaftStatus;
 use brickfs_common::ids::{BrickId, NodeId};
 use brickfs_common::versions::Versions;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// One node, as it sees itself. Nodes of other releases may send more or less of it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,6 +28,9 @@ pub struct Look {
     /// How its cluster store is.
     #[serde(default)]
     pub store: StoreLook,
+    /// During a CA rotation, the clients that are connected to it under the old CA.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub old_ca_clients: BTreeSet<NodeId>,
     /// Its replicas whose disks are missing or hang.
     #[serde(default)]
     pub unserved: Vec<BrickId>,
