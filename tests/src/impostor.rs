@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -125,6 +125,14 @@ pub async fn connect(address: &str, shown: Option<&Shown>) -> anyhow::Result<Con
 pub async fn is_given_line(address: &str, shown: Option<&Shown>, line: &str) -> anyhow::Result<bool> {
     let mut stream = shake_hands(address, shown, line).await?;
     Ok(timeout(LIMIT, stream.read_u64()).await?.is_ok())
+}
+
+/// The whole response of a metrics endpoint that requires TLS.
+pub async fn http_get(address: &str, shown: &Shown, path: &str) -> anyhow::Result<String> {
+    let (mut stream, mut text) = (shake_hands(address, Some(shown), "http/1.1").await?, String::new());
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").as_bytes()).await?;
+    timeout(LIMIT, stream.read_to_string(&mut text)).await??;
+    Ok(text)
 }
 
 async fn shake_hands(address: &str, shown: Option<&Shown>, protocol: &str) -> anyhow::Result<TlsStream<TcpStream>> {

@@ -1,6 +1,7 @@
 //! Several nodes as one cluster: membership, elections, network partitions, security and remote clients.
 
 mod addresses;
+mod ca_rotation;
 mod client_rights;
 mod clocks;
 mod distributed_volumes;
@@ -18,6 +19,7 @@ mod power_loss;
 mod protocol_versions;
 mod remote_clients;
 mod returning_nodes;
+mod scrapers;
 mod security;
 mod slow_disks;
 mod squashed_acls;

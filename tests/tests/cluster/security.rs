@@ -151,15 +151,18 @@ fn each_role_makes_its_own_calls_alone() {
         let (rpcs, signer) = (rpcs()?, Signer::of_node(nodes.state_dir(1))?);
         // Those that were let in, and ones with a certificate that the authority has signed and nobody has let in.
         let mut tried = Vec::new();
-        for (role, args, allowed) in
-            [("client", &[][..], &[RENEW, SESSION][..]), ("admin", &["--admin"][..], &[ADMIN, RENEW][..])]
-        {
+        for (role, args, allowed) in [
+            ("client", &[][..], &[RENEW, SESSION][..]),
+            ("admin", &["--admin"][..], &[ADMIN, RENEW][..]),
+            ("metrics", &["--metrics"][..], &[RENEW][..]),
+        ] {
             let bundle = dir.join(format!("{role}.bundle"));
             let out = bundle.display().to_string();
             nodes.brickctl(1, &[&["client", "add", role, "--out", &out], args].concat())?.ok()?;
             let clients = nodes.json(1, &["client", "list"])?;
             let known = clients.as_array().and_then(|clients| clients.iter().find(|client| client["name"] == role));
             let id = known.and_then(|client| client["id"].as_str()).context("it is not listed")?.to_owned();
+            let role = if role == "metrics" { "client" } else { role };
             tried.push((role, id, Shown::of_bundle(&bundle)?, allowed));
             tried.push((role, STRANGER.to_owned(), signer.sign(role, STRANGER, DAY_S)?, &[]));
         }
