@@ -114,7 +114,7 @@ fn operations_of_every_kind_leave_nothing_behind() {
         let count: u64 = match std::env::var("BRICKFS_OPERATIONS").ok().and_then(|count| count.parse().ok()) {
             Some(count) => count,
             None if is_soak() => 10_000_000,
-            None => 20_000,
+            None => 60_000,
         };
         let cluster = Cluster::in_memory(case)?;
         let mount = cluster.second_mount("mixed", &[])?;

@@ -16,7 +16,7 @@ use std::path::Path;
 
 /// Rounds on each machine.
 fn count() -> u64 {
-    if is_soak() { 30 } else { 2 }
+    if is_soak() { 30 } else { 3 }
 }
 
 #[test]
