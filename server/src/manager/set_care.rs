@@ -148,9 +148,14 @@ fn heard_as_leader(node: &Node, lease_ms: u64) -> Option<(Arc<ClusterState>, Hea
 
 /// Why this node, as the leader, does not propose a command that a member of a set has asked for.
 pub fn refuse_command(node: &Node, command: &Command) -> Option<String> {
-    let Command::ChangeSet(ask @ ChangeSet { change: SetChange::StartCatchUp { .. }, .. }) = command else {
+    let Command::ChangeSet(ask @ ChangeSet { change: SetChange::StartCatchUp { brick, .. }, .. }) = command else {
         return None;
     };
+    // If this is the only voter, nobody could end the catch-up, and a primary that restarts would wait for the brick.
+    if node.member.is_retiring() && node.state().ok()?.bricks().any(|(_, it)| (it.brick, it.node) == (*brick, node.id))
+    {
+        return Some("its node is stopping".to_owned());
+    }
     let (state, heard) = heard_as_leader(node, LEASE_MS)?;
     refuse_ask(&state, &heard, ask)
 }

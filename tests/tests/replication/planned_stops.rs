@@ -5,15 +5,17 @@ use brickfs_tests::case::{case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::locks::{self, Lock, is_refused};
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::{HEALTHY_TIMEOUT, Nodes, name_of};
 use brickfs_tests::site::Site;
 use brickfs_tests::workers::{Workers, all_is_there};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -134,13 +136,19 @@ fn two_nodes_stay_writable_while_either_is_stopped() {
         let mut volume = Copies::start_on(Nodes::cluster(&dir, 2)?, dir, 2, 2)?;
         let mount = volume.mount(1, "m")?;
         let workers = Workers::start(mount.path(), 1);
-        let run = [(1, &["majority"][..]), (2, &[])].into_iter().try_for_each(|(node, expected)| {
-            wait_for_objections(&volume.nodes, node, expected)?;
-            volume.nodes.stop(node)?;
-            workers.go_on(10)?;
-            volume.nodes.start(node)?;
-            volume.wait_whole(node)
-        });
+        let run =
+            [(2, &[][..]), (1, &["majority"]), (1, &["majority"])].into_iter().try_for_each(|(node, expected)| {
+                wait_for_objections(&volume.nodes, node, expected)?;
+                volume.nodes.stop(node)?;
+                if node == 1 {
+                    // The second stop comes while the primary still remembers that the brick wanted to catch up.
+                    let sets = &volume.status(2)?["sets"];
+                    ensure!((0..2).all(|set| sets[set]["out"][0].is_object()), "{sets:#}");
+                }
+                workers.go_on(10)?;
+                volume.nodes.start(node)?;
+                volume.wait_whole(node)
+            });
         all_is_there(mount.path(), &workers.end(run)?)?;
         mount.unmount()?;
         volume.members_are_equal()
@@ -228,6 +236,23 @@ fn can_stop_names_what_would_be_lost_and_trusts_no_old_state() {
         must_object(&nodes, 1, 1, &["majority", "replicas"])?;
         nodes.pause(3)?;
         must_object(&nodes, 1, 2, &["unconfirmed", "majority"])
+    });
+}
+
+#[test]
+fn can_stop_does_not_count_a_voter_whose_disk_hangs() {
+    case(&[Need::Root, Need::Program("strace")], |case| {
+        let nodes = Nodes::cluster(&case.in_memory()?, 3)?;
+        let leader = nodes.leader()?;
+        wait_for_objections(&nodes, leader, &[])?;
+        let pid = nodes.process(leader % 3 + 1)?.pid();
+        let args = format!("-f -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=100s -p {pid}");
+        let mut strace = Command::new("strace").args(args.split(' ')).stderr(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(strace.stderr.take().context("no pipe")?).lines();
+        let first = lines.next().context("strace has ended")??;
+        let result = nodes.token(leader).and_then(|_| must_object(&nodes, leader, leader, &["majority"]));
+        strace.kill().and_then(|()| strace.wait())?;
+        result.context(first)
     });
 }
 

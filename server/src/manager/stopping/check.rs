@@ -21,10 +21,11 @@ pub fn run(manager: &Manager, name: Option<&str>) -> anyhow::Result<StopReport> 
         let unknown = || format!("there is no node '{}'; the nodes are {}", shorten(name), node_names(&state));
         state.node_by_name(name).with_context(unknown)
     })?;
+    let applied = manager.node.member.status().applied;
+    let conditions = ask_replicas(manager, &state, target)?;
     let node = manager.node.clone();
     let mut looks = manager.block_on(async move { look_at_all(&node).await })?;
     looks.retain(|node, _| *node != target && state.nodes.contains_key(node));
-    let conditions = ask_replicas(manager, &state, target)?;
 
     // Last, so that the leader confirms the state that was examined.
     let node = manager.node.clone();
@@ -37,7 +38,7 @@ pub fn run(manager: &Manager, name: Option<&str>) -> anyhow::Result<StopReport> 
     } else if !is_same || raft.is_changing_voters {
         reasons.push(reason("unconfirmed", "the membership is changing: try again"));
     }
-    reasons.extend(check_majority(&state, target, &Vec::from_iter(raft.voters), &looks));
+    reasons.extend(check_majority(&state, target, &Vec::from_iter(raft.voters), applied, &looks));
     reasons.extend(check_connections(&state, &looks));
     reasons.extend(sets_on(&state, target).filter_map(|(map, set)| check_set(map, set, target, &conditions)));
     let reasons_count = reasons.len();
@@ -49,18 +50,22 @@ fn reason(kind: &str, message: &str) -> StopReason {
     StopReason { kind: kind.to_owned(), volume: None, set: None, message: message.to_owned() }
 }
 
-/// `others` are the answers of the nodes that would remain.
+/// `others` are the answers of the nodes that would remain. A voter whose disk hangs answers too,
+/// but has not reached `applied`.
 fn check_majority(
     state: &ClusterState,
     target: NodeId,
     voters: &[NodeId],
+    applied: Option<u64>,
     others: &BTreeMap<NodeId, Look>,
 ) -> Option<StopReason> {
     if voters == [target] {
         let message = "it is the only voter, so no failover or configuration change is possible while it is down";
         return Some(reason("majority", message));
     }
-    let works = |look: &Look| look.raft.fault.is_none() && !look.store.is_recovering && !look.is_stopping;
+    let works = |look: &Look| {
+        look.raft.fault.is_none() && look.raft.applied >= applied && !look.store.is_recovering && !look.is_stopping
+    };
     let (working, missing): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|voter| others.get(*voter).is_some_and(works));
     let missing: Vec<String> = missing.into_iter().map(|voter| name_of(state, voter)).collect();

@@ -14,6 +14,7 @@ use crate::brick::status::BrickStatus;
 use crate::manager::{BrickOrder, Manager};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::health::Cause;
 use brickfs_common::ids::NodeId;
 use plan::{Condition, Conditions};
 use std::collections::BTreeSet;
@@ -47,7 +48,9 @@ fn ask_replicas(manager: &Manager, state: &ClusterState, node: NodeId) -> anyhow
 
 fn condition_of(status: &BrickStatus) -> Condition {
     Condition {
-        is_intact: status.online && status.error.is_none() && status.damage.is_empty(),
+        is_intact: status.online && status.error.is_none(),
+        is_damaged: !status.damage.is_empty() || !status.faults.is_empty(),
+        knows_differences: status.set_faults.iter().any(|fault| fault.cause == Cause::ReplicasDiffer),
         is_recovering: status.is_mending,
         behind: status.left.iter().map(|(brick, _)| *brick).collect(),
         readiness: status.readiness,

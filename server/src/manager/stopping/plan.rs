@@ -16,8 +16,12 @@ use std::collections::BTreeMap;
 
 /// What a brick's node has just reported.
 pub struct Condition {
-    /// It is open, without errors or damage.
+    /// It is open, and has not failed.
     pub is_intact: bool,
+    /// Some of its files are damaged or unreadable. It can hand over, but nothing is left to it.
+    pub is_damaged: bool,
+    /// It has found that the set's replicas differ, so any of them may have the only good version.
+    pub knows_differences: bool,
     /// It is recovering from a power loss.
     pub is_recovering: bool,
     /// The replicas that this primary has not yet brought up to date.
@@ -48,7 +52,11 @@ pub fn fault_of(set: &SetMap, brick: BrickId, conditions: &Conditions) -> Option
         _ if set.recalled.is_some() || !set.in_sync.contains(&brick) => Some("is out of sync"),
         _ if set.held.contains_key(&brick) => Some("is held"),
         None => Some("does not answer"),
-        Some(it) if !it.is_intact => Some("is offline or damaged"),
+        Some(it) if !it.is_intact => Some("is offline"),
+        Some(it) if it.is_damaged => Some("is damaged"),
+        Some(_) if set.in_sync.iter().filter_map(|other| conditions.get(other)).any(|it| it.knows_differences) => {
+            Some("may differ from the other replicas")
+        }
         Some(it) if it.is_recovering => Some("is recovering from a power loss"),
         Some(it) if it.readiness.is_some_and(|it| it.is_stopping) => Some("is stopping"),
         Some(_) => None,
@@ -109,7 +117,14 @@ mod tests {
     const READY: Readiness = Readiness { serves: true, can_take_over: true, is_stopping: false };
 
     fn well(readiness: Readiness) -> Condition {
-        Condition { is_intact: true, is_recovering: false, behind: Vec::new(), readiness: Some(readiness) }
+        Condition {
+            is_intact: true,
+            is_damaged: false,
+            knows_differences: false,
+            is_recovering: false,
+            behind: Vec::new(),
+            readiness: Some(readiness),
+        }
     }
 
     /// A is the primary.
@@ -140,10 +155,19 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_primary_hands_over_unless_the_replicas_are_known_to_differ() {
+        let step = |a| next_step(&pair(), A, &[(A, a), (B, well(READY))].into());
+        let promotion = Step::Change(SetChange::PromotePrimary { brick: B });
+        assert_eq!(step(Condition { is_damaged: true, ..well(READY) }), promotion);
+        assert_eq!(step(Condition { knows_differences: true, ..well(READY) }), Step::Stay);
+    }
+
+    #[test]
     fn a_set_is_never_left_to_a_doubtful_replica() {
         for set in [pair(), advance(&pair())] {
             assert_eq!(next_step(&set, A, &[(A, well(READY))].into()), Step::Stay);
             assert_eq!(step_of_a(&set, Condition { is_intact: false, ..well(READY) }), Step::Stay);
+            assert_eq!(step_of_a(&set, Condition { is_damaged: true, ..well(READY) }), Step::Stay);
             assert_eq!(step_of_a(&set, Condition { is_recovering: true, ..well(READY) }), Step::Stay);
             assert_eq!(step_of_a(&set, well(Readiness { is_stopping: true, ..READY })), Step::Stay);
             assert_eq!(step_of_a(&SetMap { least: Some(2), ..set }, well(READY)), Step::Stay);
