@@ -22,6 +22,7 @@ mod process;
 pub mod rng;
 mod scenario;
 mod server;
+mod switchovers;
 mod tests;
 mod workload;
 

@@ -38,6 +38,15 @@ pub struct Server {
     ways: Ways,
 }
 
+impl Server {
+    /// Whether this node is the primary of the first set in this epoch, and admits requests.
+    pub fn serves_in(&self, epoch: u64) -> bool {
+        let state = self.volume.lock();
+        let crate::brick::volume::Slot::Open(engine) = &state.sets[0] else { return false };
+        engine.replica.as_ref().is_some_and(|it| it.member.map().epoch == epoch && it.admit(&[], true).is_ok())
+    }
+}
+
 /// The surroundings of a process's volume.
 struct Simulated(Arc<Process>);
 
