@@ -9,7 +9,8 @@ pub fn describe_problems(problems: &[Problem], label: impl Fn(&Problem) -> Optio
     let mut text = String::new();
     for (label, problem) in problems.iter().filter_map(|problem| Some((label(problem)?, problem))) {
         let _ = writeln!(text, "{label}{}", problem.describe());
-        let _ = writeln!(text, "    Impact: {}. Fix: {}", problem.impact.name(), problem.fix);
+        let _ =
+            writeln!(text, "    Impact: {}. Fix: {}", problem.impact.name(), crate::manual::locate_pages(&problem.fix));
     }
     if problems.len() >= PROBLEMS_SHOWN {
         let _ = writeln!(text, "Only the {PROBLEMS_SHOWN} worst problems are listed.");

@@ -115,7 +115,7 @@ fn describe_sets(sets: &[SetReport], problems: &[Problem]) -> String {
                 writeln!(text, "set {}: blocked until {brick} is back or a majority of voters can remove it", set.set);
         }
         if let Some(to_do) = &set.to_do {
-            let _ = writeln!(text, "set {}: {to_do}", set.set);
+            let _ = writeln!(text, "set {}: {}", set.set, crate::manual::locate_pages(to_do));
         }
         if let Some(replacing) = &set.replacing {
             let ReplaceReport { old, new, state, since_ms } = replacing;
