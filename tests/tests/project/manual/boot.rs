@@ -44,6 +44,8 @@ pub fn check_reboots(hosts: &mut Hosts) -> anyhow::Result<()> {
     let states = hosts.run("client1", "systemctl is-active mnt-data.mount mnt-brief.mount app")?.stdout;
     ensure!(states == "activating\nactivating\ninactive\n", "{states}");
     ensure!(hosts.on("client1", "systemctl show --value -p TimeoutUSec mnt-data.mount")? == "infinity\n");
+    let report = hosts.run("client1", "brickctl doctor")?.stdout;
+    ensure!(report.contains("/mnt/data: it is in /etc/fstab, but not mounted"), "{report}");
     boot_servers_with_bindv6only(hosts)?;
     wait_for(hosts, "client1", "systemctl is-active mnt-brief.mount")?;
     let notes = hosts.on("client1", "cat /mnt/data/{client1,node1}.txt")?;
@@ -60,6 +62,15 @@ pub fn check_reboots(hosts: &mut Hosts) -> anyhow::Result<()> {
     MACHINES.iter().try_for_each(|host| check_no_unit_failed(hosts, host).context(*host))?;
     hosts.on("client1", "systemctl start /mnt/data /mnt/brief && systemctl stop /mnt/brief")?;
     hosts.on("node1", "systemctl start /mnt/data && systemctl stop /mnt/data").map(drop)
+}
+
+/// A mount that still waits for its servers does not hold up a shutdown.
+pub fn check_shutdown_while_waiting(hosts: &mut Hosts) -> anyhow::Result<()> {
+    hosts.power_off(&CLUSTER)?;
+    hosts.on("client1", "mkdir /mnt/late && sed -i s/brief/late/ /etc/fstab && systemctl daemon-reload")?;
+    hosts.on("client1", "systemctl start --no-block /mnt/late")?;
+    wait_for(hosts, "client1", "journalctl -t brickfs --grep '/mnt/late: .*waiting for a server'")?;
+    hosts.power_off(&["client1"])
 }
 
 /// The setting belongs to each network namespace. The machines reach each other over IPv4 only.

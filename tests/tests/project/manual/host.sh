@@ -13,7 +13,8 @@ clean_up() {
 }
 
 if [ $$ != 1 ]; then
-  hierarchy="$(findmnt --first-only --noheadings --output TARGET --types cgroup2)"
+  hierarchy="$(findmnt --first-only --noheadings --output TARGET --types cgroup2)" ||
+    { echo "host.sh: systemd needs a mounted cgroup2 hierarchy" >&2; exit 1; }
   group="$(mktemp -d "$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)/brickfs-test-XXXXXX")"
   chmod 755 "$group"
   trap clean_up EXIT

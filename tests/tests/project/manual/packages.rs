@@ -15,7 +15,12 @@ use brickfs_tests::run::{project_dir, run, shell};
 use std::path::Path;
 use std::time::Duration;
 
-const NEEDS: &[Need] = &[Need::Path("/var/lib/dpkg/status"), Need::Program("dpkg-shlibdeps"), Need::Program("xz")];
+const NEEDS: &[Need] = &[
+    Need::Path("/proc/sys/net/ipv6"),
+    Need::Path("/var/lib/dpkg/status"),
+    Need::Program("dpkg-shlibdeps"),
+    Need::Program("xz"),
+];
 const ALL_PACKAGES: &str = "brickfs-server brickfs-client brickfs-cli";
 const RUNNING_PROGRAM: &str = "readlink /proc/$(systemctl show --value -p MainPID brickd)/exe";
 /// The names, contents and attributes of everything on a node's brick and in its state directory.
@@ -136,6 +141,7 @@ fn the_packages_serve_a_replicated_volume_across_reboots_and_leave_its_data_when
         boot::check_journal_priorities(&hosts)?;
         check_upgrade(&hosts)?;
         check_removal(&hosts)?;
-        check_reinstallation(&hosts)
+        check_reinstallation(&hosts)?;
+        boot::check_shutdown_while_waiting(&mut hosts)
     });
 }
