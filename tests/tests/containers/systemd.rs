@@ -11,6 +11,7 @@ use rustix::process::Signal;
 fn boot(host: &Host, name: &str) -> anyhow::Result<String> {
     host.sh(&format!("brickctl container start {name}"))?.ok()?;
     eventually_ok("Debian has booted", WITHIN, || host.inside(name, "systemctl is-active multi-user.target")?.ok())?;
+    host.inside(name, "systemctl is-system-running --wait || { systemctl --failed >&2; false; }")?.ok()?;
     host.inside(name, "cat /etc/machine-id")?.ok()
 }
 

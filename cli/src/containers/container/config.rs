@@ -74,6 +74,8 @@ fn render(store: &Store, lxc: &Lxc, name: &str, spec: &Spec) -> anyhow::Result<S
     lines.extend(defaults.lines().map(str::trim).filter(|line| line.starts_with("lxc.apparmor.")).map(str::to_owned));
     if spec.unprivileged {
         lines.extend(common.map(|path| format!("lxc.include = {}", path.replace("common.conf", "userns.conf"))));
+        // In a user namespace these capabilities allow nothing, but they make systemd start units that then fail.
+        lines.push("lxc.cap.drop = sys_rawio sys_module audit_read".to_owned());
         lines.push(idmap_lines(IdMap::of_host()?));
     }
     lines.push(format!("lxc.uts.name = {name}"));
