@@ -99,7 +99,7 @@ fn describe_sets(sets: &[SetReport], problems: &[Problem]) -> String {
             set.state.clone(),
             set.epoch.to_string(),
             set.primary.clone(),
-            format!("{} of {members}", set.in_sync.len() - set.held.len() - set.waits_for.len()),
+            format!("{} of {members}", set.working_count()),
             set.catching_up.len().to_string(),
             set.out.len().to_string(),
         ]
@@ -156,6 +156,7 @@ mod tests {
             min_in_sync: 1,
             in_sync: names(&["n1:/b"]),
             held: Vec::new(),
+            failed: Vec::new(),
             waits_for: Vec::new(),
             catching_up: Vec::new(),
             out: vec![out],

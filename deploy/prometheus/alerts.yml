@@ -12,7 +12,7 @@ groups:
         annotations:
           summary: "Some data of volume {{ $labels.volume }} is unreadable, unwritable or damaged"
           description: >-
-            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=%q})" $labels.cluster $labels.volume
+            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=~'%s|'})" $labels.cluster $labels.volume
             | query | sortByLabel "cause" }} {{ .Labels.cause }}{{ end }}. See 'brickctl volume status {{ $labels.volume }}'.
       - alert: BrickfsVolumeNotHealthy
         expr: min by (cluster, volume) (brickfs_volume_healthy) == 0
@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} is not healthy"
           description: >-
-            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=%q})" $labels.cluster $labels.volume
+            Causes:{{ range printf "count by (cause) (brickfs_problems{cluster=%q,volume=~'%s|'})" $labels.cluster $labels.volume
             | query | sortByLabel "cause" }} {{ .Labels.cause }}{{ end }}. See 'brickctl volume status {{ $labels.volume }}'.
       - alert: BrickfsClusterNotHealthy
         expr: max by (cluster) (brickfs_problems{volume=""}) > 0

@@ -166,6 +166,7 @@ mod tests {
             min_in_sync: 1,
             in_sync: vec!["n1:/a".into()],
             held: Vec::new(),
+            failed: Vec::new(),
             waits_for: Vec::new(),
             catching_up: Vec::new(),
             out: Vec::new(),

@@ -71,7 +71,10 @@ fn check_nodes(findings: &mut Findings, report: &ClusterReport) {
     own.for_each(|problem| add_problem(&mut about, problem, problem.describe()));
     if !report.healthy && !report.may_be_old && report.problems.is_empty() {
         // An older brickd does not list them.
-        about.problem("the cluster is not healthy", "see 'brickctl cluster status'");
+        match &report.no_majority {
+            Some(lost) => about.problem("there is no majority of the voters", &lost.to_do),
+            None => about.problem("the cluster is not healthy", "see 'brickctl cluster status'"),
+        }
     }
     if let Some(leader) = &report.leader {
         about.ok(format!("{leader} leads"));
@@ -170,6 +173,12 @@ fn add_problem(about: &mut About<'_>, problem: &Problem, message: String) {
 fn check_volume(findings: &mut Findings, status: &VolumeStatus) {
     let name = &status.name;
     let see_status = format!("see 'brickctl volume status {name}' and docs/troubleshooting.md");
+    // An older brickd lists no problems.
+    for brick in status.bricks.iter().filter(|_| status.problems.is_empty()) {
+        if let Some(error) = brick.error.as_ref().or(brick.damage.first()) {
+            findings.about(Check::Bricks, format!("{}:{}", brick.node, brick.path)).problem(error, &see_status);
+        }
+    }
     for problem in status.problems.iter().filter(|problem| problem.volume.is_some()) {
         match &problem.brick {
             Some(brick) => add_problem(&mut findings.about(Check::Bricks, brick), problem, problem.message.clone()),

@@ -30,6 +30,9 @@ pub struct SetReport {
     /// and read only by `read-without-lease`.
     #[serde(default)]
     pub waits_for: Vec<String>,
+    /// Those that are in sync and not held, although their disks are missing, have failed or hang.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<String>,
     /// Those that are being brought in sync.
     pub catching_up: Vec<LeftReport>,
     /// Those that are neither.
@@ -83,6 +86,11 @@ pub struct ResetReport {
 }
 
 impl SetReport {
+    /// How many bricks are in sync and not known to be down.
+    pub fn working_count(&self) -> usize {
+        self.in_sync.len().saturating_sub(self.held.len() + self.waits_for.len() + self.failed.len())
+    }
+
     /// Nobody can decide that the set goes on without a brick: it waits for those in sync that are away.
     pub fn wait_for(&mut self, is_away: impl Fn(&str) -> bool) {
         let is_held = |name: &str| self.held.iter().any(|held| held.brick == name);
@@ -153,6 +161,7 @@ impl From<&SetMap> for SetReport {
             in_sync: set.in_sync.iter().filter(|_| !is_waiting).map(|brick| name(*brick)).collect(),
             held: members().filter(|brick| set.held.contains_key(brick)).map(left).collect(),
             waits_for: Vec::new(),
+            failed: Vec::new(),
             catching_up: members().filter(|brick| set.catching_up.contains(brick)).map(left).collect(),
             out: members()
                 .filter(|brick| is_waiting || set.standing(*brick) == Some(Standing::Out))

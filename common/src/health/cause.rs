@@ -71,13 +71,15 @@ causes! {
     OlderCopy, "older-copy", Degraded, "bring back a brick with the newer data, and wait for the heal";
     Full, "full", ReadOnly, "delete files, grow its file system or add bricks";
     Damaged, "damaged", Damaged,
-        "see the list in 'brickctl volume status VOLUME'; 'brickctl volume heal VOLUME full' repairs them from replicas";
+        "restore the files that 'brickctl volume status VOLUME' lists from a backup, or from a replica with 'brickctl \
+         volume heal VOLUME full --from GOOD_BRICK'; then restart brickd";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
-    Held, "held", ReadOnly, "see 'Recover a set that has lost its replicas' in docs/operations.md";
+    Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";
     NoPrimary, "no-primary", Unavailable, "try again in a few seconds, then see the log of brickd on that node";
     ReplicasDiffer, "replicas-differ", Damaged,
-        "list the files with 'brickctl volume heal VOLUME check', and repair them with 'brickctl volume heal VOLUME full'";
+        "inspect the files that 'brickctl volume heal VOLUME check' lists on each brick, then run 'brickctl volume heal \
+         VOLUME full --from GOOD_BRICK'";
     MissingParts, "missing-parts", Damaged,
         "restore the files that 'brickctl volume heal VOLUME check' lists from a backup, then run it again";
     BrokenPath, "broken-path", Unavailable, "restore network connectivity between the mount's host and that node";

@@ -169,12 +169,24 @@ impl SetView<'_> {
         }
     }
 
+    /// A brick with a bad disk stays in sync until a request fails on it, which in an idle set may be never.
+    fn note_failed(&self, report: &mut SetReport) {
+        for member in self.set.members.iter().filter(|member| !self.set.held.contains_key(&member.brick)) {
+            let is_offline = self.volume.bricks.get(&member.brick).is_some_and(|status| !status.online);
+            if is_offline && report.in_sync.contains(&name_of(member)) {
+                report.failed.push(name_of(member));
+                report.state = if self.impact() == Impact::Degraded { "degraded" } else { "read-only" }.to_owned();
+            }
+        }
+    }
+
     fn report(&self) -> SetReport {
         let (mut report, volume) = (SetReport::from(self.set), self.volume);
         let lacks_disk = |member: &MemberMap| {
             volume.outage(member).is_some_and(|fault| matches!(fault.cause, Cause::NotServed | Cause::DiskHangs))
         };
         if self.has_majority {
+            self.note_failed(&mut report);
             if self.set.members.iter().any(|member| self.set.held.contains_key(&member.brick) && lacks_disk(member)) {
                 let advice = "mount or repair the disks of the held bricks, and the set resumes; if they are lost for \
                      good, see 'is held' in docs/troubleshooting.md";

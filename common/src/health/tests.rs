@@ -40,6 +40,10 @@ fn the_impact_of_a_failed_disk_depends_on_the_replicas_that_remain() {
         assert_eq!(found(&observed), []);
         (1..=failed).for_each(|i| brick(&mut observed, i).take_offline(Fault::new(Cause::DiskFailed, "EIO")));
         assert_eq!(found(&observed), vec![(Cause::DiskFailed, impact); failed.into()]);
+        for set in judge(&observed).sets("v") {
+            assert_eq!(set.state, if impact == degraded { "degraded" } else { "read-only" });
+            assert_eq!(set.working_count(), usize::from(replica - failed));
+        }
     }
 }
 

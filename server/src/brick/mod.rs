@@ -4,6 +4,7 @@ pub mod access;
 pub mod activity;
 pub mod conversion;
 pub mod effect;
+pub mod findings;
 pub mod format;
 pub mod handover;
 pub mod held;

@@ -4,10 +4,25 @@ use crate::brick::set::SetEngine;
 use crate::brick::volume::Slot;
 use crate::brick::volume::recovery::pending_scan;
 use brickfs_common::cluster::map::SetMap;
+use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId};
+use std::sync::{Arc, OnceLock};
 
 pub use brickfs_common::health::{BrickStatus, Readiness};
+
+/// The first disk error of a read. Clones share it.
+#[derive(Clone, Default)]
+pub struct ReadError(Arc<OnceLock<Errno>>);
+
+impl ReadError {
+    /// Keeps the error if it comes from the disk.
+    pub fn note(&self, error: Errno) {
+        if error.is_of_disk() && error != Errno::ENXIO {
+            self.0.get_or_init(|| error);
+        }
+    }
+}
 
 /// How a node's brick of a set is; `None` if it has none.
 pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot, reserve_percent: u8) -> Option<BrickStatus> {
@@ -25,7 +40,7 @@ fn open_status(named: BrickStatus, engine: &SetEngine, reserve_percent: u8) -> B
     let (space, replica) = (engine.store.space().unwrap_or_default(), engine.replica.as_ref());
     let older = replica.and_then(|replica| replica.describe_older());
     let read_error =
-        engine.read_error.get().map(|error| Fault::new(Cause::ReadErrors, format!("a read failed ({error})")));
+        engine.read_error.0.get().map(|error| Fault::new(Cause::ReadErrors, format!("a read failed ({error})")));
     let left = replica.and_then(|replica| replica.member.primary()).map(|primary| {
         let count = |(brick, count): (BrickId, usize)| (brick, count as u64);
         primary.left().map(count).collect()
@@ -48,9 +63,13 @@ fn open_status(named: BrickStatus, engine: &SetEngine, reserve_percent: u8) -> B
         error: older,
         ..named
     };
-    match engine.failed.clone().or_else(|| engine.log_error.map(|error| format!("its effect log failed ({error})"))) {
-        Some(message) => status.take_offline(Fault::new(Cause::DiskFailed, message)),
-        None => status.faults.extend(read_error),
+    // Another replica serves the files of one that has left its set.
+    let has_left = engine.failed.is_some() && replica.is_some_and(|replica| replica.has_successor());
+    status.faults.extend(read_error.filter(|_| !has_left));
+    if let Some(message) =
+        engine.failed.clone().or_else(|| engine.log_error.map(|error| format!("its effect log failed ({error})")))
+    {
+        status.take_offline(Fault::new(Cause::DiskFailed, message));
     }
     status
 }

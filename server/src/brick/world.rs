@@ -1,5 +1,6 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
+use crate::brick::findings::{self, Finding};
 use crate::brick::open::{Machine, now};
 use crate::brick::replica::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
@@ -50,6 +51,7 @@ pub struct Ways {
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
 pub struct ThisNode {
+    notes: PathBuf,
     volume: VolumeId,
     /// The node of who leads each set.
     nodes: Mutex<Vec<Option<NodeId>>>,
@@ -71,7 +73,17 @@ impl ThisNode {
     pub fn new(map: &VolumeMap, ways: &Ways, serves: Serves, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
         let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
         let (cluster_version, lock_key) = (ways.cluster_version.clone(), ways.lock_key.clone());
-        Arc::new(ThisNode { volume: map.id, nodes, ask, serves, worker, blocking, lock_key, cluster_version })
+        Arc::new(ThisNode {
+            notes: ways.notes.clone(),
+            volume: map.id,
+            nodes,
+            ask,
+            serves,
+            worker,
+            blocking,
+            lock_key,
+            cluster_version,
+        })
     }
 
     /// The same for a volume without a host, on an event loop that all tests share.
@@ -89,6 +101,12 @@ impl ThisNode {
 }
 
 impl World for ThisNode {
+    fn note_finding(&self, set: SetId, finding: &Finding) {
+        if let Err(error) = findings::store(&self.notes, self.volume, set, finding) {
+            tracing::warn!(%set, "cannot store the result of a comparison: {error}");
+        }
+    }
+
     fn now(&self) -> Timestamp {
         now()
     }

@@ -16,7 +16,10 @@ pub fn downgrade(result: &mut AdminResult, version: u32) {
 fn remove_version_3(result: &mut AdminResult) {
     match result {
         AdminResult::Cluster(report) => report.problems.clear(),
-        AdminResult::Status(status) => status.problems.clear(),
+        AdminResult::Status(status) => {
+            status.problems.clear();
+            status.sets.iter_mut().for_each(|set| set.failed.clear());
+        }
         AdminResult::Heal(info) => info.problems.clear(),
         _ => {}
     }

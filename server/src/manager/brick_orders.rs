@@ -6,13 +6,14 @@
 //! ```
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
+use crate::brick::findings;
 use crate::brick::status::BrickStatus;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::client_paths;
 use crate::manager::create::{self, Order, Site};
-use crate::manager::health::{self, findings};
+use crate::manager::health;
 use crate::manager::inspection;
 use crate::manager::node::now_ms;
 use crate::manager::node::{COMMAND_TIMEOUT, Node};

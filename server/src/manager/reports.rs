@@ -9,7 +9,6 @@ use crate::manager::peers::look::Look;
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
 use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeStatus};
-use brickfs_common::cluster::command::cared_for;
 use brickfs_common::cluster::report::{
     ClusterReport, DEGRADED_SHOWN, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable,
 };
@@ -23,10 +22,9 @@ type Looks = BTreeMap<NodeId, Look>;
 
 /// How the cluster is, as this node and those that it reaches see it.
 pub(super) fn cluster_report(manager: &Manager, Assessment { state, observed, verdict }: &Assessment) -> ClusterReport {
-    let degraded: Vec<String> = cared_for(state)
-        .filter(|(_, set)| !set.is_whole())
-        .filter_map(|(volume, set)| Some(format!("{} set {}", state.volume_by_id(volume)?.map.name, set.id)))
-        .collect();
+    let sets = state.volumes.keys().flat_map(|name| verdict.sets(name).iter().map(move |set| (name, set)));
+    let degraded: Vec<String> =
+        sets.filter(|(_, set)| set.state != "whole").map(|(name, set)| format!("{name} set {}", set.set)).collect();
     let health = verdict.cluster();
     ClusterReport {
         cluster: state.cluster,

@@ -150,7 +150,7 @@ impl Text<'_> {
         self.gauges("set_state", "1 for the state that the replica set is in.", &states, |is| *is)?;
         let replicas = |set: &SetReport| set.in_sync.len() + set.catching_up.len() + set.out.len();
         self.gauges("set_replicas", "Bricks of the replica set.", sets, replicas)?;
-        let working = |set: &SetReport| set.in_sync.len().saturating_sub(set.held.len() + set.waits_for.len());
+        let working = SetReport::working_count;
         self.gauges("set_in_sync_replicas", "Bricks that are in sync and not known to have failed.", sets, working)?;
         self.gauges("set_min_in_sync_replicas", "Bricks that a change needs.", sets, |set| set.min_in_sync)
     }

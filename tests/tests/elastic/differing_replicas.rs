@@ -76,6 +76,7 @@ fn a_rebalance_moves_only_the_version_of_the_majority() {
         let status = pool.rebalance()?;
         let kept = differing(&status);
         ensure!(!kept.is_empty() && kept.iter().all(|path| path.starts_with("/p")), "{status:#}");
+        ensure!(pool.json("status", &[])?["problems"][0]["cause"] == "replicas-differ");
         run_in(&pool.path(1, 0), "ls b*; ! ls p*")?;
         pool.volume("heal", &["full"])?.ok()?;
         ensure!(pool.rebalance()?["skipped_count"] == 0);
@@ -183,6 +184,7 @@ fn a_dead_brick_is_replaced_once_the_survivors_agree() {
         ensure!(healed.stdout.contains("(healed)"), "{healed:?}");
         pool.volume("replace-brick", &[dead, &new, "--force"])?.ok()?;
         contents(&pool)?.must_equal(&good)?;
+        pool.wait_healthy()?;
         pool.volume("heal", &["check"])?.ok().map(drop)
     });
 }

@@ -24,7 +24,7 @@ tests:
           - exp_labels: {severity: critical, volume: v}
             exp_annotations:
               summary: Some data of volume v is unreadable, unwritable or damaged
-              description: "Causes: disk-failed. See 'brickctl volume status v'."
+              description: "Causes: disk-failed no-majority. See 'brickctl volume status v'."
       - alertname: BrickfsClusterNotHealthy
         eval_time: 5m
         exp_alerts:

@@ -6,6 +6,7 @@ use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{project_dir, run, shell};
@@ -150,6 +151,32 @@ fn a_lost_node_and_then_a_hang_and_a_failure_of_the_last_replica_show_everywhere
 }
 
 #[test]
+fn bad_sectors_and_an_emptied_brick_show_everywhere_without_replicas() {
+    case(&needs(), |case| {
+        let dir = case.in_memory()?;
+        let disk = LoopFs::make(&dir, "disk", Kind::Ext4, 64)?;
+        let (watched, brick) = (Watched::start_in(dir.clone(), 2)?, disk.path().join("brick"));
+        let nodes = &watched.volume.nodes;
+        nodes.make_volume_over(1, "lone", 1, std::slice::from_ref(&brick))?;
+        let mount = Mount::start(&nodes.socket(ASKED), "node-3:/lone", &dir.join("mount"), &["-o", "strict"])?;
+        fs::write(mount.path().join("file"), "x")?;
+        let fill = r#"dd if=/dev/zero of="$1" bs=1M count=40 conv=fsync && dd if="$1" iflag=nocache count=0"#;
+        shell(fill, &[&brick.join("file")])?.ok()?;
+        disk.lose_end(40)?;
+        ensure!(fs::read(mount.path().join("file")).is_err());
+        all_report(&watched, "lone", "read-errors", "damaged")?;
+        mount.unmount()?;
+
+        nodes.make_volume_over(1, "emptied", 1, &[dir.join("emptied")])?;
+        let mount = Mount::start(&nodes.socket(ASKED), "node-3:/emptied", &dir.join("other"), &[])?;
+        fs::write(mount.path().join("file"), "x")?;
+        mount.unmount()?;
+        fs::remove_file(dir.join("emptied/file"))?;
+        all_report(&watched, "emptied", "damaged", "damaged")
+    });
+}
+
+#[test]
 fn replicas_that_are_known_to_differ_show_everywhere_until_they_are_repaired() {
     case(&needs(), |case| {
         let mut watched = Watched::start(case)?;
@@ -185,15 +212,17 @@ fn a_set_without_any_disk_rests_and_resumes_when_the_disks_are_back() {
         nodes.wait_equal()?;
         volume.members(0).iter().try_for_each(|(_, brick)| fs::rename(brick, brick.with_extension("away")))?;
         ensure!(nodes.brickctl(1, &["volume", "start", VOLUME])?.code == Some(1));
-        eventually_ok("the set rests", WITHIN, || {
+        all_report(&watched, VOLUME, "not-served", "unavailable")?;
+        // The leader plans five times a second. It needs a moment to learn about the disks.
+        let is_at_rest = |seconds| {
             let (commands, set) = (nodes.commands(ASKED)?, volume.status(ASKED)?["sets"][0].take());
             ensure!(set["held"].as_array().map(Vec::len) == Some(2), "{set:#}");
-            all_report(&watched, VOLUME, "not-served", "unavailable")?;
-            // The leader plans five times a second.
-            std::thread::sleep(std::time::Duration::from_secs(2));
+            std::thread::sleep(std::time::Duration::from_secs(seconds));
             ensure!(nodes.commands(ASKED)? == commands, "the set keeps changing");
             Ok(())
-        })?;
+        };
+        eventually_ok("the set comes to rest", WITHIN, || is_at_rest(1))?;
+        is_at_rest(3)?;
         let text = nodes.brickctl(ASKED, &["volume", "status", VOLUME])?.ok()?;
         ensure!(
             text.contains("mount or repair the disks")

@@ -11,6 +11,7 @@ use crate::brick::replica::Replica;
 use crate::brick::replica::capacity::check_limits;
 use crate::brick::replica::keys::keys_of;
 use crate::brick::replica::overwrites::{Overwriting, overwritten};
+use crate::brick::status::ReadError;
 use crate::brick::store::BrickStore;
 use crate::brick::transit::Transit;
 use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
@@ -22,7 +23,6 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Request;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::{Arc, OnceLock};
 
 /// Who asked for an effect.
 #[derive(Clone, Copy)]
@@ -132,7 +132,7 @@ pub struct SetEngine {
     /// The disk refused the last log record. A replica without a successor stays in its set and keeps trying.
     pub log_error: Option<Errno>,
     /// The first disk error while reading file data. Such reads run without the volume's lock.
-    pub read_error: Arc<OnceLock<Errno>>,
+    pub read_error: ReadError,
     /// The other members of the set, if it has any.
     pub replica: Option<Box<Replica>>,
     /// Bytes of a file (where, how many) that this brick was writing when its process died, and nobody else has heard of.
@@ -167,7 +167,7 @@ impl SetEngine {
             has_written: false,
             failed: None,
             log_error: None,
-            read_error: Arc::default(),
+            read_error: ReadError::default(),
             replica: None,
             cut_write: None,
             loss: 0,

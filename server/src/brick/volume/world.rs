@@ -1,6 +1,7 @@
 //! What a volume needs from its surroundings. `brick::world` implements it for `brickd`, and the simulator for itself.
 
 use super::{PeerCall, PeerReply};
+use crate::brick::findings::Finding;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::CLUSTER_VERSION;
@@ -50,4 +51,6 @@ pub trait World: Send + Sync + 'static {
     }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}
+    /// Records a finding for the verdict on health. A new one waits for the state directory's disk.
+    fn note_finding(&self, _set: SetId, _finding: &Finding) {}
 }

@@ -1,11 +1,11 @@
 //! Sends the results of comparisons to the nodes of each set, which include them in the verdict on health.
 
 use super::{Asker, SetNow, place_of};
-use crate::brick::volume::stripes::inquiry::missing_from;
+use crate::brick::findings::{self, Finding};
+use crate::brick::volume::stripes::inquiry::{WITHOUT_FILE, missing_from};
 use crate::manager::brick_orders::{self, BrickOrder};
-use crate::manager::health::findings::{self, Finding};
 use anyhow::Context as _;
-use brickfs_common::cluster::heal_report::{MemberValue, SetCompare};
+use brickfs_common::cluster::heal_report::SetCompare;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::health::Cause;
 use brickfs_common::ids::{SetId, VolumeId};
@@ -15,23 +15,25 @@ use std::time::Duration;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Publishes the differences that remain. Only a comparison that `is_exhaustive` and saw all replicas clears earlier ones.
+/// Publishes the differences that remain. Only a comparison that `is_exhaustive` clears earlier ones.
 pub(super) fn differences(asker: &Asker, now: &SetNow, report: &SetCompare, is_exhaustive: bool) {
-    let differ = report.differences_count > report.healed_count;
-    let are_equal = is_exhaustive && report.notes.is_empty();
-    if !differ && !are_equal {
-        return;
-    }
-    let disk = |value: &MemberValue| {
-        now.set.bricks().find(|member| place_of(member) == value.brick).map(|member| (member.brick, member.incarnation))
-    };
-    let mut between = BTreeSet::new();
+    let id = |name: &String| now.set.bricks().find(|member| place_of(member) == *name).map(|member| member.brick);
+    let (mut pairs, mut listed) = (BTreeSet::new(), 0);
     for members in report.differences.iter().filter(|it| !it.is_healed).map(|it| &it.members) {
-        let pairs = members.iter().flat_map(|a| members.iter().map(move |b| (a, b)));
-        between.extend(pairs.filter(|(a, b)| a.has < b.has).filter_map(|(a, b)| Some([disk(a)?, disk(b)?])));
+        let all = members.iter().flat_map(|a| members.iter().map(move |b| (a, b)));
+        pairs.extend(all.filter(|(a, b)| a.has < b.has).filter_map(|(a, b)| id(&a.brick).zip(id(&b.brick))));
+        listed += 1;
     }
-    let message = differ.then(|| "the last comparison found that its replicas differ".to_owned());
-    publish(asker, now.volume, &now.set, &Finding { cause: Cause::ReplicasDiffer, message, between });
+    let remaining = report.differences_count.saturating_sub(report.healed_count);
+    if remaining > listed || (remaining > 0 && pairs.is_empty()) {
+        // The report does not say which bricks differ.
+        let bricks = &now.set.in_sync;
+        pairs.extend(bricks.iter().flat_map(|a| bricks.iter().map(move |b| (*a, *b))).filter(|(a, b)| a < b));
+    }
+    if is_exhaustive || remaining > 0 {
+        let compared = report.compared.iter().filter(|_| is_exhaustive).filter_map(id).collect();
+        publish(asker, now.volume, &now.set, &Finding { compared, ..Finding::differing(&now.set, pairs) });
+    }
 }
 
 /// Publishes which sets lack parts of striped files. `faults` are the lines of the check.
@@ -40,9 +42,9 @@ pub(super) fn missing_parts(asker: &Asker, map: &VolumeMap, faults: &[String]) {
         let words = missing_from(set.id);
         let is_missing = faults.iter().any(|line| line.contains(&words));
         // Other lines may say that the check was incomplete.
-        if is_missing || faults.is_empty() {
+        if is_missing || faults.iter().all(|line| line.contains(WITHOUT_FILE)) {
             let message = is_missing.then(|| "a check found that it lacks parts of striped files".to_owned());
-            publish(asker, map.id, set, &Finding { cause: Cause::MissingParts, message, between: BTreeSet::new() });
+            publish(asker, map.id, set, &Finding::new(Cause::MissingParts, message));
         }
     }
 }

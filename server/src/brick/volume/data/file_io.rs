@@ -114,7 +114,7 @@ pub fn read(
 ) -> Progress {
     let opened = state.set(object.home).and_then(|engine| {
         let ctime = engine.store.meta(&object.gfid)?.ctime;
-        Ok((engine.store.open_file(&object.gfid)?, ctime))
+        Ok((engine.store.open_file(&object.gfid).inspect_err(|error| engine.read_error.note(*error))?, ctime))
     });
     let (file, ctime) = match opened {
         Ok(opened) => opened,
@@ -135,15 +135,18 @@ pub fn read(
             let first_error = state.set(object.home).map(|engine| engine.read_error.clone());
             Progress::Later(Box::new(move || {
                 let reply = file.read(offset, size).map(|data| read(&*file, data));
-                if let (Err(error), Ok(first)) = (&reply, first_error)
-                    && error.is_of_disk()
-                {
-                    first.get_or_init(|| *error);
+                if let (Err(error), Ok(first)) = (&reply, first_error) {
+                    first.note(*error);
                 }
                 Box::pin(async { Ok(reply?) })
             }))
         }
-        Err(error) => Err(error).into(),
+        Err(error) => {
+            if let Ok(engine) = state.set(object.home) {
+                engine.read_error.note(error);
+            }
+            Err(error).into()
+        }
     }
 }
 

@@ -8,12 +8,14 @@ use super::calls::{Call, Presence, Reply};
 use super::mover::Refused;
 use super::{Site, ask, live_sets};
 use crate::brick::effect::Place;
+use crate::brick::findings::Finding;
 use crate::brick::volume::replication::ordered_query::{self, Answers, LINKS};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::agreement::{exists_anywhere, majority};
 use brickfs_common::heal::verdict::{KeyState, TOO_MUCH_DATA, find_differences};
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::key::Key;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use futures::future::try_join_all;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -132,5 +134,11 @@ fn judge(site: Site<'_>, gfid: Gfid, states: &States) -> Result<(), Refused> {
     }
     let differences = find_differences(states);
     tracing::error!(set = %site.set, %gfid, ?differences, "an object is not moved, because its replicas differ");
+    let (map, world) = (site.volume.lock().map.clone(), site.volume.world());
+    if world.cluster_version() >= CLUSTER_VERSION_0_3 {
+        let others = states.iter().filter(|(_, state)| state.aspects != states[0].1.aspects);
+        let pairs = others.map(|(brick, _)| (*primary, *brick));
+        world.note_finding(site.set, &Finding::differing(&map.sets[usize::from(site.set.0)], pairs));
+    }
     Err(Refused::ReplicasDiffer)
 }

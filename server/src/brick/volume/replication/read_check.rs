@@ -283,6 +283,9 @@ async fn look(volume: &Volume, set: SetId, part: Part) -> Result<Option<Looked>,
         Asked::NotCached(file) => {
             let read = move || file.read(part.offset, part.size as usize);
             let read = volume.blocking(read).await.unwrap_or(Err(Errno::EIO));
+            if let (Err(error), Some(engine)) = (&read, volume.lock().replicated(set)) {
+                engine.read_error.note(*error);
+            }
             return read.map(|_| None).map_err(|error| driver::read_failed(volume, set, error));
         }
     };

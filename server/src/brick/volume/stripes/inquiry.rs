@@ -17,6 +17,8 @@ use futures::future::try_join_all;
 
 /// Most faults that a check lists.
 const FAULTS_MAX: usize = 1000;
+/// The words by which a line of the check reports a part that only wastes space.
+pub const WITHOUT_FILE: &str = "belongs to no file";
 /// A file that has been resizing for longer than this is reported, in seconds.
 const RESIZE_WITHIN_S: u64 = 30;
 /// Files or parts that are checked at once.
@@ -103,7 +105,7 @@ async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Resul
     }
     let line = |found: Found| {
         let (gfid, set, bytes) = (part.gfid, part.home, found.attr.blocks.saturating_mul(512));
-        format!("part {gfid} on set {set} belongs to no file and takes {bytes} bytes: a rebalance frees it")
+        format!("part {gfid} on set {set} {WITHOUT_FILE} and takes {bytes} bytes: a rebalance frees it")
     };
     // Its file may have been deleted since it was listed.
     Ok(pieces::look(volume, part).await?.map(line))
