@@ -35,6 +35,15 @@ fn primary_and_other(safe: &Copies) -> anyhow::Result<(usize, usize)> {
     Ok((primary, primary % 3 + 1))
 }
 
+/// A new mount connects to the backups in the background.
+fn wait_until_both_mounts_are_known(safe: &Copies) -> anyhow::Result<()> {
+    eventually("every replica knows both mounts", WITHIN, || {
+        safe.members(0)
+            .iter()
+            .all(|(_, brick)| fs::read_dir(brick.join(".brickfs/clients")).is_ok_and(|dir| dir.count() == 2))
+    })
+}
+
 fn start_in_net(case: &Case, replica: usize) -> anyhow::Result<(Net, Copies)> {
     let dir = case.in_memory()?;
     let net = Net::make(&dir, CLIENT)?;
@@ -79,6 +88,7 @@ fn a_failover_does_not_wait_for_a_dead_client_without_locks() {
         let (primary, other) = primary_and_other(&safe)?;
         let (dead, alive) = (safe.mount(primary, "dead")?, safe.mount(other, "alive")?);
         fs::write(dead.path().join("kept"), "text").at(dead.path())?;
+        wait_until_both_mounts_are_known(&safe)?;
         dead.kill()?;
         safe.nodes.kill(primary)?;
         let file = open(&alive)?;
@@ -128,11 +138,7 @@ fn a_lock_that_the_new_primary_never_heard_of_does_not_get_two_owners() {
             safe.members(0).iter().map(|(node, _)| *node).find(|node| *node != primary).context("no backup")?;
         let (holder, rival) = (mount_in_net(&net, &safe, CLIENT, primary)?, mount_in_net(&net, &safe, backup, backup)?);
         let (held, rivals) = (open(&holder)?, open(&rival)?);
-        let clients =
-            safe.members(0).iter().find(|(node, _)| *node == backup).context("no brick")?.1.join(".brickfs/clients");
-        eventually("the backup knows both mounts", WITHIN, || {
-            fs::read_dir(&clients).is_ok_and(|dir| dir.count() == 2)
-        })?;
+        wait_until_both_mounts_are_known(&safe)?;
         net.lose(&[(CLIENT, backup)])?;
         locks::set(&held, Lock::Exclusive, WHOLE_FILE)?;
         safe.nodes.kill(primary)?;
