@@ -52,7 +52,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
+.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -143,7 +143,10 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-tools: nextest deb-tools $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
+# The tools that need no compiler.
+downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
+
+tools: nextest deb-tools downloads
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
 
 nextest:
