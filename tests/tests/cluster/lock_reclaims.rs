@@ -200,6 +200,26 @@ fn a_primary_does_not_release_a_lock_that_its_holder_has_taken_to_a_newer_epoch(
     });
 }
 
+#[test] // PROTOCOL 16
+fn a_primary_does_not_delete_an_unlinked_file_that_its_opener_has_taken_to_a_newer_epoch() {
+    case(&[Need::Root], |case| {
+        let site = one_brick(case, &[])?;
+        block_on(async {
+            let mut opener = Client::start(&site, "opener", &[], 0).await?;
+            // A new session counts from 1 again, and the server has seen that request number answered.
+            opener.ask(Op::Renew, 0).await?;
+            ensure!(opener.session.ask(Call { op: Op::Unlink.into(), ..lookup(&ROOT, "file") }).await?.errno == 0);
+            let mut greeting = opener.greeting.clone();
+            let hello = greeting.hello.as_mut().context("no handshake")?;
+            (hello.session, hello.epochs, hello.open_objects) = (9, vec![2], Vec::new());
+            let session = Session::over(connect(&opener.address, Some(&opener.shown)).await?, &greeting).await;
+            ensure!(site.dir.join("brick/.brickfs/orphans").read_dir()?.count() == 1, "the file was deleted");
+            ensure!(session.is_err());
+            Ok(())
+        })
+    });
+}
+
 #[test]
 fn an_upgraded_cluster_keeps_earlier_locks_and_proves_new_ones() {
     case(MOUNT, |case| {

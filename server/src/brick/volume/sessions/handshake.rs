@@ -71,26 +71,21 @@ fn check(state: &mut State, hello: &Hello, owner: Option<NodeId>) -> Result<(), 
     if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
         return Err("an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned());
     }
-    if has_taken_locks_to_successor(state, hello) {
+    if has_taken_files_to_successor(state, hello) {
         return Err("this node has not heard yet that one of its sets has a new primary".to_owned());
     }
     Ok(())
 }
 
-/// Whether the client omits a locked file because it knows of a newer primary than this node does. Accepting that would
-/// release the lock here, and grant it to a waiter while the client still holds it.
-fn has_taken_locks_to_successor(state: &State, hello: &Hello) -> bool {
+/// Whether the client omits an open file because it knows of a newer primary than this node does. Accepting that would
+/// close the file here: a waiter would get its locks, and an unlinked file would be deleted on all replicas.
+fn has_taken_files_to_successor(state: &State, hello: &Hello) -> bool {
     let Some(client) = state.clients.by_id.get(&hello.client) else { return false };
     let announced: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
     let is_behind = |set: SetId| {
         state.map.sets.get(usize::from(set.0)).is_some_and(|known| epoch_of(&hello.epochs, set) > known.epoch)
     };
-    client.opens.iter().any(|(gfid, (home, _))| {
-        is_behind(*home)
-            && state.is_here(*home)
-            && !announced.contains(gfid)
-            && state.locks.with(|table| table.is_locked_by(gfid, hello.client))
-    })
+    client.opens.iter().any(|(gfid, (home, _))| is_behind(*home) && state.is_here(*home) && !announced.contains(gfid))
 }
 
 /// Notes a new client on the bricks.

@@ -158,11 +158,6 @@ impl LockTable {
         self.files.get(gfid).map_or(&[], |file| file.held.of(owner))
     }
 
-    /// Whether a client has any lock in a file.
-    pub fn is_locked_by(&self, gfid: &Gfid, client: ClientId) -> bool {
-        self.files.get(gfid).is_some_and(|file| file.held.all().any(|(owner, _)| owner.client == client))
-    }
-
     /// Whether an owner holds every byte of a range with at least this kind of lock.
     pub fn holds(&self, gfid: &Gfid, owner: LockOwner, range: LockRange, kind: LockKind) -> bool {
         let length = |range: LockRange| range.last() - range.first() + 1;
