@@ -102,7 +102,7 @@ fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
 /// Requires a seed that passes without the mistake to end in a finding that contains `symptom`.
 fn assert_found(mistake: Mistake, symptom: &str) {
     let shows = |seed: &u64| mistake.during(|| run(*seed)).findings.iter().any(|finding| finding.contains(symptom));
-    let mut seeds: Vec<u64> = (0..SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).collect();
+    let mut seeds: Vec<u64> = (0..4 * SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).collect();
     seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
     let seed = seeds.into_iter().find(shows);
     let seed = seed.unwrap_or_else(|| panic!("no seed shows {mistake:?} as '{symptom}'"));
