@@ -10,13 +10,9 @@ use brickfs_common::cluster::stop_report::StopReport;
 
 /// Prints the verdict on a node, by default on the one that is asked.
 pub fn run(global: &Global, door: &Door, node: Option<String>) -> anyhow::Result<Outcome> {
-    let report = match call(door, &AdminCall::PeerCanStop { node }) {
-        Ok(AdminResult::CanStop(report)) => report,
-        Ok(other) => return Err(unexpected(&other)),
-        Err(error) if error.to_string().contains("not an admin call") => anyhow::bail!(
-            "this brickd is older than 0.3.0: ask an upgraded node, or use 'brickctl cluster status --check'"
-        ),
-        Err(error) => return Err(error),
+    let report = match call(door, &AdminCall::PeerCanStop { node })? {
+        AdminResult::CanStop(report) => report,
+        other => return Err(unexpected(&other)),
     };
     match global.output {
         Format::Json => print_json(&report)?,
