@@ -1,11 +1,13 @@
 //! The decoders of what comes from other nodes and from disks, for the fuzzers in `fuzz/`: bytes in, and nothing may
 //! happen but that they are taken or refused. What is taken has to read back as it was.
 
-use crate::brick::effect::{Claim, Commitment, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
-use crate::brick::format::{BrickIdentity, parse_identity};
-use crate::brick::log::{HEADER_BYTES, parse_records};
-use crate::brick::meta::{Meta, Position};
-use crate::brick::replica::payload::{decode_message, decode_payload, encode_message, without_data};
+use crate::brick::records::effect::{
+    Claim, Commitment, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step,
+};
+use crate::brick::records::format::{BrickIdentity, parse_identity};
+use crate::brick::records::meta::{Meta, Position};
+use crate::brick::set::replication::payload::{decode_message, decode_payload, encode_message, without_data};
+use crate::brick::store::log::{HEADER_BYTES, parse_records};
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::backup::{Backup, with_checksum, write_backup};

@@ -6,8 +6,8 @@
 //! ```
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
-use crate::brick::findings;
-use crate::brick::status::BrickStatus;
+use crate::brick::host::status::BrickStatus;
+use crate::brick::records::findings;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::addresses::Announcement;
 use crate::manager::brick_path::BrickPath;

@@ -2,7 +2,7 @@
 //! first, the watcher of the state or a command that answers how things are after it.
 
 use crate::brick::host::Host;
-use crate::brick::status::BrickStatus;
+use crate::brick::host::status::BrickStatus;
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;
 use crate::manager::raft::Published;

@@ -1,7 +1,7 @@
 //! What this node measures of itself for `metrics`.
 
 use crate::brick::activity::Activity;
-use crate::brick::status::BrickStatus;
+use crate::brick::host::status::BrickStatus;
 use crate::brick::volume::replication::compare::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
 use crate::manager::activity::{self, ActivityOrder};

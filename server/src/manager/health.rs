@@ -1,6 +1,6 @@
 //! Collects the facts for the verdict on health (`brickfs_common::health`) from all nodes. These functions block.
 
-use crate::brick::findings;
+use crate::brick::records::findings;
 use crate::brick::volume::sessions::contacts::Contacts;
 use crate::manager::brick_orders::{BrickOrder, ORDER_TIMEOUT};
 use crate::manager::{Manager, client_paths, reports};

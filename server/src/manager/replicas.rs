@@ -3,7 +3,7 @@
 //! New bricks are created like those of any add-brick, and the ordinary catch-up fills them. Before bricks are removed, the
 //! nodes examine the ones that stay, because the map may not know yet that one of them is dead or out of date.
 
-use crate::brick::conversion::{ROOM_BYTES, check_complete};
+use crate::brick::lifecycle::conversion::{ROOM_BYTES, check_complete};
 use crate::manager::brick_path::parse_brick;
 use crate::manager::create::{Site, place_bricks};
 use crate::manager::heal::precheck::{Change, require_agreement};

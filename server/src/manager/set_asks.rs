@@ -1,7 +1,7 @@
 //! What members of sets ask the cluster for: a change of their set's membership. The machines ask with each tick until the
 //! map shows it, so an ask may be lost, and one that is under way is not asked again.
 
-use crate::brick::replica::SetAsk;
+use crate::brick::set::replication::SetAsk;
 use crate::brick::volume::BoxFuture;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::reach::DEAF_AFTER;

@@ -3,7 +3,7 @@
 //! The brick is opened for each question. Its directory is locked meanwhile, so a `volume start` waits for the answer.
 
 use super::{Host, lock};
-use crate::brick::conversion::{lock_brick, open_complete};
+use crate::brick::lifecycle::conversion::{lock_brick, open_complete};
 use crate::brick::volume::replication::compare::{Answer, Question, answer_closed};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::errno::Errno;

@@ -19,6 +19,7 @@
 //! threads of its shard. `Host::table` is locked before `Served::life`.
 
 pub mod closed;
+pub mod inquiries;
 mod leases;
 pub mod mounts;
 mod periodic;
@@ -29,15 +30,17 @@ mod served;
 mod shard;
 mod silence;
 mod stalls;
+pub mod status;
+pub mod world;
 
 pub use leases::Heard;
 pub use served::Served;
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
-use crate::brick::replica::MemberMessage;
+use crate::brick::host::world::Ways;
+use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
-use crate::brick::world::Ways;
 use crate::workers::Scheduler;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;

@@ -2,7 +2,7 @@
 //! two ticks, and extends its clients' leases by that much.
 
 use super::{Served, Shard, lock};
-use crate::brick::slots;
+use crate::brick::lifecycle::slots;
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;

@@ -4,7 +4,7 @@
 //! fails a real request. So a set whose disks all fail while it is idle needs no reset afterwards.
 
 use super::lock;
-use crate::brick::format::DOT_DIR;
+use crate::brick::records::format::DOT_DIR;
 use crate::brick::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};

@@ -2,7 +2,7 @@
 //! status and the metrics never wait for a stalled shard; the others refuse to begin on one.
 
 use super::{Host, Served, lock, probes};
-use crate::brick::status::{BrickStatus, brick_status};
+use crate::brick::host::status::{BrickStatus, brick_status};
 use crate::brick::volume::replication::compare;
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{Slot, Volume};

@@ -10,8 +10,8 @@
 //! in checks, not read from the clock, so a process that was suspended does not blame its disks.
 
 use super::{Served, lock};
-use crate::brick::replica::SetAsk;
-use crate::brick::world::AskManager;
+use crate::brick::host::world::AskManager;
+use crate::brick::set::replication::SetAsk;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::NodeId;
 use brickfs_common::membership::set::LeaveReason;

@@ -1,7 +1,7 @@
 //! A session as one shard sees it: how its calls enter the volume. All of this runs on the shard's worker.
 
 use crate::brick::activity::Activity;
-use crate::brick::visitors::OPENS_MAX;
+use crate::brick::session::visitors::OPENS_MAX;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::{lookup, permissions};
 use crate::brick::volume::pipeline::{self, Outcome, Request, Stop};

@@ -6,18 +6,21 @@
 //! worker:      send the reply (`replies`) ◀─ decide the call (`caller`) ◀┘
 //! ```
 
+pub mod access;
 mod caller;
+pub mod memory;
 mod opening;
 mod queue;
 mod replies;
 mod routes;
+pub mod visitors;
 
 pub use caller::Caller;
 
 use crate::brick::activity::Source;
 use crate::brick::host::{Host, Served, Silence};
-use crate::brick::memory::Shared;
-use crate::brick::visitors::{self, Visitor, Visitors};
+use crate::brick::session::memory::Shared;
+use crate::brick::session::visitors::{self, Visitor, Visitors};
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{BoxFuture, Volume};
 use crate::security::accept::Remote;

@@ -4,7 +4,7 @@ use super::FopsService;
 use super::queue::Ender;
 use super::routes::{NOT_RESPONDING, Routes};
 use crate::brick::host::Served;
-use crate::brick::visitors::Visitor;
+use crate::brick::session::visitors::Visitor;
 use crate::brick::volume::namespace::lookup;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};

@@ -1,8 +1,8 @@
 //! The way back to a session's client. Workers and their threads put replies here directly.
 
-use crate::brick::access::Access;
 use crate::brick::host::Silence;
-use crate::brick::memory::Taken;
+use crate::brick::session::access::Access;
+use crate::brick::session::memory::Taken;
 use brickfs_common::fop::FopReply;
 use brickfs_proto::convert::fops::ServerMessage;
 use brickfs_proto::v1::Reply;

@@ -7,8 +7,8 @@
 //! ```
 
 use super::{Asker, SetEngine};
-use crate::brick::effect::{Effect, Note, Outcome, Step};
-use crate::brick::replica::payload::{Payload, decode_payload};
+use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::set::replication::payload::{Payload, decode_payload};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::files::ShortWrite;

@@ -2,18 +2,21 @@
 //! it and which of its own are not finished elsewhere. Decisions are made in `volume`; here they become
 //! effects: logged, then applied (R9; PROTOCOL 1).
 
+pub mod admission;
 pub mod effects;
+pub mod replication;
+pub mod transactions;
 
-use crate::brick::effect::{Claim, Commitment, Effect, Note, Outcome, Place, Stamp, Step};
-use crate::brick::held::Held;
-use crate::brick::meta::{Meta, Position};
-use crate::brick::replica::Replica;
-use crate::brick::replica::capacity::check_limits;
-use crate::brick::replica::keys::keys_of;
-use crate::brick::replica::overwrites::{Overwriting, overwritten};
-use crate::brick::status::ReadError;
+use crate::brick::host::status::ReadError;
+use crate::brick::records::effect::{Claim, Commitment, Effect, Note, Outcome, Place, Stamp, Step};
+use crate::brick::records::meta::{Meta, Position};
+use crate::brick::set::admission::transit::Transit;
+use crate::brick::set::replication::Replica;
+use crate::brick::set::replication::capacity::check_limits;
+use crate::brick::set::replication::keys::keys_of;
+use crate::brick::set::replication::overwrites::{Overwriting, overwritten};
+use crate::brick::set::transactions::held::Held;
 use crate::brick::store::BrickStore;
-use crate::brick::transit::Transit;
 use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
 use crate::brick::volume::restore_transit;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -520,6 +523,6 @@ impl SetEngine {
     }
 }
 
-fn closes(item: &crate::brick::effect::Item, dir: &Gfid) -> bool {
-    matches!(item, crate::brick::effect::Item::Close { gfid } if *gfid == dir.0)
+fn closes(item: &crate::brick::records::effect::Item, dir: &Gfid) -> bool {
+    matches!(item, crate::brick::records::effect::Item::Close { gfid } if *gfid == dir.0)
 }

@@ -6,7 +6,7 @@ use super::network::{self, Host};
 use super::process::{Process, node_id, node_index};
 use super::scenario::{Resizing, Scenario};
 use super::server;
-use crate::brick::replica::SetAsk;
+use crate::brick::set::replication::SetAsk;
 use brickfs_common::cluster::command::{
     ChangeSet, Command, CreateVolume, NewBrick, Resize, ResizeAction, SetAt, apply,
 };

@@ -6,7 +6,7 @@ use super::manager::{VersionedMap, brick_path};
 use super::network::Host;
 use super::scenario::Scenario;
 use super::server::{self, Server};
-use crate::brick::format::DOT_DIR;
+use crate::brick::records::format::DOT_DIR;
 use crate::brick::store::model::disk::{self, Inode, SharedDisks};
 use brickfs_common::ids::{NodeId, SetId};
 use futures::FutureExt as _;

@@ -1,7 +1,7 @@
 //! What a store records about the brick as a whole: power losses, damage, and the clients that used it.
 
-use crate::brick::effect::Effect;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::Effect;
+use crate::brick::records::meta::Position;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
 use brickfs_common::replicate::space::FsLimits;

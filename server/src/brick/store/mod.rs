@@ -7,15 +7,16 @@
 pub mod condition;
 pub mod files;
 pub mod heal;
+pub mod log;
 #[cfg(test)]
 pub mod model;
 pub mod posix;
 pub mod xattrs;
 
-use crate::brick::effect::{Claim, Commitment, Effect, Item, Stamp, Step};
-use crate::brick::handover::{Image, PieceReader};
-use crate::brick::meta::{Meta, Position};
-use crate::brick::replica::overwrites::Overwriting;
+use crate::brick::records::effect::{Claim, Commitment, Effect, Item, Stamp, Step};
+use crate::brick::records::handover::{Image, PieceReader};
+use crate::brick::records::meta::{Meta, Position};
+use crate::brick::set::replication::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};

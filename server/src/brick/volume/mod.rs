@@ -27,7 +27,7 @@ mod tests;
 pub mod upkeep;
 mod world;
 
-use crate::brick::effect::Outcome;
+use crate::brick::records::effect::Outcome;
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;

@@ -5,12 +5,12 @@
 use super::Volume;
 use super::peer_call::{Described, PeerCall, PeerReply, TxState};
 use super::rebalance::{Site, calls, retired};
-use crate::brick::effect::{CopyOf, Item, Old, Place, Step};
-use crate::brick::handover::Role;
-use crate::brick::held::HELD_MAX;
-use crate::brick::meta::{Meta, Position};
+use crate::brick::records::effect::{CopyOf, Item, Old, Place, Step};
+use crate::brick::records::handover::Role;
+use crate::brick::records::meta::{Meta, Position};
+use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::transactions::held::HELD_MAX;
 use crate::brick::set::{Look, SetEngine};
-use crate::brick::transit::Withheld;
 use crate::brick::volume::namespace::{directories, inheritance, listing};
 use crate::brick::volume::recovery::{lost_and_found, transactions};
 use crate::brick::volume::replication;

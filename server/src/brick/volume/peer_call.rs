@@ -4,8 +4,8 @@
 use super::data::disks::SetDisks;
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
-use crate::brick::effect::{Claim, CopyOf, Item, Old, Place};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place};
+use crate::brick::records::meta::Position;
 use crate::brick::store::TouchedAt;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;

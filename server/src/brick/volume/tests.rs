@@ -2,14 +2,14 @@
 
 use super::pipeline::{self, Outcome, Request, Stop, hold_until_replicated};
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
-use crate::brick::effect::{Claim, Item, Old, Place, Step};
-use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
-use crate::brick::open;
-use crate::brick::replica::disk_check::DiskCheck;
-use crate::brick::replica::{MemberMessage, SetAsk};
-use crate::brick::slots;
+use crate::brick::host::world::{ThisNode, Ways};
+use crate::brick::lifecycle::open;
+use crate::brick::lifecycle::slots;
+use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
+use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
+use crate::brick::set::replication::disk_check::DiskCheck;
+use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::replication;
-use crate::brick::world::{ThisNode, Ways};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;

@@ -3,14 +3,14 @@
 //! `recovery::transactions::settle_unfinished`, `stripes::reaper::run` and `rebalance::driver::tick`.
 
 use super::{Slot, State, Volume};
-use crate::brick::format::note_layout;
-use crate::brick::slots;
-use crate::brick::slots::tell_map;
+use crate::brick::host::world::Ways;
+use crate::brick::lifecycle::slots;
+use crate::brick::lifecycle::slots::tell_map;
+use crate::brick::records::format::note_layout;
 use crate::brick::volume::data::{disks, periodic_flush};
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
 use crate::brick::volume::sessions::{locks, orphans};
-use crate::brick::world::Ways;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;

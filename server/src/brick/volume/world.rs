@@ -1,7 +1,7 @@
-//! What a volume needs from its surroundings. `brick::world` implements it for `brickd`, and the simulator for itself.
+//! What a volume needs from its surroundings. `brick::host::world` implements it for `brickd`, and the simulator for itself.
 
 use super::{PeerCall, PeerReply};
-use crate::brick::findings::Finding;
+use crate::brick::records::findings::Finding;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::CLUSTER_VERSION;

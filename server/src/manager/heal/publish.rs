@@ -1,7 +1,7 @@
 //! Sends the results of comparisons to the nodes of each set, which include them in the verdict on health.
 
 use super::{Asker, SetNow, place_of};
-use crate::brick::findings::{self, Finding};
+use crate::brick::records::findings::{self, Finding};
 use crate::brick::volume::stripes::inquiry::{WITHOUT_FILE, missing_from};
 use crate::manager::brick_orders::{self, BrickOrder};
 use anyhow::Context as _;

@@ -7,9 +7,9 @@
 use super::line::{self, Frame};
 use super::protocol::version_of_message;
 use super::{Asking, Peers, lock};
-use crate::brick::replica::MemberMessage;
-use crate::brick::replica::payload::{decode_message, encode_message};
-use crate::brick::world::TellMember;
+use crate::brick::host::world::TellMember;
+use crate::brick::set::replication::MemberMessage;
+use crate::brick::set::replication::payload::{decode_message, encode_message};
 use crate::security::accept::Connection;
 use crate::security::rules::Line;
 use brickfs_common::errno::Errno;

@@ -10,7 +10,7 @@ pub mod check;
 pub mod handover;
 mod plan;
 
-use crate::brick::status::BrickStatus;
+use crate::brick::host::status::BrickStatus;
 use crate::manager::{BrickOrder, Manager};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::cluster::state::ClusterState;

@@ -7,7 +7,7 @@
 //! It takes two changes because the old primary must still be a member to grant a lease to the new one. That grant frees the
 //! new primary from waiting out the old lease. A set that cannot spare the node is left as it is.
 
-use crate::brick::status::Readiness;
+use crate::brick::host::status::Readiness;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::ids::BrickId;
 use brickfs_common::membership::set::{LeaveReason, Standing};

@@ -1,7 +1,7 @@
 //! Compares one brick of each set with the tree that clients see.
 
 use super::tree::Tree;
-use crate::brick::meta::Meta;
+use crate::brick::records::meta::Meta;
 use crate::brick::sim::workload::name;
 use crate::brick::store::model::LIMBO;
 use crate::brick::store::model::disk::{Fs, Spot};

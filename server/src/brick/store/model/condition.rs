@@ -2,8 +2,8 @@
 
 use super::ModelStore;
 use super::disk::Brick;
-use crate::brick::effect::Effect;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::Effect;
+use crate::brick::records::meta::Position;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::condition::BrickCondition;
 use brickfs_common::errno::Errno;

@@ -5,7 +5,7 @@
 
 use super::content::{Change, Content, Data};
 pub use super::fs::{Fs, Inode, Spot};
-use crate::brick::effect::Effect;
+use crate::brick::records::effect::Effect;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};

@@ -3,9 +3,9 @@
 use super::ModelStore;
 use super::content::{Change, Content, PAGE_BYTES};
 use super::disk::{Process, SharedDisks};
+use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, ShortWrite};
-use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};

@@ -1,7 +1,7 @@
 //! The metadata of one model brick: inodes, names, handles and BrickFS's own records. A journal keeps its changes in order.
 
-use crate::brick::effect::{Claim, Commitment, Item};
-use crate::brick::meta::{Meta, Position};
+use crate::brick::records::effect::{Claim, Commitment, Item};
+use crate::brick::records::meta::{Meta, Position};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use std::collections::{BTreeMap, BTreeSet};

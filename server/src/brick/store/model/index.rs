@@ -1,7 +1,7 @@
 //! The table of a model brick's change index. A crash or a power loss takes the changes since its last sync.
 
 use super::disk::{Process, SharedDisks};
-use crate::brick::replica::index::{Row, Table};
+use crate::brick::set::replication::index::{Row, Table};
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,11 +18,11 @@ mod redo;
 mod transactions;
 
 use super::{BrickStore, DEPTH_MAX, PendingPart, Space, TouchedAt};
-use crate::brick::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
-use crate::brick::handover::{Image, PieceReader};
-use crate::brick::meta::{HAS_DEFAULT_ACL, Meta};
-use crate::brick::replica::overwrites::Overwriting;
-use crate::brick::stripe_record::marker_of;
+use crate::brick::records::effect::{Claim, Commitment, Effect, Place, Stamp, Step};
+use crate::brick::records::handover::{Image, PieceReader};
+use crate::brick::records::meta::{HAS_DEFAULT_ACL, Meta};
+use crate::brick::records::stripe_record::marker_of;
+use crate::brick::set::replication::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};

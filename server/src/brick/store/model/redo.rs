@@ -3,8 +3,8 @@
 use super::ModelStore;
 use super::content::PAGE_BYTES;
 use super::files;
-use crate::brick::effect::{Effect, Item, Place, Stamp, Step};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Effect, Item, Place, Stamp, Step};
+use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::DataFile as _;
 use brickfs_common::attr::Kind;

@@ -3,7 +3,7 @@
 use super::apply::unless;
 use super::disk::Spot;
 use super::{LIMBO, ModelStore};
-use crate::brick::effect::{Claim, Item, Old, Place, Rest, Stamp, Step};
+use crate::brick::records::effect::{Claim, Item, Old, Place, Rest, Stamp, Step};
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;

@@ -9,10 +9,10 @@ use super::{
     PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
     redo, xattr_at,
 };
-use crate::brick::effect::{Claim, Commitment, Effect, Stamp, Step};
-use crate::brick::handover::{Image, PieceReader};
-use crate::brick::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
-use crate::brick::replica::overwrites::Overwriting;
+use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
+use crate::brick::records::handover::{Image, PieceReader};
+use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
+use crate::brick::set::replication::overwrites::Overwriting;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
 use brickfs_common::attr::{Attr, Kind, Timestamp};

@@ -1,7 +1,7 @@
 //! What stat(2) shows of an object, from its record and the brick's file.
 
-use crate::brick::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Meta};
-use crate::brick::stripe_record::marker_of;
+use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Meta};
+use crate::brick::records::stripe_record::marker_of;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use rustix::fs::Stat;
 

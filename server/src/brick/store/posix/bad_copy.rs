@@ -5,7 +5,7 @@
 //! and damage to single files is reported when they are accessed.
 
 use super::{DOT_DIR, handle_path};
-use crate::brick::meta::{META_LEN_MAX, META_XATTR, Meta};
+use crate::brick::records::meta::{META_LEN_MAX, META_XATTR, Meta};
 use anyhow::bail;
 use brickfs_common::ids::Gfid;
 use rustix::io::Errno;

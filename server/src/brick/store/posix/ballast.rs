@@ -6,7 +6,7 @@
 
 use super::apply::unless;
 use super::errno;
-use crate::brick::effect::Step;
+use crate::brick::records::effect::Step;
 use brickfs_common::errno::Errno;
 use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno as Sys;

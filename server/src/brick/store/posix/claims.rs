@@ -9,7 +9,7 @@
 use super::apply::{put_symlink, unless};
 use super::records::{claim_text, read_claim};
 use super::{errno, open_dir, own_names, proc_path};
-use crate::brick::effect::{Claim, Place};
+use crate::brick::records::effect::{Claim, Place};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::fs::{AtFlags, Mode, XattrFlags};

@@ -1,8 +1,8 @@
 //! The condition of a POSIX brick. `mount_record` and `wiped` do the work.
 
 use super::{PosixStore, apply, own_names, redo, wiped};
-use crate::brick::effect::Effect;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::Effect;
+use crate::brick::records::meta::Position;
 use crate::brick::store::condition::BrickCondition;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;

@@ -3,8 +3,8 @@
 use super::apply::unless;
 use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
-use crate::brick::effect::Place;
-use crate::brick::meta::{META_XATTR, Meta};
+use crate::brick::records::effect::Place;
+use crate::brick::records::meta::{META_XATTR, Meta};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -145,8 +145,8 @@ pub fn limbo_gfid() -> Gfid {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::{CopyOf, Stamp, Step};
-    use crate::brick::format::DOT_DIR;
+    use crate::brick::records::effect::{CopyOf, Stamp, Step};
+    use crate::brick::records::format::DOT_DIR;
     use crate::brick::store::posix::mount_record::tests::{open, scratch};
     use brickfs_common::ids::SetId;
 

@@ -1,10 +1,10 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
 use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
+use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
 use crate::brick::store::xattrs;
-use crate::brick::stripe_record::IS_RESIZING;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;

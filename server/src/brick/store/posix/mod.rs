@@ -54,10 +54,10 @@ mod wiped;
 mod xattr_at;
 
 use super::{BrickStore, NameReader};
-use crate::brick::effect::Stamp;
-use crate::brick::format::{DOT_DIR, has_compact_meta};
-use crate::brick::log::EffectLog;
-use crate::brick::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
+use crate::brick::records::effect::Stamp;
+use crate::brick::records::format::{DOT_DIR, has_compact_meta};
+use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
+use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::replicate::space::FsLimits;

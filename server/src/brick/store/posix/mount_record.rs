@@ -12,7 +12,7 @@
 
 use super::mount_identity::mount_identity;
 use super::{DOT_DIR, errno};
-use crate::brick::meta::Position;
+use crate::brick::records::meta::Position;
 use brickfs_common::errno::Errno;
 use rustix::fd::AsFd;
 use rustix::fs::XattrFlags;
@@ -177,9 +177,9 @@ impl MountRecord {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::brick::log::EffectLog;
     use crate::brick::store::BrickStore as _;
     use crate::brick::store::condition::BrickCondition as _;
+    use crate::brick::store::log::EffectLog;
     use crate::brick::store::posix::PosixStore;
     use brickfs_common::ids::{Gfid, SetId};
 

@@ -4,7 +4,7 @@
 use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::{PosixStore, errno};
-use crate::brick::effect::{Place, Rest, Stamp};
+use crate::brick::records::effect::{Place, Rest, Stamp};
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -169,7 +169,7 @@ impl PosixStore {
         &mut self,
         gfid: Gfid,
         to: &Place,
-        position: crate::brick::meta::Position,
+        position: crate::brick::records::meta::Position,
     ) -> Result<(), Errno> {
         if !self.has_dir(&gfid)? {
             return Ok(());

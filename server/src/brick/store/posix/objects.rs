@@ -1,7 +1,7 @@
 //! Objects by their gfids: open descriptors, and what is read through them.
 
 use super::{PosixStore, errno, gone, handle_path, open_beneath, proc_path};
-use crate::brick::meta::Meta;
+use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;

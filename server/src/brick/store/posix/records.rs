@@ -2,8 +2,8 @@
 //! is made by one call, whole or not at all, and an ordered journal never keeps a later change without it
 //! (PROTOCOL 8). The forms are fixed in `docs/internals/formats.md`.
 
-use crate::brick::effect::{Claim, Commitment, Item};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Claim, Commitment, Item};
+use crate::brick::records::meta::Position;
 use brickfs_common::ids::{Gfid, SetId};
 
 /// First byte of the records below: their version.
@@ -90,7 +90,7 @@ pub fn read_commit(text: &[u8]) -> Option<Commitment> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::{Change, Old, Place};
+    use crate::brick::records::effect::{Change, Old, Place};
     use brickfs_common::attr::Kind;
 
     fn hex(bytes: &[u8]) -> String {

@@ -6,8 +6,8 @@
 //! from the log: their records below `.brickfs` say what is left to do.
 
 use super::{PosixStore, errno};
-use crate::brick::effect::{Effect, Item, Place, Stamp, Step};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Effect, Item, Place, Stamp, Step};
+use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;

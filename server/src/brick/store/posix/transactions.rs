@@ -5,7 +5,7 @@ use super::apply::unless;
 use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::{PosixStore, errno, own_names};
-use crate::brick::effect::{Item, Old, Place, Rest, Stamp, Step};
+use crate::brick::records::effect::{Item, Old, Place, Rest, Stamp, Step};
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;

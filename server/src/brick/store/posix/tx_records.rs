@@ -7,10 +7,10 @@
 use super::apply::{put_symlink, unless};
 use super::records::{commit_text, pending_text, read_commit, read_pending};
 use super::{DOT_DIR, errno, open_beneath, open_dir, own_names};
-use crate::brick::effect::{Commitment, Item};
-use crate::brick::log::RECORD_MAX_BYTES;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Commitment, Item};
+use crate::brick::records::meta::Position;
 use crate::brick::store::PendingPart;
+use crate::brick::store::log::RECORD_MAX_BYTES;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use rustix::fs::{AtFlags, Mode, OFlags};

@@ -2,8 +2,8 @@
 
 use super::apply::unless;
 use super::{PosixStore, handle_path};
-use crate::brick::effect::{Place, Stamp};
-use crate::brick::meta::IS_UNNAMED;
+use crate::brick::records::effect::{Place, Stamp};
+use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::store::BrickStore as _;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;

@@ -1,7 +1,7 @@
 //! Opens, reads, writes and releases files.
 
 use super::writeback;
-use crate::brick::effect::{Outcome, Step};
+use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
 use crate::brick::store::files::DataFile;

@@ -2,7 +2,7 @@
 //! systems and the remote sets on which its names depend. Replicated sets use `replication::flush`.
 
 use super::{file_io, remote_flush};
-use crate::brick::effect::Outcome as StoredResult;
+use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::Asker;
 use crate::brick::store::files::Flush;
 use crate::brick::volume::pipeline::{Outcome, Progress, Ran, from_reply};

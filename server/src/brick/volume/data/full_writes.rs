@@ -4,7 +4,7 @@
 //! copy. So a backup that uses its reserve for an overwrite reports that, and the primary then refuses overwrites until the
 //! set has room again. The reserve pays for the writes that were already on their way.
 
-use crate::brick::effect::{Effect, Step};
+use crate::brick::records::effect::{Effect, Step};
 use crate::brick::set::SetEngine;
 use crate::brick::store::files::Blocks;
 use crate::brick::volume::State;

@@ -2,7 +2,7 @@
 //! syncfs(2) to a mount, so programs that rely on it would otherwise depend on the servers' write-back settings. Replicated
 //! sets have their barriers (`replication::driver::flush_members`).
 
-use crate::brick::meta::Position;
+use crate::brick::records::meta::Position;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;

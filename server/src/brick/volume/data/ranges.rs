@@ -5,7 +5,7 @@
 
 use super::file_io;
 use super::file_io::FILE_SIZE_MAX;
-use crate::brick::effect::{Outcome, Step};
+use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::store::files::{Allocation, OpenFile};
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};

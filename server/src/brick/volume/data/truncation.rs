@@ -7,7 +7,7 @@
 //! The cost is that the truncation is not atomic: other mounts may see the sizes in between, and a crash may leave one of
 //! them until the client repeats its request. The bytes below the current size are intact at all times.
 
-use crate::brick::effect::{Outcome, Step};
+use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::volume::namespace::attrs::check_owner;
 use crate::brick::volume::{Ask, State, Volume, replication};
 use brickfs_common::attr::{Kind, without_suidgid};

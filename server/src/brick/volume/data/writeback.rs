@@ -1,7 +1,7 @@
 //! Starts writeback for files that grow by a long sequential write. Otherwise the data would stay dirty until the next fsync
 //! or barrier, and the disk would start only when the client has finished.
 
-use crate::brick::effect::{Effect, Step};
+use crate::brick::records::effect::{Effect, Step};
 use crate::brick::volume::{Slot, State};
 use brickfs_common::ids::{Gfid, SetId};
 use std::sync::Arc;

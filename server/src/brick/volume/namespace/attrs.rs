@@ -3,9 +3,9 @@
 
 use super::inheritance;
 use super::inheritance::DEFAULT_ACL;
-use crate::brick::effect::{Outcome, Step};
-use crate::brick::replica::capacity::{check_xattr, check_xattr_total};
+use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::Asker;
+use crate::brick::set::replication::capacity::{check_xattr, check_xattr_total};
 use crate::brick::store::xattrs;
 use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};

@@ -3,8 +3,8 @@
 
 use super::lookup;
 use super::transaction::ATTEMPTS_MAX;
-use crate::brick::effect::{Effect, Place, Step};
-use crate::brick::handover::HandoverStep;
+use crate::brick::records::effect::{Effect, Place, Step};
+use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Touch};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};

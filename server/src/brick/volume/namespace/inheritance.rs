@@ -8,9 +8,9 @@
 //! ```
 //! A copy ignores a message that is older than its state.
 
-use crate::brick::effect::{CopyOf, Effect, Outcome, Step};
-use crate::brick::handover::HandoverStep;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{CopyOf, Effect, Outcome, Step};
+use crate::brick::records::handover::HandoverStep;
+use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::peer::describe_copy;
 use crate::brick::volume::{PeerCall, PeerReply, Ran, State, Volume};

@@ -5,7 +5,7 @@ use super::lookup::Seen;
 use super::rename::name_item;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction, unnamed};
-use crate::brick::effect::{Claim, Effect, Item, Old, Outcome, Place, Step};
+use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Step};
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::{Ask, Ran, Retry, Volume, known};
 use brickfs_common::attr::Kind;

@@ -2,7 +2,7 @@
 //! its object, so every name is listed by exactly one set.
 
 use super::lookup;
-use crate::brick::effect::Place;
+use crate::brick::records::effect::Place;
 use crate::brick::set::SetEngine;
 use crate::brick::store::NameReader;
 use crate::brick::volume::recovery::outbox;

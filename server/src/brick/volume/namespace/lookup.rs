@@ -1,7 +1,7 @@
 //! Resolves a name to its object. A claim counts only once the object's home has confirmed it (N5; PROTOCOL 6).
 
 use super::transaction::ATTEMPTS_MAX;
-use crate::brick::effect::{Claim, Old, Place};
+use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::set::Look;
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::owner::owner_of;

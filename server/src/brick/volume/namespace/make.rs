@@ -4,7 +4,7 @@
 use super::lookup::{Found, Seen};
 use super::transaction::ATTEMPTS_MAX;
 use super::{directories, lookup, unnamed};
-use crate::brick::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
+use crate::brick::records::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::Look;
 use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;

@@ -9,7 +9,7 @@
 
 use super::lookup::Seen;
 use super::{acl_rights, lookup};
-use crate::brick::access::NOBODY;
+use crate::brick::session::access::NOBODY;
 use crate::brick::volume::{PeerCall, PeerReply, Volume};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime};
 use brickfs_common::errno::Errno;

@@ -4,7 +4,7 @@
 use super::lookup::Found;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
-use crate::brick::effect::{Claim, Effect, Item, Old, Outcome, Place, Rest, Step};
+use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Rest, Step};
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{Ask, PeerCall, Ran, Retry, Stop, Volume, known};

@@ -6,7 +6,7 @@
 use super::lookup::{Found, Seen};
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
-use crate::brick::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
+use crate::brick::records::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::rebalance::owner::owner_of;

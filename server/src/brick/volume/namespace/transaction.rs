@@ -12,7 +12,7 @@
 //! directory while it holds a lock.
 
 use super::directories;
-use crate::brick::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
+use crate::brick::records::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
 use crate::brick::set::{Committed, SetEngine, Stage};
 use crate::brick::volume::data::space;
 use crate::brick::volume::peer::Context;
@@ -122,7 +122,7 @@ pub fn commit_tx(
     asker: crate::brick::set::Asker,
     time: brickfs_common::attr::Timestamp,
     mut steps: Vec<Step>,
-    outcome: crate::brick::effect::Outcome,
+    outcome: crate::brick::records::effect::Outcome,
 ) -> Result<Effect, Errno> {
     let others: Vec<Participant> = tx.participants.iter().filter(|(set, _)| *set != tx.set).cloned().collect();
     let engine = outbox::settled(state, tx.set)?;

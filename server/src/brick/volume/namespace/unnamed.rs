@@ -3,8 +3,8 @@
 
 use super::make::{Order, choose_object};
 use super::{attrs, directories};
-use crate::brick::effect::{Place, Rest, Step};
-use crate::brick::meta::IS_UNNAMED;
+use crate::brick::records::effect::{Place, Rest, Step};
+use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::recovery::outbox;

@@ -13,8 +13,8 @@
 //! Then the session and the request's number are checked (PROTOCOL 10, 13; R2).
 
 use super::{Ran, Request, Retry, Stop};
-use crate::brick::effect::Outcome as StoredResult;
-use crate::brick::replica::Waiting;
+use crate::brick::records::effect::Outcome as StoredResult;
+use crate::brick::set::replication::Waiting;
 use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check::Part;

@@ -7,8 +7,8 @@
 use super::calls::{Call, Presence, Reply};
 use super::mover::Refused;
 use super::{Site, ask, live_sets};
-use crate::brick::effect::Place;
-use crate::brick::findings::Finding;
+use crate::brick::records::effect::Place;
+use crate::brick::records::findings::Finding;
 use crate::brick::volume::replication::ordered_query::{self, Answers, LINKS};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::agreement::{exists_anywhere, majority};

@@ -3,9 +3,9 @@
 
 use super::calls::{Edit, Reply};
 use super::{Site, steps};
-use crate::brick::effect::{Item, Outcome, Place, Step};
-use crate::brick::handover::{Arrival, HandoverStep, Image, Piece, Role};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Item, Outcome, Place, Step};
+use crate::brick::records::handover::{Arrival, HandoverStep, Image, Piece, Role};
+use crate::brick::records::meta::Position;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{SetEngine, Stage, Touch};
 use crate::brick::volume::recovery::outbox;

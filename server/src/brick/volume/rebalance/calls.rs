@@ -2,9 +2,9 @@
 //! format. A set that is asked never asks a third one.
 
 use super::{Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, steps, sweep, xattrs};
-use crate::brick::effect::{Item, Old, Place};
-use crate::brick::handover::{Image, Piece, Xattrs};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Item, Old, Place};
+use crate::brick::records::handover::{Image, Piece, Xattrs};
+use crate::brick::records::meta::Position;
 use crate::brick::volume::data::space::Capacity;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};

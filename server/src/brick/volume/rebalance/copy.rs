@@ -5,7 +5,7 @@ use super::agreement::DataCheck;
 use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
 use super::{Site, ask, deliver, is_upgraded};
-use crate::brick::handover::PieceReader;
+use crate::brick::records::handover::PieceReader;
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;

@@ -3,10 +3,10 @@
 
 use super::calls::{Call, Reply};
 use super::{Site, arrival, ask, flush, relink, steps};
-use crate::brick::effect::{Outcome, Step};
-use crate::brick::handover::HandoverStep;
+use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::records::handover::HandoverStep;
+use crate::brick::set::admission::transit::{Leaving, Transit, Withheld};
 use crate::brick::set::{SetEngine, Stage};
-use crate::brick::transit::{Leaving, Transit, Withheld};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};

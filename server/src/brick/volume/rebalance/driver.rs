@@ -4,9 +4,9 @@
 use super::calls::{Call, Reply};
 use super::worker::{Pace, Worked, Worker};
 use super::{Site, arrival, ask, holders, is_upgraded, steps};
+use crate::brick::host::world::AskResize;
 use crate::brick::volume::Volume;
 use crate::brick::volume::recovery::transactions;
-use crate::brick::world::AskResize;
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::elastic::{Report, RunState};
 use brickfs_common::cluster::map::VolumeMap;

@@ -2,7 +2,7 @@
 //! EHOSTDOWN, so the operation behind the call starts again with what is true by then. Also refuses claims and directory
 //! copies for which a full set has no room.
 
-use crate::brick::effect::Item;
+use crate::brick::records::effect::Item;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::PeerCall;
 use crate::brick::volume::data::space::{check_records, wait_for_inodes};

@@ -4,7 +4,7 @@ use super::calls::{Call, Reply};
 use super::placement::{is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
 use super::{Site, ask, is_upgraded, live_sets, overflow};
-use crate::brick::effect::Place;
+use crate::brick::records::effect::Place;
 use crate::brick::volume::Volume;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, SetFacts, Skipped, Survey};

@@ -57,7 +57,7 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::Place;
+    use crate::brick::records::effect::Place;
     use brickfs_common::attr::Kind;
     use brickfs_common::ids::SetId;
 

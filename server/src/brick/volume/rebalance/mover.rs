@@ -12,11 +12,11 @@
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
 use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, placement, relink, steps, xattrs};
-use crate::brick::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
-use crate::brick::handover::{Arrival, Image, Role};
+use crate::brick::records::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
+use crate::brick::records::handover::{Arrival, Image, Role};
+use crate::brick::records::stripe_record::IS_RESIZING;
+use crate::brick::set::admission::transit::{Leaving, Withheld};
 use crate::brick::set::{Committed, SetEngine, Stage};
-use crate::brick::stripe_record::IS_RESIZING;
-use crate::brick::transit::{Leaving, Withheld};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
 use crate::brick::volume::recovery::outbox;

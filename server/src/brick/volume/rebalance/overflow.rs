@@ -3,7 +3,7 @@
 
 use super::calls::{Call, Reply};
 use super::{Site, ask, is_upgraded, live_sets};
-use crate::brick::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
+use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
 use crate::brick::volume::data::space::{Capacity, Level, OBJECT_BYTES};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::make::Order;

@@ -6,7 +6,7 @@
 
 use super::calls::{Call, Reply};
 use super::{Site, ask, live_sets};
-use crate::brick::effect::{Claim, Item, Old, Place};
+use crate::brick::records::effect::{Claim, Item, Old, Place};
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::transaction::ATTEMPTS_MAX;

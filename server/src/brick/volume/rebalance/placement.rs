@@ -2,8 +2,8 @@
 
 use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
-use crate::brick::effect::Place;
-use crate::brick::replica::capacity::can_store;
+use crate::brick::records::effect::Place;
+use crate::brick::set::replication::capacity::can_store;
 use crate::brick::volume::State;
 use crate::brick::volume::data::space::{Capacity, OBJECT_BYTES};
 use brickfs_common::attr::{Attr, Kind};

@@ -10,10 +10,10 @@
 use super::calls::Call;
 use super::walk::{Cursor, Walk};
 use super::{RECORD_BYTES_MAX, Site, arrival, deliver, departure, flush, groups, steps};
-use crate::brick::effect::{Claim, Item, Old, Outcome, Place, Step};
-use crate::brick::handover::{Arrival, HandoverStep};
+use crate::brick::records::effect::{Claim, Item, Old, Outcome, Place, Step};
+use crate::brick::records::handover::{Arrival, HandoverStep};
 use crate::brick::set::SetEngine;
-use crate::brick::transit::Withheld;
+use crate::brick::set::admission::transit::Withheld;
 use crate::brick::volume::namespace::transaction;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;

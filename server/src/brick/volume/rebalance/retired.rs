@@ -1,6 +1,6 @@
 //! Answers in place of a set that remove-brick has removed: it has nothing, and has done all that it was asked to.
 
-use crate::brick::effect::Item;
+use crate::brick::records::effect::Item;
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;

@@ -3,9 +3,9 @@
 
 use super::calls::{Call, Reply};
 use super::{Site, ask, flush, is_upgraded, sweep, xattrs};
-use crate::brick::effect::{Outcome, Step};
-use crate::brick::handover::{HandoverStep, Image};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::records::handover::{HandoverStep, Image};
+use crate::brick::records::meta::Meta;
 use crate::brick::set::{SetEngine, Stage};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::{outbox, scan};

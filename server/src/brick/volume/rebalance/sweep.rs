@@ -4,8 +4,8 @@
 use super::calls::{Call, Presence, Reply};
 use super::walk::{Cursor, Walk, dirs_in};
 use super::{Site, ask, flush, live_sets, owner, steps};
-use crate::brick::effect::{Claim, Old, Place};
-use crate::brick::handover::HandoverStep;
+use crate::brick::records::effect::{Claim, Old, Place};
+use crate::brick::records::handover::HandoverStep;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;

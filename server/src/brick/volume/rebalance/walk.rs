@@ -2,7 +2,7 @@
 //! for a few names at a time. A name that exists throughout the walk is seen once.
 
 use super::Site;
-use crate::brick::effect::Place;
+use crate::brick::records::effect::Place;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_TEXT_MAX_BYTES};

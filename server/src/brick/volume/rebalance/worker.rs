@@ -9,7 +9,7 @@ use super::mover::{Candidate, Refused, move_all};
 use super::placement::{Destinations, is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
 use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
-use crate::brick::effect::Place;
+use crate::brick::records::effect::Place;
 use crate::brick::volume::data::space::RECORD_INODES;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};

@@ -3,7 +3,7 @@
 
 use super::calls::Call;
 use super::{RECORD_BYTES_MAX, Site, deliver, groups, steps};
-use crate::brick::handover::{HandoverStep, Image, Xattrs};
+use crate::brick::records::handover::{HandoverStep, Image, Xattrs};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::RESERVED_XATTR_PREFIX;

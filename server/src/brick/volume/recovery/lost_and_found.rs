@@ -1,8 +1,8 @@
 //! `lost+found` in the volume's root, as with fsck(8). An object that a power loss has left without a name is linked there
 //! under its gfid. Its owner can move or remove it like any other.
 
-use crate::brick::effect::{Claim, NewObject, Place, Step};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Claim, NewObject, Place, Step};
+use crate::brick::records::meta::Meta;
 use crate::brick::set::{Look, SetEngine};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{directories, lookup, rename, transaction};

@@ -17,7 +17,7 @@
 //! undecided when its coordinator was asked is aborted, because the participant may have forgotten its prepare.
 
 use super::transactions;
-use crate::brick::effect::{Claim, Item, Old, Place, Step};
+use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::set::{SetEngine, Stage};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::peer::{Context, hold};

@@ -5,7 +5,7 @@
 
 use super::scan;
 use super::scan::Mended;
-use crate::brick::effect::Step;
+use crate::brick::records::effect::Step;
 use crate::brick::set::SetEngine;
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::{Volume, replication};

@@ -1,8 +1,8 @@
 //! Reads the effect log of a brick that is being opened: which effect was interrupted and is redone, which effects were lost,
 //! the next position, and the directory changes that homes may not have received (PROTOCOL 8, 28).
 
-use crate::brick::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
+use crate::brick::records::meta::Position;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::State;
 use crate::brick::volume::namespace::directories::touched;

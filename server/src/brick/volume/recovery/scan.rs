@@ -7,8 +7,8 @@
 
 use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
-use crate::brick::effect::{Claim, Old, Place, Step};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Claim, Old, Place, Step};
+use crate::brick::records::meta::Meta;
 use crate::brick::set::SetEngine;
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;

@@ -2,7 +2,7 @@
 //! Barriers then release and forget the transactions that are durable on all their sets (PROTOCOL 5, 8).
 
 use super::{outbox, scan};
-use crate::brick::effect::{Effect, Item, Outcome, Step};
+use crate::brick::records::effect::{Effect, Item, Outcome, Step};
 use crate::brick::set::SetEngine;
 use crate::brick::set::Stage;
 use crate::brick::volume::namespace::{directories, inheritance, transaction};

@@ -3,11 +3,11 @@
 
 use super::heal::{self, Heal};
 use super::read_check;
-use crate::brick::effect::{Effect, Note, Step};
-use crate::brick::replica::overwrites::overwritten;
-use crate::brick::replica::payload::{decode_payload, encode_payload};
+use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
+use crate::brick::set::replication::overwrites::overwritten;
+use crate::brick::set::replication::payload::{decode_payload, encode_payload};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::State;

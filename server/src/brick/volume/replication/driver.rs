@@ -7,14 +7,14 @@
 
 use super::key_listing::Wanted;
 use super::{actions, flush, key_listing, overwrites};
-use crate::brick::effect::Step;
-use crate::brick::format::DOT_DIR;
-use crate::brick::held::Held;
-use crate::brick::replica::older::OlderCopy;
-use crate::brick::replica::past;
+use crate::brick::lifecycle::slots::TO_OPEN;
+use crate::brick::records::effect::Step;
+use crate::brick::records::format::DOT_DIR;
+use crate::brick::set::replication::older::OlderCopy;
+use crate::brick::set::replication::past;
+use crate::brick::set::transactions::held::Held;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
-use crate::brick::slots::TO_OPEN;
 use crate::brick::volume::data::disks;
 use crate::brick::volume::data::remote_flush::expect_unflushed;
 use crate::brick::volume::namespace::inheritance;

@@ -2,10 +2,10 @@
 //! set. A sync covers the objects of an fsync (PROTOCOL 19, 35).
 
 use super::driver;
-use crate::brick::effect::Note;
-use crate::brick::replica::flushes::Begun;
-use crate::brick::replica::lock;
+use crate::brick::records::effect::Note;
 use crate::brick::set::SetEngine;
+use crate::brick::set::replication::flushes::Begun;
+use crate::brick::set::replication::lock;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::data::remote_flush;

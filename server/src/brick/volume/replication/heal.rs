@@ -1,7 +1,7 @@
 //! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
 //! `common::replicate::lost_removals` explains the additional keys that they exchange after a power loss.
 
-use crate::brick::effect::Note;
+use crate::brick::records::effect::Note;
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::Kind;

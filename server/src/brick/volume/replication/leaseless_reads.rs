@@ -11,7 +11,7 @@
 //! The handle (`Volume::without_lease`) belongs to one request. Transactions, barriers and other clients never use such a
 //! replica, and the request cannot change it, because every effect needs `Replica::order`.
 
-use crate::brick::effect::{Claim, Item, Place};
+use crate::brick::records::effect::{Claim, Item, Place};
 use crate::brick::set::SetEngine;
 use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::{State, Volume};

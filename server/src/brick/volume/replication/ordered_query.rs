@@ -2,7 +2,7 @@
 //! a backup (`common::replicate::compare`). `volume heal` and moves use it.
 
 use super::driver;
-use crate::brick::replica::compare::Compared;
+use crate::brick::set::replication::compare::Compared;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::Kind;

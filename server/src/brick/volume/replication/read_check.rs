@@ -18,8 +18,8 @@
 //! On a file system without RWF_NOWAIT, all data is read under the lock.
 
 use super::driver;
-use crate::brick::replica::compare::Compared;
-use crate::brick::replica::differing::Looking;
+use crate::brick::set::replication::compare::Compared;
+use crate::brick::set::replication::differing::Looking;
 use crate::brick::store::files::OpenFile;
 use crate::brick::volume::pipeline::{self, Ran, Request, from_reply, to_reply};
 use crate::brick::volume::{State, Volume};

@@ -1,9 +1,9 @@
 //! The clients of a volume on this node: their sessions, leases and open files, and the results of the requests that they
 //! have not acknowledged (R6; PROTOCOL 13, 16).
 
-use crate::brick::effect::{Effect, Outcome};
-use crate::brick::meta::Position;
-use crate::brick::visitors::{self, MOUNTS_MAX};
+use crate::brick::records::effect::{Effect, Outcome};
+use crate::brick::records::meta::Position;
+use crate::brick::session::visitors::{self, MOUNTS_MAX};
 use crate::brick::volume::data::change_counters::Changers;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::membership::set::FIRST_EPOCH;

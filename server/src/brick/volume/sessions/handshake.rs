@@ -3,7 +3,7 @@
 use super::clients::epoch_of;
 use super::reclaims::{self, Reclaim};
 use super::{locks, orphans};
-use crate::brick::slots;
+use crate::brick::lifecycle::slots;
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{State, Volume, stripes};
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};

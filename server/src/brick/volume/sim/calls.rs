@@ -1,7 +1,7 @@
 //! A client's call at the node that it reaches.
 
 use super::cluster::Call;
-use crate::brick::effect::Outcome;
+use crate::brick::records::effect::Outcome;
 use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
 use crate::brick::volume::namespace::inheritance;

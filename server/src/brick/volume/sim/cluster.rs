@@ -4,8 +4,8 @@
 use super::calls::serve_client;
 use super::network::{Cargo, Flying, NodeWorld, Shared};
 use super::shape::{Shape, volume_map};
-use crate::brick::effect::Effect;
-use crate::brick::meta::Position;
+use crate::brick::records::effect::Effect;
+use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::model::ModelStore;

@@ -1,7 +1,7 @@
 //! Histories of what children of a directory inherit, from copies of it on other sets (PROTOCOL 27).
 
 use super::stage::Stage;
-use crate::brick::effect::{Place, Step};
+use crate::brick::records::effect::{Place, Step};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::attr::SetAttr;

@@ -4,7 +4,7 @@
 use super::client::first_set;
 use super::cluster::Call;
 use super::stage::{Stage, exchange, link, make, rename, unlink};
-use crate::brick::effect::Commitment;
+use crate::brick::records::effect::Commitment;
 use crate::brick::set::{Committed, Stage as Decided};
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::errno::Errno;

@@ -3,7 +3,7 @@
 
 use super::client::{Ended, name};
 use super::cluster::{Back, Call, Cluster};
-use crate::brick::effect::Effect;
+use crate::brick::records::effect::Effect;
 use crate::brick::sim::oracle::bricks;
 use crate::brick::sim::oracle::tree::Tree;
 use crate::brick::volume::Stop;

@@ -4,7 +4,7 @@
 use super::losses::{flush, lose_power, nodes, seen};
 use super::network::Cargo;
 use super::stage::{Stage, exchange, link, rename, unlink};
-use crate::brick::effect::Item;
+use crate::brick::records::effect::Item;
 use crate::brick::volume::PeerCall;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::SetId;

@@ -3,7 +3,7 @@
 
 use super::client::name;
 use super::stage::{Op, Stage, exchange, rename};
-use crate::brick::effect::Item;
+use crate::brick::records::effect::Item;
 use crate::brick::volume::PeerCall;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;

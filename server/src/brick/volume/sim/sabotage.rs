@@ -2,7 +2,7 @@
 
 use super::network::Meddle;
 use super::{Sim, judge};
-use crate::brick::effect::Item;
+use crate::brick::records::effect::Item;
 use crate::brick::volume::{PeerCall, PeerReply};
 
 /// Histories among which one has to show it.

@@ -5,8 +5,8 @@
 use super::Home;
 use super::pieces::{self, Action, Found};
 use super::resize::moved_meanwhile;
-use crate::brick::effect::Outcome;
-use crate::brick::stripe_record::{Intent, Record};
+use crate::brick::records::effect::Outcome;
+use crate::brick::records::stripe_record::{Intent, Record};
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, done, replication};

@@ -1,6 +1,6 @@
 //! Removes the end of one piece for a client that rolls back a failed write or fallocate.
 
-use crate::brick::effect::Step;
+use crate::brick::records::effect::Step;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};

@@ -5,9 +5,9 @@
 //! decision here and the operation that it lets through.
 
 use super::{Home, append, discard, space};
-use crate::brick::effect::Outcome as Kept;
+use crate::brick::records::effect::Outcome as Kept;
+use crate::brick::records::stripe_record::marker_of;
 use crate::brick::store::files::Allocation;
-use crate::brick::stripe_record::marker_of;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::{Outcome, Progress, running};
 use crate::brick::volume::{Ask, State, Volume, done};

@@ -2,10 +2,10 @@
 //! variants and fields is the format. Each can be repeated, and one of an earlier intent changes nothing.
 
 use super::unsynced::Term;
-use crate::brick::effect::{Outcome, Step};
-use crate::brick::handover::HandoverStep;
+use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::records::handover::HandoverStep;
+use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::Asker;
-use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::volume::data::{disks, file_io};
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::overwrites;

@@ -10,7 +10,7 @@
 
 use super::Home;
 use super::pieces::{self, Action};
-use crate::brick::stripe_record::IS_STRIPED;
+use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::volume::namespace::unnamed;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;

@@ -15,8 +15,8 @@
 use super::Home;
 use super::append::{closed, newest_number};
 use super::pieces::{self, Action, Found};
-use crate::brick::effect::{Outcome, Step};
-use crate::brick::stripe_record::{Intent, Record, STRIPE_XATTR, unsynced_in};
+use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR, unsynced_in};
 use crate::brick::volume::namespace::attrs::{check_owner, of};
 use crate::brick::volume::{Ask, State, done, replication};
 use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};

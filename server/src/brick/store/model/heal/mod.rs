@@ -7,8 +7,8 @@ mod scan;
 
 use super::ModelStore;
 use super::content::Change;
-use crate::brick::effect::Claim;
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::Claim;
+use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{DataFile as _, OpenFile};
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};

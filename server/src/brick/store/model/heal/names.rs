@@ -1,8 +1,8 @@
 //! Takes over names and places directories, as `posix::copies::{entry, place}` do. Every move leads through the limbo.
 
 use super::objects::{ObjectState, Parked};
-use crate::brick::effect::{Claim, Place};
-use crate::brick::meta::Meta;
+use crate::brick::records::effect::{Claim, Place};
+use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::model::apply::unless;
 use crate::brick::store::model::disk::{Inode, Spot};

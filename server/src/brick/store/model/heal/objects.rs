@@ -1,8 +1,8 @@
 //! Reads and takes over objects and transaction records, as `posix::copies::{object, tx}` do.
 
-use crate::brick::effect::{Commitment, Item};
-use crate::brick::handover::Image;
-use crate::brick::meta::{Meta, Position};
+use crate::brick::records::effect::{Commitment, Item};
+use crate::brick::records::handover::Image;
+use crate::brick::records::meta::{Meta, Position};
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::disk::{Fs, Inode, Spot};

@@ -1,7 +1,7 @@
 //! What is at a place: an object's name, the copy of a directory, a claim of the name, nothing.
 
 use super::{PosixStore, check_place, object, place};
-use crate::brick::effect::{Claim, Place};
+use crate::brick::records::effect::{Claim, Place};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::{errno, handle_path, proc_path};
 use brickfs_common::attr::Kind;

@@ -3,13 +3,13 @@
 
 use super::data::read_extents;
 use super::object::{self, ObjectState, read_xattrs};
-use crate::brick::effect::{Place, Rest, Stamp};
-use crate::brick::handover::{HandoverStep, Image, Piece, PieceReader};
-use crate::brick::meta::{META_XATTR, Meta, Position};
+use crate::brick::records::effect::{Place, Rest, Stamp};
+use crate::brick::records::handover::{HandoverStep, Image, Piece, PieceReader};
+use crate::brick::records::meta::{META_XATTR, Meta, Position};
+use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};
-use crate::brick::stripe_record::STRIPE_XATTR;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;

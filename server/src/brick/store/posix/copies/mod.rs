@@ -33,7 +33,7 @@ pub mod walk;
 mod tests;
 
 use super::{PosixStore, ReadError, proc_path};
-use crate::brick::meta::Meta;
+use crate::brick::records::meta::Meta;
 use crate::brick::store::files::DataFile as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;

@@ -1,8 +1,8 @@
 //! An object without its data and its entries. What is made here has no name yet: a file has its handle, a directory lies in the limbo or at its place.
 
 use super::{GONE_XATTR, KEPT_CAPABILITY, PosixStore, aside, place};
-use crate::brick::effect::Place;
-use crate::brick::meta::{META_XATTR, Meta};
+use crate::brick::records::effect::Place;
+use crate::brick::records::meta::{META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;

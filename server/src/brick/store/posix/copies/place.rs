@@ -4,8 +4,8 @@
 
 use super::object::{self, ObjectState};
 use super::{GONE_XATTR, PosixStore, aside, check_place};
-use crate::brick::effect::Place;
-use crate::brick::meta::{META_XATTR, Meta, Position};
+use crate::brick::records::effect::Place;
+use crate::brick::records::meta::{META_XATTR, Meta, Position};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::dirs::limbo_gfid;

@@ -2,8 +2,8 @@
 
 use super::brick::Brick;
 use super::history::{Held, History, OTHER, acl};
-use crate::brick::effect::{Claim, Commitment, CopyOf, Item, Old, Rest, Step};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Claim, Commitment, CopyOf, Item, Old, Rest, Step};
+use crate::brick::records::meta::Position;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::BrickStore as _;
 use brickfs_common::attr::Kind;

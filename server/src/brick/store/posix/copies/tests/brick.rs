@@ -1,10 +1,10 @@
 //! A real brick for a test: made, opened again, looked at from outside.
 
-use crate::brick::effect::Effect;
-use crate::brick::effect::Step;
-use crate::brick::format::{BrickIdentity, DOT_DIR, initialise};
-use crate::brick::log::EffectLog;
+use crate::brick::records::effect::Effect;
+use crate::brick::records::effect::Step;
+use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;

@@ -1,8 +1,8 @@
 //! Effects at random, as a volume decides them: each can be applied where it comes.
 
 use super::brick::{Brick, SET};
-use crate::brick::effect::{Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
-use crate::brick::meta::Position;
+use crate::brick::records::effect::{Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
+use crate::brick::records::meta::Position;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::posix::apply::{ACCESS_ACL, DEFAULT_ACL};

@@ -2,7 +2,7 @@
 
 use super::brick::Brick;
 use super::units::{object, place};
-use crate::brick::effect::{Commitment, Item, Stamp, Step};
+use crate::brick::records::effect::{Commitment, Item, Stamp, Step};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::heal::HealStore as _;
 use brickfs_common::attr::Timestamp;

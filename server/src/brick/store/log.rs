@@ -5,7 +5,7 @@
 //! Segment: 32 bytes of header (magic, version, generation), then records of
 //! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
 
-use crate::brick::effect::Effect;
+use crate::brick::records::effect::Effect;
 use anyhow::Context as _;
 use brickfs_common::errno::Errno;
 use std::fs::{File, OpenOptions};
@@ -219,8 +219,8 @@ pub fn parse_records(bytes: &[u8], effects: &mut Vec<Effect>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::{Outcome, Step};
-    use crate::brick::meta::Position;
+    use crate::brick::records::effect::{Outcome, Step};
+    use crate::brick::records::meta::Position;
     use brickfs_common::attr::Timestamp;
 
     fn effect(stamp: u64) -> Effect {

@@ -1,8 +1,8 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
-use crate::brick::findings::{self, Finding};
-use crate::brick::open::{Machine, now};
-use crate::brick::replica::{MemberMessage, SetAsk};
+use crate::brick::lifecycle::open::{Machine, now};
+use crate::brick::records::findings::{self, Finding};
+use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;

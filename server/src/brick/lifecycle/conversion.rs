@@ -15,20 +15,20 @@
 //!
 //! `run` and the node's note stay, so process numbers keep growing and an old copy of the brick is still detected later.
 
-use crate::brick::effect::{Effect, Note, Outcome, Step};
-use crate::brick::format::DOT_DIR;
-use crate::brick::log::{EffectLog, SEGMENT_BYTES};
-use crate::brick::meta::Position;
-use crate::brick::notes::BrickNote;
-use crate::brick::open::{find_ending, now, void_lost};
-use crate::brick::renew::find_brick;
-use crate::brick::replica::journal::{LogReading, last_run};
-use crate::brick::replica::older::OlderCopy;
-use crate::brick::replica::past;
-use crate::brick::replica::torn::Torn;
+use crate::brick::lifecycle::notes::BrickNote;
+use crate::brick::lifecycle::open::{find_ending, now, void_lost};
+use crate::brick::lifecycle::renew::find_brick;
+use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::records::format::DOT_DIR;
+use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
+use crate::brick::set::replication::journal::{LogReading, last_run};
+use crate::brick::set::replication::older::OlderCopy;
+use crate::brick::set::replication::past;
+use crate::brick::set::replication::torn::Torn;
 use crate::brick::store::BrickStore;
 use crate::brick::store::condition::BrickCondition as _;
+use crate::brick::store::log::{EffectLog, SEGMENT_BYTES};
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::volume::recovery::pending_scan;

@@ -10,13 +10,13 @@
 //! Closing comes first: a process that knows the new epoch would answer for a disk that is not the member's any more (R7).
 //! Opening waits for disks, and comes apart: sets that have lost a member wait for their map.
 
-use crate::brick::open::open_set;
-use crate::brick::replica::SetAsk;
+use crate::brick::host::world::Ways;
+use crate::brick::lifecycle::open::open_set;
 use crate::brick::set::SetEngine;
+use crate::brick::set::replication::SetAsk;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
 use crate::brick::volume::{Slot, State, Volume};
-use crate::brick::world::Ways;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::membership::set::{LeaveReason, Standing};

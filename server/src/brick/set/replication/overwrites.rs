@@ -10,7 +10,7 @@
 //!
 //! One flush is for all that were asked for meanwhile; who goes on writing the same files does not wait again.
 
-use crate::brick::effect::Note;
+use crate::brick::records::effect::Note;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};

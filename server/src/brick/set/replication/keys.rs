@@ -12,8 +12,8 @@
 //! go with a directory. Copies that are sent to the limbo because they are in the way (PROTOCOL 26) get there on each
 //! member by itself.
 
-use crate::brick::effect::{Effect, Item, Old, Place, Rest, Step};
-use crate::brick::handover::HandoverStep;
+use crate::brick::records::effect::{Effect, Item, Old, Place, Rest, Step};
+use crate::brick::records::handover::HandoverStep;
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::replicate::key::{Key, SHAPE_OF_TREE, TO_END};
@@ -246,8 +246,8 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::{Claim, Commitment, CopyOf, NewObject, Outcome};
-    use crate::brick::meta::Position;
+    use crate::brick::records::effect::{Claim, Commitment, CopyOf, NewObject, Outcome};
+    use crate::brick::records::meta::Position;
     use brickfs_common::attr::Timestamp;
     use brickfs_common::ids::SetId;
 

@@ -6,9 +6,9 @@
 //!   20 number of bricks in sync or catching up then    24 their ids   crc32c of all that
 //! ```
 
-use crate::brick::format::{BrickIdentity, DOT_DIR, read_identity};
-use crate::brick::renew::find_brick;
-use crate::brick::replica::journal::last_run;
+use crate::brick::lifecycle::renew::find_brick;
+use crate::brick::records::format::{BrickIdentity, DOT_DIR, read_identity};
+use crate::brick::set::replication::journal::last_run;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};

@@ -8,8 +8,8 @@
 //! destination:  receiving ──▶ (held) ──▶ awaiting its holders ──▶ (in use)
 //! ```
 
-use crate::brick::effect::{Effect, Item, Place, Step};
-use crate::brick::replica::keys::keys_of;
+use crate::brick::records::effect::{Effect, Item, Place, Step};
+use crate::brick::set::replication::keys::keys_of;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};

@@ -1,7 +1,7 @@
 //! A member with a log and an index of its own and nobody around it.
 
 use super::*;
-use crate::brick::effect::{Outcome, Step};
+use crate::brick::records::effect::{Outcome, Step};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::membership::lease::{LEASE_MS, Lease};
 use brickfs_common::replicate::base::Options;

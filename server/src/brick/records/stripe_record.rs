@@ -1,7 +1,7 @@
 //! The record that every piece of a striped file carries in `trusted.brickfs.stripe`. It is stored as postcard, so the
 //! order of the fields is the format.
 
-use crate::brick::effect::Step;
+use crate::brick::records::effect::Step;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;

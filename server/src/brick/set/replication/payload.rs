@@ -1,7 +1,7 @@
 //! What goes with an effect from the primary to the other members, and how messages between members are written: the
 //! bytes of writes and of heals lie beside the message, so that they are not copied into it.
 
-use crate::brick::effect::Effect;
+use crate::brick::records::effect::Effect;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::replicate::message::{Message, Ordered, ToMember};

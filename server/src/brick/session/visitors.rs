@@ -1,8 +1,8 @@
 //! How much of a node the clients from elsewhere take: sessions, and bytes of calls and replies that are under way. Who
 //! has used up its share waits until its own calls are answered; nobody else does.
 
-use crate::brick::access::Access;
-use crate::brick::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
+use crate::brick::session::access::Access;
+use crate::brick::session::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
 use crate::security::grants::Grants;
 use crate::security::rate_limit::Allowance;
 use brickfs_common::cluster::state::CLIENTS_MAX;

@@ -3,25 +3,26 @@
 //! For each brick: check its identity, read its log, and finish or void what the last process left half done. A replica then
 //! starts its state machine from the log. The store and the clocks come from a `Machine`, so the simulator runs this code too.
 
-use crate::brick::conversion::convert;
-use crate::brick::effect::{Effect, Note, Step};
-use crate::brick::format::DOT_DIR;
-use crate::brick::log::EffectLog;
-use crate::brick::meta::Position;
-use crate::brick::notes::BrickNote;
-use crate::brick::renew::find_brick;
-use crate::brick::replica::granted::Granted;
-use crate::brick::replica::index::StoredIndex;
-use crate::brick::replica::journal::{LogReading, begin_run, find_lost, last_run};
-use crate::brick::replica::keys::stands_on;
-use crate::brick::replica::older::OlderCopy;
-use crate::brick::replica::overwrites::{Overwrites, doubtful};
-use crate::brick::replica::past;
-use crate::brick::replica::payload::encode_payload;
-use crate::brick::replica::torn::Torn;
-use crate::brick::replica::{Found, MemberMessage, Replica, SetAsk, Surroundings};
+use crate::brick::host::world::Ways;
+use crate::brick::lifecycle::conversion::convert;
+use crate::brick::lifecycle::notes::BrickNote;
+use crate::brick::lifecycle::renew::find_brick;
+use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::records::format::DOT_DIR;
+use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
+use crate::brick::set::replication::granted::Granted;
+use crate::brick::set::replication::index::StoredIndex;
+use crate::brick::set::replication::journal::{LogReading, begin_run, find_lost, last_run};
+use crate::brick::set::replication::keys::stands_on;
+use crate::brick::set::replication::older::OlderCopy;
+use crate::brick::set::replication::overwrites::{Overwrites, doubtful};
+use crate::brick::set::replication::past;
+use crate::brick::set::replication::payload::encode_payload;
+use crate::brick::set::replication::torn::Torn;
+use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::store::BrickStore;
+use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::store::posix::disk_error::DiskError;
@@ -32,7 +33,6 @@ use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::{Slot, Volume, World};
-use crate::brick::world::Ways;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -93,9 +93,9 @@ impl Machine for LocalMachine {
     ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
         let path = Path::new(&member.path);
         find_brick(map, set, member, now())?;
-        let _locked = crate::brick::conversion::lock_brick(path)?;
+        let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
         check_copy(path)?;
-        crate::brick::format::note_layout(path, map)?;
+        crate::brick::records::format::note_layout(path, map)?;
         let disk_error = DiskError::recover(member, &self.notes)?;
         let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
         let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());

@@ -6,8 +6,8 @@
 //! `Commit` together with the change itself on the coordinator's set, a `Finish` on the others, and, once
 //! all of it is on the disks, a `Release` there and a `Forget` here (PROTOCOL 8).
 
-use crate::brick::handover::{HandoverStep, Role};
-use crate::brick::meta::Position;
+use crate::brick::records::handover::{HandoverStep, Role};
+use crate::brick::records::meta::Position;
 use crate::brick::store::TouchedAt;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};

@@ -1,8 +1,8 @@
 //! `.brickfs/format`: what makes a directory a brick, and of whom. JSON in one file, written last when a
 //! brick is made; a later version or an unknown feature is refused and nothing is written.
 
-use crate::brick::log::EffectLog;
-use crate::brick::meta::{META_XATTR, Meta, Position};
+use crate::brick::records::meta::{META_XATTR, Meta, Position};
+use crate::brick::store::log::EffectLog;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -162,7 +162,7 @@ pub fn make_dot_dir(dot: &Path) -> anyhow::Result<()> {
     for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
         std::fs::create_dir(dot.join(name))?;
     }
-    crate::brick::requirements::check(&dot.join("tmp"))?;
+    crate::brick::lifecycle::requirements::check(&dot.join("tmp"))?;
     EffectLog::create(&dot.join("log"))
 }
 

@@ -14,7 +14,9 @@
 //! .brickfs-next-<brick>, whole, `format` last ─▶ everything into its `former` ─▶ `.brickfs` too ─▶ it becomes `.brickfs`
 //! ```
 
-use crate::brick::format::{BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format};
+use crate::brick::records::format::{
+    BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format,
+};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -106,7 +108,7 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::format::initialise;
+    use crate::brick::records::format::initialise;
     use brickfs_common::ids::{ClusterId, NodeId, SetId, VolumeId};
     use brickfs_common::layout::generation::Layout;
     use std::collections::{BTreeMap, BTreeSet};

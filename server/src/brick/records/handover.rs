@@ -1,7 +1,7 @@
 //! The records of a handover, in which an object gets another home: what is logged, stored and sent. They travel as
 //! postcard, so the order of variants and fields is the format. `volume::rebalance` has the protocol.
 
-use crate::brick::effect::{Commitment, Item, Place};
+use crate::brick::records::effect::{Commitment, Item, Place};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -147,7 +147,7 @@ impl Commitment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::Step;
+    use crate::brick::records::effect::Step;
 
     fn hex(value: &impl Serialize) -> String {
         postcard::to_allocvec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()

@@ -9,7 +9,7 @@
 //!                       +-- not parked --> (nothing)-+
 //! ```
 
-use crate::brick::effect::{Claim, Item, Old, Place};
+use crate::brick::records::effect::{Claim, Item, Old, Place};
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tokio::sync::oneshot;
@@ -315,7 +315,7 @@ impl Held {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::effect::Old;
+    use crate::brick::records::effect::Old;
 
     fn name(n: &str) -> Item {
         let place = Place { parent: [0; 16], name: n.as_bytes().to_vec() };

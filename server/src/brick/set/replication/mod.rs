@@ -31,8 +31,8 @@ pub mod torn;
 mod turns;
 pub mod written;
 
-use crate::brick::effect::Effect;
-use crate::brick::notes::BrickNote;
+use crate::brick::lifecycle::notes::BrickNote;
+use crate::brick::records::effect::Effect;
 use blocked::Blocked;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;

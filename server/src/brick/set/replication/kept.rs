@@ -4,8 +4,8 @@
 use super::index::StoredIndex;
 use super::payload::decode_payload;
 use super::{Replica, lock};
-use crate::brick::effect::{Effect, Note, Outcome, Step};
-use crate::brick::log::{RECORD_MAX_BYTES, SEGMENT_BYTES};
+use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::store::log::{RECORD_MAX_BYTES, SEGMENT_BYTES};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::replicate::change_index::Unstored;
 use brickfs_common::replicate::message::Did;

@@ -1,8 +1,8 @@
 //! What an effect demands of the other replicas' file systems: space, and sizes within their limits (PROTOCOL 22).
 
-use crate::brick::effect::{Effect, Step};
-use crate::brick::handover::{HandoverStep, Image};
-use crate::brick::meta::META_XATTR;
+use crate::brick::records::effect::{Effect, Step};
+use crate::brick::records::handover::{HandoverStep, Image};
+use crate::brick::records::meta::META_XATTR;
 use crate::brick::store::BrickStore;
 use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;

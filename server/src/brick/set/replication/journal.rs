@@ -1,9 +1,9 @@
 //! What the log of a member says after a restart (PROTOCOL 1, 2, 19): records in, what is in doubt out. Beside it the
 //! number of the process, which no other process of this brick has had.
 
-use crate::brick::effect::{Effect, Note, Step};
-use crate::brick::replica::keys::keys_of;
-use crate::brick::stripe_record::STRIPE_XATTR;
+use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::records::stripe_record::STRIPE_XATTR;
+use crate::brick::set::replication::keys::keys_of;
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;

@@ -1,0 +1,8 @@
+//! The records that a brick server stores and sends. Their encodings are released formats.
+
+pub mod effect;
+pub mod findings;
+pub mod format;
+pub mod handover;
+pub mod meta;
+pub mod stripe_record;

@@ -1,0 +1,3 @@
+//! The state of the transactions that a replica set takes part in.
+
+pub mod held;
