@@ -1,5 +1,6 @@
 //! Answers `brickctl volume locate`.
 
+use crate::brick::set::Stop;
 use crate::manager::Manager;
 use anyhow::{anyhow, bail};
 use brickfs_common::errno::Errno;
@@ -20,11 +21,11 @@ pub(super) fn run(manager: &Manager, name: &str, path: &str) -> anyhow::Result<L
         bail!("'{shown}' is not a valid path: give it from the root of the volume, without '..'");
     };
     manager.bricks.host().locate(volume.map.id, &names).map_err(|error| match error {
-        Errno::ENOENT | Errno::ENOTDIR => anyhow!(
+        Stop::Failed(Errno::ENOENT) | Stop::Failed(Errno::ENOTDIR) => anyhow!(
             "volume '{name}' has no '{shown}': give the path from the root of the volume, without the mount point \
              or symbolic links"
         ),
-        Errno::EBUSY => anyhow!("'{shown}' is being striped or truncated: try again"),
+        Stop::Failed(Errno::EBUSY) => anyhow!("'{shown}' is being striped or truncated: try again"),
         other => anyhow!("cannot locate '{shown}': {other}; see 'brickctl volume status {name}'"),
     })
 }

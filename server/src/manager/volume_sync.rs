@@ -4,7 +4,6 @@
 use crate::brick::volume::data::remote_flush;
 use crate::manager::Manager;
 use anyhow::{Context as _, bail};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
 use futures::executor::block_on;
 use std::time::{Duration, Instant};
@@ -25,7 +24,7 @@ pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
     let (mut left, started): (Vec<SetId>, _) = (volume.map.sets_in_use().collect(), Instant::now());
     loop {
         let failed = block_on(remote_flush::flush_all(&served, &left));
-        if let Some((set, error)) = failed.iter().find(|(_, error)| *error != Errno::EHOSTDOWN) {
+        if let Some((set, error)) = failed.iter().find(|(_, error)| !error.is_retry()) {
             bail!(not_synced(*set, &format!("cannot flush: {error}")));
         }
         left = failed.into_iter().map(|(set, _)| set).collect();

@@ -7,6 +7,7 @@ pub mod paths;
 mod recent;
 pub mod report;
 
+use crate::brick::set::Stop;
 use brickfs_common::activity::operations::{OperationStats, name_of};
 use brickfs_common::activity::{Origin, Traffic};
 use brickfs_common::cluster::map::VolumeMap;
@@ -178,7 +179,7 @@ impl Measurement {
     /// Counts the request. One that the mount has to send again, here or to another set, is counted when it runs.
     pub fn end(self, reply: &FopReply) {
         let Measurement { activity, began, mount, set, operation, subject } = self;
-        if reply.go_to.is_some() || reply.result == Err(Errno::EHOSTDOWN) {
+        if reply.go_to.is_some() || Stop::of_reply(reply).is_some_and(Stop::is_retry) {
             return;
         }
         let mut traffic = Traffic { operations: 1, ..Traffic::default() };

@@ -4,9 +4,9 @@
 
 use super::{Host, lock};
 use crate::brick::lifecycle::conversion::{lock_brick, open_complete};
+use crate::brick::set::Stop;
 use crate::brick::volume::replication::compare::{Answer, Question, answer_closed};
 use brickfs_common::cluster::state::ClusterState;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use std::path::Path;
 
@@ -16,7 +16,7 @@ pub fn answer_any(
     state: &ClusterState,
     (id, set, brick): (VolumeId, SetId, BrickId),
     question: Question,
-) -> Result<Answer, Errno> {
+) -> Result<Answer, Stop> {
     let Some(volume) = state.volume_by_id(id).filter(|volume| !volume.started) else {
         return host.answer_heal(id, set, brick, question);
     };
@@ -24,16 +24,16 @@ pub fn answer_any(
     if let Ok(answer) = host.answer_heal(id, set, brick, question.clone()) {
         return Ok(answer);
     }
-    let set = volume.map.sets.get(usize::from(set.0)).ok_or(Errno::EHOSTDOWN)?;
-    let member = set.member(brick).filter(|member| member.node == host.node()).ok_or(Errno::EHOSTDOWN)?;
+    let set = volume.map.sets.get(usize::from(set.0)).ok_or(Stop::UNAVAILABLE)?;
+    let member = set.member(brick).filter(|member| member.node == host.node()).ok_or(Stop::UNAVAILABLE)?;
     host.settle(Some(id));
     let _locked = lock_brick(Path::new(&member.path))?;
     if !is_closed(host, id) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let mut store = open_complete(&volume.map, set, member, host.notes_dir()).map_err(|error| {
         tracing::warn!(brick = %member.path, "a brick of a stopped volume cannot be compared: {error:#}");
-        Errno::EHOSTDOWN
+        Stop::UNAVAILABLE
     })?;
     answer_closed(&mut *store, set.id, question)
 }

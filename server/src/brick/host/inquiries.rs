@@ -2,12 +2,12 @@
 //! any node, block until the answers are in, and change nothing. An error names the set that did not answer.
 
 use crate::brick::host::Host;
+use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
 use crate::brick::volume::rebalance::inquiry;
 use crate::brick::volume::rebalance::inquiry::Answered;
 use crate::brick::volume::stripes;
 use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
@@ -36,12 +36,12 @@ impl Host {
     }
 
     /// One line for each missing part and each part without a file.
-    pub fn stripe_faults(&self, id: VolumeId) -> Result<Vec<String>, Errno> {
+    pub fn stripe_faults(&self, id: VolumeId) -> Result<Vec<String>, Stop> {
         Ok(block_on(stripes::inquiry::check(&self.responding_volume(id)?)))
     }
 
     /// Where the object at a path is stored.
-    pub fn locate(&self, id: VolumeId, names: &[Name]) -> Result<Location, Errno> {
+    pub fn locate(&self, id: VolumeId, names: &[Name]) -> Result<Location, Stop> {
         block_on(stripes::inquiry::locate(&self.responding_volume(id)?, names))
     }
 

@@ -39,11 +39,11 @@ pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
 use crate::brick::host::world::Ways;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
 use crate::workers::Scheduler;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use bytes::Bytes;
@@ -243,11 +243,11 @@ impl Host {
         to: SetId,
         call: PeerCall,
         bytes: usize,
-    ) -> BoxFuture<Result<PeerReply, Errno>> {
+    ) -> BoxFuture<Result<PeerReply, Stop>> {
         match self.served(id) {
             Some(served) => served.shard_of(to).serve_peer(to, call, bytes),
             // Not yet, or not any more: the caller tries again.
-            None => Box::pin(std::future::ready(Err(Errno::EHOSTDOWN))),
+            None => Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))),
         }
     }
 

@@ -3,10 +3,10 @@
 
 use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
+use crate::brick::set::Stop;
 use crate::brick::volume::replication::compare;
 use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{Slot, Volume};
-use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::volume_spec::{ReadCheck, read_check_of, reserve_percent};
@@ -29,10 +29,10 @@ impl Host {
         Some(self.served(id)?.any_shard().volume.clone())
     }
 
-    /// The same, or EHOSTDOWN if the volume is not served or does not respond.
-    pub(crate) fn responding_volume(&self, id: VolumeId) -> Result<Volume, Errno> {
+    /// The same, or `Retry` if the volume is not served or does not respond.
+    pub(crate) fn responding_volume(&self, id: VolumeId) -> Result<Volume, Stop> {
         let shard = self.served(id).map(|served| served.any_shard().clone());
-        shard.filter(|shard| !shard.health.is_stalled()).map(|shard| shard.volume.clone()).ok_or(Errno::EHOSTDOWN)
+        shard.filter(|shard| !shard.health.is_stalled()).map(|shard| shard.volume.clone()).ok_or(Stop::UNAVAILABLE)
     }
 
     /// Whether a volume is read here without a lease.
@@ -41,12 +41,12 @@ impl Host {
     }
 
     /// Answers what `volume heal` asks of a brick of this node. May take seconds.
-    pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
-        let served = self.served(id).ok_or(Errno::EHOSTDOWN)?;
+    pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
+        let served = self.served(id).ok_or(Stop::UNAVAILABLE)?;
         let (shard, is_short) = (served.shard_of(set), matches!(question, Question::Health));
         let answer = move |volume: &Volume| compare::answer_heal(volume, set, brick, question);
         match is_short || shard.health.is_stalled() {
-            true => block_on(shard.ask(answer)).unwrap_or(Err(Errno::EHOSTDOWN)),
+            true => block_on(shard.ask(answer)).unwrap_or(Err(Stop::UNAVAILABLE)),
             false => answer(&shard.volume),
         }
     }

@@ -8,13 +8,13 @@ use super::{Served, Silence};
 use crate::brick::host::world::{AskNode, ThisNode, Ways};
 use crate::brick::lifecycle::open::open_volume;
 use crate::brick::lifecycle::slots;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::driver;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, stripes};
 use crate::workers::{Lane, Worker};
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{NodeId, SetId, VolumeId};
 use futures::executor::block_on;
 use std::collections::HashMap;
@@ -82,7 +82,7 @@ fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
     let (own_node, remote, served) = (served.context.node, served.context.ways.ask.clone(), Arc::downgrade(served));
     Arc::new(move |node: NodeId, volume: VolumeId, set: SetId, call: PeerCall| {
         if silence.has_begun() {
-            return Box::pin(ready(Err(Errno::EHOSTDOWN)));
+            return Box::pin(ready(Err(Stop::UNAVAILABLE)));
         }
         if node != own_node {
             return remote(node, volume, set, call);
@@ -90,7 +90,7 @@ fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
         match served.upgrade().filter(|served| served.is_open() && served.index_of(set) != index) {
             // The call's data is counted in the caller's shard.
             Some(served) => served.shard_of(set).serve_peer(set, call, 0),
-            None => Box::pin(ready(Err(Errno::EHOSTDOWN))),
+            None => Box::pin(ready(Err(Stop::UNAVAILABLE))),
         }
     })
 }
@@ -173,32 +173,32 @@ impl Shard {
         }));
     }
 
-    /// Queues the call of another set. EHOSTDOWN means, as for a node that is away, that the call may or may not have
+    /// Queues the call of another set. `Retry` means, as for a node that is away, that the call may or may not have
     /// run. Dropping the future cancels the call: a caller that has given up must not get what it waited for.
     pub(super) fn serve_peer(
         self: &Arc<Self>,
         to: SetId,
         call: PeerCall,
         bytes: usize,
-    ) -> BoxFuture<Result<PeerReply, Errno>> {
+    ) -> BoxFuture<Result<PeerReply, Stop>> {
         let Some(room) = self.room_in_inbox(bytes).filter(|_| !self.health.is_stalled()) else {
-            return Box::pin(ready(Err(Errno::EHOSTDOWN)));
+            return Box::pin(ready(Err(Stop::UNAVAILABLE)));
         };
         let (shard, health) = (self.clone(), self.health.clone());
         let receiver = self.spawn_cancellable(async move {
             drop(room);
             let answer = shard.answer_peer(to, call).await;
-            if shard.silence.has_begun() { Err(Errno::EHOSTDOWN) } else { answer }
+            if shard.silence.has_begun() { Err(Stop::UNAVAILABLE) } else { answer }
         });
         Box::pin(async move {
             let answered = health.unless_stalled(receiver).await;
-            answered.and_then(Result::ok).unwrap_or(Err(Errno::EHOSTDOWN))
+            answered.and_then(Result::ok).unwrap_or(Err(Stop::UNAVAILABLE))
         })
     }
 
-    async fn answer_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+    async fn answer_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         let places = if call.may_wait() { &self.waiting } else { &self.deciding };
-        let take_place = || places.clone().try_acquire_owned().map_err(|_| Errno::EHOSTDOWN);
+        let take_place = || places.clone().try_acquire_owned().map_err(|_| Stop::UNAVAILABLE);
         let (is_slow, volume) = (call.is_slow(), self.volume.clone());
         let mut answer = Box::pin(async move {
             match call {
@@ -210,13 +210,13 @@ impl Shard {
             // The job keeps its place, because a timeout does not stop it.
             let place = take_place()?;
             let job = self.background.run(move || (block_on(answer), place).0);
-            return timeout(ANSWER_TIMEOUT, job).await.ok().flatten().unwrap_or(Err(Errno::EHOSTDOWN));
+            return timeout(ANSWER_TIMEOUT, job).await.ok().flatten().unwrap_or(Err(Stop::UNAVAILABLE));
         }
         if let Poll::Ready(reply) = std::future::poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await {
             return reply;
         }
         let _place = take_place()?;
-        timeout(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Errno::EHOSTDOWN))
+        timeout(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Stop::UNAVAILABLE))
     }
 
     /// The places that a new session's file jobs have to take first. `owner` is its remote client.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! blocked for 0.5 s ─▶ it cannot hear its replicas, so it asks for nobody's removal until it has heard them again
-//!             1.5 s ─▶ stalled: calls of other sets get EHOSTDOWN, and the status shows its bricks as not responding
+//!             1.5 s ─▶ stalled: calls of other sets get `Retry`, and the status shows its bricks as not responding
 //!  3/4 of the lease ─▶ (but not before 1.5 s) the node asks the manager to promote the backups of the sets that it leads
 //! ```
 //!

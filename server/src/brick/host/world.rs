@@ -2,6 +2,7 @@
 
 use crate::brick::lifecycle::open::{Machine, now};
 use crate::brick::records::findings::{self, Finding};
+use crate::brick::set::Stop;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
@@ -17,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Asks a set of a volume on another node.
-pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Errno>> + Send + Sync>;
+pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
 /// Sends a message to a member of a set on another node. It may be lost.
 pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
 /// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
@@ -115,11 +116,11 @@ impl World for ThisNode {
         rand::random()
     }
 
-    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
         let node = self.nodes().get(usize::from(to.0)).copied().flatten();
         match node {
             Some(node) => (self.ask)(node, self.volume, to, call),
-            None => Box::pin(std::future::ready(Err(Errno::EIO))),
+            None => Box::pin(std::future::ready(Err(Errno::EIO.into()))),
         }
     }
 

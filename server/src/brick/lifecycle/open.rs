@@ -132,7 +132,7 @@ impl Surroundings for Member {
     }
 }
 
-pub(super) fn now() -> Timestamp {
+pub fn now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }

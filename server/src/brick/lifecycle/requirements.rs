@@ -32,7 +32,7 @@ const PROBES: [(&str, Probe); 9] = [
 ];
 
 /// Runs the tests in a subdirectory of `tmp`, and names every feature that is missing.
-pub(super) fn check(tmp: &Path) -> anyhow::Result<()> {
+pub fn check(tmp: &Path) -> anyhow::Result<()> {
     let path = tmp.join("probe");
     let cannot_write = || format!("cannot write to {}", tmp.display());
     let dir = fs::create_dir(&path).and_then(|()| File::open(&path)).with_context(cannot_write)?;

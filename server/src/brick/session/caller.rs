@@ -2,9 +2,10 @@
 
 use crate::brick::activity::Activity;
 use crate::brick::session::visitors::OPENS_MAX;
+use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::{lookup, permissions};
-use crate::brick::volume::pipeline::{self, Outcome, Request, Stop};
+use crate::brick::volume::pipeline::{self, Outcome, Request};
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::sessions::lock_table::LockOwner;
 use brickfs_common::errno::Errno;

@@ -20,7 +20,7 @@ pub use caller::Caller;
 use crate::brick::activity::Source;
 use crate::brick::host::{Host, Served, Silence};
 use crate::brick::session::memory::Shared;
-use crate::brick::session::visitors::{self, Visitor, Visitors};
+use crate::brick::session::visitors::{Visitor, Visitors};
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{BoxFuture, Volume};
 use crate::security::accept::Remote;

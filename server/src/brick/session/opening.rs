@@ -5,6 +5,7 @@ use super::queue::Ender;
 use super::routes::{NOT_RESPONDING, Routes};
 use crate::brick::host::Served;
 use crate::brick::session::visitors::Visitor;
+use crate::brick::set::Stop;
 use crate::brick::volume::namespace::lookup;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
@@ -103,10 +104,10 @@ async fn find_dir(served: &Served, path: &str) -> Result<ObjectRef, String> {
         // The path may lead elsewhere by now, and the client would keep the old directory, to write it later.
         return Err(format!("the directory {path} cannot be mounted while the only voter is unreachable"));
     }
-    let failed = |error: Errno| format!("the directory {path} of the volume, which is this client's root: {error}");
+    let failed = |error: Stop| format!("the directory {path} of the volume, which is this client's root: {error}");
     let parts = path.split('/').filter(|part| !part.is_empty());
     let names: Result<Vec<Name>, Errno> = parts.map(|part| Name::new(part.as_bytes().to_vec())).collect();
-    let (names, shard) = (names.map_err(failed)?, served.any_shard());
+    let (names, shard) = (names.map_err(|error| failed(error.into()))?, served.any_shard());
     let found =
         shard.health.unless_stalled(shard.run(|volume| async move { lookup::find_dir(&volume, &names).await })).await;
     found.flatten().ok_or(NOT_RESPONDING)?.map_err(failed)

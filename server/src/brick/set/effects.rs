@@ -8,6 +8,7 @@
 
 use super::{Asker, SetEngine};
 use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::set::Stop;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
@@ -94,7 +95,7 @@ impl SetEngine {
         time: Timestamp,
         steps: Vec<Step>,
         outcome: Outcome,
-    ) -> Result<Effect, Errno> {
+    ) -> Result<Effect, Stop> {
         let effect = self.log(asker, time, steps, outcome)?;
         let Err(Failure { step, error, .. }) = self.apply(&effect, &[], Origin::Here) else {
             self.applied += 1;
@@ -110,7 +111,7 @@ impl SetEngine {
         }
         self.take_back(&effect, asker, step, error);
         let is_clean = step == &effect.steps[0] && !error.is_of_disk();
-        Err(if is_clean { error } else { self.leave_half_done(error) })
+        Err(if is_clean { error.into() } else { self.leave_half_done(error) })
     }
 
     /// Logs, applies and replicates a write. It does not count in `applied`, which tracks unflushed names.
@@ -120,7 +121,7 @@ impl SetEngine {
         time: Timestamp,
         write: Write<'_>,
         outcome: Outcome,
-    ) -> Result<Effect, Errno> {
+    ) -> Result<Effect, Stop> {
         let file = self.store.open_file(&write.gfid)?;
         let effect = self.log(asker, time, vec![write.step()], outcome)?;
         if let Err(Failure { error, written, .. }) = self.apply(&effect, write.data, Origin::Here) {
@@ -128,12 +129,12 @@ impl SetEngine {
             let is_undone = written == 0 || (write.is_append && file.truncate(write.offset).is_ok());
             self.log_aborted(asker, time);
             if self.replica.is_none() || (is_undone && !error.is_of_disk()) {
-                return Err(error);
+                return Err(error.into());
             }
             // The disk is full, or has failed. If it is full, the backups get as much as this brick took.
             let part = Write { data: &write.data.slice(..written), is_append: false, ..write };
             let is_shared = !error.is_of_disk() && self.replicate_written(time, part).is_ok();
-            return Err(if is_shared { error } else { self.leave_half_done(error) });
+            return Err(if is_shared { error.into() } else { self.leave_half_done(error) });
         }
         if self.replica.is_some() {
             self.has_written = true;
@@ -143,12 +144,12 @@ impl SetEngine {
     }
 
     /// Deletes an object without a name.
-    pub fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Errno> {
+    pub fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Stop> {
         if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {
             return Ok(());
         }
         if self.replica.is_none() {
-            return self.store.delete_orphan(gfid);
+            return Ok(self.store.delete_orphan(gfid)?);
         }
         if !self.store.is_orphan(gfid) {
             return Ok(());
@@ -157,7 +158,7 @@ impl SetEngine {
     }
 
     /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
-    pub fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Errno> {
+    pub fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Stop> {
         let mtime = self.store.open_file(&write.gfid)?.mtime()?;
         let effect = self.log(None, time, vec![write.step()], Outcome::default())?;
         self.applied += 1;

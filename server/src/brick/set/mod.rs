@@ -5,6 +5,7 @@
 pub mod admission;
 pub mod effects;
 pub mod replication;
+mod stop;
 pub mod transactions;
 
 use crate::brick::host::status::ReadError;
@@ -26,6 +27,7 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Request;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+pub use stop::{Retry, Stop};
 
 /// Who asked for an effect.
 #[derive(Clone, Copy)]
@@ -228,10 +230,10 @@ impl SetEngine {
 
     /// An effect that was logged is applied: it goes to the other members. With the data of a write, and the file's
     /// mtime after it.
-    pub fn replicate(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Errno> {
+    pub fn replicate(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Stop> {
         let committed = self.replica.as_mut().map_or(Ok(()), |replica| replica.commit(effect, mtime, data));
         // It is here alone.
-        committed.map_err(|error| self.leave_half_done(error))
+        Ok(committed.map_err(|error| self.leave_half_done(error))?)
     }
 
     /// Gives an effect its position and writes its record.
@@ -241,10 +243,10 @@ impl SetEngine {
         time: Timestamp,
         steps: Vec<Step>,
         outcome: Outcome,
-    ) -> Result<Effect, Errno> {
+    ) -> Result<Effect, Stop> {
         if self.failed.is_some() {
             let can_move = self.replica.as_ref().is_some_and(|replica| replica.has_successor());
-            return Err(if can_move { Errno::EHOSTDOWN } else { Errno::EROFS });
+            return Err(if can_move { Stop::UNAVAILABLE } else { Errno::EROFS.into() });
         }
         let position = Position { seq: self.position.seq + 1, ..self.position };
         let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
@@ -262,12 +264,12 @@ impl SetEngine {
         self.log_error = appended.err().filter(|error| error.is_of_disk());
         match appended {
             Ok(()) => Ok(effect),
-            Err(error) => Err(self.disk_failed("its effect log", error)),
+            Err(error) => Err(self.disk_failed("its effect log", error).into()),
         }
     }
 
     /// The call of an effect that writes over old data waits until the log names the file (PROTOCOL 19).
-    fn check_overwrites(&mut self, effect: &Effect) -> Result<(), Errno> {
+    fn check_overwrites(&mut self, effect: &Effect) -> Result<(), Stop> {
         let writes = |step: &Step| match step {
             Step::Write { .. } | Step::Fallocate { .. } => true,
             Step::SetAttr { size, .. } => size.is_some(),
@@ -281,7 +283,7 @@ impl SetEngine {
             true => Ok(()),
             false => {
                 self.replica.as_mut().into_iter().for_each(|replica| replica.refuse(effect, keys.clone()));
-                Err(Errno::EHOSTDOWN)
+                Err(Stop::UNAVAILABLE)
             }
         }
     }
@@ -318,15 +320,15 @@ impl SetEngine {
 
     /// The disk of this brick has failed what others can do: the member leaves its set, and what it was asked is asked of
     /// the next one (R8). Gives what is to be answered: where nobody can take over, the error itself.
-    pub fn disk_failed(&mut self, what: &str, error: Errno) -> Errno {
+    pub fn disk_failed(&mut self, what: &str, error: Errno) -> Stop {
         self.check_lone_disk(error);
         let Some(replica) = self.replica.as_mut().filter(|replica| error.is_of_disk() && replica.has_successor())
         else {
-            return error;
+            return error.into();
         };
         replica.member.fail();
         self.fail(what, error);
-        Errno::EHOSTDOWN
+        Stop::UNAVAILABLE
     }
 
     /// Tests the disk of a brick without replicas after an error. A file system that has shut down refuses every change,
@@ -343,24 +345,24 @@ impl SetEngine {
 
     /// What to answer instead of an error of an operation that may be one of this disk, of a single object that is damaged,
     /// or of another set.
-    pub fn judge_error(&mut self, error: Errno) -> Errno {
+    pub fn judge_error(&mut self, error: Errno) -> Stop {
         let (store, has_failed) = (&self.store, self.failed.is_some());
-        let Some(replica) = self.replica.as_mut().filter(|_| error.is_of_disk()) else { return error };
+        let Some(replica) = self.replica.as_mut().filter(|_| error.is_of_disk()) else { return error.into() };
         let is_good = !has_failed && replica.is_disk_good(|| store.check_disk().is_ok());
-        if is_good { error } else { self.disk_failed("the disk", error) }
+        if is_good { error.into() } else { self.disk_failed("the disk", error) }
     }
 
     /// The last effect stays half done here, which only concerns a member of several: it differs from the others, so it
     /// leaves. Alone in sync it stays, and what it has counts. Gives what is to be answered.
-    pub fn leave_half_done(&mut self, error: Errno) -> Errno {
-        let Some(replica) = &mut self.replica else { return error };
+    pub fn leave_half_done(&mut self, error: Errno) -> Stop {
+        let Some(replica) = &mut self.replica else { return error.into() };
         replica.half_done();
         if !replica.has_successor() {
-            return error;
+            return error.into();
         }
         replica.member.fail();
         self.fail("an effect", error);
-        Errno::EHOSTDOWN
+        Stop::UNAVAILABLE
     }
 
     /// An effect of another member is in the log.
@@ -413,7 +415,9 @@ impl SetEngine {
                 let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
                 let position = self.position;
                 let steps = vec![Step::Note(Note::Void(Some(vec![position])))];
-                self.store.append(&Effect { position, time, client, request, steps, outcome: aborted })
+                self.store
+                    .append(&Effect { position, time, client, request, steps, outcome: aborted })
+                    .map_err(Stop::from)
             }
         };
         if let Err(error) = logged {
@@ -422,7 +426,7 @@ impl SetEngine {
     }
 
     /// What this dentry set knows of a name.
-    pub fn look(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Errno> {
+    pub fn look(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Stop> {
         if !self.held.is_empty() {
             let place = Place { parent: parent.0, name: name.to_vec() };
             if let Some(tx) = self.held.name_holder(&place) {
@@ -433,37 +437,37 @@ impl SetEngine {
     }
 
     /// The same, below what a transaction holds.
-    pub fn look_below(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Errno> {
+    pub fn look_below(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Stop> {
         match self.native(parent, name)? {
             // That it lost this name may be lost, and was seen by who claims it: looking through the brick decides.
-            Some(_) if self.in_doubt && self.store.claim(parent, name)?.is_some() => Err(Errno::EHOSTDOWN),
+            Some(_) if self.in_doubt && self.store.claim(parent, name)?.is_some() => Err(Stop::UNAVAILABLE),
             // A file with very many names gets some of them before it has arrived.
-            Some(meta) if meta.home != self.id && self.held.brings(&meta.gfid) => Err(Errno::EHOSTDOWN),
+            Some(meta) if meta.home != self.id && self.held.brings(&meta.gfid) => Err(Stop::UNAVAILABLE),
             Some(meta) => Ok(Look::Native(meta)),
             None => match self.store.claim(parent, name) {
                 // Its coordinator has lost that with the power, and denies the claim: no absence (N2).
-                Ok(claim) if self.held.gives_back(parent, name, claim) => Err(Errno::EHOSTDOWN),
+                Ok(claim) if self.held.gives_back(parent, name, claim) => Err(Stop::UNAVAILABLE),
                 Ok(claim) => Ok(claim.map_or(Look::Absent, Look::Claim)),
                 Err(error) => {
                     let path = self.store.shown_path(parent, name);
                     self.store.report_damage(format!("the claim of {path} in directory {parent} is damaged"));
-                    Err(error)
+                    Err(error.into())
                 }
             },
         }
     }
 
     /// The object of this name that is homed here.
-    pub fn native(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno> {
+    pub fn native(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Stop> {
         let is_homed_here = |meta: &Meta| meta.kind != Kind::Directory || meta.home == self.id;
         Ok(self.store.entry(parent, name)?.filter(is_homed_here))
     }
 
     /// Whether a directory is here and takes new entries; `Err` is the transaction that closes it.
-    pub fn takes_entries(&mut self, dir: &Gfid) -> Result<Result<bool, TxId>, Errno> {
+    pub fn takes_entries(&mut self, dir: &Gfid) -> Result<Result<bool, TxId>, Stop> {
         match self.closer_of(dir) {
             Some(tx) => Ok(Err(tx)),
-            None => self.store.has_dir(dir).map(Ok),
+            None => self.store.has_dir(dir).map(Ok).map_err(Stop::from),
         }
     }
 
@@ -475,7 +479,7 @@ impl SetEngine {
 
     /// Whether a directory has an entry that is homed here; copies of subdirectories do not count: their
     /// own homes answer for them. What is damaged counts.
-    pub fn has_entries(&mut self, dir: &Gfid) -> Result<bool, Errno> {
+    pub fn has_entries(&mut self, dir: &Gfid) -> Result<bool, Stop> {
         // One of the first names nearly always decides, and a directory may have millions.
         for count in [64, usize::MAX] {
             let names = self.store.first_names(dir, count)?;
@@ -490,7 +494,7 @@ impl SetEngine {
     }
 
     /// The steps that say that entries of directories changed here by so many subdirectories.
-    pub fn touch_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Errno> {
+    pub fn touch_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Stop> {
         let mut merged: Vec<(Gfid, i32)> = Vec::with_capacity(changes.len());
         for (dir, delta) in changes {
             match merged.iter_mut().find(|(known, _)| known == dir) {
@@ -505,7 +509,7 @@ impl SetEngine {
                 delta => match self.store.meta(&dir) {
                     Ok(meta) => Some(meta.subdirs.saturating_add_signed(delta)),
                     Err(Errno::ESTALE) => continue, // removed since: a finish that is done again
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(error.into()),
                 },
             };
             steps.push(Step::TouchDir { gfid: dir.0, subdirs });

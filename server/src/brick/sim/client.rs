@@ -6,6 +6,7 @@ use super::manager::{VOLUME, VersionedMap};
 use super::network::{self, Host};
 use super::process::{Process, node_index};
 use super::server::Session;
+use crate::brick::set::Stop;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{
     CallHeader, FEATURE_ELASTIC, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION,
@@ -150,7 +151,9 @@ impl Client {
                     reply.as_ref().map(|it| (&it.result, it.go_to, it.loss, it.attr.as_ref().map(|it| it.gfid)));
                 tracing::debug!("client {} has for {request}: {shown:?}", self.index);
                 // A set that has been below its minimum size for long answers EROFS.
-                if let Some(reply) = reply.filter(|it| !matches!(it.result, Err(Errno::EHOSTDOWN | Errno::EROFS))) {
+                if let Some(reply) =
+                    reply.filter(|it| !matches!(Stop::of_reply(it), Some(Stop::Retry(_) | Stop::Failed(Errno::EROFS))))
+                {
                     self.unanswered.borrow_mut().remove(&request);
                     return reply;
                 }

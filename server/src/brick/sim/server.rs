@@ -8,6 +8,7 @@ use super::process::{Process, node_id, node_index};
 use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::open::{Machine, open_volume};
 use crate::brick::records::effect::Effect;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::store::BrickStore;
@@ -71,11 +72,11 @@ fn receiver(from: &Process, node: NodeId) -> Option<Arc<Process>> {
     from.cluster.nodes[node_index(node)].process().filter(|_| from.is_alive())
 }
 
-fn ask_set(from: &Process, node: NodeId, set: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
-    let Some(to) = receiver(from, node) else { return Box::pin(std::future::ready(Err(Errno::EHOSTDOWN))) };
+fn ask_set(from: &Process, node: NodeId, set: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+    let Some(to) = receiver(from, node) else { return Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))) };
     let process = to.clone();
     let reply = network::ask(from.host(), &to, async move {
-        let volume = process.server().ok_or(Errno::EHOSTDOWN)?.volume;
+        let volume = process.server().ok_or(Stop::UNAVAILABLE)?.volume;
         let shown = tracing::enabled!(tracing::Level::DEBUG).then(|| format!("{call:?}"));
         let reply = match call {
             PeerCall::Stripe(call) => stripes::pieces::serve(&volume, set, *call).await,
@@ -84,7 +85,7 @@ fn ask_set(from: &Process, node: NodeId, set: SetId, call: PeerCall) -> BoxFutur
         tracing::debug!("set {set} answers {}: {reply:?}", shown.unwrap_or_default());
         reply
     });
-    Box::pin(async move { timeout(PEER_TIMEOUT, reply).await.ok().flatten().unwrap_or(Err(Errno::EHOSTDOWN)) })
+    Box::pin(async move { timeout(PEER_TIMEOUT, reply).await.ok().flatten().unwrap_or(Err(Stop::UNAVAILABLE)) })
 }
 
 fn tell_replica(sender: &Process, node: NodeId, message: MemberMessage) {
@@ -118,11 +119,11 @@ impl World for Simulated {
         (u128::from(rng.next()) << 64 | u128::from(rng.next())).to_be_bytes()
     }
 
-    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
         let map = lock(&self.0.machine().map).1.clone();
         match map.sets.get(usize::from(to.0)).and_then(|set| set.member(set.primary)) {
             Some(primary) => ask_set(&self.0, primary.node, to, call),
-            None => Box::pin(std::future::ready(Err(Errno::EIO))),
+            None => Box::pin(std::future::ready(Err(Errno::EIO.into()))),
         }
     }
 

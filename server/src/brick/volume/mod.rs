@@ -28,6 +28,7 @@ pub mod upkeep;
 mod world;
 
 use crate::brick::records::effect::Outcome;
+use crate::brick::set::Stop;
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -35,7 +36,7 @@ use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 pub use peer_call::{PeerCall, PeerReply};
-pub use pipeline::{Ask, Ran, Retry, Stop};
+pub use pipeline::{Ask, Ran};
 pub use rebalance::departure::restore as restore_transit;
 pub use state::{Slot, State};
 use std::sync::atomic::AtomicBool;
@@ -135,7 +136,7 @@ impl Volume {
     }
 
     /// Attributes of an object, as its home knows them; `None` if it is gone.
-    async fn sure_attr_of(&self, object: ObjectRef) -> Result<Option<Attr>, Errno> {
+    async fn sure_attr_of(&self, object: ObjectRef) -> Result<Option<Attr>, Stop> {
         let attr = self.attr_on(object.home, object.gfid).await?;
         let is_home = attr.as_ref().is_some_and(|attr| attr.home == object.home || object.gfid == Gfid::ROOT);
         if is_home || !self.lock().map.has_moves() {
@@ -147,10 +148,10 @@ impl Volume {
         }
     }
 
-    async fn attr_on(&self, set: SetId, gfid: Gfid) -> Result<Option<Attr>, Errno> {
+    async fn attr_on(&self, set: SetId, gfid: Gfid) -> Result<Option<Attr>, Stop> {
         match self.peer(set, PeerCall::GetAttr { gfid }).await? {
             PeerReply::Attr(attr) => Ok(attr.map(|attr| *attr)),
-            _ => Err(Errno::EPROTO),
+            _ => Err(Errno::EPROTO.into()),
         }
     }
 
@@ -174,7 +175,7 @@ impl Volume {
             reply.attr = match self.sure_attr_of(object).await {
                 Ok(attr) => attr,
                 // The client cannot go on without them; it asks again and gets them with the kept result.
-                Err(error) => return FopReply::failed(ask.asker.request, error),
+                Err(error) => return error.reply(ask.asker.request),
             };
         }
         reply.parent = self.fresh_attr_of(parent, fresh).await;
@@ -206,7 +207,7 @@ impl Volume {
             let Some(object) = object(known) else { continue };
             *attr = match self.sure_attr_of(object).await {
                 Ok(attr) => attr,
-                Err(Errno::EHOSTDOWN) => return FopReply::failed(request, Errno::EHOSTDOWN),
+                Err(Stop::Retry(_)) => return Stop::UNAVAILABLE.reply(request),
                 Err(_) => None,
             };
         }

@@ -10,7 +10,7 @@ use crate::brick::records::handover::Role;
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::admission::transit::Withheld;
 use crate::brick::set::transactions::held::HELD_MAX;
-use crate::brick::set::{Look, SetEngine};
+use crate::brick::set::{Look, SetEngine, Stop};
 use crate::brick::volume::namespace::{directories, inheritance, listing};
 use crate::brick::volume::recovery::{lost_and_found, transactions};
 use crate::brick::volume::replication;
@@ -24,7 +24,7 @@ use tracing::Instrument as _;
 
 /// The answer of a set to a call: at once, or when a transaction is done there.
 pub(super) enum Answer {
-    Now(Result<PeerReply, Errno>),
+    Now(Result<PeerReply, Stop>),
     /// Ask again after this.
     After(oneshot::Receiver<()>),
 }
@@ -33,7 +33,7 @@ impl Volume {
     /// Asks a set, or tells it something that stands on answers of sets alone. An answer is on all members of the set that
     /// gives it, and cannot be lost any more. Where this node leads no other set that is not waited for: all that comes of
     /// it is in the same log behind it, or goes out by `tell` or the client's reply, which wait.
-    pub(super) async fn peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+    pub(super) async fn peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         // Other sets are told of these answers by `peer`; and the lock on directory renames is what puts renames in order
         // that have no keys in common.
         let is_passed_on = matches!(
@@ -60,26 +60,26 @@ impl Volume {
 
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
     /// before (R10). Only that set is waited for: one that waits for a dead member holds up nobody else.
-    pub(super) async fn tell(&self, by: SetId, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+    pub(super) async fn tell(&self, by: SetId, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         let is_in_one_log = by == to && replication::driver::leads_only(self, to);
         if !is_in_one_log && !replication::driver::settle_reply(self, by).await {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         self.peer(to, call).await
     }
 
     /// Answers a call of another node to a set of this one.
-    pub async fn serve_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+    pub async fn serve_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         if usize::from(to.0) >= self.lock().map.sets.len() {
             // The set was added, and this node has not heard of it yet.
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         if let PeerCall::Prepare { coordinator, .. } | PeerCall::LockRenames { coordinator, .. } = &call
             && *coordinator == to
         {
             // The caller is a former primary of this set. Only the coordinator itself releases its own set's locks, so
             // these would be held forever.
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         if let PeerCall::Finish { tx, is_committed: true, .. } = &call
             && let Some(done) = self.lock().set(to)?.finished_before(tx)
@@ -90,22 +90,22 @@ impl Volume {
     }
 
     /// Answers a call to a set of this node.
-    async fn serve_here(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Errno> {
+    async fn serve_here(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         if matches!(call, PeerCall::Barrier) {
             self.shared.unsynced_tails.end_all(to);
             return match self.is_here(to) {
                 true => transactions::flush_own(self, to).await.map(|life| PeerReply::DoneIn { life }),
                 // Another member leads it, or soon will.
-                false => Err(Errno::EHOSTDOWN),
+                false => Err(Stop::UNAVAILABLE),
             };
         }
         let answer = self.answer_here(to, &call).await;
         let span = tracing::trace_span!(target: round_trips::TARGET, "answer", ?call);
-        if replication::driver::settle_reply(self, to).instrument(span).await { answer } else { Err(Errno::EHOSTDOWN) }
+        if replication::driver::settle_reply(self, to).instrument(span).await { answer } else { Err(Stop::UNAVAILABLE) }
     }
 
     /// What a set of this node says now; it may still be lost.
-    pub(super) async fn answer_here(&self, to: SetId, call: &PeerCall) -> Result<PeerReply, Errno> {
+    pub(super) async fn answer_here(&self, to: SetId, call: &PeerCall) -> Result<PeerReply, Stop> {
         if let PeerCall::Elastic(call) = call {
             return calls::serve(Site { volume: self, set: to }, call)
                 .await
@@ -117,7 +117,7 @@ impl Volume {
                 let context = state.peer_context();
                 match state.set(to) {
                     Ok(set) => match serve(set, &context, call) {
-                        Answer::Now(Err(error)) => Answer::Now(Err(set.judge_error(error))),
+                        Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(set.judge_error(error).into())),
                         answer => answer,
                     },
                     Err(error) => Answer::Now(Err(error)),
@@ -132,7 +132,7 @@ impl Volume {
                     return result;
                 }
                 // Half of an exchange, which nobody can finish now.
-                Answer::After(_) if self.is_without_lease => return Err(Errno::EIO),
+                Answer::After(_) if self.is_without_lease => return Err(Errno::EIO.into()),
                 // The sender is dropped only with the volume: then the next round answers with an error.
                 Answer::After(receiver) => drop(receiver.await),
             }
@@ -197,7 +197,7 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
         PeerCall::Look { place } => match set.look(&place.parent(), &place.name) {
             Ok(Look::Held(tx)) => match set.held.wait(&tx) {
                 Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::EAGAIN)),
+                None => Answer::Now(Err(Errno::EAGAIN.into())),
             },
             Ok(look) => Answer::Now(Ok(PeerReply::Name { old: old_of(look), name_changes: set.name_changes })),
             Err(error) => Answer::Now(Err(error)),
@@ -216,7 +216,7 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
         PeerCall::HasDir { dir } => match set.takes_entries(dir) {
             Ok(Err(tx)) => match set.held.wait(&tx) {
                 Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::EAGAIN)),
+                None => Answer::Now(Err(Errno::EAGAIN.into())),
             },
             Ok(Ok(has_it)) => Answer::Now(Ok(PeerReply::HasDir { has_it, closings: set.closings })),
             Err(error) => Answer::Now(Err(error)),
@@ -231,16 +231,16 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
         PeerCall::Describe { dir, is_patient: true } if set.held.moves(dir).is_some() => {
             match set.held.moves(dir).and_then(|tx| set.held.wait(&tx)) {
                 Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::EAGAIN)),
+                None => Answer::Now(Err(Errno::EAGAIN.into())),
             }
         }
         PeerCall::Describe { dir, .. } => match set.takes_entries(dir) {
             Ok(Err(tx)) => match set.held.wait(&tx) {
                 Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::ENOENT)),
+                None => Answer::Now(Err(Errno::ENOENT.into())),
             },
             Ok(Ok(true)) => Answer::Now(describe(set, context, dir)),
-            Ok(Ok(false)) => Answer::Now(Err(Errno::ENOENT)),
+            Ok(Ok(false)) => Answer::Now(Err(Errno::ENOENT.into())),
             Err(error) => Answer::Now(Err(error)),
         },
         PeerCall::LockRenames { tx, coordinator } => {
@@ -270,21 +270,21 @@ fn rename_lock() -> Item {
     Item::Close { gfid: [0; 16] }
 }
 
-fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<PeerReply, Errno> {
+fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<PeerReply, Stop> {
     match call {
         PeerCall::MakeCopies { closings, copies } => make_copies(set, context, *closings, copies),
         PeerCall::GetAttr { gfid } => match set.store.attr(gfid) {
             Ok(attr) => Ok(PeerReply::Attr(Some(Box::new(attr)))),
             Err(Errno::ESTALE | Errno::ENOENT) => Ok(PeerReply::Attr(None)),
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         },
         PeerCall::Finish { tx, is_committed, items } => {
             set.finish_part(context, tx, *is_committed, items).map(|()| PeerReply::DoneIn { life: set.life })
         }
         PeerCall::Release { tx } => set.release_part(context, tx).map(|()| PeerReply::DoneIn { life: set.life }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
-        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EPROTO),
-        PeerCall::Ask { tx } if set.transit.withheld.get(tx) == Some(&Withheld::Recovered) => Err(Errno::EHOSTDOWN),
+        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EPROTO.into()),
+        PeerCall::Ask { tx } if set.transit.withheld.get(tx) == Some(&Withheld::Recovered) => Err(Stop::UNAVAILABLE),
         PeerCall::Ask { tx } => Ok(PeerReply::Tx(match tx {
             tx if set.transit.withheld.contains_key(tx) => TxState::Undecided,
             tx if set.committed.contains_key(tx) => TxState::Committed,
@@ -322,7 +322,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
             set.commit(None, context.now, vec![step], Default::default())?;
             Ok(PeerReply::Done)
         }
-        PeerCall::AccessAcl { gfid } => super::namespace::acl_rights::read(&mut *set.store, gfid),
+        PeerCall::AccessAcl { gfid } => super::namespace::acl_rights::read(&mut *set.store, gfid).map_err(Stop::from),
         PeerCall::Inherit { copy } => inheritance::inherit(set, context.now, copy),
         PeerCall::Follow { dir, to, position } => {
             set.follow(context.now, dir, to, *position)?;
@@ -331,15 +331,15 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         PeerCall::UnlockRenames { tx } => set.finish_part(context, tx, false, &[]).map(|()| PeerReply::Done),
         PeerCall::Outbox { by, after } => Ok(set.tell_outbox(*by, *after)),
         PeerCall::MakeLostAndFound { denied } => lost_and_found::make_lost_and_found(set, context.now, *denied),
-        PeerCall::Prepare { .. } | PeerCall::Await { .. } | PeerCall::Describe { .. } => Err(Errno::EPROTO),
-        PeerCall::Look { .. } | PeerCall::HasDir { .. } | PeerCall::LockRenames { .. } => Err(Errno::EPROTO),
-        PeerCall::Confirm { .. } => Err(Errno::EPROTO),
+        PeerCall::Prepare { .. } | PeerCall::Await { .. } | PeerCall::Describe { .. } => Err(Errno::EPROTO.into()),
+        PeerCall::Look { .. } | PeerCall::HasDir { .. } | PeerCall::LockRenames { .. } => Err(Errno::EPROTO.into()),
+        PeerCall::Confirm { .. } => Err(Errno::EPROTO.into()),
     }
 }
 
 impl SetEngine {
     /// Moves this set's copy of a directory to where its home has it.
-    pub(super) fn follow(&mut self, now: Timestamp, dir: &Gfid, to: &Place, position: Position) -> Result<(), Errno> {
+    pub(super) fn follow(&mut self, now: Timestamp, dir: &Gfid, to: &Place, position: Position) -> Result<(), Stop> {
         // What has lost the name and does not know yet is in the way: then the copy stays.
         let is_free = self.native(&to.parent(), &to.name)?.is_none();
         if is_free && self.store.has_dir(dir)? && self.store.has_dir(&to.parent())? {
@@ -403,7 +403,7 @@ fn make_copies(
     context: &Context,
     closings: u64,
     copies: &[(Place, CopyOf)],
-) -> Result<PeerReply, Errno> {
+) -> Result<PeerReply, Stop> {
     if closings != set.closings {
         return Ok(PeerReply::Busy);
     }
@@ -431,7 +431,7 @@ fn make_copies(
 
 /// Whether an object of this set bears a name. An exchange or a replacement that is under way has not
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
-fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Errno> {
+fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Stop> {
     if !set.store.bears(gfid, &place.parent(), &place.name)? {
         return Ok(if set.held.may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
@@ -440,7 +440,7 @@ fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply,
         Err(Errno::ESTALE) => {
             let path = set.store.shown_path(&place.parent(), &place.name);
             set.store.report_damage(format!("{path}: object {gfid} has no handle"));
-            Err(Errno::EIO)
+            Err(Errno::EIO.into())
         }
         // The copy of a directory that has another home by now.
         Ok(attr) if attr.home != set.id && set.transit.has_moves() => Ok(PeerReply::Attr(None)),
@@ -448,10 +448,10 @@ fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply,
     }
 }
 
-fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerReply, Errno> {
+fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerReply, Stop> {
     let meta = set.store.meta(dir)?;
     if meta.kind != Kind::Directory || meta.home != set.id {
-        return Err(Errno::ENOENT);
+        return Err(Errno::ENOENT.into());
     }
     let (parent, name) = set.store.dir_place(dir)?.ok_or(Errno::ENOENT)?;
     let parent = ObjectRef { gfid: parent, home: home_of_dir(set, context, &parent)? };
@@ -460,12 +460,12 @@ fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerRe
 }
 
 /// The home of a directory that this set has, as home or as a copy.
-fn home_of_dir(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<SetId, Errno> {
+fn home_of_dir(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<SetId, Stop> {
     if *dir == Gfid::ROOT { Ok(context.root_home) } else { Ok(set.store.meta(dir)?.home) }
 }
 
 /// What copies of a directory have of it.
-pub(super) fn describe_copy(set: &mut SetEngine, dir: &Gfid, meta: &Meta) -> Result<CopyOf, Errno> {
+pub(super) fn describe_copy(set: &mut SetEngine, dir: &Gfid, meta: &Meta) -> Result<CopyOf, Stop> {
     let attr = set.store.attr(dir)?;
     Ok(CopyOf {
         gfid: dir.0,
@@ -485,10 +485,10 @@ pub(super) fn prepare(
     tx: TxId,
     coordinator: SetId,
     items: &[Item],
-) -> Result<PeerReply, Errno> {
+) -> Result<PeerReply, Stop> {
     if set.held.len() >= HELD_MAX || set.held.would_delay_undoing(items) {
         // Its client asks again; barriers make room, and let go what the undoing waits for.
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if set.in_the_way(&tx, items).is_some() {
         return Ok(PeerReply::Busy);
@@ -513,7 +513,7 @@ pub(super) fn prepare(
                     continue;
                 }
                 if set.has_entries(&dir)? {
-                    return Err(Errno::ENOTEMPTY);
+                    return Err(Errno::ENOTEMPTY.into());
                 }
                 held.push(item.clone());
             }
@@ -553,7 +553,7 @@ pub(super) fn hold(
     tx: TxId,
     coordinator: SetId,
     items: Vec<Item>,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let has_record = coordinator != set.id && context.needs_record(set.id, coordinator);
     if has_record {
         let part = set.held.get(&tx).map_or(0, |holding| holding.parts);

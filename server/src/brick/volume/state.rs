@@ -16,7 +16,7 @@ use super::sessions::node_locks::NodeLocks;
 use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::replication::Replica;
-use crate::brick::set::{Asker, SetEngine};
+use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::transactions;
 use brickfs_common::attr::Kind;
@@ -158,21 +158,21 @@ impl State {
     }
 
     /// A set of this node: EIO if its brick is not served here, and is the only one.
-    pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine, Errno> {
+    pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine, Stop> {
         // Whatever is going to be done with it finds room in its log.
         self.make_log_room(set);
         let has_others = !self.is_stopped && self.is_replicated(set);
         match self.sets.get_mut(usize::from(set.0)) {
             Some(Slot::Open(engine)) if engine.leads() || self.is_without_lease => Ok(engine),
             // Another member leads it, or this one not yet.
-            Some(Slot::Open(_)) => Err(Errno::EHOSTDOWN),
+            Some(Slot::Open(_)) => Err(Stop::UNAVAILABLE),
             // It will be opened, or another member will lead.
-            Some(Slot::Failed(_) | Slot::Elsewhere) if has_others => Err(Errno::EHOSTDOWN),
-            Some(Slot::Failed(why)) if why == TO_OPEN => Err(Errno::EHOSTDOWN),
+            Some(Slot::Failed(_) | Slot::Elsewhere) if has_others => Err(Stop::UNAVAILABLE),
+            Some(Slot::Failed(why)) if why == TO_OPEN => Err(Stop::UNAVAILABLE),
             // It was removed while the operation ran.
-            Some(Slot::Elsewhere) if self.map.elastic.is_some() => Err(Errno::EHOSTDOWN),
-            Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO),
-            None => Err(Errno::ESTALE),
+            Some(Slot::Elsewhere) if self.map.elastic.is_some() => Err(Stop::UNAVAILABLE),
+            Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO.into()),
+            None => Err(Errno::ESTALE.into()),
         }
     }
 
@@ -214,7 +214,7 @@ impl State {
         time: Timestamp,
         steps: Vec<Step>,
         outcome: Outcome,
-    ) -> Result<Effect, Errno> {
+    ) -> Result<Effect, Stop> {
         self.check_reign(set, asker)?;
         let effect = self.set(set)?.commit(asker, time, steps, outcome)?;
         self.clients.remember(set, &effect);
@@ -246,13 +246,13 @@ impl State {
 
     /// An operation that waited while another member led may have been asked again there, and have run: it does not run a
     /// second time (R6). Who asks again gets that result.
-    pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Errno> {
+    pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Stop> {
         let Some(asker) = asker.filter(|_| self.is_replicated(set)) else { return Ok(()) };
         let epoch = self.set(set)?.next_stamp(Timestamp::default()).position.epoch;
         // Or the client has seen its result, which was dropped then.
         let is_over = self.clients.has_seen(&asker.client, asker.request);
         match is_over || self.clients.ran_before(set, asker.client, asker.request, epoch) {
-            true => Err(Errno::EHOSTDOWN),
+            true => Err(Stop::UNAVAILABLE),
             false => Ok(()),
         }
     }
@@ -284,12 +284,12 @@ impl State {
     }
 
     /// An object's attributes at its home: ESTALE if it is another set's by now.
-    pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Errno> {
+    pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Stop> {
         let attr = self.set(object.home)?.store.attr(&object.gfid)?;
         let is_copy = match object.gfid {
             Gfid::ROOT => self.map.has_moves() && object.home != self.map.root_home,
             _ => attr.kind == Kind::Directory && attr.home != object.home,
         };
-        if is_copy { Err(Errno::ESTALE) } else { Ok(attr) }
+        if is_copy { Err(Errno::ESTALE.into()) } else { Ok(attr) }
     }
 }

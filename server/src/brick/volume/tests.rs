@@ -1,12 +1,13 @@
 //! A volume with one set, of two copies or of one, of which the first is here, and nobody around it.
 
-use super::pipeline::{self, Outcome, Request, Stop, hold_until_replicated};
+use super::pipeline::{self, Outcome, Request, hold_until_replicated};
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
 use crate::brick::host::world::{ThisNode, Ways};
 use crate::brick::lifecycle::open;
 use crate::brick::lifecycle::slots;
 use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
+use crate::brick::set::Stop;
 use crate::brick::set::replication::disk_check::DiskCheck;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::replication;
@@ -61,8 +62,8 @@ fn make(dir: &Path) -> VolumeMap {
 fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
     let asked = asked.clone();
     Ways {
-        ask: Arc::new(|_: NodeId, _: VolumeId, _: SetId, _: PeerCall| -> BoxFuture<Result<PeerReply, Errno>> {
-            Box::pin(std::future::ready(Err(Errno::EHOSTDOWN)))
+        ask: Arc::new(|_: NodeId, _: VolumeId, _: SetId, _: PeerCall| -> BoxFuture<Result<PeerReply, Stop>> {
+            Box::pin(std::future::ready(Err(Stop::UNAVAILABLE)))
         }),
         tell: Arc::new(|_: NodeId, _: MemberMessage| {}),
         manager: Arc::new(move |ask: SetAsk| asked.lock().unwrap().push(ask)),

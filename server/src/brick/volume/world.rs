@@ -2,10 +2,10 @@
 
 use super::{PeerCall, PeerReply};
 use crate::brick::records::findings::Finding;
+use crate::brick::set::Stop;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::CLUSTER_VERSION;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{GrantKey, SetId};
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ pub trait World: Send + Sync + 'static {
     /// 128 random bits.
     fn random_id(&self) -> [u8; 16];
     /// Asks a set of another node.
-    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>>;
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>>;
     /// Runs a task beside the caller.
     fn spawn(&self, task: BoxFuture<()>);
     /// Runs what sleeps on a disk beside the caller.

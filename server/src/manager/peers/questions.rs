@@ -4,8 +4,9 @@
 
 use super::WIRE_MAX_BYTES;
 use super::line::{self, Frame};
-use super::sets::{AWAY, decode_reply, encode_question};
+use super::sets::{decode_reply, encode_question};
 use crate::brick::host::ANSWER_TIMEOUT;
+use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::security::accept::ToNode;
 use brickfs_common::errno::Errno;
@@ -37,7 +38,7 @@ pub struct Asking {
 }
 
 /// Who waits for an answer.
-type Waiting = oneshot::Sender<Result<PeerReply, Errno>>;
+type Waiting = oneshot::Sender<Result<PeerReply, Stop>>;
 
 /// See the file's head.
 pub struct Questions {
@@ -96,18 +97,18 @@ impl Questions {
         volume: VolumeId,
         set: SetId,
         call: &PeerCall,
-    ) -> Result<oneshot::Receiver<Result<PeerReply, Errno>>, Errno> {
+    ) -> Result<oneshot::Receiver<Result<PeerReply, Stop>>, Stop> {
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
         let frame = encode_question(number, volume, set, call)?;
         let (sender, receiver) = oneshot::channel();
         let mut table = self.lock();
         if self.is_over() || table.len() >= QUESTIONS_MAX {
-            return Err(AWAY);
+            return Err(Stop::UNAVAILABLE);
         }
         if frame.needs_version > self.version.load(Ordering::Relaxed) {
-            return Err(TOO_NEW);
+            return Err(TOO_NEW.into());
         }
-        let room = self.calls.try_reserve().map_err(|_| AWAY)?;
+        let room = self.calls.try_reserve().map_err(|_| Stop::UNAVAILABLE)?;
         table.insert(number, (Instant::now(), frame.needs_version, sender));
         drop(table);
         self.activity.message(frame.size());
@@ -145,7 +146,7 @@ impl Questions {
         let mut table = self.lock();
         self.version.store(version, Ordering::Relaxed);
         for (_, (_, _, waiting)) in table.extract_if(|_, (_, needed, _)| *needed > version) {
-            waiting.send(Err(TOO_NEW)).ok();
+            waiting.send(Err(TOO_NEW.into())).ok();
         }
     }
 
@@ -172,7 +173,7 @@ impl Drop for Over {
         // After it nobody adds to them.
         let waiting = std::mem::take(&mut *self.0.lock());
         for (_, _, waiting) in waiting.into_values() {
-            waiting.send(Err(AWAY)).ok();
+            waiting.send(Err(Stop::UNAVAILABLE)).ok();
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::brick::host::Host;
 use crate::brick::host::world::AskNode;
+use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
@@ -21,8 +22,6 @@ use tokio::sync::mpsc;
 
 /// Part of every request. It is the same in all protocol versions, which the connection negotiates.
 const FORM_VERSION: u32 = 2;
-/// The other node cannot be asked now. No program gets to see this: the client sends what failed so again.
-pub const AWAY: Errno = Errno::EHOSTDOWN;
 /// Answers that wait to be sent; beyond it no further question is read.
 const REPLIES_MAX: usize = 1024;
 
@@ -37,8 +36,8 @@ impl Peers {
             // One that is known to be away is not waited for.
             let questions = peers.is_reachable(node).then(|| peers.questions_to(node, &asking)).flatten();
             tracing::trace!(%node, %set, ?call, "asks");
-            match questions.ok_or(AWAY).and_then(|questions| questions.ask(volume, set, &call)) {
-                Ok(answer) => Box::pin(async move { answer.await.unwrap_or(Err(AWAY)) }),
+            match questions.ok_or(Stop::UNAVAILABLE).and_then(|questions| questions.ask(volume, set, &call)) {
+                Ok(answer) => Box::pin(async move { answer.await.unwrap_or(Err(Stop::UNAVAILABLE)) }),
                 Err(errno) => Box::pin(ready(Err(errno))),
             }
         })
@@ -46,17 +45,17 @@ impl Peers {
 }
 
 /// Writes a question. EPROTO: it is longer than the other node takes; the copies of a path of 4,096 names fit.
-pub fn encode_question(number: u64, volume: VolumeId, set: SetId, call: &PeerCall) -> Result<Frame, Errno> {
+pub fn encode_question(number: u64, volume: VolumeId, set: SetId, call: &PeerCall) -> Result<Frame, Stop> {
     let envelope: Envelope = (number, FORM_VERSION, volume.0, set);
     let frame = frame_of(&(envelope, call)).ok_or(Errno::EPROTO)?;
     Ok(Frame { needs_version: version_of_call(call), ..frame })
 }
 
 /// Reads an answer, with the number of its question.
-pub fn decode_reply(head: &[u8]) -> Option<(u64, Result<PeerReply, Errno>)> {
+pub fn decode_reply(head: &[u8]) -> Option<(u64, Result<PeerReply, Stop>)> {
     let (number, reply) = postcard::take_from_bytes(head).ok()?;
-    let reply = postcard::from_bytes::<Result<PeerReply, i32>>(reply);
-    Some((number, reply.map_or(Err(Errno::EPROTO), |reply| reply.map_err(Errno))))
+    let reply = postcard::from_bytes::<Result<PeerReply, Stop>>(reply);
+    Some((number, reply.unwrap_or(Err(Errno::EPROTO.into()))))
 }
 
 /// Answers the sets of another node, until the line ends.
@@ -89,7 +88,7 @@ impl Answering {
                     "cannot decode another node's request in the negotiated protocol version"
                 );
             }
-            return self.send(encode(number, Err(Errno::EPROTO))).await;
+            return self.send(encode(number, Err(Errno::EPROTO.into()))).await;
         };
         let (answer, sender) = (self.host.serve_peer(volume, set, call, frame.size()), self.sender.clone());
         tokio::spawn(async move {
@@ -116,8 +115,8 @@ fn decode(head: &[u8]) -> Option<(VolumeId, SetId, PeerCall)> {
 }
 
 /// An answer that the other node would not take is cut to its number, which it reads as EPROTO: the line goes on.
-fn encode(number: u64, reply: Result<PeerReply, Errno>) -> Frame {
-    frame_of(&(number, reply.map_err(|errno| errno.0))).or_else(|| frame_of(&number)).unwrap_or_default()
+fn encode(number: u64, reply: Result<PeerReply, Stop>) -> Frame {
+    frame_of(&(number, reply)).or_else(|| frame_of(&number)).unwrap_or_default()
 }
 
 fn frame_of(said: &impl serde::Serialize) -> Option<Frame> {

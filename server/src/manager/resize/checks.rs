@@ -2,13 +2,13 @@
 //! mount is connected, and which file systems the bricks use.
 
 use crate::brick::records::format::read_identity;
+use crate::brick::set::Stop;
 use crate::manager::{BrickOrder, Manager};
 use anyhow::{anyhow, bail};
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::resize_plan::{Disk, Disks};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -103,7 +103,7 @@ fn set_is_down(map: &VolumeMap, set: SetId) -> anyhow::Error {
 }
 
 /// The error for a set that has not answered a question.
-pub(super) fn set_failed(map: &VolumeMap, (set, errno): (SetId, Errno)) -> anyhow::Error {
+pub(super) fn set_failed(map: &VolumeMap, (set, errno): (SetId, Stop)) -> anyhow::Error {
     let (set, name) = (describe_set(map, set), &map.name);
     anyhow!("{set} is down or does not answer ({errno}): see 'brickctl volume status {name}' and try again")
 }

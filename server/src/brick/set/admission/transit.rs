@@ -9,9 +9,9 @@
 //! ```
 
 use crate::brick::records::effect::{Effect, Item, Place, Step};
+use crate::brick::set::Stop;
 use crate::brick::set::replication::keys::keys_of;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::slots::compute_slot;
 use brickfs_common::name::Name;
@@ -87,10 +87,10 @@ impl Leaving {
         Leaving { tx, is_sealed, keeps_names: false, dirty: Dirty::default(), allowance: None }
     }
 
-    fn note(&mut self, start: u64, end: u64) -> Result<(), Errno> {
+    fn note(&mut self, start: u64, end: u64) -> Result<(), Stop> {
         if let Some(allowance) = &mut self.allowance {
             if *allowance == 0 {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             *allowance =
                 allowance.saturating_sub((end.div_ceil(BLOCK_BYTES) - start / BLOCK_BYTES).saturating_mul(BLOCK_BYTES));
@@ -165,22 +165,22 @@ impl Transit {
         })
     }
 
-    /// EHOSTDOWN unless `set` is the dentry set of the name. The caller has used an older or a newer layout.
-    pub fn check_owner(&self, set: SetId, place: &Place) -> Result<(), Errno> {
+    /// `Retry` unless `set` is the dentry set of the name. The caller has used an older or a newer layout.
+    pub fn check_owner(&self, set: SetId, place: &Place) -> Result<(), Stop> {
         let Some(map) = &self.map else { return Ok(()) };
         let slot = compute_slot(&place.parent(), &Name::new(place.name.clone())?);
-        if map.layout.set_of_slot(slot) == set { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+        if map.layout.set_of_slot(slot) == set { Ok(()) } else { Err(Stop::UNAVAILABLE) }
     }
 
-    /// Sees every effect of `set` before it is logged. Refuses a change of a sealed object with EHOSTDOWN, and notes
+    /// Sees every effect of `set` before it is logged. Refuses a change of a sealed object with `Retry`, and notes
     /// the data that it changes in watched files.
-    pub fn admit(&mut self, set: SetId, effect: &Effect) -> Result<(), Errno> {
+    pub fn admit(&mut self, set: SetId, effect: &Effect) -> Result<(), Stop> {
         if self.map.is_none() || effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
             return Ok(());
         }
         let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } if *gfid == Gfid::ROOT.0);
         if effect.steps.iter().any(changes_root) && self.is_root_closed(set) {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         if self.leaving.is_empty() && self.awaited.is_empty() && self.followed.is_empty() {
             return Ok(());
@@ -188,7 +188,7 @@ impl Transit {
         for key in keys_of(effect) {
             let (Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. }) = key else { continue };
             if self.is_sealed(&gfid) {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             if let (Key::Data { start, end, .. }, Some(leaving)) = (key, self.leaving.get_mut(&gfid)) {
                 leaving.note(start, end)?;

@@ -33,6 +33,7 @@ pub mod written;
 
 use crate::brick::lifecycle::notes::BrickNote;
 use crate::brick::records::effect::Effect;
+use crate::brick::set::Stop;
 use blocked::Blocked;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -312,15 +313,15 @@ impl Replica {
         self.member.admit(self.now_ms(), keys, is_change)
     }
 
-    /// The same, as an errno.
-    pub fn admit(&self, keys: &[Key], is_change: bool) -> Result<(), Errno> {
+    /// The same, as a result.
+    pub fn admit(&self, keys: &[Key], is_change: bool) -> Result<(), Stop> {
         match self.admission(keys, is_change) {
             Admission::Go => Ok(()),
             // A member that is held for the moment comes back (PROTOCOL 23); programs see a pause.
-            Admission::ReadOnly if self.is_read_only_for_long() => Err(Errno::EROFS),
-            Admission::ReadOnly => Err(Errno::EHOSTDOWN),
+            Admission::ReadOnly if self.is_read_only_for_long() => Err(Errno::EROFS.into()),
+            Admission::ReadOnly => Err(Stop::UNAVAILABLE),
             // The client asks again, here or where the map says by then.
-            Admission::Wait | Admission::NotPrimary => Err(Errno::EHOSTDOWN),
+            Admission::Wait | Admission::NotPrimary => Err(Stop::UNAVAILABLE),
         }
     }
 
@@ -387,10 +388,10 @@ impl Replica {
     }
 
     /// Gives an effect its place.
-    pub fn order(&mut self, effect: &mut Effect) -> Result<(), Errno> {
+    pub fn order(&mut self, effect: &mut Effect) -> Result<(), Stop> {
         let keys = keys::keys_of(effect);
         if let Err(errno) = self.admit(&keys, true) {
-            if errno == Errno::EHOSTDOWN {
+            if errno.is_retry() {
                 self.refuse(effect, keys);
             }
             return Err(errno);

@@ -1,6 +1,6 @@
 //! The file systems of a volume's bricks: reports between replicas, the warning about a full brick, and statfs.
 
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use crate::brick::volume::{State, Volume, done};
 use brickfs_common::attr::StatFs;
@@ -112,7 +112,7 @@ pub fn report_disk_at_start(state: &mut State, set: SetId, from: BrickId, messag
 
 /// The space of the sets that this node leads, without the reserve. Each set counts with its fullest replica, and each
 /// file system once (PROTOCOL 40).
-pub fn stat_fs(state: &mut State, request: u64) -> Result<FopReply, Errno> {
+pub fn stat_fs(state: &mut State, request: u64) -> Result<FopReply, Stop> {
     let reserve_percent = state.options.reserve_percent;
     let sets =
         state.open_sets().map(|engine| disks_of(engine, None, reserve_percent)).collect::<Result<Vec<_>, _>>()?;
@@ -123,7 +123,7 @@ pub fn stat_fs(state: &mut State, request: u64) -> Result<FopReply, Errno> {
 pub type SetDisks = Vec<(Option<NodeId>, DiskReport)>;
 
 /// The disks of a set that is led on the node `here`.
-pub fn disks_of(engine: &SetEngine, here: Option<NodeId>, reserve_percent: u8) -> Result<SetDisks, Errno> {
+pub fn disks_of(engine: &SetEngine, here: Option<NodeId>, reserve_percent: u8) -> Result<SetDisks, Stop> {
     let mut disks = vec![(here, report_of(engine, &engine.store.space()?, reserve_percent))];
     if let Some(member) = engine.replica.as_ref().map(|replica| &replica.member) {
         let node_of = |brick| member.map().member(brick).map(|other| other.node);

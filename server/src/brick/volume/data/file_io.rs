@@ -2,8 +2,8 @@
 
 use super::writeback;
 use crate::brick::records::effect::{Outcome, Step};
-use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
+use crate::brick::set::{Asker, Stop};
 use crate::brick::store::files::DataFile;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::namespace::make;
@@ -26,13 +26,13 @@ pub fn open_file(
     object: ObjectRef,
     truncate: bool,
     wants_descriptor: bool,
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     let engine = state.set(object.home)?;
     match engine.store.meta(&object.gfid)?.kind {
         Kind::File => {}
-        Kind::Directory => return Err(Errno::EISDIR),
-        Kind::Symlink => return Err(Errno::ELOOP),
-        _ => return Err(Errno::ENXIO),
+        Kind::Directory => return Err(Errno::EISDIR.into()),
+        Kind::Symlink => return Err(Errno::ELOOP.into()),
+        _ => return Err(Errno::ENXIO.into()),
     }
     let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
     if descriptor.is_none() {
@@ -145,7 +145,7 @@ pub fn read(
             if let Ok(engine) = state.set(object.home) {
                 engine.read_error.note(error);
             }
-            Err(error).into()
+            Err(Stop::from(error)).into()
         }
     }
 }
@@ -158,7 +158,7 @@ pub fn write(
     offset: u64,
     data: &Bytes,
     flags: WriteFlags,
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     if flags.append || state.map.stripes.is_some() {
         return store_write(state, asker, object, offset, data, flags);
     }
@@ -166,17 +166,19 @@ pub fn write(
     if let Some(gap_end) = state.gaps.skipped_by(writer, &range)
         && stored_size(state, object)? < gap_end.min(offset)
     {
-        return Err(Errno::ENOSPC);
+        return Err(Errno::ENOSPC.into());
     }
     let written = store_write(state, asker, object, offset, data, flags);
-    if matches!(written, Err(Errno::ENOSPC)) && stored_size(state, object).is_ok_and(|size| size < range.end) {
+    if matches!(written, Err(Stop::Failed(Errno::ENOSPC)))
+        && stored_size(state, object).is_ok_and(|size| size < range.end)
+    {
         state.gaps.note(writer, range);
     }
     written
 }
 
-fn stored_size(state: &mut State, object: ObjectRef) -> Result<u64, Errno> {
-    state.set(object.home)?.store.open_file(&object.gfid)?.size()
+fn stored_size(state: &mut State, object: ObjectRef) -> Result<u64, Stop> {
+    Ok(state.set(object.home)?.store.open_file(&object.gfid)?.size()?)
 }
 
 fn store_write(
@@ -186,7 +188,7 @@ fn store_write(
     offset: u64,
     data: &Bytes,
     flags: WriteFlags,
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     let file = state.set(object.home)?.store.open_file(&object.gfid)?;
     let offset = match flags.append {
         true => file.size()?,
@@ -197,7 +199,7 @@ fn store_write(
         kill_priv(state, object, asker)?;
     }
     if offset.saturating_add(data.len() as u64) > FILE_SIZE_MAX {
-        return Err(Errno::EFBIG);
+        return Err(Errno::EFBIG.into());
     }
     // Also where it fails: a part may stay.
     state.clients.changers.note(asker.client, &object.gfid);
@@ -215,9 +217,9 @@ fn store_write(
 }
 
 /// Drops setuid, setgid and capabilities before a write of somebody who may not keep them.
-pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(), Errno> {
+pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(), Stop> {
     drop_privileges(state, object).inspect_err(|error| {
-        if *error == Errno::EHOSTDOWN
+        if error.is_retry()
             && let Ok(engine) = state.set(object.home)
         {
             engine.refuse_call(asker, object.gfid);
@@ -225,7 +227,7 @@ pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(
     })
 }
 
-pub fn drop_privileges(state: &mut State, object: ObjectRef) -> Result<(), Errno> {
+pub fn drop_privileges(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
     let attr = state.attr_at_home(object)?;
     let time = state.now();
     let mut steps = Vec::new();

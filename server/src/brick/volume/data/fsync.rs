@@ -3,7 +3,7 @@
 
 use super::{file_io, remote_flush};
 use crate::brick::records::effect::Outcome as StoredResult;
-use crate::brick::set::Asker;
+use crate::brick::set::{Asker, Stop};
 use crate::brick::store::files::Flush;
 use crate::brick::volume::pipeline::{Outcome, Progress, Ran, from_reply};
 use crate::brick::volume::{State, Volume, done};
@@ -69,7 +69,7 @@ pub fn write_through_again(volume: &Volume, request: u64, object: ObjectRef, res
 /// Flushes the local disks, then the remote sets, and then computes the reply.
 fn flush_then(
     volume: &Volume,
-    plan: Result<FlushPlan, Errno>,
+    plan: Result<FlushPlan, Stop>,
     reply: impl Future<Output = Ran> + Send + 'static,
 ) -> Progress {
     let (volume, plan) = match plan {
@@ -87,7 +87,7 @@ fn flush_then(
     }))
 }
 
-fn flush_locally(volume: &Volume, plan: FlushPlan) -> Result<(), Errno> {
+fn flush_locally(volume: &Volume, plan: FlushPlan) -> Result<(), Stop> {
     for other in plan.others {
         let flushed = (other.flush)();
         let mut state = volume.lock();
@@ -100,17 +100,17 @@ fn flush_locally(volume: &Volume, plan: FlushPlan) -> Result<(), Errno> {
         }
         flushed?;
     }
-    (plan.own)().inspect_err(|error| {
+    Ok((plan.own)().inspect_err(|error| {
         if let Ok(engine) = volume.lock().set(plan.home) {
             engine.fail("a flush", *error);
         }
-    })
+    })?)
 }
 
-fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<FlushPlan, Errno> {
+fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<FlushPlan, Stop> {
     let engine = state.set(object.home)?;
     if engine.failed.is_some() {
-        return Err(Errno::EIO);
+        return Err(Errno::EIO.into());
     }
     let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
     let kind = engine.store.meta(&object.gfid)?.kind;
@@ -119,7 +119,7 @@ fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<F
     for engine in state.open_sets().filter(|engine| engine.applied != engine.flushed) {
         // A name above the file may be among what its disk has lost.
         if engine.failed.is_some() {
-            return Err(Errno::EIO);
+            return Err(Errno::EIO.into());
         }
         let (device, covered) = (engine.store.device(), (engine.id, engine.applied));
         match others.iter_mut().find(|other| other.device == device) {

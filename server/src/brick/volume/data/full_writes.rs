@@ -5,17 +5,16 @@
 //! set has room again. The reserve pays for the writes that were already on their way.
 
 use crate::brick::records::effect::{Effect, Step};
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::files::Blocks;
 use crate::brick::volume::State;
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::message::Message;
 use brickfs_common::replicate::space::FreeSpace;
 
 /// Refuses a write that would take space from the reserve of any replica.
-pub fn check(state: &mut State, file: ObjectRef, offset: u64, length: u64) -> Result<(), Errno> {
+pub fn check(state: &mut State, file: ObjectRef, offset: u64, length: u64) -> Result<(), Stop> {
     let Err(full) = state.check_space(file.home, length) else { return Ok(()) };
     let engine = state.set(file.home)?;
     let backup_copies = engine.replica.as_ref().is_some_and(|replica| replica.member.backup_copies_on_write());
@@ -27,7 +26,7 @@ pub fn check(state: &mut State, file: ObjectRef, offset: u64, length: u64) -> Re
 }
 
 /// The same for a reservation, which allocates only the blocks that are missing.
-pub fn check_reservation(state: &mut State, file: ObjectRef, offset: u64, length: u64) -> Result<(), Errno> {
+pub fn check_reservation(state: &mut State, file: ObjectRef, offset: u64, length: u64) -> Result<(), Stop> {
     let Err(full) = state.check_space(file.home, length) else { return Ok(()) };
     let blocks = state.set(file.home)?.store.open_file(&file.gfid)?.blocks(offset..offset.saturating_add(length))?;
     if blocks == Blocks::Missing { Err(full) } else { Ok(()) }

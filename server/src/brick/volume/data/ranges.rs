@@ -6,6 +6,7 @@
 use super::file_io;
 use super::file_io::FILE_SIZE_MAX;
 use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::set::Stop;
 use crate::brick::store::files::{Allocation, OpenFile};
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -39,16 +40,16 @@ pub fn fallocate(
     object: ObjectRef,
     mode: i32,
     (offset, length): (u64, u64),
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     if state.attr_at_home(object)?.kind != Kind::File {
-        return Err(Errno::ENODEV);
+        return Err(Errno::ENODEV.into());
     }
     let allocation = Allocation::of(mode)?;
     if length == 0 {
-        return Err(Errno::EINVAL);
+        return Err(Errno::EINVAL.into());
     }
     if offset.saturating_add(length) > FILE_SIZE_MAX {
-        return Err(Errno::EFBIG);
+        return Err(Errno::EFBIG.into());
     }
     state.set(object.home)?.store.open_file(&object.gfid)?;
     // All of it, also where it is done in pieces: who is refused has changed nothing.
@@ -73,20 +74,20 @@ pub fn fallocate(
 
 /// Copies bytes between two files of a set. In the log it is a write: its bytes are not there, and a client that
 /// has no answer asks again. What was copied to its end has the effect's position in its record.
-pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, length: u64) -> Result<FopReply, Errno> {
+pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, length: u64) -> Result<FopReply, Stop> {
     if source.object.home != target.object.home {
-        return Err(Errno::EOPNOTSUPP);
+        return Err(Errno::EOPNOTSUPP.into());
     }
     let from = file_to_copy(state, source.object)?;
     file_to_copy(state, target.object)?;
     let size = from.size()?;
     let length = length.min(size.saturating_sub(source.offset));
     if source.object == target.object && source.offset.abs_diff(target.offset) < length {
-        return Err(Errno::EINVAL);
+        return Err(Errno::EINVAL.into());
     }
     let length = length.min(COPY_BYTES_MAX);
     if target.offset.saturating_add(length) > FILE_SIZE_MAX {
-        return Err(Errno::EFBIG);
+        return Err(Errno::EFBIG.into());
     }
     if length == 0 {
         return copied(state, ask, target, 0);
@@ -111,21 +112,21 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     copied(state, ask, target, count)
 }
 
-fn file_to_copy(state: &mut State, object: ObjectRef) -> Result<OpenFile, Errno> {
+fn file_to_copy(state: &mut State, object: ObjectRef) -> Result<OpenFile, Stop> {
     match state.attr_at_home(object)?.kind {
-        Kind::File => state.set(object.home)?.store.open_file(&object.gfid),
-        Kind::Directory => Err(Errno::EISDIR),
-        _ => Err(Errno::EINVAL),
+        Kind::File => state.set(object.home)?.store.open_file(&object.gfid).map_err(Stop::from),
+        Kind::Directory => Err(Errno::EISDIR.into()),
+        _ => Err(Errno::EINVAL.into()),
     }
 }
 
-fn copied(state: &mut State, ask: &Ask, target: Span, count: u32) -> Result<FopReply, Errno> {
+fn copied(state: &mut State, ask: &Ask, target: Span, count: u32) -> Result<FopReply, Stop> {
     let answer = Answer::Written { count, offset: target.offset };
     let attr = Some(state.attr_at_home(target.object)?);
     Ok(FopReply { result: Ok(answer), attr, ..done(ask.asker.request) })
 }
 
-fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length: u32) -> Result<u32, Errno> {
+fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length: u32) -> Result<u32, Stop> {
     let (object, asker, time) = (target.object, Some(ask.asker), state.now());
     let write = |length| Step::Write { gfid: object.gfid.0, offset: target.offset, length, append: false };
     let outcome = |count| Outcome { written: Some((count, target.offset)), ..of(object) };
@@ -133,13 +134,14 @@ fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length:
     let engine = state.set(object.home)?;
     let mut effect = engine.log(asker, time, vec![write(length), touched.clone()], outcome(length))?;
     let (from, to) = ((&source.object.gfid, source.offset), (&object.gfid, target.offset));
-    let copied = engine.store.copy_range(from, to, u64::from(length)).and_then(|count| {
+    let copied = engine.store.copy_range(from, to, u64::from(length)).map_err(Stop::from).and_then(|count| {
         let count = count as u32;
         if count < length {
             // A disk that is full or fails in the middle: what a retry is answered with has to say so.
             effect = engine.log(asker, time, vec![write(count), touched.clone()], outcome(count))?;
         }
-        engine.store.apply(&touched, &effect.stamp()).map(|()| count)
+        engine.store.apply(&touched, &effect.stamp())?;
+        Ok(count)
     });
     match copied {
         Ok(_) => state.clients.remember(object.home, &effect),
@@ -148,10 +150,10 @@ fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length:
     copied
 }
 
-pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whence: i32) -> Result<FopReply, Errno> {
+pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whence: i32) -> Result<FopReply, Stop> {
     // Beyond what lseek(2) takes there is nothing.
     if i64::try_from(offset).is_err() {
-        return Err(Errno::ENXIO);
+        return Err(Errno::ENXIO.into());
     }
     let found = state.set(object.home)?.store.seek_in(&object.gfid, offset, whence)?;
     Ok(FopReply { result: Ok(Answer::Offset(found)), ..done(request) })

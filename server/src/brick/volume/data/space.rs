@@ -1,7 +1,7 @@
 //! Checks for free space, so that ENOSPC is decided before anything is applied (PROTOCOL 22, 40). The figures are cached
 //! for each file system, which several bricks may share, and reduced by the bytes and inodes taken since.
 
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use crate::brick::volume::State;
 use brickfs_common::errno::Errno;
@@ -123,22 +123,22 @@ fn frees_records(engine: &SetEngine) -> bool {
     !engine.committed.is_empty() || engine.held.decided_elsewhere(engine.id).iter().any(is_finished)
 }
 
-/// EHOSTDOWN while the records of earlier transactions take up the last inodes, so that the next one waits for them.
-pub fn wait_for_inodes(engine: &SetEngine) -> Result<(), Errno> {
+/// `Retry` while the records of earlier transactions take up the last inodes, so that the next one waits for them.
+pub fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
     let has_records = !engine.held.is_empty() || !engine.committed.is_empty();
     let is_short = has_records && Capacity::of(engine, &engine.store.space()?, 0).free_inodes < RECORD_INODES / 2;
-    if is_short && frees_records(engine) { Err(Errno::EHOSTDOWN) } else { Ok(()) }
+    if is_short && frees_records(engine) { Err(Stop::UNAVAILABLE) } else { Ok(()) }
 }
 
 /// Checks that a set has room for claims or directory copies, which may use the reserve. The caller has to wait
-/// (EHOSTDOWN) if records of earlier transactions take up that room.
-pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Errno> {
+/// (`Retry`) if records of earlier transactions take up that room.
+pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Stop> {
     let space = engine.store.space()?;
     let lacks_inodes = Capacity::of(engine, &space, 0).free_inodes < RECORD_INODES / 2 + inodes;
     let lacks_bytes = space.total_bytes > 0 && space.free_bytes.min(engine.least_free_of_others()) < RECORD_BYTES;
     match lacks_inodes || lacks_bytes {
-        true if frees_records(engine) => Err(Errno::EHOSTDOWN),
-        true if lacks_inodes => Err(Errno::ENOSPC),
+        true if frees_records(engine) => Err(Stop::UNAVAILABLE),
+        true if lacks_inodes => Err(Errno::ENOSPC.into()),
         _ => Ok(()),
     }
 }
@@ -174,7 +174,7 @@ fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
 }
 
 impl State {
-    fn figures(&mut self, set: SetId) -> Result<&mut Figures, Errno> {
+    fn figures(&mut self, set: SetId) -> Result<&mut Figures, Stop> {
         let engine = self.set(set)?;
         let device = engine.store.device();
         let is_fresh = self.room.0.get(&device).is_some_and(Figures::is_fresh);
@@ -184,17 +184,17 @@ impl State {
             let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
             self.room.0.insert(device, Figures { at: Instant::now(), written: 0, inodes_left, space });
         }
-        self.room.0.get_mut(&device).ok_or(Errno::EIO)
+        self.room.0.get_mut(&device).ok_or(Errno::EIO.into())
     }
 
-    fn forget_figures(&mut self, set: SetId) -> Result<(), Errno> {
+    fn forget_figures(&mut self, set: SetId) -> Result<(), Stop> {
         let device = self.set(set)?.store.device();
         self.room.0.remove(&device);
         Ok(())
     }
 
     /// The room of a set, from the cached figures.
-    pub fn capacity(&mut self, set: SetId) -> Result<Capacity, Errno> {
+    pub fn capacity(&mut self, set: SetId) -> Result<Capacity, Stop> {
         let Figures { space, written, .. } = *self.figures(set)?;
         let space = Space { available_bytes: space.available_bytes.saturating_sub(written), ..space };
         let reserve_percent = self.options.reserve_percent;
@@ -202,13 +202,13 @@ impl State {
     }
 
     /// The same from new figures.
-    pub fn measure_capacity(&mut self, set: SetId) -> Result<Capacity, Errno> {
+    pub fn measure_capacity(&mut self, set: SetId) -> Result<Capacity, Stop> {
         self.forget_figures(set)?;
         self.capacity(set)
     }
 
     /// Whether records that a set could do without would leave half of its reserve on every replica.
-    pub fn can_afford(&mut self, set: SetId, growth: Growth) -> Result<bool, Errno> {
+    pub fn can_afford(&mut self, set: SetId, growth: Growth) -> Result<bool, Stop> {
         let (capacity, percent) = (self.measure_capacity(set)?, self.options.reserve_percent);
         let own = self.figures(set)?.space.free(percent, true);
         Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
@@ -216,7 +216,7 @@ impl State {
     }
 
     /// Refuses a new object that would leave less than the reserve of bytes or inodes on any replica.
-    pub fn check_object_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
+    pub fn check_object_space(&mut self, set: SetId, bytes: u64) -> Result<(), Stop> {
         if self.figures(set)?.inodes_left == 0 {
             self.forget_figures(set)?;
         }
@@ -225,19 +225,19 @@ impl State {
         let figures = self.figures(set)?;
         if !others_have_room || figures.inodes_left == 0 {
             let will_have_room = self.capacity(set)?.spare_inodes > 0 && frees_records(self.set(set)?);
-            return Err(if will_have_room { Errno::EHOSTDOWN } else { Errno::ENOSPC });
+            return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
         }
         figures.inodes_left = figures.inodes_left.saturating_sub(OBJECT_INODES);
         self.check_space(set, bytes)
     }
 
     /// Refuses a change that would leave less than the reserve of bytes on any replica.
-    pub fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Errno> {
+    pub fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Stop> {
         let (reserve_percent, growth) = (self.options.reserve_percent, Growth { bytes: bytes.max(1), inodes: 0 });
         let others_have_room = self.set(set)?.replica.as_ref().map(|replica| replica.member.others_have_room(growth));
         let figures = self.figures(set)?;
         if others_have_room == Some(false) || !figures.takes(bytes, reserve_percent, others_have_room.is_some()) {
-            return Err(Errno::ENOSPC);
+            return Err(Errno::ENOSPC.into());
         }
         figures.written += bytes;
         Ok(())

@@ -1,5 +1,6 @@
 //! One set's part of syncfs(2) on a mount.
 
+use crate::brick::set::Stop;
 use crate::brick::volume::pipeline::{Outcome, Progress};
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::{Volume, done};
@@ -26,8 +27,8 @@ pub fn flush_set(volume: &Volume, request: u64, set: SetId) -> Progress {
     }))
 }
 
-fn flush_brick(volume: &Volume, set: SetId) -> Result<(), Errno> {
+fn flush_brick(volume: &Volume, set: SetId) -> Result<(), Stop> {
     transactions::flush_here(volume, set)?;
     // The kernel reports a write-back error once, so an earlier flush may have been the one to fail.
-    if volume.lock().set(set)?.failed.is_some() { Err(Errno::EIO) } else { Ok(()) }
+    if volume.lock().set(set)?.failed.is_some() { Err(Errno::EIO.into()) } else { Ok(()) }
 }

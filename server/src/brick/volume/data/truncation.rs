@@ -8,10 +8,10 @@
 //! them until the client repeats its request. The bytes below the current size are intact at all times.
 
 use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::set::Stop;
 use crate::brick::volume::namespace::attrs::check_owner;
 use crate::brick::volume::{Ask, State, Volume, replication};
 use brickfs_common::attr::{Kind, without_suidgid};
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ pub fn long_truncation(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Truncati
 }
 
 /// Shortens the file until the request itself has little left to free. An error means that the request must not run.
-pub async fn shrink(volume: &Volume, ask: &Ask, truncation: Truncation) -> Result<(), Errno> {
+pub async fn shrink(volume: &Volume, ask: &Ask, truncation: Truncation) -> Result<(), Stop> {
     let home = truncation.object.home;
     for _ in 0..TURNS_MAX {
         // If a step is refused, the request meets the same obstacle, and then waits or reports it.
@@ -59,23 +59,23 @@ pub async fn shrink(volume: &Volume, ask: &Ask, truncation: Truncation) -> Resul
             break;
         }
         if !replication::driver::settle_reply(volume, home).await {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         tokio::time::sleep(PAUSE).await;
         // A client whose lease has expired may have lost its lock on the file (PROTOCOL 16).
         if volume.lock().clients.by_id.get(&ask.asker.client).is_none_or(|client| client.session == 0) {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
     }
     Ok(())
 }
 
-fn next_size(state: &mut State, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Errno> {
-    state.set(object.home)?.store.next_truncation(&object.gfid, size)
+fn next_size(state: &mut State, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Stop> {
+    Ok(state.set(object.home)?.store.next_truncation(&object.gfid, size)?)
 }
 
 /// Commits some steps. Returns false if no more are needed.
-fn shrink_for_a_turn(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Errno> {
+fn shrink_for_a_turn(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Stop> {
     let started = Instant::now();
     for _ in 0..STEPS_PER_TURN {
         if !shrink_once(state, ask, truncation)? {
@@ -89,7 +89,7 @@ fn shrink_for_a_turn(state: &mut State, ask: &Ask, truncation: Truncation) -> Re
 }
 
 /// Commits one step. Returns false if none was needed.
-fn shrink_once(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Errno> {
+fn shrink_once(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Stop> {
     let object = truncation.object;
     // After a failover, the request may have finished on another primary.
     state.check_reign(object.home, Some(ask.asker))?;

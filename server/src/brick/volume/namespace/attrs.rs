@@ -4,8 +4,8 @@
 use super::inheritance;
 use super::inheritance::DEFAULT_ACL;
 use crate::brick::records::effect::{Outcome, Step};
-use crate::brick::set::Asker;
 use crate::brick::set::replication::capacity::{check_xattr, check_xattr_total};
+use crate::brick::set::{Asker, Stop};
 use crate::brick::store::xattrs;
 use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
@@ -77,8 +77,8 @@ pub async fn change_xattr(
 /// The rights to what root owns are changed by root alone, as on NFS. A client's kernel judges by the owner that it has heard of
 /// last, however long ago: a former owner could make a program of root's. Of other owners nothing can be said here, for the root of a
 /// container has any number.
-pub fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Errno> {
-    if attr.uid == 0 && ask.uid != 0 { Err(Errno::EPERM) } else { Ok(()) }
+pub fn check_owner(ask: &Ask, attr: &Attr) -> Result<(), Stop> {
+    if attr.uid == 0 && ask.uid != 0 { Err(Errno::EPERM.into()) } else { Ok(()) }
 }
 
 /// What of a directory's attributes its children get.
@@ -87,18 +87,18 @@ fn inherited_part(attr: &Attr) -> (u32, u32, u32) {
 }
 
 /// Changes attributes of an object that is `before` now.
-pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr) -> Result<FopReply, Errno> {
+pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr) -> Result<FopReply, Stop> {
     let object = ObjectRef { gfid: before.gfid, home: before.home };
     let time = state.now();
     let mut perm = set.perm.map(|perm| perm & 0o7777);
     if let Some(size) = set.size {
         match before.kind {
             Kind::File => {}
-            Kind::Directory => return Err(Errno::EISDIR),
-            _ => return Err(Errno::EINVAL),
+            Kind::Directory => return Err(Errno::EISDIR.into()),
+            _ => return Err(Errno::EINVAL.into()),
         }
         if size > FILE_SIZE_MAX {
-            return Err(Errno::EFBIG);
+            return Err(Errno::EFBIG.into());
         }
         if size > before.size {
             state.check_space(object.home, 0)?;
@@ -126,11 +126,11 @@ pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr
     Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(asker.request) })
 }
 
-pub fn get_attr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+pub fn get_attr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
     Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(request) })
 }
 
-pub fn read_link(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+pub fn read_link(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
     let target = state.set(object.home)?.store.read_link(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(target))), ..done(request) })
 }
@@ -142,29 +142,29 @@ pub fn set_xattr(
     name: &Bytes,
     value: Option<&Bytes>,
     flags: u32,
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     if name.starts_with(RESERVED_XATTR_PREFIX) {
-        return Err(Errno::EPERM);
+        return Err(Errno::EPERM.into());
     }
     let attr = state.attr_at_home(object)?;
     if xattrs::is_private(name) {
         return match value {
             // `rsync -X` and `tar --xattrs` copy it from XFS beside the ACL itself, and fail if it is refused.
             Some(_) if xattrs::is_xfs_acl(name) => Ok(FopReply { attr: Some(attr), ..done(asker.request) }),
-            Some(_) => Err(Errno::EOPNOTSUPP),
-            None => Err(Errno::ENODATA),
+            Some(_) => Err(Errno::EOPNOTSUPP.into()),
+            None => Err(Errno::ENODATA.into()),
         };
     }
     let exists = match state.set(object.home)?.store.xattr(&object.gfid, name) {
         Ok(_) => true,
         Err(Errno::ENODATA) => false,
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
     match value {
-        None if !exists => return Err(Errno::ENODATA),
-        Some(_) if exists && flags & XATTR_CREATE != 0 => return Err(Errno::EEXIST),
-        Some(_) if !exists && flags & XATTR_REPLACE != 0 => return Err(Errno::ENODATA),
-        Some(value) if value.len() > XATTR_VALUE_MAX => return Err(Errno::E2BIG),
+        None if !exists => return Err(Errno::ENODATA.into()),
+        Some(_) if exists && flags & XATTR_CREATE != 0 => return Err(Errno::EEXIST.into()),
+        Some(_) if !exists && flags & XATTR_REPLACE != 0 => return Err(Errno::ENODATA.into()),
+        Some(value) if value.len() > XATTR_VALUE_MAX => return Err(Errno::E2BIG.into()),
         _ => {}
     }
     if let Some(value) = value {
@@ -181,18 +181,18 @@ pub fn set_xattr(
     Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(asker.request) })
 }
 
-pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Errno> {
+pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Stop> {
     if name.starts_with(RESERVED_XATTR_PREFIX) || xattrs::is_xfs_acl(name) {
-        return Err(Errno::ENODATA);
+        return Err(Errno::ENODATA.into());
     }
     if xattrs::is_private(name) {
-        return Err(Errno::EOPNOTSUPP);
+        return Err(Errno::EOPNOTSUPP.into());
     }
     let value = state.set(object.home)?.store.xattr(&object.gfid, name)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(value))), ..done(request) })
 }
 
-pub fn list_xattr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Errno> {
+pub fn list_xattr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
     let names = state.set(object.home)?.store.xattr_names(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(names))), ..done(request) })
 }

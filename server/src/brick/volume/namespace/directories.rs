@@ -5,7 +5,7 @@ use super::lookup;
 use super::transaction::ATTEMPTS_MAX;
 use crate::brick::records::effect::{Effect, Place, Step};
 use crate::brick::records::handover::HandoverStep;
-use crate::brick::set::{SetEngine, Touch};
+use crate::brick::set::{SetEngine, Stop, Touch};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::{Attr, Timestamp};
@@ -32,7 +32,7 @@ enum Ensured {
 
 /// Makes sure that a set has a directory and takes entries in it, after asking the home whether it
 /// lives: ESTALE if it does not.
-pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Errno> {
+pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Stop> {
     // The usual case, without a question.
     if lookup::is_open_on(volume, set, dir)? {
         return Ok(());
@@ -45,15 +45,15 @@ pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(
         match try_ensure_dir(volume, set, dir).await? {
             Ensured::There => return Ok(()),
             Ensured::Disturbed => {}
-            Ensured::Gone(gone) if gone == dir.gfid || last_gone == Some(gone) => return Err(Errno::ESTALE),
+            Ensured::Gone(gone) if gone == dir.gfid || last_gone == Some(gone) => return Err(Errno::ESTALE.into()),
             // It may have been moved out of that one while the homes were asked.
             Ensured::Gone(above) => last_gone = Some(above),
         }
     }
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
-async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<Ensured, Errno> {
+async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<Ensured, Stop> {
     let mut copies = Vec::new();
     let mut asked_at = None;
     let mut at = dir;
@@ -61,7 +61,7 @@ async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<E
         match volume.peer(set, PeerCall::HasDir { dir: at.gfid }).await? {
             PeerReply::HasDir { has_it: true, .. } => break,
             PeerReply::HasDir { has_it: false, closings } => asked_at = asked_at.or(Some(closings)),
-            _ => return Err(Errno::EPROTO),
+            _ => return Err(Errno::EPROTO.into()),
         }
         if at.gfid == Gfid::ROOT || at.home == set || copies.len() > DEPTH_MAX {
             return Ok(Ensured::Gone(at.gfid));
@@ -71,7 +71,7 @@ async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<E
                 at = described.parent;
                 copies.push((Place { parent: at.gfid.0, name: described.name }, described.copy));
             }
-            Ok(_) | Err(Errno::ENOENT) => return Ok(Ensured::Gone(at.gfid)),
+            Ok(_) | Err(Stop::Failed(Errno::ENOENT)) => return Ok(Ensured::Gone(at.gfid)),
             Err(error) => return Err(error),
         }
     }
@@ -136,7 +136,7 @@ async fn send_touch(
     let told = volume.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
     if let Err(error) = &told {
         tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
-        away.extend((*error == Errno::EHOSTDOWN).then_some(home));
+        away.extend((error.is_retry()).then_some(home));
     }
     if let Ok(engine) = volume.lock().set(set) {
         engine.end_touch(&dir, &touch, told.is_ok());
@@ -219,7 +219,7 @@ impl SetEngine {
 
     /// The steps by which a participant of a transaction updates subdirectory counts. The directories keep their times:
     /// the coordinator has set these before its reply, and a participant may finish much later.
-    pub fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Errno> {
+    pub fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Stop> {
         let mut steps = Vec::new();
         for step in self.touch_steps(changes)? {
             let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };

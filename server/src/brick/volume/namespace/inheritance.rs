@@ -11,7 +11,7 @@
 use crate::brick::records::effect::{CopyOf, Effect, Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::meta::Position;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::peer::describe_copy;
 use crate::brick::volume::{PeerCall, PeerReply, Ran, State, Volume};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -30,12 +30,12 @@ const UNTOLD_MAX: usize = 16_384;
 
 /// Tells all other sets, in parallel, what children of a directory inherit. One that cannot be told keeps none of the others from
 /// hearing it.
-pub async fn pass_on(volume: &Volume, object: ObjectRef) -> Result<(), Errno> {
+pub async fn pass_on(volume: &Volume, object: ObjectRef) -> Result<(), Stop> {
     pass_on_except(volume, object, &mut BTreeSet::new()).await
 }
 
 /// As `pass_on`, but sets that are `away` are not asked; who turns out to be is added.
-async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<SetId>) -> Result<(), Errno> {
+async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<SetId>) -> Result<(), Stop> {
     let map = volume.lock().map.clone();
     // A set that is being added has the root directory and no other.
     let sets = map.live_sets().map(|set| set.id).filter(|set| object.gfid == Gfid::ROOT || map.is_in_use(*set));
@@ -47,14 +47,14 @@ async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<
             let (set, is_away, mut copy) = (*set, away.contains(set), newest.clone());
             async move {
                 let heard =
-                    if is_away { Err(Errno::EHOSTDOWN) } else { pass_on_to(volume, set, object, &mut copy).await };
+                    if is_away { Err(Stop::UNAVAILABLE) } else { pass_on_to(volume, set, object, &mut copy).await };
                 (set, heard, copy)
             }
         };
         let answers = join_all(others.iter().map(tell)).await;
         let mut told = Ok(());
         for (set, heard, copy) in answers {
-            if heard == Err(Errno::EHOSTDOWN) {
+            if matches!(heard, Err(Stop::Retry(_))) {
                 away.insert(set);
             }
             if copy.as_ref().map(|copy| copy.position) != position {
@@ -70,11 +70,11 @@ async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<
             None => return Ok(()),
         }
     }
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
 /// Tells one set, what is newest if it knows something newer than what was to be told.
-async fn pass_on_to(volume: &Volume, set: SetId, object: ObjectRef, newest: &mut Option<CopyOf>) -> Result<(), Errno> {
+async fn pass_on_to(volume: &Volume, set: SetId, object: ObjectRef, newest: &mut Option<CopyOf>) -> Result<(), Stop> {
     for _ in 0..TRIES_MAX {
         let Some(copy) = newest.clone() else { return Ok(()) };
         let position = copy.position;
@@ -83,7 +83,7 @@ async fn pass_on_to(volume: &Volume, set: SetId, object: ObjectRef, newest: &mut
             _ => return Ok(()),
         }
     }
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
 /// Answers a request that ran before. Not all sets may have heard of what it changed.
@@ -112,7 +112,7 @@ pub async fn pass_on_untold(volume: &Volume) {
 }
 
 /// After a loss of power this set's copy of a directory may have lost what it had been told.
-pub async fn ask_what_is_inherited(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Errno> {
+pub async fn ask_what_is_inherited(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Stop> {
     if let PeerReply::Described(described) =
         volume.peer(dir.home, PeerCall::Describe { dir: dir.gfid, is_patient: false }).await?
     {
@@ -125,7 +125,7 @@ pub async fn ask_what_is_inherited(volume: &Volume, set: SetId, dir: ObjectRef) 
 }
 
 /// This set's copy of a directory, if it has one, takes over what children inherit.
-pub fn inherit(engine: &mut SetEngine, time: Timestamp, copy: &CopyOf) -> Result<PeerReply, Errno> {
+pub fn inherit(engine: &mut SetEngine, time: Timestamp, copy: &CopyOf) -> Result<PeerReply, Stop> {
     let gfid = Gfid(copy.gfid);
     if !engine.store.has_dir(&gfid)? {
         // One that is on its way here may have been described before the change.
@@ -163,15 +163,15 @@ pub fn note_untold_of(engine: &mut SetEngine, effect: &Effect) {
 }
 
 /// The other sets have to hear what children of this directory inherit.
-pub fn note_untold(state: &mut State, object: ObjectRef) -> Result<(), Errno> {
+pub fn note_untold(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
     state.set(object.home)?.untold.insert(object.gfid);
     Ok(())
 }
 
 /// Before a change that children may inherit: too many that wait for a set that is away wait with their clients.
-pub fn check_untold(state: &mut State, object: ObjectRef) -> Result<(), Errno> {
+pub fn check_untold(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
     let untold = &state.set(object.home)?.untold;
-    if untold.len() < UNTOLD_MAX || untold.contains(&object.gfid) { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    if untold.len() < UNTOLD_MAX || untold.contains(&object.gfid) { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
 /// A log was turned: what it said of changes that copies do not know is said again.
@@ -188,7 +188,7 @@ pub fn log_untold(state: &mut State, set: SetId) {
 }
 
 /// All sets know what was so at a position of the directory. Unless it has changed since: then they hear of that.
-fn note_told(state: &mut State, object: ObjectRef, position: Position) -> Result<(), Errno> {
+fn note_told(state: &mut State, object: ObjectRef, position: Position) -> Result<(), Stop> {
     let engine = state.set(object.home)?;
     if engine.store.meta(&object.gfid).is_ok_and(|meta| meta.position == position) {
         engine.untold.remove(&object.gfid);
@@ -205,10 +205,10 @@ fn all_untold(state: &mut State) -> Vec<ObjectRef> {
 }
 
 /// What the other sets are to know of a directory; `None` if it is no directory or gone, and nobody inherits of it.
-fn describe(state: &mut State, object: ObjectRef) -> Result<Option<CopyOf>, Errno> {
+fn describe(state: &mut State, object: ObjectRef) -> Result<Option<CopyOf>, Stop> {
     let is_directory = match state.attr_at_home(object) {
         Ok(attr) => attr.kind == Kind::Directory,
-        Err(Errno::ESTALE | Errno::ENOENT) => false,
+        Err(Stop::Failed(Errno::ESTALE) | Stop::Failed(Errno::ENOENT)) => false,
         Err(error) => return Err(error),
     };
     let engine = state.set(object.home)?;
@@ -222,7 +222,7 @@ fn describe(state: &mut State, object: ObjectRef) -> Result<Option<CopyOf>, Errn
 
 /// The same, when a copy knows of more than there was at `position`. If nothing has come since, a loss of power has
 /// taken what it knows: an effect that changes nothing is newer than that.
-fn describe_after(state: &mut State, object: ObjectRef, position: Position) -> Result<Option<CopyOf>, Errno> {
+fn describe_after(state: &mut State, object: ObjectRef, position: Position) -> Result<Option<CopyOf>, Stop> {
     let is_same = state.set(object.home)?.store.meta(&object.gfid).is_ok_and(|meta| meta.position == position);
     if is_same {
         let time = state.now();

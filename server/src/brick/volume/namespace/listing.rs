@@ -3,7 +3,7 @@
 
 use super::lookup;
 use crate::brick::records::effect::Place;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::NameReader;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
@@ -146,7 +146,7 @@ pub async fn read_dir(
     directory: ObjectRef,
     after: u64,
     page: (u32, bool),
-) -> Result<FopReply, Errno> {
+) -> Result<FopReply, Stop> {
     let holders = {
         let mut state = volume.lock();
         let engine = outbox::settled(&mut state, set)?;
@@ -189,7 +189,7 @@ pub async fn read_dir(
 }
 
 /// The names of a directory in the order of their cookies. A large one is read and sorted on another thread.
-async fn sorted_names(volume: &Volume, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Errno> {
+async fn sorted_names(volume: &Volume, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Stop> {
     let (read, reader) = match find_names(&mut volume.lock(), set, directory, after)? {
         Names::Ready(names) => return Ok(names),
         Names::ToRead(read, reader) => (read, reader),
@@ -208,7 +208,7 @@ pub fn forget_grown(state: &mut State, set: SetId) {
 }
 
 /// A first page (`after` 0) reads the directory; later pages go on in what that found.
-fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Result<Names, Errno> {
+fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Result<Names, Stop> {
     let key = (set, directory);
     forget_grown(state, set);
     if after != 0
@@ -229,7 +229,7 @@ fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Res
 }
 
 /// Lists some more names of a page; whether there are more in it.
-fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) -> Result<bool, Errno> {
+fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) -> Result<bool, Stop> {
     let names = page.names.clone();
     for (cookie, name) in names.iter().skip(page.next).take(NAMES_AT_ONCE) {
         let is_full = entries.len() >= page.limit as usize || page.bytes > PAGE_BYTES_MAX;
@@ -248,7 +248,7 @@ fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) ->
 
 /// One entry; none for copies of directories, names that went away and what is damaged (which the
 /// store has reported).
-fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Errno> {
+fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Stop> {
     let Page { set, directory: parent, plus, .. } = *page;
     let SetEngine { store, transit, held, .. } = state.set(set)?;
     let meta = match store.entry(&parent, name) {

@@ -2,12 +2,12 @@
 
 use super::transaction::ATTEMPTS_MAX;
 use crate::brick::records::effect::{Claim, Old, Place};
-use crate::brick::set::Look;
+use crate::brick::set::{Look, Stop};
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Stop, Volume, done, replication};
+use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Volume, done, replication};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, FopReply, ObjectRef};
@@ -47,11 +47,11 @@ pub enum Seen {
 /// until that is committed; `waits` is for those who want to change it: they wait for the end.
 ///
 /// While a claim's home is asked the name may have got another object: what that home denies then is no absence (N2).
-pub async fn see(volume: &Volume, parent: Gfid, name: &Name, waits: bool) -> Result<Seen, Errno> {
+pub async fn see(volume: &Volume, parent: Gfid, name: &Name, waits: bool) -> Result<Seen, Stop> {
     if parent == Gfid::ROOT && name.is_reserved_in_root() {
         return Ok(Seen::Absent(None));
     }
-    let (mut last, mut denied) = (None, Err(Errno::EHOSTDOWN));
+    let (mut last, mut denied) = (None, Err(Stop::UNAVAILABLE));
     for _ in 0..ATTEMPTS_MAX {
         let set = owner_of(volume, parent, name).await?;
         let (old, name_changes) = match volume.is_here(set) {
@@ -69,7 +69,7 @@ pub async fn see(volume: &Volume, parent: Gfid, name: &Name, waits: bool) -> Res
         // So it is if the name is still the same afterwards.
         denied = match ask_home(volume, parent, name, claim, name_changes).await? {
             Some(Seen::Found(found)) => return Ok(Seen::Found(found)),
-            absent => absent.ok_or(Errno::EHOSTDOWN),
+            absent => absent.ok_or(Stop::UNAVAILABLE),
         };
     }
     // Also where names change here all the time, and this one does not: nobody would notice that it is removed.
@@ -77,7 +77,7 @@ pub async fn see(volume: &Volume, parent: Gfid, name: &Name, waits: bool) -> Res
 }
 
 /// What a dentry set of this node has under a name, with `SetEngine::name_changes`.
-async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits: bool) -> Result<(Old, u64), Errno> {
+async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits: bool) -> Result<(Old, u64), Stop> {
     let mut below = false;
     loop {
         let (look, name_changes) = {
@@ -106,22 +106,22 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
 }
 
 /// Asks a set what it stores under a name, and for its count of name changes.
-pub async fn see_elsewhere(volume: &Volume, set: SetId, parent: Gfid, name: &Name) -> Result<(Old, u64), Errno> {
+pub async fn see_elsewhere(volume: &Volume, set: SetId, parent: Gfid, name: &Name) -> Result<(Old, u64), Stop> {
     match volume.peer(set, PeerCall::Look { place: Place::new(parent, name) }).await? {
         PeerReply::Name { old, name_changes } => Ok((old, name_changes)),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
-/// Asks a claim's home whether its object bears the name; EHOSTDOWN while that is not certain.
+/// Asks a claim's home whether its object bears the name; `Retry` while that is not certain.
 pub async fn confirm(
     volume: &Volume,
     parent: Gfid,
     name: &Name,
     claim: Claim,
     name_changes: u64,
-) -> Result<Seen, Errno> {
-    ask_home(volume, parent, name, claim, name_changes).await?.ok_or(Errno::EHOSTDOWN)
+) -> Result<Seen, Stop> {
+    ask_home(volume, parent, name, claim, name_changes).await?.ok_or(Stop::UNAVAILABLE)
 }
 
 /// `None`: a transaction has taken the name from the object and may be undone. If the dentry set has this claim all the
@@ -132,7 +132,7 @@ async fn ask_home(
     name: &Name,
     claim: Claim,
     name_changes: u64,
-) -> Result<Option<Seen>, Errno> {
+) -> Result<Option<Seen>, Stop> {
     let (gfid, place) = (Gfid(claim.gfid), Place::new(parent, name));
     Ok(match volume.peer(claim.home, PeerCall::Confirm { gfid, place }).await? {
         PeerReply::Attr(Some(attr)) => {
@@ -145,7 +145,7 @@ async fn ask_home(
 }
 
 /// What a name that a transaction holds is now: true, what it was before; false, look again.
-pub async fn outcome_of(volume: &Volume, set: SetId, tx: TxId, waits: bool) -> Result<bool, Errno> {
+pub async fn outcome_of(volume: &Volume, set: SetId, tx: TxId, waits: bool) -> Result<bool, Stop> {
     let Some(coordinator) = volume.lock().set(set)?.held.get(&tx).map(|h| h.coordinator) else { return Ok(false) };
     match volume.peer(coordinator, PeerCall::Ask { tx }).await? {
         PeerReply::Tx(TxState::Undecided) if !waits => return Ok(true),
@@ -160,11 +160,11 @@ pub async fn outcome_of(volume: &Volume, set: SetId, tx: TxId, waits: bool) -> R
 }
 
 /// Waits until a transaction is done on a set.
-pub async fn wait_for(volume: &Volume, set: SetId, tx: TxId) -> Result<(), Errno> {
+pub async fn wait_for(volume: &Volume, set: SetId, tx: TxId) -> Result<(), Stop> {
     let receiver = volume.lock().set(set)?.held.wait(&tx);
     if let Some(receiver) = receiver {
         // The sender is dropped with the volume, or when another member leads the set.
-        receiver.await.map_err(|_| Errno::EHOSTDOWN)?;
+        receiver.await.map_err(|_| Stop::UNAVAILABLE)?;
     }
     Ok(())
 }
@@ -189,30 +189,30 @@ pub async fn lookup(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) -
 
 /// A name has led to an object that is not there. That is damage, which its home reports, unless it was removed just now:
 /// then the client asks again.
-async fn why_gone(volume: &Volume, parent: Gfid, name: &Name, found: &Found) -> Errno {
+async fn why_gone(volume: &Volume, parent: Gfid, name: &Name, found: &Found) -> Stop {
     let claim = Claim { gfid: found.object.gfid.0, home: found.object.home };
-    confirm(volume, parent, name, claim, 0).await.err().unwrap_or(Errno::EHOSTDOWN)
+    confirm(volume, parent, name, claim, 0).await.err().unwrap_or(Stop::UNAVAILABLE)
 }
 
 /// A directory's attributes: ESTALE if it is gone, ENOTDIR if it is something else.
-pub async fn directory(volume: &Volume, dir: ObjectRef) -> Result<Attr, Errno> {
+pub async fn directory(volume: &Volume, dir: ObjectRef) -> Result<Attr, Stop> {
     match volume.peer(dir.home, PeerCall::GetAttr { gfid: dir.gfid }).await? {
-        PeerReply::Attr(Some(attr)) if attr.kind != Kind::Directory => Err(Errno::ENOTDIR),
+        PeerReply::Attr(Some(attr)) if attr.kind != Kind::Directory => Err(Errno::ENOTDIR.into()),
         // A copy, or what a client takes for the home: the home itself must say that it lives.
-        PeerReply::Attr(Some(attr)) if attr.home != dir.home && dir.gfid != Gfid::ROOT => Err(Errno::ESTALE),
+        PeerReply::Attr(Some(attr)) if attr.home != dir.home && dir.gfid != Gfid::ROOT => Err(Errno::ESTALE.into()),
         PeerReply::Attr(Some(attr)) => Ok(*attr),
-        _ => Err(Errno::ESTALE),
+        _ => Err(Errno::ESTALE.into()),
     }
 }
 
 /// The directory that names lead to, from the volume's root.
-pub async fn find_dir(volume: &Volume, names: &[Name]) -> Result<ObjectRef, Errno> {
+pub async fn find_dir(volume: &Volume, names: &[Name]) -> Result<ObjectRef, Stop> {
     let mut at = ObjectRef { gfid: Gfid::ROOT, home: volume.lock().map.root_home };
     for name in names {
         match see(volume, at.gfid, name, false).await? {
             Seen::Found(found) if found.kind == Kind::Directory => at = found.object,
-            Seen::Found(_) => return Err(Errno::ENOTDIR),
-            Seen::Absent(_) => return Err(Errno::ENOENT),
+            Seen::Found(_) => return Err(Errno::ENOTDIR.into()),
+            Seen::Absent(_) => return Err(Errno::ENOENT.into()),
         }
     }
     Ok(at)
@@ -247,14 +247,14 @@ pub fn place(volume: &Volume, header: &mut CallHeader, parent: &Gfid, name: &Nam
 }
 
 /// Whether the dentry set of a name says itself that the directory lives.
-fn is_alive_here(volume: &Volume, dir: ObjectRef, name: &Name) -> Result<bool, Errno> {
+fn is_alive_here(volume: &Volume, dir: ObjectRef, name: &Name) -> Result<bool, Stop> {
     let set = volume.lock().dentry_set(&dir.gfid, name);
     is_open_on(volume, set, dir)
 }
 
 /// Whether a set of this node has a directory and nothing closes it, which a removal does on all sets before its home
 /// removes it (PROTOCOL 9).
-pub fn is_open_on(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<bool, Errno> {
+pub fn is_open_on(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<bool, Stop> {
     if !volume.is_here(set) {
         return Ok(false);
     }
@@ -281,26 +281,26 @@ pub fn check_asked(volume: &Volume, ask: &Ask, set: SetId) -> Result<(), Stop> {
 }
 
 /// Finds the object that a name leads to, once no transaction holds the name.
-pub async fn find(volume: &Volume, parent: ObjectRef, name: &Name) -> Result<Found, Errno> {
+pub async fn find(volume: &Volume, parent: ObjectRef, name: &Name) -> Result<Found, Stop> {
     if parent.gfid == Gfid::ROOT && name.is_reserved_in_root() {
-        return Err(Errno::EPERM);
+        return Err(Errno::EPERM.into());
     }
     match see(volume, parent.gfid, name, true).await? {
         Seen::Found(found) => Ok(found),
-        Seen::Absent(_) => Err(absent(volume, parent, name).await),
+        Seen::Absent(_) => Err(absent(volume, parent, name).await.into()),
     }
 }
 
 /// Why a name is not there: ENOENT in a directory that lives.
-async fn absent(volume: &Volume, parent: ObjectRef, name: &Name) -> Errno {
+async fn absent(volume: &Volume, parent: ObjectRef, name: &Name) -> Stop {
     // The reply waits for the set that was asked, which may be the home of what the name once led to (R5, R10).
     let set = volume.lock().dentry_set(&parent.gfid, name);
     if volume.is_here(set) && !replication::driver::settle_reply(volume, set).await {
-        return Errno::EHOSTDOWN;
+        return Stop::UNAVAILABLE;
     }
     match is_alive_here(volume, parent, name) {
-        Ok(true) => Errno::ENOENT,
-        Ok(false) => directory(volume, parent).await.err().unwrap_or(Errno::ENOENT),
+        Ok(true) => Errno::ENOENT.into(),
+        Ok(false) => directory(volume, parent).await.err().unwrap_or(Errno::ENOENT.into()),
         Err(errno) => errno,
     }
 }

@@ -5,12 +5,12 @@ use super::lookup::{Found, Seen};
 use super::transaction::ATTEMPTS_MAX;
 use super::{directories, lookup, unnamed};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
-use crate::brick::set::Look;
+use crate::brick::set::{Look, Retry, Stop};
 use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
-use crate::brick::volume::{Ask, Ran, Retry, State, Stop, Volume, done, known};
+use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::acl::compute_inherited;
 use brickfs_common::attr::{Kind, without_suidgid};
 use brickfs_common::errno::Errno;
@@ -146,7 +146,7 @@ async fn make_existing(volume: &Volume, ask: &Ask, parent: ObjectRef, found: &Fo
 
 /// Makes the object if nothing is in the way. `denied` is a claim that its home has denied, as of
 /// `SetEngine::name_changes`.
-fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Claim, u64)>) -> Result<Attempt, Errno> {
+fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Claim, u64)>) -> Result<Attempt, Stop> {
     let (parent, name) = (order.parent.gfid, order.name);
     let mut steps = Vec::with_capacity(3);
     let engine = outbox::settled(state, set)?;
@@ -182,7 +182,7 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
 
 /// Decides a new object: what it inherits is computed here from the directory as this set has it,
 /// never by the client (PROTOCOL 27).
-pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result<NewObject, Errno> {
+pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result<NewObject, Stop> {
     let engine = state.set(set)?;
     let parent_attr = engine.store.attr(&order.parent.gfid)?;
     let default_acl = engine.store.default_acl(&order.parent.gfid)?;
@@ -216,10 +216,10 @@ pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result
 }
 
 /// Opens a file for the client; with `truncate` cuts it to nothing first.
-pub fn open_existing(state: &mut State, ask: &Ask, object: ObjectRef, truncate: bool) -> Result<FopReply, Errno> {
+pub fn open_existing(state: &mut State, ask: &Ask, object: ObjectRef, truncate: bool) -> Result<FopReply, Stop> {
     let asker = ask.asker;
     if state.set(object.home)?.transit.is_sealed(&object.gfid) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if truncate {
         let time = state.now();

@@ -10,6 +10,7 @@
 use super::lookup::Seen;
 use super::{acl_rights, lookup};
 use crate::brick::session::access::NOBODY;
+use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply, Volume};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime};
 use brickfs_common::errno::Errno;
@@ -23,7 +24,7 @@ const EXECUTE: u32 = 1;
 const STICKY: u32 = 0o1000;
 const SETGID: u32 = 0o2000;
 
-type Checked = Result<(), Errno>;
+type Checked = Result<(), Stop>;
 
 /// Whether a user may do this.
 pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
@@ -59,7 +60,7 @@ pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
             check_open(&attr, who, true)?;
             // Only the home of a striped file can drop setuid. The client has to ask it before it writes to a part.
             let gives_rights = brickfs_common::attr::without_suidgid(attr.perm).is_some() || attr.has_capability;
-            if gives_rights && attr.gfid != object.gfid { Err(Errno::EREMOTE) } else { Ok(()) }
+            if gives_rights && attr.gfid != object.gfid { Err(Errno::EREMOTE.into()) } else { Ok(()) }
         }
         Fop::CopyRange { object, source, .. } => {
             check_open(&attr_to_check(volume, who, *source).await?, who, false)?;
@@ -84,7 +85,7 @@ pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
 
 /// By the object's home: a copy of a directory has the mode of its making. If the object has an access ACL, the bits for
 /// group and others are replaced by the rights that it gives to `who`.
-async fn attr_to_check(volume: &Volume, who: u32, object: ObjectRef) -> Result<Attr, Errno> {
+async fn attr_to_check(volume: &Volume, who: u32, object: ObjectRef) -> Result<Attr, Stop> {
     // A part is judged by the mode of its file, which is elsewhere than expected only after a move.
     if let Some(stripes) = volume.stripes().filter(|_| brickfs_common::stripes::piece_of(object.gfid) != 0) {
         let attr = volume.sure_attr_of(stripes.file_of(object)).await?.ok_or(Errno::ESTALE)?;
@@ -94,12 +95,12 @@ async fn attr_to_check(volume: &Volume, who: u32, object: ObjectRef) -> Result<A
     let home = if is_root { volume.lock().map.root_home } else { object.home };
     let attr = match ask_in_order(volume, home, PeerCall::GetAttr { gfid: object.gfid }).await? {
         PeerReply::Attr(Some(attr)) if attr.home == home || is_root => *attr,
-        _ => return Err(Errno::ESTALE),
+        _ => return Err(Errno::ESTALE.into()),
     };
     with_acl(volume, who, home, attr).await
 }
 
-async fn with_acl(volume: &Volume, who: u32, home: SetId, attr: Attr) -> Result<Attr, Errno> {
+async fn with_acl(volume: &Volume, who: u32, home: SetId, attr: Attr) -> Result<Attr, Stop> {
     if !attr.has_acl || attr.uid == who {
         return Ok(attr);
     }
@@ -107,11 +108,11 @@ async fn with_acl(volume: &Volume, who: u32, home: SetId, attr: Attr) -> Result<
         Ok(PeerReply::AccessAcl(acl)) => acl,
         // The home's node speaks peer protocol 1. Judge by the mode, as that release does: the group bits are the ACL's
         // mask, which grants nothing to nobody.
-        Err(Errno::EOPNOTSUPP) if who == NOBODY => {
+        Err(Stop::Failed(Errno::EOPNOTSUPP)) if who == NOBODY => {
             return Ok(Attr { perm: attr.perm & (!0o70 | attr.perm << 3), ..attr });
         }
-        Err(Errno::EOPNOTSUPP) => None,
-        Ok(_) => return Err(Errno::EPROTO),
+        Err(Stop::Failed(Errno::EOPNOTSUPP)) => None,
+        Ok(_) => return Err(Errno::EPROTO.into()),
         Err(errno) => return Err(errno),
     };
     // Without one, `has_acl` stood for a default ACL.
@@ -122,7 +123,7 @@ async fn with_acl(volume: &Volume, who: u32, home: SetId, attr: Attr) -> Result<
 
 /// A set of this node answers at once, so that calls are judged in their order. What the answer stands on is waited for
 /// before a reply goes.
-async fn ask_in_order(volume: &Volume, set: SetId, question: PeerCall) -> Result<PeerReply, Errno> {
+async fn ask_in_order(volume: &Volume, set: SetId, question: PeerCall) -> Result<PeerReply, Stop> {
     match volume.is_here(set) {
         true => volume.answer_here(set, &question).await,
         false => volume.peer(set, question).await,
@@ -130,7 +131,7 @@ async fn ask_in_order(volume: &Volume, set: SetId, question: PeerCall) -> Result
 }
 
 /// What a name leads to, with its attributes.
-async fn named(volume: &Volume, who: u32, parent: ObjectRef, name: &Name) -> Result<Option<Attr>, Errno> {
+async fn named(volume: &Volume, who: u32, parent: ObjectRef, name: &Name) -> Result<Option<Attr>, Stop> {
     match lookup::see(volume, parent.gfid, name, false).await? {
         Seen::Found(found) => Ok(Some(attr_to_check(volume, who, found.object).await?)),
         Seen::Absent(_) => Ok(None),
@@ -145,7 +146,7 @@ async fn check_make(
     (making, perm): (&Making, u32),
 ) -> Checked {
     if matches!(making, Making::Record(Kind::CharDevice | Kind::BlockDevice, _)) {
-        return Err(Errno::EPERM); // root's alone
+        return Err(Errno::EPERM.into()); // root's alone
     }
     let directory = attr_to_check(volume, who, parent).await?;
     if let Making::File { exclusive: false, truncate, .. } = making
@@ -159,7 +160,7 @@ async fn check_make(
         && is_foreign_group(who, directory.gid)
         && !matches!(making, Making::Directory)
     {
-        return Err(Errno::EPERM); // a program of that group
+        return Err(Errno::EPERM.into()); // a program of that group
     }
     may(&directory, who, WRITE | EXECUTE)
 }
@@ -178,7 +179,7 @@ async fn check_removal(volume: &Volume, who: u32, parent: ObjectRef, name: &Name
         return Ok(());
     }
     match named(volume, who, parent, name).await? {
-        Some(there) if there.uid != who => Err(Errno::EPERM),
+        Some(there) if there.uid != who => Err(Errno::EPERM.into()),
         _ => Ok(()),
     }
 }
@@ -198,7 +199,7 @@ fn may(attr: &Attr, who: u32, wanted: u32) -> Checked {
         // Nobody is of root's group.
         (false, false) => has(0) || attr.gid != 0 && has(3),
     };
-    if is_allowed { Ok(()) } else { Err(Errno::EACCES) }
+    if is_allowed { Ok(()) } else { Err(Errno::EACCES.into()) }
 }
 
 /// For contents: a program that may be run is read for it, and its owner may have opened it before its mode said so.
@@ -221,14 +222,14 @@ fn check_change(attr: &Attr, who: u32, set: &SetAttr) -> Checked {
             && set.perm.is_some_and(|perm| perm & SETGID != 0);
     let is_owners = set.perm.is_some() || set.uid.is_some() || set.gid.is_some();
     if gives_away || is_owners && !is_owner {
-        return Err(Errno::EPERM);
+        return Err(Errno::EPERM.into());
     }
     if set.size.is_some() {
         check_open(attr, who, true)?;
     }
     let times = [set.atime, set.mtime];
     if times.iter().flatten().any(|time| *time != SetTime::Now) && !is_owner && set.size.is_none() {
-        return Err(Errno::EPERM);
+        return Err(Errno::EPERM.into());
     }
     if times.iter().any(Option::is_some) && !is_owner { may(attr, who, WRITE) } else { Ok(()) }
 }
@@ -237,7 +238,7 @@ fn check_xattr(attr: &Attr, who: u32, name: &[u8], writes: bool) -> Checked {
     if name.starts_with(b"user.") {
         let is_plain = matches!(attr.kind, Kind::File | Kind::Directory);
         return match (is_plain, writes) {
-            (false, _) => Err(Errno::EPERM),
+            (false, _) => Err(Errno::EPERM.into()),
             (true, true) => may(attr, who, WRITE),
             (true, false) => may(attr, who, READ),
         };
@@ -245,8 +246,8 @@ fn check_xattr(attr: &Attr, who: u32, name: &[u8], writes: bool) -> Checked {
     match (writes, name.starts_with(b"trusted.")) {
         // Access lists are the owner's, capabilities root's.
         (true, false) if name.starts_with(b"system.posix_acl_") && attr.uid == who => Ok(()),
-        (true, _) => Err(Errno::EPERM),
-        (false, true) => Err(Errno::ENODATA),
+        (true, _) => Err(Errno::EPERM.into()),
+        (false, true) => Err(Errno::ENODATA.into()),
         (false, false) => Ok(()),
     }
 }
@@ -262,20 +263,20 @@ mod tests {
 
     #[test]
     fn nobody_has_the_rights_of_its_class_alone() {
-        assert_eq!(may(&attr(0, 0, 0o770), NOBODY, READ), Err(Errno::EACCES));
+        assert_eq!(may(&attr(0, 0, 0o770), NOBODY, READ), Err(Errno::EACCES.into()));
         assert_eq!(may(&attr(0, 0, 0o774), NOBODY, READ), Ok(()));
-        assert_eq!(may(&attr(0, 0, 0o774), NOBODY, READ | WRITE), Err(Errno::EACCES));
-        assert_eq!(may(&attr(NOBODY, 0, 0o077), NOBODY, READ), Err(Errno::EACCES), "the owner's class counts");
+        assert_eq!(may(&attr(0, 0, 0o774), NOBODY, READ | WRITE), Err(Errno::EACCES.into()));
+        assert_eq!(may(&attr(NOBODY, 0, 0o077), NOBODY, READ), Err(Errno::EACCES.into()), "the owner's class counts");
         assert_eq!(may(&attr(0, NOBODY, 0o640), NOBODY, READ), Ok(()));
-        assert_eq!(may(&attr(0, NOBODY, 0o604), NOBODY, READ), Err(Errno::EACCES), "the group's class counts");
+        assert_eq!(may(&attr(0, NOBODY, 0o604), NOBODY, READ), Err(Errno::EACCES.into()), "the group's class counts");
     }
 
     #[test]
     fn contents_are_read_to_run_and_the_owners_always() {
         assert_eq!(check_open(&attr(0, 0, 0o711), NOBODY, false), Ok(()));
-        assert_eq!(check_open(&attr(0, 0, 0o711), NOBODY, true), Err(Errno::EACCES));
+        assert_eq!(check_open(&attr(0, 0, 0o711), NOBODY, true), Err(Errno::EACCES.into()));
         assert_eq!(check_open(&attr(NOBODY, 0, 0), NOBODY, true), Ok(()));
-        assert_eq!(check_open(&attr(0, 0, 0o600), NOBODY, false), Err(Errno::EACCES));
+        assert_eq!(check_open(&attr(0, 0, 0o600), NOBODY, false), Err(Errno::EACCES.into()));
     }
 
     #[test]
@@ -283,18 +284,18 @@ mod tests {
         let (others, own) = (attr(0, 0, 0o666), attr(NOBODY, NOBODY, 0o600));
         let change = |attr: &Attr, set: SetAttr| check_change(attr, NOBODY, &set);
         let none = SetAttr::default();
-        assert_eq!(change(&others, SetAttr { perm: Some(0o777), ..none }), Err(Errno::EPERM));
-        assert_eq!(change(&others, SetAttr { uid: Some(NOBODY), ..none }), Err(Errno::EPERM), "taken");
-        assert_eq!(change(&own, SetAttr { uid: Some(0), ..none }), Err(Errno::EPERM), "given away");
-        assert_eq!(change(&own, SetAttr { gid: Some(0), ..none }), Err(Errno::EPERM));
+        assert_eq!(change(&others, SetAttr { perm: Some(0o777), ..none }), Err(Errno::EPERM.into()));
+        assert_eq!(change(&others, SetAttr { uid: Some(NOBODY), ..none }), Err(Errno::EPERM.into()), "taken");
+        assert_eq!(change(&own, SetAttr { uid: Some(0), ..none }), Err(Errno::EPERM.into()), "given away");
+        assert_eq!(change(&own, SetAttr { gid: Some(0), ..none }), Err(Errno::EPERM.into()));
         assert_eq!(change(&own, SetAttr { perm: Some(0o777), ..none }), Ok(()));
         let (setgid, inherited) = (SetAttr { perm: Some(0o2755), ..none }, attr(NOBODY, 42, 0o755));
-        assert_eq!((change(&own, setgid), change(&inherited, setgid)), (Ok(()), Err(Errno::EPERM)));
+        assert_eq!((change(&own, setgid), change(&inherited, setgid)), (Ok(()), Err(Errno::EPERM.into())));
         assert_eq!(change(&others, SetAttr { size: Some(0), ..none }), Ok(()));
-        assert_eq!(change(&attr(0, 0, 0o644), SetAttr { size: Some(0), ..none }), Err(Errno::EACCES));
+        assert_eq!(change(&attr(0, 0, 0o644), SetAttr { size: Some(0), ..none }), Err(Errno::EACCES.into()));
         assert_eq!(change(&others, SetAttr { mtime: Some(SetTime::Now), ..none }), Ok(()));
         let past = Some(SetTime::At(Timestamp::default()));
-        assert_eq!(change(&others, SetAttr { mtime: past, ..none }), Err(Errno::EPERM));
+        assert_eq!(change(&others, SetAttr { mtime: past, ..none }), Err(Errno::EPERM.into()));
         assert_eq!(change(&own, SetAttr { mtime: past, ..none }), Ok(()));
     }
 
@@ -302,38 +303,38 @@ mod tests {
     fn attributes_of_others_are_closed_to_nobody() {
         let (others, own) = (attr(0, 0, 0o644), attr(NOBODY, 0, 0o644));
         assert_eq!(check_xattr(&others, NOBODY, b"user.x", false), Ok(()));
-        assert_eq!(check_xattr(&others, NOBODY, b"user.x", true), Err(Errno::EACCES));
+        assert_eq!(check_xattr(&others, NOBODY, b"user.x", true), Err(Errno::EACCES.into()));
         assert_eq!(check_xattr(&own, NOBODY, b"user.x", true), Ok(()));
-        assert_eq!(check_xattr(&others, NOBODY, b"system.posix_acl_access", true), Err(Errno::EPERM));
+        assert_eq!(check_xattr(&others, NOBODY, b"system.posix_acl_access", true), Err(Errno::EPERM.into()));
         assert_eq!(check_xattr(&own, NOBODY, b"system.posix_acl_access", true), Ok(()));
-        assert_eq!(check_xattr(&own, NOBODY, b"security.capability", true), Err(Errno::EPERM));
-        assert_eq!(check_xattr(&own, NOBODY, b"trusted.x", true), Err(Errno::EPERM));
-        assert_eq!(check_xattr(&own, NOBODY, b"trusted.x", false), Err(Errno::ENODATA));
+        assert_eq!(check_xattr(&own, NOBODY, b"security.capability", true), Err(Errno::EPERM.into()));
+        assert_eq!(check_xattr(&own, NOBODY, b"trusted.x", true), Err(Errno::EPERM.into()));
+        assert_eq!(check_xattr(&own, NOBODY, b"trusted.x", false), Err(Errno::ENODATA.into()));
         assert_eq!(check_xattr(&others, NOBODY, b"security.capability", false), Ok(()));
     }
 
     #[test]
     fn of_others_what_no_group_could_allow_is_refused() {
-        assert_eq!(may(&attr(0, 0, 0o700), 1_000, READ), Err(Errno::EACCES), "root's own");
+        assert_eq!(may(&attr(0, 0, 0o700), 1_000, READ), Err(Errno::EACCES.into()), "root's own");
         assert_eq!(may(&attr(0, 5, 0o640), 1_000, READ), Ok(()), "it may be of the group");
-        assert_eq!(may(&attr(0, 5, 0o624), 1_000, READ | WRITE), Err(Errno::EACCES), "of one class");
-        assert_eq!(may(&attr(1_000, 5, 0o077), 1_000, READ), Err(Errno::EACCES));
+        assert_eq!(may(&attr(0, 5, 0o624), 1_000, READ | WRITE), Err(Errno::EACCES.into()), "of one class");
+        assert_eq!(may(&attr(1_000, 5, 0o077), 1_000, READ), Err(Errno::EACCES.into()));
         assert_eq!(check_open(&attr(1_000, 5, 0), 1_000, true), Ok(()));
-        assert_eq!(may(&attr(0, 0, 0o640), 1_000, READ), Err(Errno::EACCES), "nobody is of root's group");
+        assert_eq!(may(&attr(0, 0, 0o640), 1_000, READ), Err(Errno::EACCES.into()), "nobody is of root's group");
         assert_eq!(may(&attr(0, 0, 0o604), 1_000, READ), Ok(()));
         let change = |owner: u32, set: SetAttr| check_change(&attr(owner, 5, 0o666), 1_000, &set);
         let none = SetAttr::default();
-        assert_eq!(change(0, SetAttr { perm: Some(0o4777), ..none }), Err(Errno::EPERM));
+        assert_eq!(change(0, SetAttr { perm: Some(0o4777), ..none }), Err(Errno::EPERM.into()));
         assert_eq!(change(1_000, SetAttr { perm: Some(0o4777), ..none }), Ok(()));
         assert_eq!(
             change(1_000, SetAttr { uid: Some(0), ..none }),
-            Err(Errno::EPERM),
+            Err(Errno::EPERM.into()),
             "a program of root's is made so"
         );
         assert_eq!(change(1_000, SetAttr { gid: Some(7), ..none }), Ok(()), "one of its groups");
-        assert_eq!(change(1_000, SetAttr { gid: Some(0), ..none }), Err(Errno::EPERM));
+        assert_eq!(change(1_000, SetAttr { gid: Some(0), ..none }), Err(Errno::EPERM.into()));
         let of_root_s_group = |perm| check_change(&attr(1_000, 0, 0o755), 1_000, &SetAttr { perm: Some(perm), ..none });
-        assert_eq!((of_root_s_group(0o2755), of_root_s_group(0o755)), (Err(Errno::EPERM), Ok(())));
-        assert_eq!(check_xattr(&attr(1_000, 5, 0o644), 1_000, b"security.capability", true), Err(Errno::EPERM));
+        assert_eq!((of_root_s_group(0o2755), of_root_s_group(0o755)), (Err(Errno::EPERM.into()), Ok(())));
+        assert_eq!(check_xattr(&attr(1_000, 5, 0o644), 1_000, b"security.capability", true), Err(Errno::EPERM.into()));
     }
 }

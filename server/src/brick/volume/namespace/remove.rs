@@ -5,9 +5,10 @@ use super::lookup::Found;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
 use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Rest, Step};
+use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
-use crate::brick::volume::{Ask, PeerCall, Ran, Retry, Stop, Volume, known};
+use crate::brick::volume::{Ask, PeerCall, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
@@ -134,13 +135,13 @@ fn commit_rmdir(
     parent: ObjectRef,
     name: &Name,
     found: &Found,
-) -> Result<Effect, Errno> {
+) -> Result<Effect, Stop> {
     let dir = found.object;
     let mut state = volume.lock();
     let time = state.now();
     let engine = state.set(dir.home)?;
     if !engine.store.bears(&dir.gfid, &parent.gfid, name.as_bytes())? {
-        return Err(Errno::ENOENT);
+        return Err(Errno::ENOENT.into());
     }
     let mut steps = vec![Step::RemoveDir { gfid: dir.gfid.0 }];
     if engine.replica.is_some() {

@@ -7,11 +7,12 @@ use super::lookup::{Found, Seen};
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
 use crate::brick::records::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
+use crate::brick::set::{Retry, Stop};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
-use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Retry, Stop, Volume, known};
+use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef, RenameFlags};
@@ -112,7 +113,7 @@ pub async fn rename(
     Err(Retry::Unavailable.into())
 }
 
-async fn side<'a>(volume: &Volume, parent: ObjectRef, name: &'a Name) -> Result<Side<'a>, Errno> {
+async fn side<'a>(volume: &Volume, parent: ObjectRef, name: &'a Name) -> Result<Side<'a>, Stop> {
     let dentry_set = owner_of(volume, parent.gfid, name).await?;
     Ok(Side { parent, name, place: Place::new(parent.gfid, name), dentry_set })
 }
@@ -161,7 +162,7 @@ async fn rename_once(volume: &Volume, it: &mut Move<'_>, attempt: usize) -> Resu
 
 /// Takes the volume's lock on directory renames (PROTOCOL 25). It has an id of its own: the
 /// transaction may hold other things on the same set.
-pub async fn lock_renames(volume: &Volume, tx: &Tx) -> Result<(), Errno> {
+pub async fn lock_renames(volume: &Volume, tx: &Tx) -> Result<(), Stop> {
     let id = rename_lock_id(tx.id);
     let root_home = {
         let mut state = volume.lock();
@@ -203,11 +204,11 @@ async fn follow_moved(volume: &Volume, it: &Move<'_>) {
     }
 }
 
-async fn follow_dir(volume: &Volume, dir: ObjectRef) -> Result<(), Errno> {
+async fn follow_dir(volume: &Volume, dir: ObjectRef) -> Result<(), Stop> {
     let PeerReply::Described(at) =
         volume.peer(dir.home, PeerCall::Describe { dir: dir.gfid, is_patient: false }).await?
     else {
-        return Err(Errno::EPROTO);
+        return Err(Errno::EPROTO.into());
     };
     let to = Place { parent: at.parent.gfid.0, name: at.name };
     let others: Vec<SetId> = volume.lock().map.sets_in_use().filter(|set| *set != dir.home).collect();
@@ -288,7 +289,7 @@ async fn rename_locked(
 }
 
 /// Whether the set has something at the new name that the name's own set knows nothing of.
-fn has_hidden(volume: &Volume, it: &Move<'_>, set: SetId) -> Result<bool, Errno> {
+fn has_hidden(volume: &Volume, it: &Move<'_>, set: SetId) -> Result<bool, Stop> {
     let there = volume.lock().set(set)?.native(&it.new.parent.gfid, it.new.name.as_bytes())?;
     let known = it.target.iter().chain([&it.source]).map(|found| found.object.gfid);
     Ok(there.is_some_and(|meta| known.into_iter().all(|gfid| gfid != meta.gfid)))
@@ -330,7 +331,7 @@ async fn hold_both(volume: &Volume, it: &mut Move<'_>, tx: &mut Tx) -> Result<bo
 }
 
 /// What the held new name leads to.
-async fn target_of(volume: &Volume, it: &Move<'_>, old: Old) -> Result<Option<Found>, Errno> {
+async fn target_of(volume: &Volume, it: &Move<'_>, old: Old) -> Result<Option<Found>, Stop> {
     match old {
         Old::Absent => Ok(None),
         Old::Native(gfid, kind) => {
@@ -345,12 +346,12 @@ async fn target_of(volume: &Volume, it: &Move<'_>, old: Old) -> Result<Option<Fo
 }
 
 /// Whether `dir` is `ancestor` or lies below it, asked from home to home.
-pub async fn is_below(volume: &Volume, dir: ObjectRef, ancestor: Gfid) -> Result<bool, Errno> {
+pub async fn is_below(volume: &Volume, dir: ObjectRef, ancestor: Gfid) -> Result<bool, Stop> {
     let (mut at, mut passed) = (dir, HashSet::new());
     while at.gfid != Gfid::ROOT {
         if !passed.insert(at.gfid) {
             // A loss of power has left a circle, until the bricks are looked through.
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         if at.gfid == ancestor {
             return Ok(true);
@@ -358,7 +359,7 @@ pub async fn is_below(volume: &Volume, dir: ObjectRef, ancestor: Gfid) -> Result
         // The other half of an exchange may have been committed under the lock before this one, and not be done yet.
         match volume.peer(at.home, PeerCall::Describe { dir: at.gfid, is_patient: true }).await? {
             PeerReply::Described(described) => at = described.parent,
-            _ => return Err(Errno::EPROTO),
+            _ => return Err(Errno::EPROTO.into()),
         }
     }
     Ok(ancestor == Gfid::ROOT)
@@ -468,7 +469,7 @@ fn commit_rename(volume: &Volume, it: &Move<'_>, tx: &Tx) -> Result<Option<Effec
 
 /// Whether those of the objects that are homed on a set are still where they were seen, and have a directory to go to.
 /// An unlink is its home's affair alone, and goes on although the name is held elsewhere by now.
-fn bear_their_names(store: &mut dyn BrickStore, it: &Move<'_>, set: SetId) -> Result<bool, Errno> {
+fn bear_their_names(store: &mut dyn BrickStore, it: &Move<'_>, set: SetId) -> Result<bool, Stop> {
     if it.source.object.home == set && !store.has_dir(&it.new.parent.gfid)? {
         return Ok(false);
     }
@@ -488,16 +489,16 @@ fn rename_lock_id(tx: TxId) -> TxId {
 }
 
 /// Whether the flags and what is at the new name go together.
-fn check_target(it: &Move<'_>) -> Result<(), Errno> {
+fn check_target(it: &Move<'_>) -> Result<(), Stop> {
     let Some(target) = &it.target else { return Ok(()) };
     if it.flags.no_replace {
-        return Err(Errno::EEXIST);
+        return Err(Errno::EEXIST.into());
     }
     let is_same = target.object.gfid == it.source.object.gfid;
     match (it.moves_dir(), target.kind == Kind::Directory) {
         _ if is_same || it.flags.exchange => Ok(()),
-        (true, false) => Err(Errno::ENOTDIR),
-        (false, true) => Err(Errno::EISDIR),
+        (true, false) => Err(Errno::ENOTDIR.into()),
+        (false, true) => Err(Errno::EISDIR.into()),
         _ => Ok(()),
     }
 }
@@ -514,7 +515,7 @@ fn exchange_step(tx: &Tx, it: &Move<'_>, one: &Found, two: &Found) -> Step {
 }
 
 /// The 0/0 character device that RENAME_WHITEOUT leaves; homed with the coordinator.
-fn choose_whiteout(volume: &Volume, it: &Move<'_>, set: SetId) -> Result<NewObject, Errno> {
+fn choose_whiteout(volume: &Volume, it: &Move<'_>, set: SetId) -> Result<NewObject, Stop> {
     let mut state = volume.lock();
     let engine = state.set(set)?;
     Ok(NewObject {

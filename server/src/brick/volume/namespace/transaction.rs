@@ -13,7 +13,7 @@
 
 use super::directories;
 use crate::brick::records::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
-use crate::brick::set::{Committed, SetEngine, Stage};
+use crate::brick::set::{Committed, SetEngine, Stage, Stop};
 use crate::brick::volume::data::space;
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::rebalance::arrival;
@@ -41,14 +41,20 @@ pub struct Tx {
 /// Why a preparation did not succeed.
 pub enum NotPrepared {
     /// A set refuses.
-    Errno(Errno),
+    Stopped(Stop),
     /// Something is in the way on this set: wait for it with nothing in hand, then start anew.
     Busy(SetId, Vec<Item>),
 }
 
 impl From<Errno> for NotPrepared {
     fn from(errno: Errno) -> NotPrepared {
-        NotPrepared::Errno(errno)
+        NotPrepared::Stopped(errno.into())
+    }
+}
+
+impl From<Stop> for NotPrepared {
+    fn from(stop: Stop) -> NotPrepared {
+        NotPrepared::Stopped(stop)
     }
 }
 
@@ -56,7 +62,7 @@ impl From<Errno> for NotPrepared {
 type Parked = (u16, [u8; 16], Option<Rest>);
 
 /// A new transaction of a set. The first attempt tries, later ones wait.
-pub fn begin(volume: &Volume, set: SetId, attempt: usize) -> Result<Tx, Errno> {
+pub fn begin(volume: &Volume, set: SetId, attempt: usize) -> Result<Tx, Stop> {
     let id = TxId(volume.world().random_id());
     volume.lock().set(set)?.undecided.insert(id, Default::default());
     Ok(Tx { id, set, participants: Vec::new(), is_patient: attempt > 0 })
@@ -123,7 +129,7 @@ pub fn commit_tx(
     time: brickfs_common::attr::Timestamp,
     mut steps: Vec<Step>,
     outcome: crate::brick::records::effect::Outcome,
-) -> Result<Effect, Errno> {
+) -> Result<Effect, Stop> {
     let others: Vec<Participant> = tx.participants.iter().filter(|(set, _)| *set != tx.set).cloned().collect();
     let engine = outbox::settled(state, tx.set)?;
     engine.check_undecided(&tx.id)?;
@@ -164,11 +170,11 @@ pub async fn abort(volume: &Volume, tx: Tx) {
 }
 
 /// Aborts, and if something was in the way waits for it. `Ok`: start anew.
-pub async fn abort_and_wait(volume: &Volume, tx: Tx, why: NotPrepared) -> Result<(), Errno> {
+pub async fn abort_and_wait(volume: &Volume, tx: Tx, why: NotPrepared) -> Result<(), Stop> {
     let id = tx.id;
     abort(volume, tx).await;
     match why {
-        NotPrepared::Errno(error) => Err(error),
+        NotPrepared::Stopped(stop) => Err(stop),
         NotPrepared::Busy(set, items) => volume.peer(set, PeerCall::Await { tx: id, items }).await.map(drop),
     }
 }
@@ -249,7 +255,7 @@ async fn finish_one(volume: &Volume, set: SetId, tx: TxId, (to, items): Particip
     let done = volume.tell(set, to, PeerCall::Finish { tx, is_committed: true, items }).await;
     if let Err(error) = transactions::note_life(volume, set, tx, to, done) {
         // An unreachable set is reported elsewhere, and not for each transaction.
-        if error != Errno::EHOSTDOWN {
+        if !error.is_retry() {
             tracing::warn!(%set, %to, %tx, "a set could not finish a transaction yet: {error}");
         }
         return false;
@@ -264,7 +270,7 @@ impl Tx {
         &mut self,
         set: SetId,
         mut items: Vec<Item>,
-        answer: Result<PeerReply, Errno>,
+        answer: Result<PeerReply, Stop>,
     ) -> Result<Vec<Old>, NotPrepared> {
         match answer {
             Ok(PeerReply::Prepared { olds, is_held }) => {
@@ -343,7 +349,7 @@ impl SetEngine {
         tx: &TxId,
         is_committed: bool,
         items: &[Item],
-    ) -> Result<(), Errno> {
+    ) -> Result<(), Stop> {
         let is_committed = is_committed || arrival::has_names(self, tx);
         if is_committed {
             self.hold_lost_parts(context, tx, items)?;
@@ -367,14 +373,14 @@ impl SetEngine {
 
     /// A coordinator that lost power tells them off in any order, and each gives back what the one before it had made: the
     /// last one goes first (N2). One of another coordinator that came later is waited for, until it is undone or let go.
-    fn undo_called_off(&mut self, context: &Context) -> Result<(), Errno> {
+    fn undo_called_off(&mut self, context: &Context) -> Result<(), Stop> {
         while let Some(next) = self.held.next_off() {
             self.decide_part(context, &next, false, &[])?;
         }
         Ok(())
     }
 
-    fn decide_part(&mut self, context: &Context, tx: &TxId, is_committed: bool, items: &[Item]) -> Result<(), Errno> {
+    fn decide_part(&mut self, context: &Context, tx: &TxId, is_committed: bool, items: &[Item]) -> Result<(), Stop> {
         let (mut items, parts, coordinator) = match self.held.get(tx) {
             Some(holding) if holding.is_finished && is_committed => return Ok(()),
             Some(holding) => (without_moved(&holding.items), holding.parts, Some(holding.coordinator)),
@@ -425,7 +431,7 @@ impl SetEngine {
 
     /// A power loss may have taken away what is to be moved: then the rest is done without it. Moves come
     /// last, so that what others park keeps its number.
-    fn drop_lost_moves(&mut self, items: &mut Vec<Item>) -> Result<(), Errno> {
+    fn drop_lost_moves(&mut self, items: &mut Vec<Item>) -> Result<(), Stop> {
         while let Some(Item::Move { gfid, from, to }) = items.last() {
             let gfid = Gfid(*gfid);
             let mut borne = None;
@@ -448,7 +454,7 @@ impl SetEngine {
     }
 
     /// What becomes of a file that an item takes a name from.
-    fn choose_rest(&mut self, context: &Context, item: &Item) -> Result<Option<Rest>, Errno> {
+    fn choose_rest(&mut self, context: &Context, item: &Item) -> Result<Option<Rest>, Stop> {
         let (gfid, place) = match item {
             Item::Name { old: Old::Native(gfid, kind), place, .. } if *kind != Kind::Directory => (gfid, place),
             Item::Drop { gfid, place } => (gfid, place),
@@ -460,20 +466,22 @@ impl SetEngine {
                 Ok(0) if context.opens.is_open(&Gfid(*gfid)) => Rest::Orphan,
                 Ok(0) => Rest::Gone,
                 Ok(_) | Err(Errno::ESTALE) => Rest::Linked,
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             };
             return Ok(Some(rest));
         }
         match self.rest_without(context, &Gfid(*gfid)) {
             // A power loss has kept the name alone.
-            Err(Errno::ESTALE) => self.store.heal_file_handle(&Gfid(*gfid), &place.parent(), &place.name)?,
+            Err(Stop::Failed(Errno::ESTALE)) => {
+                self.store.heal_file_handle(&Gfid(*gfid), &place.parent(), &place.name)?
+            }
             rest => return rest.map(Some),
         }
         self.rest_without(context, &Gfid(*gfid)).map(Some)
     }
 
     /// What becomes of a file of this set that loses one name.
-    pub fn rest_without(&mut self, context: &Context, gfid: &Gfid) -> Result<Rest, Errno> {
+    pub fn rest_without(&mut self, context: &Context, gfid: &Gfid) -> Result<Rest, Stop> {
         Ok(match self.store.link_count(gfid)? {
             0 | 1 if context.opens.is_open(gfid) => Rest::Orphan,
             0 | 1 => Rest::Gone,
@@ -482,7 +490,7 @@ impl SetEngine {
     }
 
     /// The directories whose entries on this set an item changes, and by how many subdirectories.
-    fn entry_changes(&mut self, item: &Item, changes: &mut Vec<(Gfid, i32)>) -> Result<(), Errno> {
+    fn entry_changes(&mut self, item: &Item, changes: &mut Vec<(Gfid, i32)>) -> Result<(), Stop> {
         match item {
             Item::Name { old: Old::Native(_, kind), place, .. } if *kind != Kind::Directory => {
                 changes.push((place.parent(), 0));
@@ -508,7 +516,7 @@ impl SetEngine {
 
     /// What a transaction that is undone would give back to where something else has come since, or to a directory that
     /// is gone, is not given back: answers what of it is parked and goes.
-    fn spare_later(&mut self, context: &Context, items: &mut [Item]) -> Result<Vec<Parked>, Errno> {
+    fn spare_later(&mut self, context: &Context, items: &mut [Item]) -> Result<Vec<Parked>, Stop> {
         let mut late = Vec::new();
         for (index, item) in items.iter_mut().enumerate() {
             if !self.is_taken(item)? {
@@ -530,7 +538,7 @@ impl SetEngine {
     }
 
     /// Whether something else is where an item would give back what it took.
-    fn is_taken(&mut self, item: &Item) -> Result<bool, Errno> {
+    fn is_taken(&mut self, item: &Item) -> Result<bool, Stop> {
         let (own, place) = match item {
             Item::Name { old: Old::Absent, .. } | Item::Handover { .. } => return Ok(false),
             Item::Name { old, new, place } => {
@@ -555,12 +563,12 @@ impl SetEngine {
     }
 
     /// Whether the directory of a place is not here, and no transaction may give it back.
-    fn has_no_way(&mut self, place: &Place) -> Result<bool, Errno> {
+    fn has_no_way(&mut self, place: &Place) -> Result<bool, Stop> {
         Ok(!self.store.has_dir(&place.parent())? && !self.held.concerns(&place.parent()))
     }
 
     /// What an item of a finished transaction has parked here, with what becomes of it when it goes.
-    fn parked_by(&mut self, context: &Context, index: usize, item: &Item) -> Result<Option<Parked>, Errno> {
+    fn parked_by(&mut self, context: &Context, index: usize, item: &Item) -> Result<Option<Parked>, Stop> {
         let (gfid, is_file) = match item {
             Item::Name { old: Old::Native(gfid, kind), .. } if *kind != Kind::Directory => (gfid, true),
             Item::Drop { gfid, .. } => (gfid, true),
@@ -573,7 +581,7 @@ impl SetEngine {
                 Ok(0) => Some(Rest::Gone),
                 Ok(_) => Some(Rest::Linked),
                 Err(Errno::ESTALE) => Some(Rest::Gone),
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             },
             false => None,
         };
@@ -581,7 +589,7 @@ impl SetEngine {
     }
 
     /// Lets go what a finished transaction has parked here.
-    pub fn release_part(&mut self, context: &Context, tx: &TxId) -> Result<(), Errno> {
+    pub fn release_part(&mut self, context: &Context, tx: &TxId) -> Result<(), Stop> {
         let Some(holding) = self.held.get(tx) else { return Ok(()) };
         let (items, parts) = (without_moved(&holding.items), holding.parts);
         let mut parked = Vec::new();

@@ -5,11 +5,12 @@ use super::make::{Order, choose_object};
 use super::{attrs, directories};
 use crate::brick::records::effect::{Place, Rest, Step};
 use crate::brick::records::meta::IS_UNNAMED;
+use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::recovery::scan::NOWHERE;
-use crate::brick::volume::{Ran, Retry, State, Stop, Volume};
+use crate::brick::volume::{Ran, State, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
@@ -58,15 +59,19 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
 }
 
 /// Checks that a file without a name may get one: it has never had one, and is still open.
-pub fn check_link(state: &mut State, file: ObjectRef) -> Result<(), Errno> {
-    if is_unnamed(state, file)? && state.clients.opens().is_open(&file.gfid) { Ok(()) } else { Err(Errno::ENOENT) }
+pub fn check_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
+    if is_unnamed(state, file)? && state.clients.opens().is_open(&file.gfid) {
+        Ok(())
+    } else {
+        Err(Errno::ENOENT.into())
+    }
 }
 
 /// Makes sure that an orphan never gets a name, before its parts are deleted. An opener whose lease has expired could
 /// otherwise come back and publish a file with missing parts. EBUSY if it has a name by now.
-pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Errno> {
+pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
     if !state.set(file.home)?.store.is_orphan(&file.gfid) {
-        return Err(Errno::EBUSY);
+        return Err(Errno::EBUSY.into());
     }
     if is_unnamed(state, file)? {
         let (unlink, time) = (Step::Unlink { gfid: file.gfid.0, place: NOWHERE, rest: Rest::Orphan }, state.now());
@@ -75,6 +80,6 @@ pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Errno> {
     Ok(())
 }
 
-fn is_unnamed(state: &mut State, file: ObjectRef) -> Result<bool, Errno> {
+fn is_unnamed(state: &mut State, file: ObjectRef) -> Result<bool, Stop> {
     Ok(state.set(file.home)?.store.meta(&file.gfid)?.flags & IS_UNNAMED != 0)
 }

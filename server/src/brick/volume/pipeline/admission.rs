@@ -12,9 +12,10 @@
 //!
 //! Then the session and the request's number are checked (PROTOCOL 10, 13; R2).
 
-use super::{Ran, Request, Retry, Stop};
+use super::{Ran, Request};
 use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::replication::Waiting;
+use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check::Part;
@@ -168,10 +169,10 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
 }
 
 /// Refuses a new request that was sent by an old map, or that would change a read-only volume.
-fn check_address(state: &mut State, request: &Request) -> Result<(), Errno> {
+fn check_address(state: &mut State, request: &Request) -> Result<(), Stop> {
     let Request { header, fop, .. } = request;
     if !fop.is_mutation() && state.options.is_read_only && matches!(fop, Fop::Open { writes: true, .. }) {
-        return Err(Errno::EROFS);
+        return Err(Errno::EROFS.into());
     }
     locate::admit(state, header, fop)?;
     if !fop.is_mutation() {
@@ -183,9 +184,9 @@ fn check_address(state: &mut State, request: &Request) -> Result<(), Errno> {
     // Once the volume has been resized, each set checks for itself that it owns a name.
     let has_old_layout = header.generation < state.map.layout.generation && state.map.elastic.is_none();
     if has_old_epoch || has_old_layout {
-        return Err(Errno::ESTALE);
+        return Err(Errno::ESTALE.into());
     }
-    if state.options.is_read_only { Err(Errno::EROFS) } else { Ok(()) }
+    if state.options.is_read_only { Err(Errno::EROFS.into()) } else { Ok(()) }
 }
 
 /// Parks a request that `must_retry` because keys that it changes are not free. Otherwise the request gives up its place

@@ -21,6 +21,7 @@ use super::data::{disks, fsync};
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
+use crate::brick::set::{Retry, Stop};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::replication::flush;
@@ -33,7 +34,7 @@ use brickfs_common::ids::SetId;
 use brickfs_transport::round_trips::{Leg, traced};
 #[cfg(test)]
 pub use operations::run_names;
-pub use outcome::{Outcome, Progress, Ran, Retry, Stop, from_reply, to_reply};
+pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply};
 pub use request::{Ask, Request};
 use tokio::sync::oneshot;
 
@@ -183,7 +184,7 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
         Err(Stop::Failed(error)) => Err(engine.judge_error(error).into()),
         Err(Stop::Retry(_) | Stop::Redirect(_)) => ran,
         Ok(reply) => from_reply(match reply.result {
-            Err(error) => FopReply { result: Err(engine.judge_error(error)), ..reply },
+            Err(error) => FopReply { result: Err(engine.judge_error(error).encode()), ..reply },
             Ok(_) => FopReply { loss: engine.told_loss(), ..reply },
         }),
     };

@@ -1,7 +1,8 @@
 //! The execute stage of the pipeline: maps each operation of the protocol to the function that performs it.
 
-use super::{Ask, Progress, Ran, Request, Retry, finish, from_reply, running};
+use super::{Ask, Progress, Ran, Request, finish, from_reply, running};
 use crate::brick::records::effect::Outcome as StoredResult;
+use crate::brick::set::Retry;
 use crate::brick::volume::data::ranges::Span;
 use crate::brick::volume::data::{change_counters, disks, file_io, fsync, ranges, syncfs, truncation};
 use crate::brick::volume::namespace::{attrs, inheritance, link, listing, lookup, make, remove, rename};

@@ -9,6 +9,7 @@ use super::mover::Refused;
 use super::{Site, ask, live_sets};
 use crate::brick::records::effect::Place;
 use crate::brick::records::findings::Finding;
+use crate::brick::set::Stop;
 use crate::brick::volume::replication::ordered_query::{self, Answers, LINKS};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::agreement::{exists_anywhere, majority};
@@ -98,7 +99,7 @@ pub async fn check_gone(site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
     for set in live_sets(site.volume).into_iter().filter(|_| site.volume.has_replicas()) {
         match ask(site.volume, set, Call::LocateOnReplicas { gfid }).await {
             // A node of release 0.2 can answer only for the primary, and has done so.
-            Ok(Reply::Presence(Presence::Absent)) | Err(Errno::EOPNOTSUPP) => {}
+            Ok(Reply::Presence(Presence::Absent)) | Err(Stop::Failed(Errno::EOPNOTSUPP)) => {}
             Ok(Reply::Presence(Presence::Copy)) => return Err(Refused::ReplicasDiffer),
             Ok(_) | Err(_) => return Err(Refused::Unavailable),
         }
@@ -107,7 +108,7 @@ pub async fn check_gone(site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
 }
 
 /// Answers `Call::LocateOnReplicas`.
-pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, Errno> {
+pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, Stop> {
     let states = query(site, vec![Key::Object { gfid }], BUSY_PATIENCE).await?.pop().unwrap_or_default();
     Ok(match exists_anywhere(&states) {
         false => Presence::Absent,
@@ -118,7 +119,7 @@ pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, 
 }
 
 /// The replicas' states of each key, the primary's first. Empty if the volume has no replicas.
-async fn query(site: Site<'_>, keys: Vec<Key>, patience: Duration) -> Result<Vec<States>, Errno> {
+async fn query(site: Site<'_>, keys: Vec<Key>, patience: Duration) -> Result<Vec<States>, Stop> {
     if !site.volume.has_replicas() {
         return Ok(Vec::new());
     }

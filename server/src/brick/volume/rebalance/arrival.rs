@@ -7,7 +7,7 @@ use crate::brick::records::effect::{Item, Outcome, Place, Step};
 use crate::brick::records::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::records::meta::Position;
 use crate::brick::set::effects::Write;
-use crate::brick::set::{SetEngine, Stage, Touch};
+use crate::brick::set::{SetEngine, Stage, Stop, Touch};
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{PeerReply, State, peer};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -32,12 +32,12 @@ pub(super) fn stage(
     (gfid, kind): (Gfid, Kind),
     target: &[u8],
     bytes: u64,
-) -> Result<Reply, Errno> {
+) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = outbox::settled(&mut state, site.set)?;
     if engine.in_doubt || engine.transit.map.is_none() {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if engine.held.object_holder(&gfid) == Some(tx) {
         return Ok(Reply::Done);
@@ -46,9 +46,9 @@ pub(super) fn stage(
         return Ok(Reply::Busy);
     }
     match engine.store.meta(&gfid) {
-        Ok(meta) if meta.home == site.set || meta.kind == Kind::Directory => return Err(Errno::EEXIST),
+        Ok(meta) if meta.home == site.set || meta.kind == Kind::Directory => return Err(Errno::EEXIST.into()),
         Ok(_) | Err(Errno::ESTALE) => {}
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     }
     state.check_object_space(site.set, bytes)?;
     let engine = state.set(site.set)?;
@@ -58,13 +58,13 @@ pub(super) fn stage(
     Ok(Reply::Done)
 }
 
-pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &Edit) -> Result<Reply, Errno> {
+pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &Edit) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = state.set(site.set)?;
     let is_own = engine.held.object_holder(&gfid) == Some(tx);
     let latest = engine.transit.receiving.get_mut(&gfid).filter(|latest| is_own && **latest <= round);
-    *latest.ok_or(Errno::EHOSTDOWN)? = round;
+    *latest.ok_or(Stop::UNAVAILABLE)? = round;
     match edit {
         Edit::Truncate(size) => {
             let (gfid, size) = (gfid.0, Some(*size));
@@ -87,7 +87,7 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
     Ok(Reply::Done)
 }
 
-fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Range<u64>) -> Result<(), Errno> {
+fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Range<u64>) -> Result<(), Stop> {
     let length = range.end.saturating_sub(range.start);
     if let Err(full) = state.check_space(set, length) {
         // An earlier round may have reserved it.
@@ -98,12 +98,12 @@ fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Ran
     let step = Step::Fallocate { gfid: gfid.0, mode, offset: range.start, length };
     match state.set(set)?.commit(None, now, vec![step], Outcome::default()) {
         // This file system cannot reserve space beyond the end of a file.
-        Ok(_) | Err(Errno::EOPNOTSUPP) => Ok(()),
+        Ok(_) | Err(Stop::Failed(Errno::EOPNOTSUPP)) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Errno> {
+fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Stop> {
     for (offset, data) in &piece.extents {
         state.check_space(set, data.len() as u64)?;
         let now = state.now();
@@ -119,7 +119,7 @@ pub(super) fn hold(
     (tx, from): (TxId, SetId),
     items: &[Item],
     image: Option<&Image>,
-) -> Result<Reply, Errno> {
+) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let arrival = items.iter().find_map(Item::arrival);
     // A client that this node does not know could not be told of the new home.
@@ -131,7 +131,7 @@ pub(super) fn hold(
     let is_receiving = |item: &Item| matches!(item, Item::Handover { role: Role::Receiving, .. });
     let is_repeated = engine.held.get(&tx).is_some_and(|holding| !holding.items.iter().all(is_receiving));
     if engine.in_doubt || engine.transit.map.is_none() || is_repeated {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if let Some((gfid, arrival)) = arrival {
         if !make_way(engine, context.now, (tx, gfid), arrival)? {
@@ -147,12 +147,7 @@ pub(super) fn hold(
 }
 
 /// Checks that the object can take its names here, and puts the copy of a directory at its name.
-fn make_way(
-    engine: &mut SetEngine,
-    now: Timestamp,
-    (tx, gfid): (TxId, Gfid),
-    arrival: &Arrival,
-) -> Result<bool, Errno> {
+fn make_way(engine: &mut SetEngine, now: Timestamp, (tx, gfid): (TxId, Gfid), arrival: &Arrival) -> Result<bool, Stop> {
     for place in &arrival.places {
         if engine.takes_entries(&place.parent())? != Ok(true) || engine.native(&place.parent(), &place.name)?.is_some()
         {
@@ -163,9 +158,9 @@ fn make_way(
         // A restart or a failover since staging has lost the hold, and perhaps data.
         let is_staged =
             engine.held.object_holder(&gfid) == Some(tx) && engine.transit.receiving.remove(&gfid).is_some();
-        return if is_staged { Ok(true) } else { Err(Errno::EHOSTDOWN) };
+        return if is_staged { Ok(true) } else { Err(Stop::UNAVAILABLE) };
     }
-    let [place] = &arrival.places[..] else { return Err(Errno::EPROTO) };
+    let [place] = &arrival.places[..] else { return Err(Errno::EPROTO.into()) };
     if is_in_use(engine, &gfid) || !engine.store.has_dir(&gfid)? {
         return Ok(false);
     }
@@ -175,7 +170,7 @@ fn make_way(
             Step::Follow { gfid: gfid.0, to: place.clone(), position: Position { seq: known.seq + 1, ..known } };
         engine.commit(None, now, vec![follow], Outcome::default())?;
     }
-    engine.store.bears(&gfid, &place.parent(), &place.name)
+    Ok(engine.store.bears(&gfid, &place.parent(), &place.name)?)
 }
 
 pub(super) fn follow(
@@ -183,7 +178,7 @@ pub(super) fn follow(
     home: SetId,
     (dir, to): (Gfid, &Place),
     position: Position,
-) -> Result<Reply, Errno> {
+) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = outbox::settled(&mut state, site.set)?;
@@ -202,7 +197,7 @@ pub fn has_names(engine: &mut SetEngine, tx: &TxId) -> bool {
 }
 
 /// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
-pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Errno> {
+pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Stop> {
     let mut steps = Vec::new();
     for item in items {
         let Item::Handover { gfid, role } = item else { continue };
@@ -210,7 +205,7 @@ pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Ste
         let home = match engine.store.meta(&gfid) {
             Ok(meta) => meta.home,
             Err(Errno::ESTALE) => continue,
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         match role {
             // It is done already. The object may have changed since.
@@ -238,7 +233,7 @@ pub(super) fn restore_parents(
     engine: &mut SetEngine,
     (kind, places): (Kind, &[Place]),
     change: i32,
-) -> Result<Vec<HandoverStep>, Errno> {
+) -> Result<Vec<HandoverStep>, Stop> {
     let mut steps = Vec::new();
     for gfid in places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
         if !engine.store.has_dir(&gfid)? {
@@ -256,7 +251,7 @@ pub(super) fn restore_parents(
 }
 
 /// Queues a new report of this set's subdirectory count, which the directory's home may have lost with the power.
-pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Errno> {
+pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
     site.with(|engine, _| {
         if engine.store.has_dir(dir)? {
             engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
@@ -279,10 +274,10 @@ pub fn note_decided(engine: &mut SetEngine, items: &[Item], is_committed: bool) 
 }
 
 /// Deletes the staged files of handovers that were aborted.
-pub fn collect_garbage(site: Site<'_>) -> Result<(), Errno> {
+pub fn collect_garbage(site: Site<'_>) -> Result<(), Stop> {
     let orphans =
         site.with(|engine, _| match engine.is_settled() && std::mem::take(&mut engine.transit.has_garbage) {
-            true => engine.store.orphans(),
+            true => Ok(engine.store.orphans()?),
             false => Ok(Vec::new()),
         })?;
     orphans.iter().try_for_each(|gfid| {

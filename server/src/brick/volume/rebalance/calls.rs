@@ -5,10 +5,10 @@ use super::{Site, agreement, arrival, driver, inquiry, locate, overflow, owner, 
 use crate::brick::records::effect::{Item, Old, Place};
 use crate::brick::records::handover::{Image, Piece, Xattrs};
 use crate::brick::records::meta::Position;
+use crate::brick::set::Stop;
 use crate::brick::volume::data::space::Capacity;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::generation::Layout;
 use serde::{Deserialize, Serialize};
@@ -134,7 +134,7 @@ impl Call {
 }
 
 /// Answers a call to a set that is led here.
-pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Errno> {
+pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
     match call {
         Call::Former { place } => owner::answer_former(site, place),
         Call::Facts { full } => overflow::answer_facts(site, *full).map(Reply::Facts),

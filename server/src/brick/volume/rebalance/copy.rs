@@ -6,8 +6,8 @@ use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
 use super::{Site, ask, deliver, is_upgraded};
 use crate::brick::records::handover::PieceReader;
+use crate::brick::set::Stop;
 use brickfs_common::cluster::elastic::RunState;
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::path_window::PathWindow;
@@ -38,7 +38,7 @@ impl WriterThrottle<'_> {
     /// False if the file is not leaving any more.
     fn allow(&self, change: impl FnOnce(u64) -> Option<u64>) -> bool {
         let changed = self.site.with(|engine, _| {
-            let leaving = engine.transit.leaving.get_mut(&self.gfid).ok_or(Errno::EHOSTDOWN)?;
+            let leaving = engine.transit.leaving.get_mut(&self.gfid).ok_or(Stop::UNAVAILABLE)?;
             leaving.allowance = change(leaving.allowance.unwrap_or(0));
             Ok(())
         });
@@ -107,16 +107,16 @@ impl DataCopy {
     }
 
     /// Bytes that have changed since they were copied. Holes do not count.
-    fn left(&self, site: Site<'_>) -> Result<u64, Errno> {
+    fn left(&self, site: Site<'_>) -> Result<u64, Stop> {
         site.with(|engine, _| {
             let attr = engine.store.attr(&self.gfid)?;
-            let changed = engine.transit.leaving.get(&self.gfid).ok_or(Errno::EHOSTDOWN)?.dirty.bytes(attr.size);
+            let changed = engine.transit.leaving.get(&self.gfid).ok_or(Stop::UNAVAILABLE)?.dirty.bytes(attr.size);
             Ok(changed.min(attr.blocks.saturating_mul(512)))
         })
     }
 
     /// Whether the rest can be copied while programs wait for the file.
-    pub fn may_be_sealed(&self, site: Site<'_>) -> Result<bool, Errno> {
+    pub fn may_be_sealed(&self, site: Site<'_>) -> Result<bool, Stop> {
         Ok(self.left(site)? <= SEALED_BYTES_MAX)
     }
 
@@ -125,7 +125,7 @@ impl DataCopy {
         let (dirty, size) = site.with(|engine, _| {
             let size = engine.store.attr(&self.gfid)?.size;
             let leaving = engine.transit.leaving.get_mut(&self.gfid).filter(|leaving| leaving.tx == self.tx);
-            Ok((std::mem::take(&mut leaving.ok_or(Errno::EHOSTDOWN)?.dirty), size))
+            Ok((std::mem::take(&mut leaving.ok_or(Stop::UNAVAILABLE)?.dirty), size))
         })?;
         if let Some(from) = dirty.from.map(|from| from.min(size)) {
             self.round += 1;
@@ -152,7 +152,7 @@ impl DataCopy {
             return Ok(());
         }
         self.round += 1;
-        let file = site.with(|engine, _| engine.store.open_file(&self.gfid))?;
+        let file = site.with(|engine, _| Ok(engine.store.open_file(&self.gfid)?))?;
         for (mut start, end) in ranges {
             while start < end {
                 let found = file.reserved(start..end)?;
@@ -181,7 +181,7 @@ impl DataCopy {
     }
 
     /// Repeating an edit within its round changes nothing.
-    async fn deliver(&self, site: Site<'_>, edit: Edit) -> Result<(), Errno> {
+    async fn deliver(&self, site: Site<'_>, edit: Edit) -> Result<(), Stop> {
         deliver(site.volume, self.to, self.call(edit)).await
     }
 
@@ -240,6 +240,6 @@ impl DataCopy {
 }
 
 /// The volume's clock, as the time since 1970.
-fn now(site: Site<'_>) -> Result<Duration, Errno> {
+fn now(site: Site<'_>) -> Result<Duration, Stop> {
     site.with(|_, now| Ok(Duration::new(now.sec.unsigned_abs(), now.nsec)))
 }

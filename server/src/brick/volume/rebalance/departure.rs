@@ -6,9 +6,8 @@ use super::{Site, arrival, ask, flush, relink, steps};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::admission::transit::{Leaving, Transit, Withheld};
-use crate::brick::set::{SetEngine, Stage};
+use crate::brick::set::{SetEngine, Stage, Stop};
 use brickfs_common::attr::{Kind, Timestamp};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 
 /// Rebuilds what is in transit from the transactions on the brick.
@@ -31,7 +30,7 @@ pub fn restore(engine: &mut SetEngine) {
 
 /// Removes the object of a commit that is on the disk, and lets the others learn of the commit. A file with very many
 /// names is left to `relink` first.
-pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Errno> {
+pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Stop> {
     let committed = engine.committed.get(tx).filter(|_| engine.transit.withheld.contains_key(tx));
     let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
     let arrival = arrival.clone();
@@ -56,7 +55,7 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
 }
 
 /// Ends the departures that a restart, a failover or a failed flush has interrupted.
-pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
+pub async fn resume(site: Site<'_>) -> Result<(), Stop> {
     let withheld = site.with(|engine, _| Ok(engine.transit.withheld.clone()))?;
     for (tx, _) in withheld.into_iter().filter(|(_, why)| *why == Withheld::Relinking { is_running: false }) {
         let (volume, set) = (site.volume.for_background(), site.set);
@@ -80,12 +79,12 @@ pub async fn resume(site: Site<'_>) -> Result<(), Errno> {
 
 /// The destination keeps its record until this set has flushed the departure. If it has none, it was given up or reset,
 /// and the object here is the only one.
-pub(super) async fn is_lost(site: Site<'_>, tx: TxId, to: SetId) -> Result<bool, Errno> {
+pub(super) async fn is_lost(site: Site<'_>, tx: TxId, to: SetId) -> Result<bool, Stop> {
     Ok(site.map().is_retired(to) || matches!(ask(site.volume, to, Call::Holds { tx }).await?, Reply::Holds(false)))
 }
 
 /// Departs, or cancels the handover if its destination is lost. This set must have been flushed.
-pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Errno> {
+pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Stop> {
     let is_lost = is_lost(site, tx, to).await?;
     site.with(|engine, now| {
         let committed = engine.committed.get(&tx).filter(|_| engine.transit.withheld.contains_key(&tx));

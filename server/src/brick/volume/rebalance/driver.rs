@@ -5,6 +5,7 @@ use super::calls::{Call, Reply};
 use super::worker::{Pace, Worked, Worker};
 use super::{Site, arrival, ask, holders, is_upgraded, steps};
 use crate::brick::host::world::AskResize;
+use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
 use crate::brick::volume::recovery::transactions;
 use brickfs_common::cluster::command::ResizeAction;
@@ -85,7 +86,7 @@ pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
 }
 
 /// Whether a set has reported how much it has to move in a step.
-pub(super) fn has_counted(site: Site<'_>, step: u64) -> Result<bool, Errno> {
+pub(super) fn has_counted(site: Site<'_>, step: u64) -> Result<bool, Stop> {
     site.with(|_, _| Ok(()))?;
     Ok(lock(&site.volume.shared.jobs.counted).get(&site.set) >= Some(&step))
 }
@@ -159,7 +160,7 @@ impl Job {
         while let Some(map) = self.map() {
             match steps::run(self.site(), &map).await {
                 Ok(()) => return true,
-                Err(Errno::EAGAIN) => self.pass_barriers().await,
+                Err(Stop::Failed(Errno::EAGAIN)) => self.pass_barriers().await,
                 // Other nodes hear of the step a moment later.
                 Err(error) => self.retry(error, &mut warned, if map.is_frozen() { WAIT } else { RETRY }).await,
             }
@@ -167,7 +168,7 @@ impl Job {
         false
     }
 
-    async fn retry(&self, error: Errno, warned: &mut Instant, pause: Duration) {
+    async fn retry(&self, error: Stop, warned: &mut Instant, pause: Duration) {
         if warned.elapsed() >= WARN_EVERY {
             tracing::warn!(set = %self.set, "a layout change or rebalance is waiting for a set: {error}");
             *warned = Instant::now();

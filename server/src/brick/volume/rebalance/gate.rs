@@ -1,19 +1,18 @@
 //! Refuses calls from other sets that a layout change or a handover has made premature or out of date. The answer is
-//! EHOSTDOWN, so the operation behind the call starts again with what is true by then. Also refuses claims and directory
+//! `Retry`, so the operation behind the call starts again with what is true by then. Also refuses claims and directory
 //! copies for which a full set has no room.
 
 use crate::brick::records::effect::Item;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::PeerCall;
 use crate::brick::volume::data::space::{check_records, wait_for_inodes};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 
 /// Checks a call before the set answers it.
-pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
+pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Stop> {
     match call {
         PeerCall::Prepare { items, .. } if items.iter().any(|item| renames_sealed(engine, item)) => {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         // The record, the claim and the directory of the claim.
         PeerCall::Prepare { items, .. } if items.iter().any(|item| matches!(item, Item::Name { new: Some(_), .. })) => {
@@ -46,7 +45,7 @@ pub fn check(engine: &mut SetEngine, call: &PeerCall) -> Result<(), Errno> {
         }
         _ => false,
     };
-    if is_refused { Err(Errno::EHOSTDOWN) } else { Ok(()) }
+    if is_refused { Err(Stop::UNAVAILABLE) } else { Ok(()) }
 }
 
 /// Whether an item takes a name from an object that is about to leave. Its handover does not hold the names that this

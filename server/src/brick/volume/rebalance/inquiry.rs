@@ -5,6 +5,7 @@ use super::placement::{is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
 use super::{Site, ask, is_upgraded, live_sets, overflow};
 use crate::brick::records::effect::Place;
+use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, SetFacts, Skipped, Survey};
@@ -21,13 +22,13 @@ const PAGE_TURNS: usize = 128;
 const PAGE_DIRS: usize = 256;
 
 /// An answer, or the set that did not give one.
-pub type Answered<T> = Result<T, (SetId, Errno)>;
+pub type Answered<T> = Result<T, (SetId, Stop)>;
 
 /// The facts of every set.
 pub async fn facts(volume: &Volume) -> Answered<BTreeMap<SetId, SetFacts>> {
     let of_set = async |set| match ask(volume, set, Call::Facts { full: None }).await {
         Ok(Reply::Facts(facts)) => Ok((set, facts)),
-        other => Err((set, other.err().unwrap_or(Errno::EPROTO))),
+        other => Err((set, other.err().unwrap_or(Errno::EPROTO.into()))),
     };
     Ok(try_join_all(live_sets(volume).into_iter().map(of_set)).await?.into_iter().collect())
 }
@@ -47,16 +48,11 @@ pub async fn survey(volume: &Volume, layout: &Layout, leaving: &BTreeSet<SetId>)
 }
 
 /// What one set would move, without the parts of striped files.
-pub(super) async fn survey_set(
-    volume: &Volume,
-    set: SetId,
-    layout: &Layout,
-    is_leaving: bool,
-) -> Result<Survey, Errno> {
+pub(super) async fn survey_set(volume: &Volume, set: SetId, layout: &Layout, is_leaving: bool) -> Result<Survey, Stop> {
     let (mut sum, mut cursor) = (Survey::default(), Some(Cursor::START));
     while let Some(from) = cursor {
         let call = Call::Survey { from, layout: layout.clone(), is_leaving };
-        let Reply::Survey(page, next) = ask(volume, set, call).await? else { return Err(Errno::EPROTO) };
+        let Reply::Survey(page, next) = ask(volume, set, call).await? else { return Err(Errno::EPROTO.into()) };
         (sum.total_bytes, sum.available_bytes, cursor) = (page.total_bytes, page.available_bytes, next);
         sum.stored += page.stored;
         sum.hard_linked += page.hard_linked;
@@ -65,9 +61,9 @@ pub(super) async fn survey_set(
     Ok(sum)
 }
 
-pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leaving: bool) -> Result<Reply, Errno> {
+pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leaving: bool) -> Result<Reply, Stop> {
     if layout.runs.is_empty() {
-        return Err(Errno::EPROTO);
+        return Err(Errno::EPROTO.into());
     }
     let SetFacts { total_bytes, available_bytes, .. } = overflow::answer_facts(site, None)?;
     let (mut stored, mut moves, mut hard_linked) = (Shares::default(), BTreeMap::<SetId, Shares>::new(), 0);
@@ -118,7 +114,7 @@ pub async fn names_on(volume: &Volume, lost: &BTreeSet<SetId>) -> Answered<(u64,
         loop {
             let (count, paths, next) = match ask(volume, set, Call::NamesOn { after, sets: lost.clone() }).await {
                 Ok(Reply::Names { count, paths, next }) => (count, paths, next),
-                other => return Err((set, other.err().unwrap_or(Errno::EPROTO))),
+                other => return Err((set, other.err().unwrap_or(Errno::EPROTO.into()))),
             };
             total += count;
             let reason = "it was stored on a removed brick";
@@ -133,14 +129,14 @@ pub async fn names_on(volume: &Volume, lost: &BTreeSet<SetId>) -> Answered<(u64,
     Ok((total, listed))
 }
 
-pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<SetId>) -> Result<Reply, Errno> {
-    let mut dirs = site.with(|engine, _| engine.store.claim_parents())?;
+pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<SetId>) -> Result<Reply, Stop> {
+    let mut dirs = site.with(|engine, _| Ok(engine.store.claim_parents()?))?;
     dirs.retain(|dir| Some(*dir) > after);
     dirs.sort_unstable();
     let next = (dirs.len() > PAGE_DIRS).then(|| dirs[PAGE_DIRS - 1]);
     let (layout, mut count, mut paths) = (site.map().layout.clone(), 0, Vec::new());
     for dir in dirs.into_iter().take(PAGE_DIRS) {
-        for name in site.with(|engine, _| engine.store.claimed_names(&dir))? {
+        for name in site.with(|engine, _| Ok(engine.store.claimed_names(&dir)?))? {
             // A claim in a slot that has moved away may be out of date.
             let is_own = layout.dentry_set(&dir, &Name::new(name.clone())?) == site.set;
             site.with(|engine, _| {

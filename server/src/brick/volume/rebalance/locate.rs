@@ -3,6 +3,7 @@
 
 use super::calls::{Call, Presence, Reply};
 use super::{Site, ask, live_sets};
+use crate::brick::set::Stop;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -29,9 +30,9 @@ impl Address {
     }
 }
 
-/// Refuses a call that has not run yet: with EHOSTDOWN while its object is in transit, and with ESTALE if its object or
+/// Refuses a call that has not run yet: with `Retry` while its object is in transit, and with ESTALE if its object or
 /// the set that it was sent to has gone.
-pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Errno> {
+pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Stop> {
     let Some(first) = fop.objects()[0].filter(|_| state.map.elastic.is_some()) else { return Ok(()) };
     let map = state.map.clone();
     if matches!(fop, Fop::Release { .. }) {
@@ -39,18 +40,18 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Er
     }
     // A listing merges pages of all sets, which must be of one layout and one run.
     if matches!(fop, Fop::ReadDir { .. }) && header.generation != map.layout.generation {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let is_stale = |object: &ObjectRef| match object.gfid == Gfid::ROOT {
         true => object.home != map.root_home,
         false => map.is_retired(object.home),
     };
     if map.has_moves() && (map.is_retired(SetId(header.set)) || fop.objects().iter().flatten().any(is_stale)) {
-        return Err(Errno::ESTALE);
+        return Err(Errno::ESTALE.into());
     }
     // The client has not heard of a new set yet, and does not know where it is led.
     if header.epoch == 0 || fop.goes_to_home() && !state.is_here(first.home) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if !fop.goes_to_home() || first.gfid == Gfid::ROOT || !map.has_moves() {
         return Ok(());
@@ -59,11 +60,11 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Er
     let Ok(engine) = state.set(first.home) else { return Ok(()) };
     for object in std::iter::once(first).chain(second) {
         if engine.transit.is_sealed(&object.gfid) {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         match engine.store.meta(&object.gfid) {
-            Ok(meta) if meta.home != object.home => return Err(Errno::ESTALE),
-            Err(Errno::ESTALE) => return Err(Errno::ESTALE),
+            Ok(meta) if meta.home != object.home => return Err(Errno::ESTALE.into()),
+            Err(Errno::ESTALE) => return Err(Errno::ESTALE.into()),
             Ok(_) | Err(_) => {}
         }
     }
@@ -92,19 +93,19 @@ pub async fn explain(volume: &Volume, address: Address, reply: FopReply) -> FopR
             FopReply { go_to: Some(first.filter(|_| address.is_to_home).unwrap_or(stays)), homes, ..reply }
         }
         // Its objects are in place, so it has met another directory that was on its way.
-        Ok(_) if map.is_moving() => FopReply::failed(reply.request, Errno::EHOSTDOWN),
+        Ok(_) if map.is_moving() => Stop::UNAVAILABLE.reply(reply.request),
         Ok(_) => reply,
-        Err(errno) => FopReply::failed(reply.request, errno),
+        Err(errno) => errno.reply(reply.request),
     }
 }
 
 /// The new home of each object that has one. ESTALE if one of them is nowhere.
-async fn find_homes(volume: &Volume, map: &VolumeMap, address: Address) -> Result<[Option<SetId>; 2], Errno> {
+async fn find_homes(volume: &Volume, map: &VolumeMap, address: Address) -> Result<[Option<SetId>; 2], Stop> {
     let mut homes = [None; 2];
     for (home, object) in homes.iter_mut().zip(address.objects) {
         let Some(object) = object else { continue };
         let found = match object.gfid {
-            Gfid::ROOT if map.is_frozen() || map.is_retired(map.root_home) => return Err(Errno::EHOSTDOWN),
+            Gfid::ROOT if map.is_frozen() || map.is_retired(map.root_home) => return Err(Stop::UNAVAILABLE),
             Gfid::ROOT => map.root_home,
             gfid => find(volume, gfid, Some(address.client)).await?.ok_or(Errno::ESTALE)?,
         };
@@ -114,25 +115,25 @@ async fn find_homes(volume: &Volume, map: &VolumeMap, address: Address) -> Resul
 }
 
 /// The home of an object; `None` if it is gone. A silent set is never taken for an absence.
-pub async fn find(volume: &Volume, gfid: Gfid, client: Option<ClientId>) -> Result<Option<SetId>, Errno> {
+pub async fn find(volume: &Volume, gfid: Gfid, client: Option<ClientId>) -> Result<Option<SetId>, Stop> {
     // One round can ask the destination before a move and the source after it. The second round then finds it.
     for _ in 0..2 {
         let sets = live_sets(volume);
         let answers = join_all(sets.iter().map(|set| ask(volume, *set, Call::Locate { gfid, client }))).await;
-        let says = |answer: &Result<Reply, Errno>, what| matches!(answer, Ok(Reply::Presence(it)) if *it == what);
+        let says = |answer: &Result<Reply, Stop>, what| matches!(answer, Ok(Reply::Presence(it)) if *it == what);
         if let Some(at) = answers.iter().position(|answer| says(answer, Presence::Home)) {
             return Ok(Some(sets[at]));
         }
         if !answers.iter().all(|answer| says(answer, Presence::Absent)) {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
     }
     let map = volume.lock().map.clone();
     // A directory whose home was lost is about to get another.
-    if map.is_after_loss() && map.layout_change().is_some() { Err(Errno::EHOSTDOWN) } else { Ok(None) }
+    if map.is_after_loss() && map.layout_change().is_some() { Err(Stop::UNAVAILABLE) } else { Ok(None) }
 }
 
-pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> Result<Presence, Errno> {
+pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> Result<Presence, Stop> {
     site.with(|engine, _| {
         let is_awaited = client.is_some_and(|id| engine.transit.awaited.get(gfid).is_some_and(|all| all.contains(&id)));
         if is_awaited || engine.transit.may_have_left(gfid) {
@@ -142,7 +143,7 @@ pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> R
             Ok(meta) if meta.home == engine.id => Ok(Presence::Home),
             Ok(_) if engine.held.brings(gfid) => Ok(Presence::InTransit),
             Ok(_) | Err(Errno::ESTALE) => Ok(Presence::Absent),
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     })
 }

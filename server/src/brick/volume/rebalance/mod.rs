@@ -47,7 +47,7 @@ pub(super) mod worker;
 mod xattrs;
 
 use super::{PeerCall, PeerReply, Volume};
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -82,26 +82,26 @@ impl Site<'_> {
         self.volume.lock().map.clone()
     }
 
-    /// Runs `work` on the set under the volume's lock. EHOSTDOWN if the set is not led here any more.
-    fn with<T>(self, work: impl FnOnce(&mut SetEngine, Timestamp) -> Result<T, Errno>) -> Result<T, Errno> {
+    /// Runs `work` on the set under the volume's lock. `Retry` if the set is not led here any more.
+    fn with<T>(self, work: impl FnOnce(&mut SetEngine, Timestamp) -> Result<T, Stop>) -> Result<T, Stop> {
         let mut state = self.volume.lock();
         let now = state.now();
         work(state.set(self.set)?, now)
     }
 }
 
-async fn ask(volume: &Volume, to: SetId, call: Call) -> Result<Reply, Errno> {
+async fn ask(volume: &Volume, to: SetId, call: Call) -> Result<Reply, Stop> {
     match volume.peer(to, PeerCall::Elastic(Box::new(call))).await? {
         PeerReply::Elastic(reply) => Ok(*reply),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
 /// Sends a call that may be repeated. A set whose replication window is full refuses it, and has room again after a flush.
-async fn deliver(volume: &Volume, to: SetId, call: Call) -> Result<(), Errno> {
+async fn deliver(volume: &Volume, to: SetId, call: Call) -> Result<(), Stop> {
     for _ in 1..DELIVERIES_MAX {
         match ask(volume, to, call.clone()).await {
-            Err(Errno::EHOSTDOWN) => flush(volume, to).await?,
+            Err(Stop::Retry(_)) => flush(volume, to).await?,
             other => return other.map(drop),
         };
     }
@@ -126,10 +126,10 @@ fn is_upgraded(volume: &Volume) -> bool {
 }
 
 /// Flushes a set on all its replicas. Returns the set's life, which changes when it may have lost unflushed changes.
-async fn flush(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+async fn flush(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     match volume.peer(set, PeerCall::Barrier).await? {
         PeerReply::DoneIn { life } => Ok(life),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 

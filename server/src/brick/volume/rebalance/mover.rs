@@ -16,7 +16,7 @@ use crate::brick::records::effect::{Claim, Commitment, Item, Old, Outcome, Parti
 use crate::brick::records::handover::{Arrival, Image, Role};
 use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::set::admission::transit::{Leaving, Withheld};
-use crate::brick::set::{Committed, SetEngine, Stage};
+use crate::brick::set::{Committed, SetEngine, Stage, Stop};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
 use crate::brick::volume::recovery::outbox;
@@ -85,15 +85,21 @@ pub enum Refused {
     #[error("the run was stopped")]
     Stopped,
     #[error("it could not be read or stored: {0}")]
-    Failed(Errno),
+    Failed(Stop),
 }
 
 impl From<Errno> for Refused {
     fn from(errno: Errno) -> Refused {
-        match errno {
-            Errno::EHOSTDOWN | Errno::EAGAIN => Refused::Unavailable,
-            Errno::ESTALE | Errno::ENOENT => Refused::Gone,
-            Errno::ENOSPC => Refused::NoSpace,
+        Stop::from(errno).into()
+    }
+}
+
+impl From<Stop> for Refused {
+    fn from(stop: Stop) -> Refused {
+        match stop {
+            Stop::Retry(_) | Stop::Failed(Errno::EAGAIN) => Refused::Unavailable,
+            Stop::Failed(Errno::ESTALE | Errno::ENOENT) => Refused::Gone,
+            Stop::Failed(Errno::ENOSPC) => Refused::NoSpace,
             other => Refused::Failed(other),
         }
     }
@@ -270,7 +276,7 @@ impl Handover {
             return Ok(());
         }
         let target = match kind {
-            Kind::Symlink => site.with(|engine, _| engine.store.image(&gfid))?.target,
+            Kind::Symlink => site.with(|engine, _| Ok(engine.store.image(&gfid)?))?.target,
             _ => Vec::new(),
         };
         self.note_asked(site, to);
@@ -406,7 +412,7 @@ impl Handover {
             return Err(Refused::Busy);
         }
         placement::check_source(&mut state, site.set, &self.what)?;
-        let blame = |error: Errno| if error == Errno::ENOSPC { Refused::SourceFull } else { error.into() };
+        let blame = |error: Stop| if error == Errno::ENOSPC { Refused::SourceFull } else { error.into() };
         let now = state.now();
         let engine = source(&mut state, site.set)?;
         engine.check_undecided(&tx)?;
@@ -430,7 +436,7 @@ impl Handover {
     }
 
     /// If this fails, the handover is committed all the same, and `departure::resume` goes on with it.
-    fn depart(&self, site: Site<'_>, flushed: Result<(), Errno>) {
+    fn depart(&self, site: Site<'_>, flushed: Result<(), Stop>) {
         let tx = self.tx.id;
         let departed = site.with(|engine, now| {
             let departed = flushed.and_then(|()| match engine.transit.withheld.get(&tx) {

@@ -4,16 +4,16 @@
 use super::calls::{Call, Reply};
 use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
+use crate::brick::set::Stop;
 use crate::brick::volume::data::space::{Capacity, Level, OBJECT_BYTES};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::make::Order;
 use crate::brick::volume::namespace::rename::name_item;
 use crate::brick::volume::namespace::transaction::{NotPrepared, Tx};
 use crate::brick::volume::namespace::{directories, lookup, make, transaction};
-use crate::brick::volume::{State, Stop, Volume, known};
+use crate::brick::volume::{State, Volume, known};
 use brickfs_common::cluster::elastic::SetFacts;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::volume_spec;
@@ -53,13 +53,13 @@ fn note_full(state: &mut State, site: Site<'_>, full: Option<SetId>) {
     }
 }
 
-pub(super) fn answer_capacity(site: Site<'_>, full: Option<SetId>) -> Result<Capacity, Errno> {
+pub(super) fn answer_capacity(site: Site<'_>, full: Option<SetId>) -> Result<Capacity, Stop> {
     let mut state = site.volume.lock();
     note_full(&mut state, site, full);
     state.measure_capacity(site.set)
 }
 
-pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Errno> {
+pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Stop> {
     let mut state = site.volume.lock();
     note_full(&mut state, site, full);
     let old_mounts = state.clients.by_id.values().filter(|client| client.session > 0 && client.is_too_old).count();
@@ -96,7 +96,7 @@ fn better_set(map: &VolumeMap, room: &BTreeMap<SetId, Capacity>, than: SetId) ->
 }
 
 /// The set that takes new objects in place of `owner`, which is led here. `None` if no other one is better off.
-pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Errno> {
+pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Stop> {
     let level = {
         let mut state = volume.lock();
         let least = volume_spec::min_free_percent(&state.map.options);
@@ -167,7 +167,7 @@ async fn prepare_and_commit(
     };
     let mut state = volume.lock();
     if !takes_files(&state.map, home) {
-        return Err(Errno::EHOSTDOWN.into());
+        return Err(Stop::UNAVAILABLE.into());
     }
     let engine = state.set(home)?;
     if !is_free || engine.takes_entries(&parent)? != Ok(true) {

@@ -7,6 +7,7 @@
 use super::calls::{Call, Reply};
 use super::{Site, ask, live_sets};
 use crate::brick::records::effect::{Claim, Item, Old, Place};
+use crate::brick::set::Stop;
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::transaction::ATTEMPTS_MAX;
@@ -18,7 +19,7 @@ use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::Name;
 
 /// The dentry set of a name, which knows the name when this returns. Call it before holding anything.
-pub async fn owner_of(volume: &Volume, parent: Gfid, name: &Name) -> Result<SetId, Errno> {
+pub async fn owner_of(volume: &Volume, parent: Gfid, name: &Name) -> Result<SetId, Stop> {
     let (owner, former) = {
         let state = volume.lock();
         let owner = state.dentry_set(&parent, name);
@@ -32,7 +33,7 @@ pub async fn owner_of(volume: &Volume, parent: Gfid, name: &Name) -> Result<SetI
     Ok(owner)
 }
 
-async fn fetch(volume: &Volume, (owner, former): (SetId, SetId), parent: Gfid, name: &Name) -> Result<(), Errno> {
+async fn fetch(volume: &Volume, (owner, former): (SetId, SetId), parent: Gfid, name: &Name) -> Result<(), Stop> {
     // The claims of a set that was given up are lost, but every home still has its names.
     let is_lost = volume.lock().map.is_retired(former);
     for set in if is_lost { live_sets(volume) } else { vec![former] } {
@@ -40,7 +41,7 @@ async fn fetch(volume: &Volume, (owner, former): (SetId, SetId), parent: Gfid, n
             Reply::Name(Old::Native(gfid, _)) => Claim { gfid, home: set },
             Reply::Name(Old::Claim(claim)) if !is_lost => claim,
             Reply::Name(_) => continue,
-            _ => return Err(Errno::EPROTO),
+            _ => return Err(Errno::EPROTO.into()),
         };
         if claim.home != owner {
             install(volume, owner, (parent, name), claim).await?;
@@ -55,10 +56,10 @@ pub(super) async fn install(
     owner: SetId,
     (parent, name): (Gfid, &Name),
     claim: Claim,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let place = Place::new(parent, name);
     let is_true =
-        async |claim| Ok::<_, Errno>(matches!(lookup::confirm(volume, parent, name, claim, 0).await?, Seen::Found(_)));
+        async |claim| Ok::<_, Stop>(matches!(lookup::confirm(volume, parent, name, claim, 0).await?, Seen::Found(_)));
     for _ in 0..ATTEMPTS_MAX {
         let (old, _) = lookup::see_elsewhere(volume, owner, parent, name).await?;
         match old {
@@ -76,11 +77,11 @@ pub(super) async fn install(
             return Ok(());
         }
     }
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
 /// Makes the claims for an object's names. A name has none if the primary lacked it during a sweep and was healed later.
-pub(super) async fn restore_claims(site: Site<'_>, gfid: Gfid, places: &[Place]) -> Result<(), Errno> {
+pub(super) async fn restore_claims(site: Site<'_>, gfid: Gfid, places: &[Place]) -> Result<(), Stop> {
     for place in places {
         let (parent, name) = (place.parent(), Name::new(place.name.clone())?);
         let (owner, claim) = (site.map().layout.dentry_set(&parent, &name), Claim { gfid: gfid.0, home: site.set });
@@ -99,7 +100,7 @@ pub(super) async fn withdraw(
     owner: SetId,
     (parent, name): (Gfid, &Name),
     claim: Claim,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let place = Place::new(parent, name);
     let (old, name_changes) = lookup::see_elsewhere(volume, owner, parent, name).await?;
     if old == Old::Claim(claim)
@@ -110,7 +111,7 @@ pub(super) async fn withdraw(
     Ok(())
 }
 
-pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Errno> {
+pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Stop> {
     let look = outbox::settled(&mut site.volume.lock(), site.set)?.look_below(&place.parent(), &place.name)?;
     Ok(Reply::Name(old_of(look)))
 }

@@ -5,6 +5,7 @@ use super::calls::{Call, Cursor, Reply};
 use super::mover::Refused;
 use super::walk::{Walk, amount_of, path_of};
 use super::{Site, agreement, ask, locate};
+use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
 use brickfs_common::cluster::elastic::{Amount, Survey};
 use brickfs_common::cluster::map::VolumeMap;
@@ -35,7 +36,7 @@ pub(super) async fn destination(site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> 
     Ok(Some(map.place_of_part(stripes, ObjectRef { home, ..file }, piece_of(gfid)).home))
 }
 
-async fn home_of(volume: &Volume, map: &VolumeMap, file: ObjectRef) -> Result<Option<SetId>, Errno> {
+async fn home_of(volume: &Volume, map: &VolumeMap, file: ObjectRef) -> Result<Option<SetId>, Stop> {
     let is_in_place = !map.is_retired(file.home)
         && volume.attr_on(file.home, file.gfid).await?.is_some_and(|attr| attr.home == file.home);
     if is_in_place { Ok(Some(file.home)) } else { locate::find(volume, file.gfid, None).await }
@@ -48,7 +49,7 @@ pub(super) async fn survey(
     (set, is_leaving): (SetId, bool),
     layout: &Layout,
     sum: &mut Survey,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let Some(stripes) = volume.stripes() else { return Ok(()) };
     let (mut held, mut after) = (Amount::default(), None);
     loop {
@@ -72,7 +73,7 @@ pub(super) async fn survey(
 }
 
 /// The parts on a set that are not where they belong. One whose file cannot be found now counts too.
-pub(super) async fn count_misplaced(site: Site<'_>, map: &VolumeMap) -> Result<Amount, Errno> {
+pub(super) async fn count_misplaced(site: Site<'_>, map: &VolumeMap) -> Result<Amount, Stop> {
     let (mut misplaced, mut after) = (Amount::default(), None);
     loop {
         let page = ask_parts(site.volume, site.set, after).await?;
@@ -91,14 +92,14 @@ pub async fn ask_files(
     volume: &Volume,
     set: SetId,
     from: Cursor,
-) -> Result<(Vec<(Gfid, String)>, Option<Cursor>), Errno> {
+) -> Result<(Vec<(Gfid, String)>, Option<Cursor>), Stop> {
     match ask(volume, set, Call::StripedFiles { from }).await? {
         Reply::StripedFiles(files, next) => Ok((files, next)),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
-pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Errno> {
+pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Stop> {
     let (mut files, mut walk) = (Vec::new(), Walk::from(from));
     for _ in 0..PAGE_TURNS {
         let Some(found) = walk.next(site)? else { return Ok(Reply::StripedFiles(files, None)) };
@@ -111,15 +112,15 @@ pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Errno> {
 }
 
 /// The next parts on a set with their allocated bytes, in ascending order; none at the end.
-pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Result<Vec<(Gfid, u64)>, Errno> {
+pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Result<Vec<(Gfid, u64)>, Stop> {
     match ask(volume, set, Call::Parts { after }).await? {
         Reply::Parts(parts) => Ok(parts),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
-pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Errno> {
-    let (map, mut parts) = (site.map(), site.with(|engine, _| engine.store.orphans())?);
+pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Stop> {
+    let (map, mut parts) = (site.map(), site.with(|engine, _| Ok(engine.store.orphans()?))?);
     parts.retain(|gfid| map.is_part(*gfid) && Some(*gfid) > after);
     parts.sort_unstable();
     parts.truncate(PAGE_PARTS);

@@ -3,12 +3,12 @@
 use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
 use crate::brick::records::effect::Place;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::capacity::can_store;
 use crate::brick::volume::State;
 use crate::brick::volume::data::space::{Capacity, OBJECT_BYTES};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
@@ -26,7 +26,7 @@ pub fn is_linked(attr: &Attr) -> bool {
 
 /// The set on which an object with this name belongs: the name's dentry set. A hard-linked file goes by its gfid instead,
 /// so that all its names agree, and it stays put while backups that link to it come and go.
-pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, Errno> {
+pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, Stop> {
     let (dir, name) =
         if is_linked(attr) { (attr.gfid, b"links".to_vec()) } else { (place.parent(), place.name.clone()) };
     Ok(layout.dentry_set(&dir, &Name::new(name)?))
@@ -55,9 +55,9 @@ pub struct Destinations {
 }
 
 impl Destinations {
-    pub async fn ask(site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<Destinations, Errno> {
+    pub async fn ask(site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<Destinations, Stop> {
         let mut others = overflow::ask_all(site.volume, None).await;
-        let own = others.remove(&site.set).ok_or(Errno::EHOSTDOWN)?;
+        let own = others.remove(&site.set).ok_or(Stop::UNAVAILABLE)?;
         // A move to a set that lacks a replica would leave the object with fewer copies than it has.
         others.retain(|set, _| {
             map.sets.get(usize::from(set.0)).is_some_and(|set| set.is_whole()) && !map.is_leaving(*set)
@@ -85,7 +85,7 @@ impl Destinations {
         let is_like_source = |it: &Capacity| it.limits.shared_with(self.own.limits) == self.own.limits;
         let image = match self.others.values().all(is_like_source) {
             true => None,
-            false => Some(site.with(|engine, _| engine.store.image(&what.gfid))?),
+            false => Some(site.with(|engine, _| Ok(engine.store.image(&what.gfid)?))?),
         };
         let supports = |it: &Capacity| {
             is_like_source(it) || image.iter().all(|image| can_store(it.limits, image, what.places.len()))

@@ -12,8 +12,8 @@ use super::walk::{Cursor, Walk};
 use super::{RECORD_BYTES_MAX, Site, arrival, deliver, departure, flush, groups, steps};
 use crate::brick::records::effect::{Claim, Item, Old, Outcome, Place, Step};
 use crate::brick::records::handover::{Arrival, HandoverStep};
-use crate::brick::set::SetEngine;
 use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::transaction;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -62,7 +62,7 @@ pub fn split(places: &[Place]) -> (&[Place], &[Place]) {
 }
 
 /// Whether a file has names on its source that its commit does not list.
-pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<bool, Errno> {
+pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<bool, Stop> {
     let listed: usize = arrival.places.iter().map(|place| record_bytes(place.name.len())).sum();
     if arrival.kind == Kind::Directory || listed + record_bytes(NAME_MAX) <= NAMES_BYTES_MAX {
         return Ok(false);
@@ -86,16 +86,16 @@ pub async fn run(site: Site<'_>, tx: TxId, known: Option<&[Place]>) {
     }
     match move_names(site, tx, known).await {
         Ok(()) => transaction::finish_now(site.volume, site.set, tx).await,
-        Err(Errno::EHOSTDOWN) => tracing::debug!(set = %site.set, %tx, "the names of a file wait for another set"),
+        Err(Stop::Retry(_)) => tracing::debug!(set = %site.set, %tx, "the names of a file wait for another set"),
         Err(error) => tracing::warn!(set = %site.set, %tx, "the names of a file cannot be moved yet: {error}"),
     }
     switch(running, waiting);
 }
 
-async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result<(), Errno> {
+async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result<(), Stop> {
     let (to, gfid, listed) = site.with(|engine, _| {
         let handover = engine.committed.get(&tx).and_then(|it| it.commitment.handover());
-        handover.map(|(to, gfid, arrival)| (to, gfid, arrival.places.clone())).ok_or(Errno::EHOSTDOWN)
+        handover.map(|(to, gfid, arrival)| (to, gfid, arrival.places.clone())).ok_or(Stop::UNAVAILABLE)
     })?;
     if departure::is_lost(site, tx, to).await? {
         return departure::resume_one(site, tx, to).await;
@@ -115,13 +115,13 @@ async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result
     send(site, to, order(Action::Link, &places)).await?;
     // A destination that lost a link with the power and then dropped its claim would take the name for free.
     if flush_all(site, &sets).await? != lives {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     for (owner, places) in &by_owner {
         send(site, *owner, order(Action::Claim, places)).await?;
     }
     if flush_all(site, &sets).await? != lives {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     send(site, site.set, order(Action::Unlink, &places)).await?;
     // A name that a power loss brought back would be moved again, although a program may have removed it since.
@@ -129,19 +129,19 @@ async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result
     departure::resume_one(site, tx, to).await
 }
 
-async fn flush_all(site: Site<'_>, sets: &BTreeSet<SetId>) -> Result<Vec<u64>, Errno> {
+async fn flush_all(site: Site<'_>, sets: &BTreeSet<SetId>) -> Result<Vec<u64>, Stop> {
     try_join_all(sets.iter().map(|set| flush(site.volume, *set))).await
 }
 
-async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Errno> {
+async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Stop> {
     for places in all.places.chunks(NAMES_AT_ONCE) {
         deliver(site.volume, set, Call::Relink(Order { places: places.to_vec(), ..all })).await?;
     }
     Ok(())
 }
 
-fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>, Errno> {
-    let count = (site.with(|engine, _| engine.store.link_count(&gfid))? as usize).saturating_sub(listed.len());
+fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>, Stop> {
+    let count = (site.with(|engine, _| Ok(engine.store.link_count(&gfid)?))? as usize).saturating_sub(listed.len());
     let (listed, mut walk, mut places) = (BTreeSet::from_iter(listed), Walk::from(Cursor::START), Vec::new());
     while places.len() < count {
         let found = walk.next(site)?.ok_or(Errno::ENOENT)?.into_iter();
@@ -152,12 +152,12 @@ fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>
 }
 
 /// Carries out an order. A freeze does not stop it, because the freeze waits for the end of the handover.
-pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Errno> {
+pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Stop> {
     let (Order { tx, gfid, .. }, generation) = (order, site.map().layout.generation);
     site.with(|engine, now| {
         let places = order.places.clone();
         let step = match order.action {
-            _ if engine.is_asking() || generation != order.generation => return Err(Errno::EHOSTDOWN),
+            _ if engine.is_asking() || generation != order.generation => return Err(Stop::UNAVAILABLE),
             Action::Claim => return change_claims(engine, now, order),
             Action::Link if engine.held.object_holder(gfid) == Some(*tx) => {
                 places.iter().try_for_each(|place| engine.check_way(place, &[*gfid]))?;
@@ -167,14 +167,14 @@ pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Errno> {
             Action::Unlink if engine.transit.withheld.contains_key(tx) => {
                 HandoverStep::DropNames { gfid: *gfid, places }
             }
-            Action::Link | Action::Unlink => return Err(Errno::EHOSTDOWN),
+            Action::Link | Action::Unlink => return Err(Stop::UNAVAILABLE),
         };
         let restored = arrival::restore_parents(engine, (Kind::File, &order.places), 0)?;
         steps::apply(engine, now, std::iter::once(step).chain(restored))
     })
 }
 
-fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Result<(), Errno> {
+fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Result<(), Stop> {
     let Order { gfid, from, to, .. } = *order;
     for place in &order.places {
         let leads_to_source = match engine.id == from {
@@ -190,9 +190,9 @@ fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Resul
 
 /// Makes a name that this set owns lead to the next home of its object. As long as the object bears the name here,
 /// the claim is not used.
-pub fn redirect(engine: &mut SetEngine, now: Timestamp, place: &Place, claim: Claim) -> Result<(), Errno> {
+pub fn redirect(engine: &mut SetEngine, now: Timestamp, place: &Place, claim: Claim) -> Result<(), Stop> {
     if engine.held.name_holder(place).is_some() {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let new = (claim.home != engine.id).then_some(claim);
     let (tx, items) = (TxId([0; 16]), vec![Item::Name { place: place.clone(), new, old: Old::Absent }]);

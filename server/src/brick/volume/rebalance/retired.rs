@@ -1,22 +1,23 @@
 //! Answers in place of a set that remove-brick has removed: it has nothing, and has done all that it was asked to.
 
 use crate::brick::records::effect::Item;
+use crate::brick::set::Stop;
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 
 /// The answer of a retired set.
-pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Errno> {
+pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Stop> {
     // Directories of a set that was given up get new homes during the layout change. Until then they are not gone.
     let is_repairing = map.is_after_loss() && map.layout_change().is_some();
     match call {
         PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Describe { .. } if is_repairing => {
-            Err(Errno::EHOSTDOWN)
+            Err(Stop::UNAVAILABLE)
         }
         PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Confirm { .. } => Ok(PeerReply::Attr(None)),
-        PeerCall::Describe { .. } => Err(Errno::ENOENT),
-        PeerCall::AccessAcl { .. } => Err(Errno::ESTALE),
+        PeerCall::Describe { .. } => Err(Errno::ENOENT.into()),
+        PeerCall::AccessAcl { .. } => Err(Errno::ESTALE.into()),
         PeerCall::HasDir { .. } => Ok(PeerReply::HasDir { has_it: false, closings: 0 }),
         PeerCall::Prepare { items, .. } if items.iter().all(|item| matches!(item, Item::Close { .. })) => {
             Ok(PeerReply::Prepared { olds: Vec::new(), is_held: false })
@@ -27,8 +28,8 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Errno> {
         PeerCall::Await { .. } | PeerCall::DropClaim { .. } | PeerCall::UnlockRenames { .. } => Ok(PeerReply::Done),
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } => Ok(PeerReply::Done),
         // Its slots and its root are about to get other owners.
-        PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Errno::EHOSTDOWN),
-        PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Errno::EHOSTDOWN),
-        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EHOSTDOWN),
+        PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Stop::UNAVAILABLE),
+        PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Stop::UNAVAILABLE),
+        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Stop::UNAVAILABLE),
     }
 }

@@ -6,7 +6,7 @@ use super::{Site, ask, flush, is_upgraded, sweep, xattrs};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::{HandoverStep, Image};
 use crate::brick::records::meta::Meta;
-use crate::brick::set::{SetEngine, Stage};
+use crate::brick::set::{SetEngine, Stage, Stop};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::{outbox, scan};
 use brickfs_common::attr::Timestamp;
@@ -18,7 +18,7 @@ use brickfs_common::ids::{Gfid, SetId};
 
 /// Does the work of the step that `map` is at, unless that is the moving of files. EAGAIN: transactions have to pass
 /// their barriers first.
-pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     match map.layout_change().map(|change| (change.phase, change.root_home)) {
         Some((Phase::Preparing, _)) => prepare(site, map).await,
         Some((Phase::Frozen, root_home)) => freeze(site, map, root_home).await,
@@ -31,17 +31,17 @@ pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     }
 }
 
-async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     // The freeze would have to wait for the recovery scan. After a loss, the scan itself waits for this change.
     if outbox::settled(&mut site.volume.lock(), site.set)?.in_doubt && !map.is_after_loss() {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     // The root directory of a new brick lacks the group and the default ACL that its children inherit.
     pass_on_root(site, map).await?;
     flush(site.volume, site.set).await.map(drop)
 }
 
-async fn pass_on_root(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+async fn pass_on_root(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     match map.root_home == site.set {
         true => inheritance::pass_on(site.volume, ObjectRef { gfid: Gfid::ROOT, home: site.set }).await,
         false => Ok(()),
@@ -55,28 +55,28 @@ fn is_quiet(engine: &SetEngine) -> bool {
     engine.is_settled() && are_flushed && holds_nothing && engine.undecided.is_empty()
 }
 
-async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(), Errno> {
-    let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life) } else { Err(Errno::EAGAIN) })?;
+async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(), Stop> {
+    let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life) } else { Err(Errno::EAGAIN.into()) })?;
     let step = map.elastic.as_ref().map_or(0, |elastic| elastic.step);
     if map.root_home == site.set && root_home != site.set {
         hand_over_root(site, step, root_home).await?;
     } else if map.is_retired(map.root_home) && root_home == site.set {
-        let image = site.with(|engine, _| engine.store.image(&Gfid::ROOT))?;
+        let image = site.with(|engine, _| Ok(engine.store.image(&Gfid::ROOT)?))?;
         send_root(site, step, site.set, image).await?;
     }
-    if flush(site.volume, site.set).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    if flush(site.volume, site.set).await? == life { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
 /// The root cannot change during the freeze (`Transit::is_root_closed`). The map decides which set is its home, so the
 /// copy does no harm if the freeze is lifted.
-async fn hand_over_root(site: Site<'_>, step: u64, to: SetId) -> Result<(), Errno> {
+async fn hand_over_root(site: Site<'_>, step: u64, to: SetId) -> Result<(), Stop> {
     let image = site.with(|engine, _| image_of(engine, &Gfid::ROOT))?;
     let life = flush(site.volume, to).await?;
     send_root(site, step, to, image).await?;
-    if flush(site.volume, to).await? == life { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    if flush(site.volume, to).await? == life { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
-async fn send_root(site: Site<'_>, step: u64, to: SetId, mut image: Image) -> Result<(), Errno> {
+async fn send_root(site: Site<'_>, step: u64, to: SetId, mut image: Image) -> Result<(), Stop> {
     let more = if is_upgraded(site.volume) { xattrs::split_off(&mut image) } else { Vec::new() };
     ask(site.volume, to, Call::TakeRoot { step, image }).await?;
     xattrs::send(site, to, xattrs::Owner::Root(step), &more).await
@@ -88,7 +88,7 @@ pub(super) fn is_at(engine: &SetEngine, step: u64) -> bool {
 }
 
 /// The image of an object as its next home needs it.
-pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Errno> {
+pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Stop> {
     let mut image = engine.store.image(gfid)?;
     let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
     // The ctime that programs see also depends on the local file's, which does not move with it.
@@ -98,10 +98,10 @@ pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Err
     Ok(image)
 }
 
-pub(super) fn take_root(site: Site<'_>, step: u64, image: &Image) -> Result<Reply, Errno> {
+pub(super) fn take_root(site: Site<'_>, step: u64, image: &Image) -> Result<Reply, Stop> {
     site.with(|engine, now| {
         if !is_at(engine, step) {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         let settle = HandoverStep::Settle { gfid: Gfid::ROOT, image: Box::new(image.clone()) };
         apply(engine, now, [settle, HandoverStep::Arrive { gfid: Gfid::ROOT, places: Vec::new() }])?;
@@ -114,7 +114,7 @@ pub(super) fn apply(
     engine: &mut SetEngine,
     now: Timestamp,
     steps: impl IntoIterator<Item = HandoverStep>,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let effect = engine.commit(None, now, steps.into_iter().map(Step::Handover).collect(), Outcome::default())?;
     engine.note_touches(&effect, true);
     Ok(())
@@ -127,10 +127,10 @@ pub(super) fn has_handovers(engine: &SetEngine) -> bool {
         || engine.committed.values().any(|it| is_open(it.stage) && it.commitment.handover().is_some())
 }
 
-async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
-    site.with(|engine, _| if has_handovers(engine) { Err(Errno::EAGAIN) } else { Ok(()) })?;
+async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
+    site.with(|engine, _| if has_handovers(engine) { Err(Errno::EAGAIN.into()) } else { Ok(()) })?;
     if map.is_after_loss() && !scan::mend_sets(site.volume, vec![site.set]).await.is_done {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     flush(site.volume, site.set).await.map(drop)
 }

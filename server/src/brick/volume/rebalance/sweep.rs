@@ -6,6 +6,7 @@ use super::walk::{Cursor, Walk, dirs_in};
 use super::{Site, ask, flush, live_sets, owner, steps};
 use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::records::handover::HandoverStep;
+use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -24,7 +25,7 @@ struct Moved {
     claim: Claim,
 }
 
-pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     let Some(previous) = map.previous_layout() else { return Ok(()) };
     let flush_all = async || try_join_all(live_sets(site.volume).into_iter().map(|set| flush(site.volume, set))).await;
     let lives = flush_all().await?;
@@ -48,18 +49,20 @@ pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     }
     try_join_all(batch.into_iter().map(|moved| tell_owner(site, moved))).await?;
     // A set that has restarted meanwhile may have lost claims, and this one may have got names back.
-    if flush_all().await? == lives { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    if flush_all().await? == lives { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
 /// One message is enough in the usual case, where the owner knows nothing of the name. If the object has lost the
 /// name meanwhile, the claim is harmless, because the home denies it. It is withdrawn all the same: the directory may be
 /// gone too, and then nothing else would remove it.
-async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Errno> {
+async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Stop> {
     let Moved { owner, parent, name, claim } = moved;
     if site.with(|engine, _| Ok(engine.held.object_holder(&Gfid(claim.gfid)).is_none()))? {
         let reclaim = PeerCall::Reclaim { place: Place::new(parent, &name), old: Old::Absent, claim };
         if let PeerReply::Done = site.volume.peer(owner, reclaim).await? {
-            let has_name = site.with(|engine, _| engine.store.bears(&Gfid(claim.gfid), &parent, name.as_bytes()))?;
+            let has_name = site.with(|engine, _| {
+                engine.store.bears(&Gfid(claim.gfid), &parent, name.as_bytes()).map_err(Stop::from)
+            })?;
             return if has_name { Ok(()) } else { owner::withdraw(site.volume, owner, (parent, &name), claim).await };
         }
     }
@@ -67,7 +70,7 @@ async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Errno> {
 }
 
 /// The first set that has a copy of a lost directory becomes its home, so the files below it keep their paths.
-async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
+async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     let mut result = Ok(());
     for bucket in 0..=u8::MAX {
         for dir in dirs_in(site, bucket)?.into_iter().filter(|dir| *dir != Gfid::ROOT) {
@@ -80,7 +83,7 @@ async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Errno> {
     result
 }
 
-async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Errno> {
+async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Stop> {
     let mut first_copy = None;
     for set in live_sets(site.volume) {
         match ask(site.volume, set, Call::Remains { dir: gfid }).await? {
@@ -97,13 +100,13 @@ async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Errno> {
         Some(set) if set == site.set => {
             site.with(|engine, now| steps::apply(engine, now, [HandoverStep::Arrive { gfid, places: Vec::new() }]))
         }
-        Some(_) => Err(Errno::EAGAIN),
+        Some(_) => Err(Errno::EAGAIN.into()),
         // No copy has a name. The recovery scan moves what is in it to lost+found.
         None => Ok(()),
     }
 }
 
-pub(super) fn answer_remains(site: Site<'_>, dir: &Gfid) -> Result<Presence, Errno> {
+pub(super) fn answer_remains(site: Site<'_>, dir: &Gfid) -> Result<Presence, Stop> {
     site.with(|engine, _| {
         let Some((parent, name)) = engine.store.dir_place(dir)? else { return Ok(Presence::Absent) };
         Ok(match engine.store.entry(&parent, &name)?.filter(|meta| meta.gfid == *dir) {

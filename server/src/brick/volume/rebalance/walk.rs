@@ -3,10 +3,10 @@
 
 use super::Site;
 use crate::brick::records::effect::Place;
+use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_TEXT_MAX_BYTES};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -31,7 +31,7 @@ impl Cursor {
 /// A name, with its object's attributes or the reason why they cannot be read.
 pub struct Found {
     pub place: Place,
-    pub attr: Result<Attr, Errno>,
+    pub attr: Result<Attr, Stop>,
 }
 
 /// See the file's head.
@@ -53,14 +53,15 @@ impl Walk {
     }
 
     /// The next few names, perhaps none; `None` at the end.
-    pub fn next(&mut self, site: Site<'_>) -> Result<Option<Vec<Found>>, Errno> {
+    pub fn next(&mut self, site: Site<'_>) -> Result<Option<Vec<Found>>, Stop> {
         if self.names.is_empty() && !self.open_next_dir(site)? {
             return Ok(None);
         }
         let (parent, count) = (self.cursor.dir, self.names.len().min(NAMES_AT_ONCE));
         let found = site.with(|engine, _| {
             let look = |name: &Vec<u8>| {
-                let attr = engine.native(&parent, name).transpose()?.and_then(|meta| engine.store.attr(&meta.gfid));
+                let attr =
+                    engine.native(&parent, name).transpose()?.and_then(|meta| Ok(engine.store.attr(&meta.gfid)?));
                 Some(Found { place: Place { parent: parent.0, name: name.clone() }, attr })
             };
             Ok(self.names.iter().take(count).filter_map(look).collect())
@@ -70,7 +71,7 @@ impl Walk {
         Ok(Some(found))
     }
 
-    fn open_next_dir(&mut self, site: Site<'_>) -> Result<bool, Errno> {
+    fn open_next_dir(&mut self, site: Site<'_>) -> Result<bool, Stop> {
         while self.dirs.is_empty() {
             let Some(bucket) = self.bucket else { return Ok(false) };
             let mut dirs = dirs_in(site, bucket)?;
@@ -78,7 +79,7 @@ impl Walk {
             (self.dirs, self.bucket) = (dirs.into(), bucket.checked_add(1));
         }
         let dir = self.dirs[0];
-        let mut names = site.with(|engine, _| engine.store.scan_names(&dir))?;
+        let mut names = site.with(|engine, _| Ok(engine.store.scan_names(&dir)?))?;
         self.dirs.pop_front();
         names.sort_unstable();
         let passed = if dir == self.cursor.dir { self.cursor.passed } else { 0 };
@@ -88,8 +89,8 @@ impl Walk {
 }
 
 /// The directories and copies of directories whose gfids start with a byte, in ascending order.
-pub fn dirs_in(site: Site<'_>, bucket: u8) -> Result<Vec<Gfid>, Errno> {
-    let handles = site.with(|engine, _| engine.store.handles(bucket))?;
+pub fn dirs_in(site: Site<'_>, bucket: u8) -> Result<Vec<Gfid>, Stop> {
+    let handles = site.with(|engine, _| Ok(engine.store.handles(bucket)?))?;
     let mut dirs: Vec<Gfid> = handles.into_iter().filter_map(|(gfid, is_dir)| is_dir.then_some(gfid)).collect();
     dirs.extend((bucket == Gfid::ROOT.0[0]).then_some(Gfid::ROOT));
     dirs.sort_unstable();

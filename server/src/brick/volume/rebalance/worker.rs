@@ -10,6 +10,7 @@ use super::placement::{Destinations, is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
 use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
 use crate::brick::records::effect::Place;
+use crate::brick::set::Stop;
 use crate::brick::volume::data::space::RECORD_INODES;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};
@@ -104,7 +105,7 @@ impl Worker {
     }
 
     /// Counts what has to move, unless that has been done.
-    pub async fn count(&mut self, site: Site<'_>) -> Result<(), Errno> {
+    pub async fn count(&mut self, site: Site<'_>) -> Result<(), Stop> {
         if self.passes > 0 {
             return Ok(());
         }
@@ -123,7 +124,7 @@ impl Worker {
     }
 
     /// Moves one batch. After an error it can be called again.
-    pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Errno> {
+    pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Stop> {
         if site.with(|engine, _| Ok(engine.committed.len() >= UNFLUSHED_MAX))? || site.volume.lock().clients.is_grace()
         {
             return Ok(Worked::Blocked);
@@ -150,7 +151,9 @@ impl Worker {
                 }
                 // What was missing may have been a directory, and a leaving set must not overlook the object.
                 Err(Refused::Gone)
-                    if site.with(|engine, _| engine.store.meta(&what.gfid)).is_ok_and(|it| it.home == site.set) =>
+                    if site
+                        .with(|engine, _| Ok(engine.store.meta(&what.gfid)?))
+                        .is_ok_and(|it| it.home == site.set) =>
                 {
                     pass.skip(site, what, Refused::Busy)
                 }
@@ -166,7 +169,7 @@ impl Worker {
         }
     }
 
-    async fn end_pass(&mut self, site: Site<'_>, pass: Pass) -> Result<Worked, Errno> {
+    async fn end_pass(&mut self, site: Site<'_>, pass: Pass) -> Result<Worked, Stop> {
         let gives_up_on_busy = !self.is_leaving && self.passes >= BUSY_PASSES_MAX;
         let may_move_later = pass.has_unavailable || pass.has_busy && !gives_up_on_busy;
         self.passes = self.passes.saturating_add(1);
@@ -201,7 +204,7 @@ impl Worker {
 }
 
 impl Pass {
-    fn new(site: Site<'_>, followed: BTreeSet<Gfid>) -> Result<Pass, Errno> {
+    fn new(site: Site<'_>, followed: BTreeSet<Gfid>) -> Result<Pass, Stop> {
         let name_changes = site.with(|engine, _| {
             engine.transit.followed = followed.iter().map(|gfid| (*gfid, BTreeSet::new())).collect();
             Ok(engine.name_changes)
@@ -210,7 +213,7 @@ impl Pass {
     }
 
     /// Looks at a few more objects. A stage begins only when the one before has moved all that it found.
-    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<(), Errno> {
+    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<(), Stop> {
         match &mut self.scan {
             Scan::Names(walk) => match walk.next(site)? {
                 Some(found) => {
@@ -241,13 +244,13 @@ impl Pass {
             }
             Scan::Handles(bucket) => {
                 let bucket = *bucket;
-                for (gfid, _) in site.with(|engine, _| engine.store.handles(bucket))? {
+                for (gfid, _) in site.with(|engine, _| Ok(engine.store.handles(bucket)?))? {
                     self.see_handle(site, map, gfid)?;
                 }
                 self.scan = bucket.checked_add(1).map_or(Scan::Orphans, Scan::Handles);
             }
             Scan::Orphans if self.queue.is_empty() => {
-                for gfid in site.with(|engine, _| engine.store.orphans())? {
+                for gfid in site.with(|engine, _| Ok(engine.store.orphans()?))? {
                     self.see_orphan(site, map, gfid, is_leaving)?;
                 }
                 self.scan = Scan::End;
@@ -263,7 +266,7 @@ impl Pass {
         map: &VolumeMap,
         (place, attr): (Place, &Attr),
         is_leaving: bool,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), Stop> {
         let what = candidate(map, attr, vec![place])?;
         match is_linked(attr) {
             _ if attr.kind == Kind::Directory || what.to == site.set || self.refused.contains(&attr.gfid) => {}
@@ -277,7 +280,7 @@ impl Pass {
         Ok(())
     }
 
-    fn see_handle(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<(), Errno> {
+    fn see_handle(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<(), Stop> {
         let (attr, place) = site.with(|engine, _| Ok((engine.store.attr(&gfid), engine.store.dir_place(&gfid)?)))?;
         match (attr, place) {
             (Ok(attr), _) if attr.home != site.set || gfid == Gfid::ROOT => {}
@@ -297,17 +300,17 @@ impl Pass {
                     places: Vec::new(),
                     ..unreadable(site, Place { parent: gfid.0, name: Vec::new() })
                 };
-                self.skip(site, &what, Refused::Failed(error));
+                self.skip(site, &what, Refused::Failed(error.into()));
             }
         }
         Ok(())
     }
 
-    fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Errno> {
+    fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Stop> {
         let is_open = site.volume.lock().clients.opens().is_open(&gfid);
         let attr = match site.with(|engine, _| Ok(engine.store.attr(&gfid)))? {
             Ok(attr) if attr.home == site.set => attr,
-            Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error),
+            Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error.into()),
             Ok(_) | Err(_) => return Ok(()),
         };
         let what = candidate(map, &attr, Vec::new())?;
@@ -338,7 +341,7 @@ impl Pass {
         site: Site<'_>,
         map: &VolumeMap,
         is_leaving: bool,
-    ) -> Result<Option<Vec<Candidate>>, Errno> {
+    ) -> Result<Option<Vec<Candidate>>, Stop> {
         if self.queue.is_empty() {
             return Ok(Some(Vec::new()));
         }
@@ -404,7 +407,7 @@ fn moves_parts(map: &VolumeMap) -> bool {
 }
 
 /// An object with its proper set as its destination.
-fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candidate, Errno> {
+fn candidate(map: &VolumeMap, attr: &Attr, places: Vec<Place>) -> Result<Candidate, Stop> {
     let to = match places.first() {
         Some(place) => proper_set(&map.layout, attr, place)?,
         None => map.root_home,

@@ -4,7 +4,7 @@
 use super::calls::Call;
 use super::{RECORD_BYTES_MAX, Site, deliver, groups, steps};
 use crate::brick::records::handover::{HandoverStep, Image, Xattrs};
-use brickfs_common::errno::Errno;
+use crate::brick::set::Stop;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
 use serde::{Deserialize, Serialize};
@@ -30,19 +30,19 @@ pub fn split_off(image: &mut Image) -> Xattrs {
 }
 
 /// Sends them to a set that has the image.
-pub async fn send(site: Site<'_>, to: SetId, of: Owner, xattrs: &Xattrs) -> Result<(), Errno> {
+pub async fn send(site: Site<'_>, to: SetId, of: Owner, xattrs: &Xattrs) -> Result<(), Stop> {
     for record in records(xattrs) {
         deliver(site.volume, to, Call::Xattrs { of, xattrs: record.to_vec() }).await?;
     }
     Ok(())
 }
 
-pub fn add(site: Site<'_>, of: Owner, xattrs: &Xattrs) -> Result<(), Errno> {
+pub fn add(site: Site<'_>, of: Owner, xattrs: &Xattrs) -> Result<(), Stop> {
     site.with(|engine, now| {
         let gfid = match of {
             Owner::Prepared(tx, gfid) if engine.held.object_holder(&gfid) == Some(tx) => gfid,
             Owner::Root(step) if steps::is_at(engine, step) => Gfid::ROOT,
-            Owner::Prepared(..) | Owner::Root(_) => return Err(Errno::EHOSTDOWN),
+            Owner::Prepared(..) | Owner::Root(_) => return Err(Stop::UNAVAILABLE),
         };
         steps::apply(engine, now, [HandoverStep::AddXattrs { gfid, xattrs: xattrs.clone() }])
     })

@@ -3,7 +3,7 @@
 
 use crate::brick::records::effect::{Claim, NewObject, Place, Step};
 use crate::brick::records::meta::Meta;
-use crate::brick::set::{Look, SetEngine};
+use crate::brick::set::{Look, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{directories, lookup, rename, transaction};
 use crate::brick::volume::{PeerCall, PeerReply, Volume};
@@ -18,11 +18,11 @@ const LOST_AND_FOUND: &str = "lost+found";
 const LOST_AND_FOUND_PERM: u32 = 0o700;
 
 /// Moves an object that is homed on `set` to `lost+found`; `None` if that cannot be now.
-pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Result<Option<()>, Errno> {
+pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Result<Option<()>, Stop> {
     let Some(dir) = lost_and_found(volume, set).await? else { return Ok(None) };
     match directories::ensure_dir(volume, set, dir).await {
         // Somebody has removed it just now, or its home has lost it with the power: the next look makes another.
-        Err(Errno::ESTALE) => return Ok(None),
+        Err(Stop::Failed(Errno::ESTALE)) => return Ok(None),
         ensured => ensured?,
     }
     let to = Place::new(dir.gfid, &Name::new(meta.gfid.to_string().into_bytes())?);
@@ -53,21 +53,21 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
 
 /// Where a directory that is homed on `set` lies, if that is below itself (N4): the power has taken its move out of
 /// another one, and another disk has kept that one's move into it.
-pub async fn place_in_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Option<Place>, Errno> {
+pub async fn place_in_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Option<Place>, Stop> {
     let walk = async {
         let PeerReply::Described(at) = volume.peer(set, PeerCall::Describe { dir, is_patient: true }).await? else {
-            return Err(Errno::EPROTO);
+            return Err(Errno::EPROTO.into());
         };
         Ok(rename::is_below(volume, at.parent, dir).await?.then_some(Place { parent: at.parent.gfid.0, name: at.name }))
     };
     match walk.await {
-        Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
+        Err(Stop::Failed(Errno::ENOENT | Errno::ESTALE)) => Ok(None),
         walked => walked,
     }
 }
 
 /// Rescues such a directory, as `rescue`. Renames beside a walk can look like a circle: it is seen again without them.
-pub async fn break_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Option<()>, Errno> {
+pub async fn break_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Option<()>, Stop> {
     let tx = transaction::begin(volume, set, 0)?;
     let locked = async {
         rename::lock_renames(volume, &tx).await?;
@@ -83,13 +83,13 @@ pub async fn break_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Opti
 
 /// The directory, made if it is not there; `None` if somebody is changing its name. EACCES if it is another's,
 /// or open to others: what comes there may have been in a directory that was not.
-async fn lost_and_found(volume: &Volume, by: SetId) -> Result<Option<ObjectRef>, Errno> {
+async fn lost_and_found(volume: &Volume, by: SetId) -> Result<Option<ObjectRef>, Stop> {
     let name = Name::new(LOST_AND_FOUND.as_bytes().to_vec())?;
     let denied = match lookup::see(volume, Gfid::ROOT, &name, true).await? {
         Seen::Found(found) => {
             let Some(attr) = volume.sure_attr_of(found.object).await? else { return Ok(None) };
             let is_ours = attr.kind == Kind::Directory && attr.uid == 0 && attr.perm & 0o077 == 0;
-            return if is_ours { Ok(Some(found.object)) } else { Err(Errno::EACCES) };
+            return if is_ours { Ok(Some(found.object)) } else { Err(Errno::EACCES.into()) };
         }
         Seen::Absent(denied) => denied,
     };
@@ -113,7 +113,7 @@ pub fn make_lost_and_found(
     engine: &mut SetEngine,
     now: Timestamp,
     denied: Option<(Claim, u64)>,
-) -> Result<PeerReply, Errno> {
+) -> Result<PeerReply, Stop> {
     let name = Name::new(LOST_AND_FOUND.as_bytes().to_vec())?;
     let place = Place::new(Gfid::ROOT, &name);
     let mut steps = Vec::new();

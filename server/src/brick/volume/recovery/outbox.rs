@@ -8,7 +8,7 @@
 //!   Settled ◀── for each name that several of these transactions changed, the homes have said which object has it
 //! ```
 //! While Asking, the set answers neither lookups nor questions about its objects' names; while Naming, it answers the
-//! latter. Callers retry (EHOSTDOWN). Access by gfid, decided transactions and barriers continue. Other sets can answer
+//! latter. Callers retry. Access by gfid, decided transactions and barriers continue. Other sets can answer
 //! each question of a state while they are in that state or an earlier one, so there is no deadlock.
 //!
 //! A redo overwrites nothing newer. A participant keeps its record until the coordinator has durably noted that all sets
@@ -18,7 +18,7 @@
 
 use super::transactions;
 use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
-use crate::brick::set::{SetEngine, Stage};
+use crate::brick::set::{SetEngine, Stage, Stop};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::peer::{Context, hold};
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
@@ -83,7 +83,7 @@ pub async fn end_doubts(volume: &Volume) {
         let ended = end_doubt(volume, set).await;
         // It may have lost its lead meanwhile, and get it again.
         if let Some(engine) = volume.lock().bricks().find(|engine| engine.id == set) {
-            let ended = if engine.leads() { ended } else { Err((set, Errno::EHOSTDOWN)) };
+            let ended = if engine.leads() { ended } else { Err((set, Stop::UNAVAILABLE)) };
             engine.end_doubt(ended);
         }
     }
@@ -97,7 +97,7 @@ pub async fn wait_until_settled(volume: &Volume) {
 }
 
 /// `Err` is the set that cannot be asked yet.
-async fn end_doubt(volume: &Volume, set: SetId) -> Result<(), (SetId, Errno)> {
+async fn end_doubt(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> {
     let here = |error| (set, error);
     if volume.lock().set(set).map_err(here)?.doubt.stage == Certainty::Asking {
         ask_and_redo(volume, set).await?;
@@ -110,7 +110,7 @@ async fn end_doubt(volume: &Volume, set: SetId) -> Result<(), (SetId, Errno)> {
     Ok(())
 }
 
-async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Errno)> {
+async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> {
     let here = |error| (set, error);
     let others: Vec<SetId> = volume.lock().set_ids().filter(|other| *other != set).collect();
     let answers = join_all(others.iter().map(|other| ask_outbox(volume, *other, set))).await;
@@ -158,15 +158,15 @@ async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Errno)>
     Ok(())
 }
 
-async fn ask_outbox(volume: &Volume, other: SetId, by: SetId) -> Result<Vec<(TxId, Option<Vec<Item>>)>, Errno> {
+async fn ask_outbox(volume: &Volume, other: SetId, by: SetId) -> Result<Vec<(TxId, Option<Vec<Item>>)>, Stop> {
     let (mut all, mut after) = (Vec::new(), TxId([0; 16]));
     loop {
         let PeerReply::Outbox { told, is_end } = volume.peer(other, PeerCall::Outbox { by, after }).await? else {
-            return Err(Errno::EPROTO);
+            return Err(Errno::EPROTO.into());
         };
         match told.last() {
             Some((last, _)) if *last > after => after = *last,
-            Some(_) => return Err(Errno::EPROTO),
+            Some(_) => return Err(Errno::EPROTO.into()),
             None => return Ok(all),
         }
         all.extend(told);
@@ -177,7 +177,7 @@ async fn ask_outbox(volume: &Volume, other: SetId, by: SetId) -> Result<Vec<(TxI
 }
 
 /// Several transactions have claimed a name, in an order that this set has forgotten: of the objects one bears it.
-async fn settle_name(volume: &Volume, set: SetId, place: Place, claims: Vec<Claim>) -> Result<(), (SetId, Errno)> {
+async fn settle_name(volume: &Volume, set: SetId, place: Place, claims: Vec<Claim>) -> Result<(), (SetId, Stop)> {
     let here = |error| (set, error);
     for claim in claims {
         let ask = PeerCall::Confirm { gfid: Gfid(claim.gfid), place: place.clone() };
@@ -194,17 +194,17 @@ async fn settle_name(volume: &Volume, set: SetId, place: Place, claims: Vec<Clai
 }
 
 /// Whether a set that could not be asked, or could not do something, may be able to later.
-pub fn may_pass(error: Errno) -> bool {
-    matches!(error, Errno::EHOSTDOWN | Errno::EIO | Errno::EPROTO | Errno::EAGAIN)
+pub fn may_pass(error: Stop) -> bool {
+    matches!(error, Stop::Retry(_) | Stop::Failed(Errno::EIO | Errno::EPROTO | Errno::EAGAIN))
 }
 
-/// A set of this node that may answer for names: EHOSTDOWN while it may have lost what others decided, and
+/// A set of this node that may answer for names: `Retry` while it may have lost what others decided, and
 /// during the freeze of a layout change.
-pub fn settled(state: &mut State, set: SetId) -> Result<&mut SetEngine, Errno> {
+pub fn settled(state: &mut State, set: SetId) -> Result<&mut SetEngine, Stop> {
     let engine = state.set(set)?;
     match engine.doubt.stage {
         Certainty::Settled if !engine.transit.is_frozen() => Ok(engine),
-        Certainty::Settled | Certainty::Naming | Certainty::Asking => Err(Errno::EHOSTDOWN),
+        Certainty::Settled | Certainty::Naming | Certainty::Asking => Err(Stop::UNAVAILABLE),
     }
 }
 
@@ -227,7 +227,7 @@ impl SetEngine {
 
     /// Names and objects are prepared one after the other, and the power may have kept the first record alone: what else a
     /// committed transaction means here is held again. Without it half an exchange would be done.
-    pub fn hold_lost_parts(&mut self, context: &Context, tx: &TxId, items: &[Item]) -> Result<(), Errno> {
+    pub fn hold_lost_parts(&mut self, context: &Context, tx: &TxId, items: &[Item]) -> Result<(), Stop> {
         let kept = self.held.get(tx).filter(|holding| self.is_asking() && holding.parts > 0 && !holding.is_finished);
         let Some(kept) = kept else { return Ok(()) };
         let coordinator = kept.coordinator;
@@ -248,7 +248,7 @@ impl SetEngine {
         self.doubt.stage != Certainty::Settled && !std::mem::replace(&mut self.doubt.is_busy, true)
     }
 
-    fn end_doubt(&mut self, ended: Result<(), (SetId, Errno)>) {
+    fn end_doubt(&mut self, ended: Result<(), (SetId, Stop)>) {
         self.doubt.is_busy = false;
         match ended {
             Ok(()) => {
@@ -278,8 +278,8 @@ impl SetEngine {
         Some(receiver)
     }
 
-    /// Whether an answer to this can be right: EHOSTDOWN if not yet.
-    pub fn may_answer(&self, call: &PeerCall) -> Result<(), Errno> {
+    /// Whether an answer to this can be right: `Retry` if not yet.
+    pub fn may_answer(&self, call: &PeerCall) -> Result<(), Stop> {
         let needed = match call {
             PeerCall::Confirm { .. } => Certainty::Naming,
             PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::LockRenames { .. } => Certainty::Settled,
@@ -299,21 +299,21 @@ impl SetEngine {
             Certainty::Naming => needed != Certainty::Settled,
             Certainty::Asking => needed == Certainty::Asking,
         };
-        if is_reached { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+        if is_reached { Ok(()) } else { Err(Stop::UNAVAILABLE) }
     }
 
     /// What a set of another node is told that a transaction is committed, where this one has no record of it.
-    pub fn finished_before(&self, tx: &TxId) -> Option<Result<PeerReply, Errno>> {
+    pub fn finished_before(&self, tx: &TxId) -> Option<Result<PeerReply, Stop>> {
         match (self.held.get(tx), self.doubt.stage) {
             (Some(_), _) => None,
-            (None, Certainty::Asking) => Some(Err(Errno::EHOSTDOWN)),
+            (None, Certainty::Asking) => Some(Err(Stop::UNAVAILABLE)),
             (None, Certainty::Naming | Certainty::Settled) => Some(Ok(PeerReply::DoneIn { life: self.life })),
         }
     }
 
-    /// Before a commit: EHOSTDOWN if somebody who prepared it may have forgotten that.
-    pub fn check_undecided(&self, tx: &TxId) -> Result<(), Errno> {
-        if self.is_undecided(tx) { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    /// Before a commit: `Retry` if somebody who prepared it may have forgotten that.
+    pub fn check_undecided(&self, tx: &TxId) -> Result<(), Stop> {
+        if self.is_undecided(tx) { Ok(()) } else { Err(Stop::UNAVAILABLE) }
     }
 
     /// Whether a transaction of this set may still be committed.
@@ -346,8 +346,8 @@ impl SetEngine {
 
     /// Does again what was lost. The order is not known: first what finds its objects where it is to take them from,
     /// and room where it is to put them.
-    /// EHOSTDOWN: not all of it can be done now.
-    fn redo_lost(&mut self, context: &Context, mut lost: Vec<Lost>) -> Result<(), Errno> {
+    /// `Retry`: not all of it can be done now.
+    fn redo_lost(&mut self, context: &Context, mut lost: Vec<Lost>) -> Result<(), Stop> {
         while !lost.is_empty() {
             let (count, mut left) = (lost.len(), Vec::new());
             for one in lost {
@@ -365,7 +365,7 @@ impl SetEngine {
         Ok(())
     }
 
-    fn is_ready(&mut self, items: &[Item]) -> Result<bool, Errno> {
+    fn is_ready(&mut self, items: &[Item]) -> Result<bool, Stop> {
         for item in items {
             let (gfid, place) = match item {
                 // Also where it is another name of the same file: who takes that one away came first.
@@ -383,14 +383,14 @@ impl SetEngine {
     }
 
     /// With a record, as if it were prepared now: its coordinator may yet lose power and take it back.
-    fn redo_one(&mut self, context: &Context, (tx, coordinator, mut items): Lost) -> Result<(), Errno> {
+    fn redo_one(&mut self, context: &Context, (tx, coordinator, mut items): Lost) -> Result<(), Stop> {
         items.retain(|item| self.can_be_done(item).unwrap_or(true));
         if items.is_empty() {
             return Ok(());
         }
         tracing::info!(set = %self.id, %tx, %coordinator, "replayed after a power loss: {items:?}");
         let done = match self.held.blocker(&tx, &items) {
-            Some(_) => Err(Errno::EAGAIN),
+            Some(_) => Err(Errno::EAGAIN.into()),
             None => {
                 hold(self, context, tx, coordinator, items).and_then(|()| self.finish_part(context, &tx, true, &[]))
             }
@@ -398,7 +398,7 @@ impl SetEngine {
         match done {
             Ok(()) => Ok(()),
             // Other members are being healed of it, or this one has no lease for a moment.
-            Err(Errno::EHOSTDOWN) => Err(Errno::EHOSTDOWN),
+            Err(Stop::Retry(_)) => Err(Stop::UNAVAILABLE),
             Err(error) => {
                 let line = format!("cannot replay transaction {tx} of set {coordinator} after a power loss: {error}");
                 self.store.report_damage(line);
@@ -409,7 +409,7 @@ impl SetEngine {
 
     /// What was lost with it may be in the way: a directory has entries again whose removal is lost too, or the place of
     /// an object is taken or gone. Looking through the brick puts that right.
-    pub fn can_be_done(&mut self, item: &Item) -> Result<bool, Errno> {
+    pub fn can_be_done(&mut self, item: &Item) -> Result<bool, Stop> {
         match item {
             Item::Close { gfid } => Ok(!self.store.has_dir(&Gfid(*gfid))? || !self.has_entries(&Gfid(*gfid))?),
             Item::Move { gfid, to, .. } => {
@@ -421,7 +421,7 @@ impl SetEngine {
     }
 
     /// Names that transactions of others have claimed here, which may not lead where they are to lead now.
-    fn contested(&mut self) -> Result<Vec<(Place, Vec<Claim>)>, Errno> {
+    fn contested(&mut self) -> Result<Vec<(Place, Vec<Claim>)>, Stop> {
         let mut claims: BTreeMap<(Gfid, Vec<u8>), Vec<Claim>> = BTreeMap::new();
         for (tx, _) in self.held.decided_elsewhere(self.id) {
             let Some(holding) = self.held.get(&tx).filter(|holding| holding.is_finished) else { continue };
@@ -443,19 +443,19 @@ impl SetEngine {
         Ok(contested)
     }
 
-    /// A loss of power, here or of its dentry set, may have left something at a place that has been given away: EHOSTDOWN
+    /// A loss of power, here or of its dentry set, may have left something at a place that has been given away: `Retry`
     /// until that is mended, unless it is one of these.
-    pub fn check_way(&mut self, place: &Place, known: &[Gfid]) -> Result<(), Errno> {
+    pub fn check_way(&mut self, place: &Place, known: &[Gfid]) -> Result<(), Stop> {
         match self.native(&place.parent(), &place.name)? {
             Some(meta) if !known.contains(&meta.gfid) => {
                 self.strays.insert(place.clone());
-                Err(Errno::EHOSTDOWN)
+                Err(Stop::UNAVAILABLE)
             }
             _ => Ok(()),
         }
     }
 
-    fn put_claim(&mut self, now: brickfs_common::attr::Timestamp, place: Place, claim: Claim) -> Result<(), Errno> {
+    fn put_claim(&mut self, now: brickfs_common::attr::Timestamp, place: Place, claim: Claim) -> Result<(), Stop> {
         if self.store.claim(&place.parent(), &place.name)? == Some(claim) {
             return Ok(());
         }

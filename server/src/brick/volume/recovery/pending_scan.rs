@@ -6,12 +6,11 @@
 use super::scan;
 use super::scan::Mended;
 use crate::brick::records::effect::Step;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::{Volume, replication};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::replicate::key::Key;
 use std::collections::BTreeMap;
@@ -54,8 +53,8 @@ pub fn record_before_heal(engine: &mut SetEngine, now: Timestamp) -> Key {
     Key::Object { gfid: Gfid(UNSEEN.0) }
 }
 
-/// Lets all members know. EHOSTDOWN: not now.
-pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), Errno> {
+/// Lets all members know. `Retry`: not now.
+pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), Stop> {
     if has_record(engine) {
         return Ok(());
     }
@@ -66,7 +65,7 @@ pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), Er
 }
 
 /// The set has been looked through.
-pub fn note_seen(engine: &mut SetEngine, context: &Context) -> Result<(), Errno> {
+pub fn note_seen(engine: &mut SetEngine, context: &Context) -> Result<(), Stop> {
     engine.finish_part(context, &UNSEEN, false, &[])?;
     engine.store.note_unseen(false);
     Ok(())

@@ -3,6 +3,7 @@
 
 use crate::brick::records::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::Position;
+use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::State;
 use crate::brick::volume::namespace::directories::touched;
@@ -17,7 +18,7 @@ const VOID_MAX: usize = 16_384;
 
 /// Writes down which effects of a set with one member count no more, on the disk, before anything else is done there:
 /// a later start cannot see it any more (R6).
-pub fn log_void(state: &mut State, set: SetId, positions: &[Position]) -> Result<(), Errno> {
+pub fn log_void(state: &mut State, set: SetId, positions: &[Position]) -> Result<(), Stop> {
     for some in positions.chunks(VOID_MAX) {
         let (time, note) = (state.now(), Step::Note(Note::Void(Some(some.to_vec()))));
         let engine = state.set(set)?;

@@ -9,7 +9,7 @@ use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
 use crate::brick::records::effect::{Claim, Old, Place, Step};
 use crate::brick::records::meta::Meta;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{inheritance, lookup};
@@ -65,7 +65,7 @@ impl Pass {
     }
 
     /// What came of one object.
-    fn count(&self, set: SetId, gfid: &Gfid, result: Result<usize, Errno>) -> usize {
+    fn count(&self, set: SetId, gfid: &Gfid, result: Result<usize, Stop>) -> usize {
         result.unwrap_or_else(|error| {
             tracing::warn!(%set, %gfid, "the recovery scan could not check or repair an object: {error}");
             self.leave()
@@ -129,7 +129,7 @@ async fn mend_left(volume: &Volume, mut left: Vec<(SetId, Thing)>) -> bool {
     left.is_empty()
 }
 
-async fn mend_set(volume: &Volume, set: SetId, pass: &Pass, left: &mut Vec<(SetId, Thing)>) -> Result<usize, Errno> {
+async fn mend_set(volume: &Volume, set: SetId, pass: &Pass, left: &mut Vec<(SetId, Thing)>) -> Result<usize, Stop> {
     let mut mended = mend_thing(volume, set, Thing::Dir(Gfid::ROOT), pass, left).await;
     for first in 0..=u8::MAX {
         let handles = volume.lock().set(set)?.store.handles(first)?;
@@ -159,7 +159,7 @@ async fn mend_thing(volume: &Volume, set: SetId, thing: Thing, pass: &Pass, left
 }
 
 /// Claims in a directory that no set knows go.
-async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Errno> {
+async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
     if dir == Gfid::ROOT || volume.lock().set(set)?.store.has_dir(&dir)? {
         return Ok(0);
     }
@@ -185,7 +185,7 @@ async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Res
 }
 
 /// A file without a name was being made, or removed.
-fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usize, Errno> {
+fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usize, Stop> {
     let mut state = volume.lock();
     let context = state.peer_context();
     let engine = state.set(set)?;
@@ -202,7 +202,7 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     match engine.store.link_count(&gfid) {
         Ok(0) => {}
         Ok(_) | Err(Errno::ESTALE) => return Ok(0),
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     }
     let rest = engine.rest_without(&context, &gfid)?;
     let unlink = Step::Unlink { gfid: gfid.0, place: NOWHERE, rest };
@@ -212,7 +212,7 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     Ok(usize::from(state.set(set)?.store.meta(&gfid).is_err()))
 }
 
-async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Errno> {
+async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
     let home = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
@@ -239,7 +239,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
             // A handle on the way to it may be stale until all names have been looked at once.
             PeerReply::Attr(_) if !pass.again => return Ok(0),
             PeerReply::Attr(_) => return mend_dead_copy(volume, set, dir, pass).await,
-            _ => return Err(Errno::EPROTO),
+            _ => return Err(Errno::EPROTO.into()),
         }
     }
     if home == set && !pass.again {
@@ -264,7 +264,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
 
 /// The home does not know the directory: removed, then it was empty and what is in it here had been removed
 /// or moved away before; or it has lost that the directory was made. What holds data has lost its place.
-async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Errno> {
+async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
     let names = volume.lock().set(set)?.store.names(&dir)?;
     let mut mended = 0;
     for name in names {
@@ -288,7 +288,7 @@ async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> 
 }
 
 /// Takes away a name that leads nowhere. What would be lost with it is rescued, or else reported.
-async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: &Pass) -> Result<usize, Errno> {
+async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: &Pass) -> Result<usize, Stop> {
     let is_worth_it = match meta.kind {
         Kind::Directory => may_have_entries(volume, set, &meta.gfid).await?,
         // Its name was given to another. It may have been removed before, or replaced; or renamed, of which this set was
@@ -320,7 +320,7 @@ async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: 
 }
 
 /// Whether a directory that is homed here has entries here, or another set has it, for entries of its own.
-async fn may_have_entries(volume: &Volume, set: SetId, dir: &Gfid) -> Result<bool, Errno> {
+async fn may_have_entries(volume: &Volume, set: SetId, dir: &Gfid) -> Result<bool, Stop> {
     if volume.lock().set(set)?.has_entries(dir)? {
         return Ok(true);
     }
@@ -334,7 +334,7 @@ async fn may_have_entries(volume: &Volume, set: SetId, dir: &Gfid) -> Result<boo
 }
 
 /// Whether a file's data go with this name.
-fn has_last_data(volume: &Volume, set: SetId, place: &Place, meta: &Meta) -> Result<bool, Errno> {
+fn has_last_data(volume: &Volume, set: SetId, place: &Place, meta: &Meta) -> Result<bool, Stop> {
     let mut state = volume.lock();
     let store = &mut state.set(set)?.store;
     if matches!(store.link_count(&meta.gfid), Err(Errno::ESTALE)) {
@@ -368,7 +368,7 @@ pub fn mend_strays(volume: &Volume) {
 }
 
 /// An object that is homed here and named by another set needs that set's claim.
-async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: &Pass) -> Result<usize, Errno> {
+async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: &Pass) -> Result<usize, Stop> {
     let meta = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
@@ -386,7 +386,7 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
         return mend_claimed(volume, place, &name, &meta, pass).await;
     }
     let PeerReply::Name { old, .. } = volume.peer(dentry_set, PeerCall::Look { place: place.clone() }).await? else {
-        return Err(Errno::EPROTO);
+        return Err(Errno::EPROTO.into());
     };
     let own = Claim { gfid: meta.gfid.0, home: set };
     let is_hidden = match old {
@@ -416,7 +416,7 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
 }
 
 /// A name of this set's own object that another one claims here: it is that one's if its home says so.
-async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, pass: &Pass) -> Result<usize, Errno> {
+async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, pass: &Pass) -> Result<usize, Stop> {
     let set = volume.lock().dentry_set(&place.parent(), name);
     let Some(claim) = volume.lock().set(set)?.store.claim(&place.parent(), &place.name)? else { return Ok(0) };
     let is_hidden = matches!(lookup::confirm(volume, place.parent(), name, claim, 0).await?, Seen::Found(_));
@@ -443,7 +443,7 @@ async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, p
 }
 
 /// Subdirectories are counted where they are homed, and told to the directory's home.
-async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize, Errno> {
+async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize, Stop> {
     let (count, mut mended, spread) = {
         let mut state = volume.lock();
         let now = state.now();
@@ -485,13 +485,13 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
 
 /// Asks the other sets to report their subdirectory counts again. The home acknowledges a report before it is durable,
 /// and a set that kept its power would not repeat it (PROTOCOL 28).
-async fn ask_for_counts(volume: &Volume, dir: ObjectRef) -> Result<(), Errno> {
+async fn ask_for_counts(volume: &Volume, dir: ObjectRef) -> Result<(), Stop> {
     let others: Vec<SetId> = volume.lock().set_ids().filter(|other| *other != dir.home).collect();
     let ask = |other| volume.peer(other, PeerCall::Elastic(Box::new(Call::Recount { dir: dir.gfid })));
     for answer in join_all(others.into_iter().map(ask)).await {
         match answer {
             // A node with peer protocol 1 cannot be asked, and must not keep the scan from finishing.
-            Ok(_) | Err(Errno::EOPNOTSUPP) => {}
+            Ok(_) | Err(Stop::Failed(Errno::EOPNOTSUPP)) => {}
             Err(error) => return Err(error),
         }
     }
@@ -499,7 +499,7 @@ async fn ask_for_counts(volume: &Volume, dir: ObjectRef) -> Result<(), Errno> {
 }
 
 /// Takes away a name that leads nowhere, with what has no other one; `None` if that cannot be now.
-fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Result<Option<()>, Errno> {
+fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Result<Option<()>, Stop> {
     let context = state.peer_context();
     let engine = state.set(set)?;
     // It may have been renamed since it was looked at.

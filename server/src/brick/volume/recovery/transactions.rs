@@ -3,8 +3,8 @@
 
 use super::{outbox, scan};
 use crate::brick::records::effect::{Effect, Item, Outcome, Step};
-use crate::brick::set::SetEngine;
 use crate::brick::set::Stage;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::{directories, inheritance, transaction};
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::{Site, departure};
@@ -74,14 +74,14 @@ async fn settle_held(volume: &Volume, are_finished: bool) {
                 let (set, _, coordinator) = some[0];
                 tracing::warn!(%set, %coordinator, "transactions are waiting for their coordinator: {error}");
             }
-            if settled.iter().all(|settled| *settled == Err(Errno::EHOSTDOWN)) {
+            if settled.iter().all(|settled| matches!(settled, Err(Stop::Retry(_)))) {
                 break;
             }
         }
     }
 }
 
-async fn settle(volume: &Volume, (set, tx, coordinator): Holder) -> Result<(), Errno> {
+async fn settle(volume: &Volume, (set, tx, coordinator): Holder) -> Result<(), Stop> {
     let has_record = volume.lock().peer_context().needs_record(set, coordinator);
     match is_committed(volume, tx, coordinator).await? {
         // Its coordinator finishes it. A set without a record cannot know that it has done so already, and would do
@@ -96,18 +96,18 @@ async fn settle(volume: &Volume, (set, tx, coordinator): Holder) -> Result<(), E
 }
 
 /// Asks the coordinator; `None` if it is not decided.
-pub async fn is_committed(volume: &Volume, tx: TxId, coordinator: SetId) -> Result<Option<bool>, Errno> {
+pub async fn is_committed(volume: &Volume, tx: TxId, coordinator: SetId) -> Result<Option<bool>, Stop> {
     match volume.peer(coordinator, PeerCall::Ask { tx }).await? {
         PeerReply::Tx(TxState::Committed) => Ok(Some(true)),
         PeerReply::Tx(TxState::Unknown) => Ok(Some(false)),
         PeerReply::Tx(TxState::Undecided) => Ok(None),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
 /// Does on a set of this node what was decided of a transaction that it holds; `items` as its coordinator has them, if
 /// that is known.
-pub async fn settle_as(volume: &Volume, holder: Holder, is_committed: bool, items: Vec<Item>) -> Result<(), Errno> {
+pub async fn settle_as(volume: &Volume, holder: Holder, is_committed: bool, items: Vec<Item>) -> Result<(), Stop> {
     let (set, tx, coordinator) = holder;
     volume.peer(set, PeerCall::Finish { tx, is_committed, items }).await?;
     if is_committed {
@@ -236,14 +236,8 @@ async fn pass_stage(
 }
 
 /// Notes in which life a set has done what a transaction wants of it.
-pub fn note_life(
-    volume: &Volume,
-    set: SetId,
-    tx: TxId,
-    by: SetId,
-    done: Result<PeerReply, Errno>,
-) -> Result<(), Errno> {
-    let PeerReply::DoneIn { life } = done? else { return Err(Errno::EPROTO) };
+pub fn note_life(volume: &Volume, set: SetId, tx: TxId, by: SetId, done: Result<PeerReply, Stop>) -> Result<(), Stop> {
+    let PeerReply::DoneIn { life } = done? else { return Err(Errno::EPROTO.into()) };
     if let Some(committed) = volume.lock().set(set)?.committed.get_mut(&tx) {
         committed.lives.insert(by, life);
     }
@@ -251,24 +245,24 @@ pub fn note_life(
 }
 
 /// Flushes a set's disk, outside of the volume's lock; answers the life in which it did.
-async fn flush_set(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+async fn flush_set(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     if !volume.is_here(set) {
         return match volume.peer(set, PeerCall::Barrier).await? {
             PeerReply::DoneIn { life } => Ok(life),
-            _ => Err(Errno::EPROTO),
+            _ => Err(Errno::EPROTO.into()),
         };
     }
     flush_own(volume, set).await
 }
 
 /// Flushes a set that is asked on this node.
-pub async fn flush_own(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+pub async fn flush_own(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     let is_replicated = volume.lock().is_replicated(set);
     if is_replicated { replication::driver::flush_replicated(volume, set).await } else { flush_here(volume, set) }
 }
 
 /// Flushes a set of this node, with nothing locked meanwhile; answers its life.
-pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     let (flusher, applied) = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
@@ -280,7 +274,7 @@ pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Errno> {
     if let Err(error) = flushed {
         // Told once: the next fsync would not hear of it (R8).
         engine.fail("a barrier", error);
-        return Err(error);
+        return Err(error.into());
     }
     engine.flushed = engine.flushed.max(applied);
     Ok(engine.life)
@@ -364,10 +358,10 @@ fn waiting_for_barriers(state: &mut State) -> Vec<Waiting> {
 }
 
 /// A step that is no effect where nobody else has to hear of it.
-fn apply_beside(engine: &mut SetEngine, step: Step, now: Timestamp) -> Result<(), Errno> {
+fn apply_beside(engine: &mut SetEngine, step: Step, now: Timestamp) -> Result<(), Stop> {
     match engine.replica.is_some() {
         true => engine.commit(None, now, vec![step], Outcome::default()).map(drop),
-        false => engine.store.apply(&step, &engine.next_stamp(now)),
+        false => engine.store.apply(&step, &engine.next_stamp(now)).map_err(Stop::from),
     }
 }
 

@@ -5,6 +5,7 @@ use super::heal::{self, Heal};
 use super::read_check;
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::SetEngine;
+use crate::brick::set::Stop;
 use crate::brick::set::effects::Write;
 use crate::brick::set::replication::overwrites::overwritten;
 use crate::brick::set::replication::payload::{decode_payload, encode_payload};
@@ -246,7 +247,7 @@ fn perform_on_marks(state: &mut State, set: SetId, action: Action) -> Result<(),
 impl SetEngine {
     /// A write that the death of this process cut short may have left some of its bytes: the others get what is there, as an
     /// effect that nobody asked for. Who asked asks again, and writes all.
-    pub fn tell_cut_write(&mut self, time: Timestamp) -> Result<(), Errno> {
+    pub fn tell_cut_write(&mut self, time: Timestamp) -> Result<(), Stop> {
         let Some((gfid, offset, length)) = self.cut_write else { return Ok(()) };
         if let Ok(data) = self.store.open_file(&gfid).and_then(|file| file.read(offset, length as usize))
             && !data.is_empty()

@@ -5,6 +5,7 @@
 
 use super::driver;
 use super::ordered_query::{self, Query};
+use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
 use crate::brick::store::heal::Scanner;
 use crate::brick::volume::Volume;
@@ -116,7 +117,7 @@ fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
 }
 
 /// Answers a question about a brick of this node. May take seconds.
-pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Errno> {
+pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
     with_brick(volume, set, brick, |_| ())?;
     Ok(match question {
         Question::Exactly(keys) => Answer::Exactly(compare_exactly(volume, set, &keys)),
@@ -128,22 +129,22 @@ pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Questi
 }
 
 /// Answers a question about a brick of a stopped volume.
-pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question) -> Result<Answer, Errno> {
+pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question) -> Result<Answer, Stop> {
     answer_from(&mut Brick::Closed(store), set, question)
 }
 
 /// Answers from the brick's contents alone.
-fn answer_from(brick: &mut Brick<'_>, set: SetId, question: Question) -> Result<Answer, Errno> {
+fn answer_from(brick: &mut Brick<'_>, set: SetId, question: Question) -> Result<Answer, Stop> {
     Ok(match question {
         Question::Portion(from) => Answer::Portion(tell_portion(brick, &from)?),
         Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from)?),
         Question::Names(dir, part, parts) => Answer::Names(tell_names(brick, &dir, (part, parts))?),
         Question::Paths(keys) => Answer::Paths(find_paths(brick, &keys)?),
-        Question::States(keys) if keys.len() > EXACT_KEYS_MAX => return Err(Errno::EINVAL),
+        Question::States(keys) if keys.len() > EXACT_KEYS_MAX => return Err(Errno::EINVAL.into()),
         Question::States(keys) => Answer::States(brick.with(|store| ordered_query::describe(store, &keys))?),
         Question::Homed(from) => tell_homed(brick, set, &from)?,
         Question::Health => Answer::Health(Health::default()),
-        Question::Exactly(_) | Question::Mend(..) | Question::Undecided => return Err(Errno::EHOSTDOWN),
+        Question::Exactly(_) | Question::Mend(..) | Question::Undecided => return Err(Stop::UNAVAILABLE),
     })
 }
 
@@ -154,30 +155,26 @@ enum Brick<'a> {
 }
 
 impl Brick<'_> {
-    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Errno> {
+    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop> {
         match self {
             Brick::Served(volume, set, brick) => with_brick(volume, *set, *brick, look),
             Brick::Closed(store) => Ok(look(&mut **store)),
         }
     }
 
-    fn each<T, R>(
-        &mut self,
-        things: &[T],
-        mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
-    ) -> Result<Vec<R>, Errno> {
+    fn each<T, R>(&mut self, things: &[T], mut look: impl FnMut(&mut dyn BrickStore, &T) -> R) -> Result<Vec<R>, Stop> {
         match self {
             Brick::Served(volume, set, brick) => look_in_turns(volume, (*set, *brick), things, look),
             Brick::Closed(store) => Ok(things.iter().map(|thing| look(&mut **store, thing)).collect()),
         }
     }
 
-    fn scanner(&mut self) -> Result<Box<dyn Scanner>, Errno> {
-        self.with(|store| store.scanner())?
+    fn scanner(&mut self) -> Result<Box<dyn Scanner>, Stop> {
+        Ok(self.with(|store| store.scanner())??)
     }
 }
 
-fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, Errno> {
+fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, Stop> {
     let (ids, until) = brick.scanner()?.ids(from, PORTION_OBJECTS)?;
     let homed = brick.each(&ids, |store, gfid| {
         let attr = store.attr(gfid).ok().filter(|attr| attr.home == set && *gfid != Gfid::ROOT)?;
@@ -186,23 +183,23 @@ fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, 
     Ok(Answer::Homed(homed.into_iter().flatten().collect(), until))
 }
 
-/// Uses the store of a brick; EHOSTDOWN if it is not served here, or not any more.
+/// Uses the store of a brick; `Retry` if it is not served here, or not any more.
 fn with_brick<R>(
     volume: &Volume,
     set: SetId,
     brick: BrickId,
     look: impl FnOnce(&mut dyn BrickStore) -> R,
-) -> Result<R, Errno> {
+) -> Result<R, Stop> {
     let mut state = volume.lock();
     let is_meant = |engine: &&mut crate::brick::set::SetEngine| {
         engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.store.is_wiped()
     };
-    let engine = state.replicated(set).filter(is_meant).ok_or(Errno::EHOSTDOWN)?;
+    let engine = state.replicated(set).filter(is_meant).ok_or(Stop::UNAVAILABLE)?;
     Ok(look(&mut *engine.store))
 }
 
-pub fn scanner(volume: &Volume, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Errno> {
-    with_brick(volume, set, brick, |store| store.scanner())?
+pub fn scanner(volume: &Volume, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Stop> {
+    Ok(with_brick(volume, set, brick, |store| store.scanner())??)
 }
 
 /// Looks at things of a brick, a few at a time.
@@ -211,7 +208,7 @@ pub fn look_in_turns<T, R>(
     (set, brick): (SetId, BrickId),
     things: &[T],
     mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
-) -> Result<Vec<R>, Errno> {
+) -> Result<Vec<R>, Stop> {
     let mut found = Vec::with_capacity(things.len());
     for turn in things.chunks(TURN_KEYS) {
         let begun = Instant::now();
@@ -222,7 +219,7 @@ pub fn look_in_turns<T, R>(
     Ok(found)
 }
 
-fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Errno> {
+fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Stop> {
     let scanner = brick.scanner()?;
     let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
     ids.iter().for_each(|gfid| scanner.warm(gfid));
@@ -246,7 +243,7 @@ fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Errno> {
     Ok(Portion { items, until })
 }
 
-fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Errno> {
+fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Stop> {
     let names: Vec<Vec<u8>> = names.into_iter().collect();
     let digests = brick.each(&names, |store, name| {
         let key = Key::Entry { parent: *dir, name: name.clone() };
@@ -255,7 +252,7 @@ fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> 
     Ok(names.into_iter().zip(digests).collect())
 }
 
-fn tell_names(brick: &mut Brick<'_>, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Errno> {
+fn tell_names(brick: &mut Brick<'_>, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Stop> {
     let scanner = brick.scanner()?;
     let fd = brick.with(|store| store.outline(dir).2)?;
     let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
@@ -288,7 +285,7 @@ fn mend_member(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Men
     mending
 }
 
-fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>, Errno> {
+fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>, Stop> {
     let mut paths = brick.each(keys, |store, key| match key {
         Key::Entry { parent, name } => Some(store.path_in_volume(parent, name)),
         Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => store.path_of_dir(gfid),

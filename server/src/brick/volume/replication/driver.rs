@@ -10,6 +10,7 @@ use super::{actions, flush, key_listing, overwrites};
 use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::Step;
 use crate::brick::records::format::DOT_DIR;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::past;
 use crate::brick::set::transactions::held::Held;
@@ -62,7 +63,7 @@ pub fn leads_only(volume: &Volume, set: SetId) -> bool {
 }
 
 /// Flushes a set on all its members; answers its life.
-pub async fn flush_replicated(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+pub async fn flush_replicated(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     let waiting = {
         let mut state = volume.lock();
         // Also that it leads.
@@ -75,14 +76,14 @@ pub async fn flush_replicated(volume: &Volume, set: SetId) -> Result<u64, Errno>
     if let Some(waiting) = waiting
         && !waiting.await.unwrap_or(false)
     {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     Ok(volume.lock().set(set)?.life)
 }
 
 /// The disk of a member could not be read; what is to be answered.
-pub fn read_failed(volume: &Volume, set: SetId, error: Errno) -> Errno {
-    volume.lock().replicated(set).map_or(error, |engine| engine.disk_failed("a read", error))
+pub fn read_failed(volume: &Volume, set: SetId, error: Errno) -> Stop {
+    volume.lock().replicated(set).map_or(error.into(), |engine| engine.disk_failed("a read", error))
 }
 
 /// A message of another member.

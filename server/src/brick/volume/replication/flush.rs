@@ -3,13 +3,13 @@
 
 use super::driver;
 use crate::brick::records::effect::Note;
-use crate::brick::set::SetEngine;
 use crate::brick::set::replication::flushes::Begun;
 use crate::brick::set::replication::lock;
+use crate::brick::set::{Retry, SetEngine};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::data::remote_flush;
-use crate::brick::volume::pipeline::{Ran, Retry};
+use crate::brick::volume::pipeline::Ran;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;

@@ -2,8 +2,8 @@
 //! are read a few at a time while requests and leases continue. Keys that change meanwhile are healed through their effects.
 
 use super::{compare, driver};
+use crate::brick::set::Stop;
 use crate::brick::volume::{State, Volume};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
@@ -44,7 +44,7 @@ pub fn begin_list(volume: &Volume, state: &mut State, set: SetId, wanted: Wanted
     }));
 }
 
-fn list_objects(volume: &Volume, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Errno> {
+fn list_objects(volume: &Volume, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Stop> {
     let scanner = compare::scanner(volume, set, brick)?;
     let (gfids, next) = scanner.ids(&from, OBJECTS)?;
     gfids.iter().for_each(|gfid| scanner.warm(gfid));
@@ -61,7 +61,7 @@ fn end_list(
     set: SetId,
     brick: BrickId,
     wanted: Wanted,
-    listed: Result<(Vec<Key>, Option<Gfid>), Errno>,
+    listed: Result<(Vec<Key>, Option<Gfid>), Stop>,
 ) {
     let Wanted { stream, to, of, from } = wanted;
     let mut state = volume.lock();
@@ -83,7 +83,9 @@ fn end_list(
         // It is asked for again.
         Err(error) => {
             tracing::error!(%set, "a brick cannot be listed: {error}");
-            engine.disk_failed("a listing", error);
+            if let Stop::Failed(errno) = error {
+                engine.disk_failed("a listing", errno);
+            }
         }
     }
     driver::drive(volume, &mut state, set);

@@ -12,10 +12,9 @@
 //! replica, and the request cannot change it, because every effect needs `Replica::order`.
 
 use crate::brick::records::effect::{Claim, Item, Place};
-use crate::brick::set::SetEngine;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::{State, Volume};
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 use brickfs_common::volume_spec::reads_without_lease;
 use std::sync::atomic::Ordering;
@@ -53,12 +52,12 @@ fn can_stand_in(state: &mut State) -> bool {
 }
 
 /// Reads from the bricks what only a primary keeps in memory.
-fn begin_to_stand_in(state: &mut State) -> Result<(), Errno> {
+fn begin_to_stand_in(state: &mut State) -> Result<(), Stop> {
     state.snapshots = Snapshots::new();
-    state.bricks().filter(|engine| !engine.leads()).try_for_each(|engine| {
+    Ok(state.bricks().filter(|engine| !engine.leads()).try_for_each(|engine| {
         engine.loss = engine.store.loss()?;
         engine.read_transactions()
-    })
+    })?)
 }
 
 /// Whether a brick has all that was acknowledged, as far as this node can know (R4, R7, R8, PROTOCOL 19).
@@ -71,7 +70,7 @@ fn is_good_copy(engine: &SetEngine) -> bool {
 
 /// The claim that a transaction gives a name which it holds, if the copy of its coordinator here has the commit. Nobody
 /// can finish it now, and the object has lost its old name already (N1).
-pub fn committed_claim(state: &mut State, set: SetId, tx: TxId, at: &Place) -> Result<Option<Claim>, Errno> {
+pub fn committed_claim(state: &mut State, set: SetId, tx: TxId, at: &Place) -> Result<Option<Claim>, Stop> {
     let Some(holding) = state.set(set)?.held.get(&tx) else { return Ok(None) };
     let coordinator = holding.coordinator;
     let claim = holding.items.iter().find_map(|item| match item {

@@ -2,6 +2,7 @@
 //! a backup (`common::replicate::compare`). `volume heal` and moves use it.
 
 use super::driver;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::compare::Compared;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::{State, Volume};
@@ -83,18 +84,18 @@ impl Query {
 
 /// Repeats a query until all replicas answer it. EAGAIN if they have not within `patience`. The work runs on the volume's
 /// worker, because the threads that move files have no timers.
-pub async fn ask(volume: &Volume, set: SetId, keys: Vec<Key>, patience: Duration) -> Result<Answers, Errno> {
-    let slots = volume.lock().replica(set).ok_or(Errno::EHOSTDOWN)?.compares.move_slots.0.clone();
-    let slot = slots.acquire_owned().await.map_err(|_| Errno::EHOSTDOWN)?;
+pub async fn ask(volume: &Volume, set: SetId, keys: Vec<Key>, patience: Duration) -> Result<Answers, Stop> {
+    let slots = volume.lock().replica(set).ok_or(Stop::UNAVAILABLE)?.compares.move_slots.0.clone();
+    let slot = slots.acquire_owned().await.map_err(|_| Stop::UNAVAILABLE)?;
     let ((sender, receiver), asking) = (oneshot::channel(), volume.clone());
     volume.world().spawn(Box::pin(async move {
         sender.send(repeat(&asking, set, &keys, patience).await).ok();
         drop(slot);
     }));
-    receiver.await.unwrap_or(Err(Errno::EHOSTDOWN))
+    receiver.await.unwrap_or(Err(Stop::UNAVAILABLE))
 }
 
-async fn repeat(volume: &Volume, set: SetId, keys: &[Key], patience: Duration) -> Result<Answers, Errno> {
+async fn repeat(volume: &Volume, set: SetId, keys: &[Key], patience: Duration) -> Result<Answers, Stop> {
     let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
     loop {
         let waited = begun.elapsed();
@@ -110,7 +111,7 @@ async fn repeat(volume: &Volume, set: SetId, keys: &[Key], patience: Duration) -
             }
         }
         if waited >= patience {
-            return Err(Errno::EAGAIN);
+            return Err(Errno::EAGAIN.into());
         }
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);

@@ -18,6 +18,7 @@
 //! On a file system without RWF_NOWAIT, all data is read under the lock.
 
 use super::driver;
+use crate::brick::set::Stop;
 use crate::brick::set::replication::compare::Compared;
 use crate::brick::set::replication::differing::Looking;
 use crate::brick::store::files::OpenFile;
@@ -66,7 +67,7 @@ enum Here {
     /// The bytes are not in memory.
     NotCached(OpenFile),
     /// It cannot be said now; that is no fault of the disk.
-    Failed(Errno),
+    Failed(Stop),
 }
 
 /// What came of a question.
@@ -143,7 +144,7 @@ impl Part {
 impl Here {
     /// What a disk cannot read is there, and nobody's source.
     fn failed(error: Errno) -> Here {
-        if error.is_of_disk() { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error) }
+        if error.is_of_disk() { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error.into()) }
     }
 }
 
@@ -196,7 +197,7 @@ pub fn to_compare(state: &State, request: &Request) -> Option<Part> {
 }
 
 fn see(state: &mut State, set: SetId, part: Part) -> Here {
-    let Some(engine) = state.replicated(set) else { return Here::Failed(Errno::EHOSTDOWN) };
+    let Some(engine) = state.replicated(set) else { return Here::Failed(Stop::UNAVAILABLE) };
     let (file, open) = match engine.store.inspect_file(&part.gfid) {
         Ok(Some(found)) => found,
         Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
@@ -260,7 +261,7 @@ pub async fn run_compared(request: Request, part: Part) -> Ran {
 }
 
 /// Compares a part of a file until it may be read here.
-async fn compare_part(volume: &Volume, set: SetId, part: Part) -> Result<Found, Errno> {
+async fn compare_part(volume: &Volume, set: SetId, part: Part) -> Result<Found, Stop> {
     let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
     while begun.elapsed() < PATIENCE {
         if let Some(Looked { told, data, epoch }) = look(volume, set, part).await?
@@ -272,11 +273,11 @@ async fn compare_part(volume: &Volume, set: SetId, part: Part) -> Result<Found, 
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE_LAST);
     }
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
 /// Asks all members in sync once. `None`: not now, but in a moment.
-async fn look(volume: &Volume, set: SetId, part: Part) -> Result<Option<Looked>, Errno> {
+async fn look(volume: &Volume, set: SetId, part: Part) -> Result<Option<Looked>, Stop> {
     let mut question = match ask_members(volume, set, part)? {
         Asked::Members(question) => question,
         Asked::Later => return Ok(None),
@@ -297,9 +298,9 @@ async fn look(volume: &Volume, set: SetId, part: Part) -> Result<Option<Looked>,
     Ok(told.map(|told| Looked { told, data, epoch }))
 }
 
-fn ask_members(volume: &Volume, set: SetId, part: Part) -> Result<Asked, Errno> {
+fn ask_members(volume: &Volume, set: SetId, part: Part) -> Result<Asked, Stop> {
     let mut state = volume.lock();
-    let engine = state.replicated(set).filter(|engine| engine.leads()).ok_or(Errno::EHOSTDOWN)?;
+    let engine = state.replicated(set).filter(|engine| engine.leads()).ok_or(Stop::UNAVAILABLE)?;
     if engine.cut_write.is_some() {
         // Of these bytes the others are told with one of the next events.
         return Ok(Asked::Later);
@@ -307,9 +308,9 @@ fn ask_members(volume: &Volume, set: SetId, part: Part) -> Result<Asked, Errno> 
     let (seen, data) = match see(&mut state, set, part) {
         Here::Known(seen, data) => (seen, data),
         Here::NotCached(file) => return Ok(Asked::NotCached(file)),
-        Here::Failed(error) => return Err(error),
+        Here::Failed(error) => return Err(error.into()),
     };
-    let replica = state.replica(set).ok_or(Errno::EHOSTDOWN)?;
+    let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
     let (sender, answers) = mpsc::channel(usize::from(REPLICA_MAX));
     let Some(number) = replica.compares.begin(true, move |answer| drop(sender.try_send(answer))) else {
         return Ok(Asked::Later);
@@ -325,10 +326,10 @@ fn ask_members(volume: &Volume, set: SetId, part: Part) -> Result<Asked, Errno> 
 
 /// What follows for who reads. `None`: it is to be compared again. Else what is here may be read, and whether all of the
 /// file is known to be the same everywhere.
-fn judge_part(volume: &Volume, set: SetId, part: Part, told: &[Told]) -> Result<Option<bool>, Errno> {
+fn judge_part(volume: &Volume, set: SetId, part: Part, told: &[Told]) -> Result<Option<bool>, Stop> {
     let verdict = judge(told);
     let mut state = volume.lock();
-    let replica = state.replica(set).ok_or(Errno::EHOSTDOWN)?;
+    let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
     let (me, differing) = (replica.me, &mut replica.compares.differing);
     let right = match verdict {
         Verdict::Equal { has_same_mtime } => {
@@ -352,7 +353,7 @@ fn judge_part(volume: &Volume, set: SetId, part: Part, told: &[Told]) -> Result<
         Looking::InVain => {
             let at = differ_inside(told).then_some(part.offset);
             differing.note_undecided(part.gfid, at, describe(told));
-            Err(Errno::EIO)
+            Err(Errno::EIO.into())
         }
     }
 }
@@ -374,7 +375,7 @@ async fn settle_difference(volume: Volume, set: SetId, gfid: Gfid, wait: Duratio
 }
 
 /// Compares all of a file. `None`: nobody can say who is right, or it is too large.
-async fn find_sides(volume: &Volume, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Errno> {
+async fn find_sides(volume: &Volume, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Stop> {
     let (mut sides, mut first_epoch) = (None::<Sides>, None);
     let (mut part, mut asked_at) = (Part { gfid, offset: 0, size: PART_BYTES_MAX as u32 }, Instant::now());
     loop {
@@ -382,12 +383,12 @@ async fn find_sides(volume: &Volume, set: SetId, gfid: Gfid) -> Result<Option<Si
         sleep(PAUSE_FIRST).await;
         let Some(Looked { told, epoch, .. }) = look(volume, set, part).await? else {
             if asked_at.elapsed() > PATIENCE {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             continue;
         };
         if *first_epoch.get_or_insert(epoch) != epoch {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         let all: BTreeSet<BrickId> = told.iter().map(|(brick, _)| *brick).collect();
         let right = match judge(&told) {

@@ -4,6 +4,7 @@
 //! As on Linux, a lock is granted if no granted lock conflicts, whatever else waits. After an unlock, the waiting requests
 //! are checked in the order of their arrival.
 
+use crate::brick::set::Stop;
 use brickfs_common::activity::LockReport;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{LOCKS_OF_CLIENT_MAX, OwnedLock};
@@ -42,9 +43,9 @@ pub struct Wanted {
 #[derive(Debug)]
 pub enum Asked {
     /// It was granted or refused.
-    Now(Result<(), Errno>),
+    Now(Result<(), Stop>),
     /// It comes here.
-    Later(oneshot::Receiver<Result<(), Errno>>),
+    Later(oneshot::Receiver<Result<(), Stop>>),
 }
 
 struct Waiting {
@@ -52,7 +53,7 @@ struct Waiting {
     wanted: Wanted,
     /// Until it is free; otherwise it waits only for the end of the grace.
     waits: bool,
-    answer: oneshot::Sender<Result<(), Errno>>,
+    answer: oneshot::Sender<Result<(), Stop>>,
 }
 
 /// One file's locks, and who waits for one, in the order of asking.
@@ -87,15 +88,15 @@ impl LockTable {
                 return Asked::Now(granted);
             }
             if !waits {
-                return Asked::Now(Err(Errno::EAGAIN));
+                return Asked::Now(Err(Errno::EAGAIN.into()));
             }
             if self.is_deadlock(std::slice::from_ref(self), gfid, &wanted) {
-                return Asked::Now(Err(Errno::EDEADLK));
+                return Asked::Now(Err(Errno::EDEADLK.into()));
             }
         }
         if self.waiting_count >= WAITING_MAX {
             self.look_again(gfid);
-            return Asked::Now(Err(Errno::ENOLCK));
+            return Asked::Now(Err(Errno::ENOLCK.into()));
         }
         let (answer, answered) = oneshot::channel();
         self.waiting_count += 1;
@@ -106,11 +107,11 @@ impl LockTable {
     }
 
     /// Takes an owner's locks in a range away. ENOLCK if that would leave two of one, one too many for the client.
-    pub fn unlock(&mut self, gfid: Gfid, owner: LockOwner, range: LockRange) -> Result<(), Errno> {
+    pub fn unlock(&mut self, gfid: Gfid, owner: LockOwner, range: LockRange) -> Result<(), Stop> {
         let Some(file) = self.files.get_mut(&gfid) else { return Ok(()) };
         let is_full = self.of_client.get(&owner.client).is_some_and(|count| *count >= LOCKS_OF_CLIENT_MAX);
         if is_full && file.held.splits(owner, range) {
-            return Err(Errno::ENOLCK);
+            return Err(Errno::ENOLCK.into());
         }
         let changed = file.change(owner, range, None, 0, &mut self.of_client);
         self.look_again(gfid);
@@ -126,14 +127,14 @@ impl LockTable {
     /// A client does not wait for a lock any more; EINTR goes to who does.
     pub fn cancel(&mut self, gfid: Gfid, client: ClientId, request: u64) {
         self.end_waiting(gfid, |waiting| {
-            (waiting.wanted.owner.client == client && waiting.request == request).then_some(Errno::EINTR)
+            (waiting.wanted.owner.client == client && waiting.request == request).then_some(Errno::EINTR.into())
         });
         self.look_again(gfid);
     }
 
     /// The file is about to get another home. Clients that wait for its locks have to ask again.
     pub fn turn_away(&mut self, gfid: Gfid) {
-        self.end_waiting(gfid, |_| Some(Errno::EHOSTDOWN));
+        self.end_waiting(gfid, |_| Some(Stop::UNAVAILABLE));
         self.look_again(gfid);
     }
 
@@ -232,7 +233,7 @@ impl LockTable {
         let mut touched = Vec::new();
         for gfid in meant {
             let has_ended =
-                self.end_waiting(gfid, |waiting| (waiting.wanted.owner.client == client).then_some(Errno::EIO));
+                self.end_waiting(gfid, |waiting| (waiting.wanted.owner.client == client).then_some(Errno::EIO.into()));
             let Some(file) = self.files.get_mut(&gfid) else { continue };
             let dropped = file.held.drop_owners(|owner| owner.client == client);
             file.proofs.drop_owners(|owner| owner.client == client);
@@ -245,20 +246,20 @@ impl LockTable {
     }
 
     /// Ends the waiting of those for whom there is an error.
-    fn end_waiting(&mut self, gfid: Gfid, error: impl Fn(&Waiting) -> Option<Errno>) -> bool {
+    fn end_waiting(&mut self, gfid: Gfid, error: impl Fn(&Waiting) -> Option<Stop>) -> bool {
         let Some(file) = self.files.get_mut(&gfid) else { return false };
         let (ended, kept) = std::mem::take(&mut file.waiting).into_iter().partition(|waiting| error(waiting).is_some());
         file.waiting = kept;
         let ended: Vec<Waiting> = ended;
         let has_ended = !ended.is_empty();
         for waiting in ended {
-            let errno = error(&waiting).unwrap_or(Errno::EIO);
-            self.answer(gfid, waiting, Err(errno));
+            let errno = error(&waiting).unwrap_or(Errno::EIO.into());
+            self.answer(gfid, waiting, Err(errno.into()));
         }
         has_ended
     }
 
-    fn answer(&mut self, gfid: Gfid, waiting: Waiting, result: Result<(), Errno>) {
+    fn answer(&mut self, gfid: Gfid, waiting: Waiting, result: Result<(), Stop>) {
         self.waiting_count -= 1;
         let owner = waiting.wanted.owner;
         if let Some(files) = self.waiting_on.get_mut(&owner) {
@@ -294,7 +295,7 @@ impl LockTable {
                 } else if waiting.waits {
                     file.waiting.push(waiting);
                 } else {
-                    answers.push((waiting, Err(Errno::EAGAIN)));
+                    answers.push((waiting, Err(Errno::EAGAIN.into())));
                 }
             }
             for (waiting, result) in answers {
@@ -362,9 +363,9 @@ impl File {
         self.held.conflicts(wanted.owner, wanted.range, wanted.kind)
     }
 
-    fn grant(&mut self, wanted: &Wanted, of_client: &mut HashMap<ClientId, usize>) -> Result<(), Errno> {
+    fn grant(&mut self, wanted: &Wanted, of_client: &mut HashMap<ClientId, usize>) -> Result<(), Stop> {
         if of_client.get(&wanted.owner.client).is_some_and(|count| *count >= LOCKS_OF_CLIENT_MAX) {
-            return Err(Errno::ENOLCK);
+            return Err(Errno::ENOLCK.into());
         }
         self.change(wanted.owner, wanted.range, Some(wanted.kind), wanted.pid, of_client)
     }
@@ -376,7 +377,7 @@ impl File {
         kind: Option<LockKind>,
         pid: u32,
         of_client: &mut HashMap<ClientId, usize>,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), Stop> {
         let before = self.held.of(owner).len();
         self.held.set(owner, range, kind, pid)?;
         self.proofs.set(owner, range, None);
@@ -410,14 +411,14 @@ mod tests {
     }
 
     /// Asks; the answer is there, or the channel on which it comes.
-    fn now(asked: Asked) -> Result<(), Errno> {
+    fn now(asked: Asked) -> Result<(), Stop> {
         match asked {
             Asked::Now(result) => result,
             Asked::Later(_) => panic!("it waits"),
         }
     }
 
-    fn later(asked: Asked) -> oneshot::Receiver<Result<(), Errno>> {
+    fn later(asked: Asked) -> oneshot::Receiver<Result<(), Stop>> {
         match asked {
             Asked::Later(answer) => answer,
             Asked::Now(result) => panic!("it does not wait: {result:?}"),
@@ -432,7 +433,7 @@ mod tests {
     fn who_waits_gets_the_lock_in_the_order_of_asking() {
         let mut table = LockTable::default();
         lock(&mut table, F, wanted(1, 1, 0, 9, Exclusive));
-        assert_eq!(now(table.ask(F, 1, wanted(2, 1, 5, 5, Shared), false)), Err(Errno::EAGAIN));
+        assert_eq!(now(table.ask(F, 1, wanted(2, 1, 5, 5, Shared), false)), Err(Errno::EAGAIN.into()));
         let mut second = later(table.ask(F, 2, wanted(2, 1, 5, 5, Exclusive), true));
         let mut third = later(table.ask(F, 3, wanted(3, 1, 5, 5, Exclusive), true));
         let mut elsewhere = later(table.ask(F, 4, wanted(3, 2, 9, 20, Shared), true));
@@ -465,14 +466,14 @@ mod tests {
         lock(&mut table, G, wanted(3, 1, 10, 19, Exclusive));
         let _one = later(table.ask(G, 1, wanted(1, 1, 0, 0, Shared), true));
         let _two = later(table.ask(G, 2, wanted(2, 1, 10, 10, Shared), true));
-        assert_eq!(now(table.ask(F, 3, wanted(3, 1, 5, 5, Shared), true)), Err(Errno::EDEADLK));
+        assert_eq!(now(table.ask(F, 3, wanted(3, 1, 5, 5, Shared), true)), Err(Errno::EDEADLK.into()));
         // Who holds nothing may wait.
         let _four = later(table.ask(F, 4, wanted(4, 1, 5, 5, Shared), true));
         // Two that read and both want to write.
         lock(&mut table, F, wanted(5, 1, 50, 50, Shared));
         lock(&mut table, F, wanted(6, 1, 50, 50, Shared));
         let _five = later(table.ask(F, 5, wanted(5, 1, 50, 50, Exclusive), true));
-        assert_eq!(now(table.ask(F, 6, wanted(6, 1, 50, 50, Exclusive), true)), Err(Errno::EDEADLK));
+        assert_eq!(now(table.ask(F, 6, wanted(6, 1, 50, 50, Exclusive), true)), Err(Errno::EDEADLK.into()));
     }
 
     #[test]
@@ -483,7 +484,7 @@ mod tests {
         table.cancel(F, ClientId([2; 16]), 6);
         assert!(answer.try_recv().is_err());
         table.cancel(F, ClientId([2; 16]), 7);
-        assert_eq!(answer.try_recv(), Ok(Err(Errno::EINTR)));
+        assert_eq!(answer.try_recv(), Ok(Err(Errno::EINTR.into())));
         table.unlock(F, owner(1, 1), LockRange::ALL).unwrap();
         assert_eq!(table.counts(), (0, 0));
     }
@@ -500,7 +501,7 @@ mod tests {
         assert!([&mut blocking, &mut trying, &mut free].into_iter().all(|answer| answer.try_recv().is_err()));
         table.set_grace(false);
         assert!(blocking.try_recv().is_err());
-        assert_eq!((trying.try_recv(), free.try_recv()), (Ok(Err(Errno::EAGAIN)), Ok(Ok(()))));
+        assert_eq!((trying.try_recv(), free.try_recv()), (Ok(Err(Errno::EAGAIN.into())), Ok(Ok(()))));
         assert_eq!(table.in_the_way(&F, &wanted(3, 1, 0, 9, Shared)).map(|lock| lock.pid), Some(4));
         table.end_client(ClientId([1; 16]));
         assert_eq!(blocking.try_recv(), Ok(Ok(())));
@@ -518,7 +519,7 @@ mod tests {
         assert_eq!(other.try_recv(), Ok(Ok(())));
         assert!(own.try_recv().is_err());
         table.announce(ClientId([3; 16]), &[]);
-        assert_eq!(own.try_recv(), Ok(Err(Errno::EIO)), "the stream that asked is over");
+        assert_eq!(own.try_recv(), Ok(Err(Errno::EIO.into())), "the stream that asked is over");
         table.end_file(ClientId([1; 16]), G);
         table.end_client(ClientId([2; 16]));
         assert_eq!(table.counts(), (0, 0));
@@ -530,7 +531,7 @@ mod tests {
         for n in 0..LOCKS_OF_CLIENT_MAX as u64 {
             lock(&mut table, [F, G][n as usize % 2], wanted(1, n % 3, 2 * n, 2 * n, Exclusive));
         }
-        assert_eq!(now(table.ask(F, 0, wanted(1, 9, 1, 1, Shared), true)), Err(Errno::ENOLCK));
+        assert_eq!(now(table.ask(F, 0, wanted(1, 9, 1, 1, Shared), true)), Err(Errno::ENOLCK.into()));
         // Neither by taking away in the middle; at an edge, or the whole, always.
         table.end_file(ClientId([1; 16]), G);
         for n in 0..LOCKS_OF_CLIENT_MAX as u64 / 2 - 1 {
@@ -538,7 +539,7 @@ mod tests {
         }
         lock(&mut table, G, wanted(1, 2, 1 << 30, (1 << 30) + 9, Exclusive));
         let middle = LockRange::new((1 << 30) + 4, (1 << 30) + 4).unwrap();
-        assert_eq!(table.unlock(G, owner(1, 2), middle), Err(Errno::ENOLCK));
+        assert_eq!(table.unlock(G, owner(1, 2), middle), Err(Errno::ENOLCK.into()));
         table.unlock(G, owner(1, 2), LockRange::new((1 << 30) + 9, (1 << 30) + 20).unwrap()).unwrap();
         table.unlock(G, owner(1, 2), LockRange::ALL).unwrap();
         lock(&mut table, F, wanted(2, 9, 1, 1, Shared));

@@ -2,6 +2,7 @@
 
 use super::lock_table::{Asked, LockOwner, Wanted};
 use super::reclaims;
+use crate::brick::set::Stop;
 use crate::brick::volume::data::change_counters;
 use crate::brick::volume::pipeline::Outcome;
 use crate::brick::volume::{Ask, State, Volume, done};
@@ -58,7 +59,7 @@ fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
             let me = volume.clone();
             Outcome::Waiting(Box::pin(async move {
                 // Without an answer the volume is stopped.
-                let result = answer.await.unwrap_or(Err(Errno::EIO));
+                let result = answer.await.unwrap_or(Err(Errno::EIO.into()));
                 locked(&mut me.lock(), request, asking, result)
             }))
         }
@@ -68,7 +69,7 @@ fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
 fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
     let Asking { object, owner, range, kind, pid, waits } = asking;
     if state.map.has_moves() && state.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
-        return Asked::Now(Err(Errno::EHOSTDOWN));
+        return Asked::Now(Err(Stop::UNAVAILABLE));
     }
     state.clients.note_lock_request(owner.client, object.home);
     let Some(kind) = kind else {
@@ -78,7 +79,7 @@ fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
 }
 
 /// The reply, with the file as it is now: who has got a lock sees all that was written before.
-fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), Errno>) -> FopReply {
+fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), Stop>) -> FopReply {
     match result {
         Ok(()) => {
             let Asking { object, owner, range, kind, .. } = asking;
@@ -87,7 +88,7 @@ fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), Er
             let attr = state.attr_at_home(object).ok();
             change_counters::with_others(state, owner.client, FopReply { result, attr, ..done(request) })
         }
-        Err(errno) => FopReply::failed(request, errno),
+        Err(errno) => errno.reply(request),
     }
 }
 

@@ -39,7 +39,7 @@ impl NodeLocks {
     pub fn ask(&self, gfid: Gfid, request: u64, wanted: Wanted, waits: bool) -> Asked {
         let mut tables = self.tables();
         if waits && tables.len() > 1 && tables[self.own].is_deadlock(&tables, gfid, &wanted) {
-            return Asked::Now(Err(Errno::EDEADLK));
+            return Asked::Now(Err(Errno::EDEADLK.into()));
         }
         tables[self.own].ask(gfid, request, wanted, waits)
     }

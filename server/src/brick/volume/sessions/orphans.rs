@@ -1,8 +1,8 @@
 //! Deletes orphans: files without a name, which are kept while a client has them open or may still announce that.
 
+use crate::brick::set::Stop;
 use crate::brick::volume::stripes::reaper;
 use crate::brick::volume::{State, Volume};
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::SetId;
 use tokio::time::Instant;
@@ -50,7 +50,7 @@ fn sweep(volume: &Volume, orphans: &[ObjectRef]) {
 fn orphans_to_delete(state: &mut State) -> Vec<ObjectRef> {
     let (mut orphans, opens) = (Vec::new(), state.clients.opens());
     for home in state.set_ids().collect::<Vec<_>>() {
-        let found = state.set(home).and_then(|engine| engine.store.orphans()).unwrap_or_default();
+        let found = state.set(home).and_then(|engine| Ok(engine.store.orphans()?)).unwrap_or_default();
         let left = found.into_iter().filter(|gfid| !opens.is_open(gfid));
         let left = left.map(|gfid| ObjectRef { gfid, home });
         orphans.extend(left.filter(|orphan| !reaper::keeps(state, *orphan)));
@@ -68,7 +68,7 @@ pub fn delete_if_orphan(state: &mut State, object: ObjectRef) {
     match engine.delete_orphan(now, &object.gfid) {
         Ok(()) => {}
         // Too much is on its way to other members, or it is being healed there: the next tick looks again.
-        Err(Errno::EHOSTDOWN) => state.are_orphans_swept = false,
+        Err(Stop::Retry(_)) => state.are_orphans_swept = false,
         Err(error) => tracing::warn!(gfid = %object.gfid, "an orphan could not be deleted: {error}"),
     }
 }

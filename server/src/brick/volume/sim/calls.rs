@@ -2,15 +2,15 @@
 
 use super::cluster::Call;
 use crate::brick::records::effect::Outcome;
-use crate::brick::set::Asker;
 use crate::brick::set::effects::Write;
+use crate::brick::set::{Asker, Stop};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::namespace::listing;
 use crate::brick::volume::pipeline::admission::{Standing, check_session};
 use crate::brick::volume::pipeline::{Request, run_names};
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::rebalance::locate::Address;
-use crate::brick::volume::{Ask, Ran, Stop, Volume};
+use crate::brick::volume::{Ask, Ran, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::fop::{CallHeader, Fop};
@@ -28,16 +28,16 @@ pub async fn serve_client(volume: &Volume, header: &CallHeader, call: Call) -> R
 }
 
 /// A synchronous write. The real one needs file descriptors; this one logs the same effect.
-fn write(volume: &Volume, object: ObjectRef, offset: u64, data: &[u8]) -> Result<FopReply, Errno> {
+fn write(volume: &Volume, object: ObjectRef, offset: u64, data: &[u8]) -> Result<FopReply, Stop> {
     let mut state = volume.lock();
     let now = state.now();
     let engine = state.set(object.home)?;
     let write = Write { gfid: object.gfid, offset, data: &data.to_vec().into(), is_append: false };
     engine.commit_write(None, now, write, Outcome::default())?;
-    engine.store.flusher()().map(|()| FopReply::done(0))
+    Ok(engine.store.flusher()().map(|()| FopReply::done(0))?)
 }
 
-fn read(volume: &Volume, object: ObjectRef) -> Result<FopReply, Errno> {
+fn read(volume: &Volume, object: ObjectRef) -> Result<FopReply, Stop> {
     let mut state = volume.lock();
     let store = &mut state.set(object.home)?.store;
     let (size, reader) = (store.attr(&object.gfid)?.size, store.reader(&object.gfid)?);
@@ -66,7 +66,7 @@ async fn run(volume: &Volume, header: &CallHeader, call: Call) -> Ran {
     let ask = Ask { asker, set: call.set, uid: 0, gid: 0 };
     match call.fop {
         Fop::ReadDir { directory, after, limit, plus } => {
-            listing::read_dir(volume, call.request, call.set, directory, after, (limit, plus)).await.map_err(Stop::from)
+            listing::read_dir(volume, call.request, call.set, directory, after, (limit, plus)).await
         }
         Fop::Write { object, offset, data, .. } => Ok(write(volume, object, offset, &data)?),
         Fop::Read { object, .. } => Ok(read(volume, object)?),

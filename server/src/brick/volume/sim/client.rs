@@ -2,8 +2,8 @@
 //! is sent, and asks again with the same number when the node died under it (PROTOCOL 13).
 
 use super::cluster::{Back, Call, CallId, Cluster};
+use crate::brick::set::Stop;
 use crate::brick::sim::rng::Rng;
-use crate::brick::volume::Stop;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making, ObjectRef, RenameFlags};

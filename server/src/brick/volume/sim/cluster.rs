@@ -459,11 +459,11 @@ impl Cluster {
         self.shared.note(|| format!("{} -> set {to}: {call:?} {fate:?}", flying.from));
         let (mut answer, unreachable) = (flying.answer, self.shared.lock().unreachable);
         if fate.is_call_lost || !self.is_up(node) {
-            drop(answer.map(|answer| answer.send(Err(unreachable))));
+            drop(answer.map(|answer| answer.send(Err(unreachable.into()))));
             return;
         }
         if fate.is_reply_lost {
-            drop(answer.take().map(|answer| answer.send(Err(unreachable))));
+            drop(answer.take().map(|answer| answer.send(Err(unreachable.into()))));
         }
         let meddled = match &self.shared.lock().meddle {
             Some(meddle) => meddle(call),

@@ -1,6 +1,7 @@
 //! What lies between the nodes of a simulated volume: clock, randomness, messages and their fates.
 
 use super::cluster::{Back, CallId};
+use crate::brick::set::Stop;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::model::disk::Process;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
@@ -17,7 +18,7 @@ const HISTORY_LINES: usize = 4000;
 /// What a message carries.
 pub enum Cargo {
     Call(SetId, PeerCall),
-    Reply(Result<PeerReply, Errno>),
+    Reply(Result<PeerReply, Stop>),
 }
 
 /// A message on its way.
@@ -25,7 +26,7 @@ pub struct Flying {
     pub from: usize,
     pub cargo: Cargo,
     /// `None`: the caller has given up.
-    pub answer: Option<oneshot::Sender<Result<PeerReply, Errno>>>,
+    pub answer: Option<oneshot::Sender<Result<PeerReply, Stop>>>,
 }
 
 /// What becomes of a call: it may not arrive; or it runs and its caller never learns what came of it.
@@ -148,7 +149,7 @@ impl World for NodeWorld {
         id
     }
 
-    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Errno>> {
+    fn send(&self, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
         let (sender, receiver) = oneshot::channel();
         // What a process says after its death nobody hears.
         if !self.process.is_dead() {
@@ -156,7 +157,7 @@ impl World for NodeWorld {
             self.shared.lock().flying.push(Flying { from: self.node, cargo, answer: Some(sender) });
         }
         let unreachable = self.shared.lock().unreachable;
-        Box::pin(async move { receiver.await.unwrap_or(Err(unreachable)) })
+        Box::pin(async move { receiver.await.unwrap_or(Err(unreachable.into())) })
     }
 
     fn spawn(&self, task: BoxFuture<()>) {

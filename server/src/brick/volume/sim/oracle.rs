@@ -4,9 +4,9 @@
 use super::client::{Ended, name};
 use super::cluster::{Back, Call, Cluster};
 use crate::brick::records::effect::Effect;
+use crate::brick::set::Stop;
 use crate::brick::sim::oracle::bricks;
 use crate::brick::sim::oracle::tree::Tree;
-use crate::brick::volume::Stop;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, Fop, FopReply, ObjectRef};

@@ -100,7 +100,7 @@ fn a_former_primary_cannot_take_locks_on_its_own_set() {
     let items = vec![Item::Close { gfid: [9; 16] }];
     let prepare = PeerCall::Prepare { tx, coordinator: set, items, is_patient: false };
     for call in [prepare, PeerCall::LockRenames { tx, coordinator: set }] {
-        assert_eq!(block_on(volume.serve_peer(set, call)).err(), Some(Errno::EHOSTDOWN));
+        assert_eq!(block_on(volume.serve_peer(set, call)).err(), Some(crate::brick::set::Stop::UNAVAILABLE));
     }
     assert!(block_on(volume.serve_peer(set, PeerCall::LockRenames { tx, coordinator: SetId(1) })).is_ok());
 }

@@ -7,6 +7,7 @@ use super::pieces::{self, Action, Found};
 use super::resize::moved_meanwhile;
 use crate::brick::records::effect::Outcome;
 use crate::brick::records::stripe_record::{Intent, Record};
+use crate::brick::set::Stop;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, done, replication};
@@ -23,7 +24,7 @@ const RETRY_WITH_LEASE_WITHIN_S: u64 = 3600;
 
 impl Home {
     /// Runs an append that has not run before. A plain file is widened first.
-    pub(super) async fn append(&self, ask: &Ask, data: &Bytes, kill_priv: bool) -> Result<FopReply, Errno> {
+    pub(super) async fn append(&self, ask: &Ask, data: &Bytes, kill_priv: bool) -> Result<FopReply, Stop> {
         let _turn = self.turn().await;
         let all = self.all_pieces(self.widen().await?).await?;
         let before = all[0].record;
@@ -31,7 +32,7 @@ impl Home {
         let record = closed(before, offset);
         let record = Record { number: newest_number(record, &all), append_end: offset + data.len() as u64, ..record };
         if record.append_end > FILE_BYTES_MAX {
-            return Err(Errno::EFBIG);
+            return Err(Errno::EFBIG.into());
         }
         let outcome =
             Outcome { written: Some((data.len() as u32, offset)), parent: keep(record.number), ..of(self.file) };
@@ -40,26 +41,26 @@ impl Home {
         }
         self.replace_record(ask, (before, record), outcome)?;
         if !replication::driver::settle_reply(&self.volume, self.file.home).await {
-            return Err(Errno::EHOSTDOWN);
+            return Err(Stop::UNAVAILABLE);
         }
         self.write_reserved(ask, &all, (offset, data), record).await
     }
 
-    /// The size of the file. EHOSTDOWN while the client of an interrupted append is about to repeat it: an append or a
+    /// The size of the file. `Retry` while the client of an interrupted append is about to repeat it: an append or a
     /// truncation that went ahead would show zeros in its place.
     pub(super) fn size_after_appends<'a>(
         &self,
         ask: &Ask,
         head: &'a Found,
         parts: impl IntoIterator<Item = &'a Found>,
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, Stop> {
         let size = parts.into_iter().map(|part| self.size_by(part)).fold(self.size_by(head), u64::max);
         if size >= head.record.append_end {
             return Ok(size);
         }
         let age_s = self.volume.world().now().sec.abs_diff(head.attr.ctime.sec);
         let patience_s = if self.is_awaited(ask, head.record) { RETRY_WITH_LEASE_WITHIN_S } else { RETRY_WITHIN_S };
-        if age_s < patience_s { Err(Errno::EHOSTDOWN) } else { Ok(size) }
+        if age_s < patience_s { Err(Stop::UNAVAILABLE) } else { Ok(size) }
     }
 
     pub(super) fn size_by(&self, piece: &Found) -> u64 {
@@ -84,10 +85,10 @@ impl Home {
         ask: &Ask,
         (number, offset): (u64, u64),
         data: &Bytes,
-    ) -> Result<FopReply, Errno> {
+    ) -> Result<FopReply, Stop> {
         let _turn = self.turn().await;
         // The first attempt was still running, and has given its range back.
-        self.with(|state| state.clients.set_of_result(ask.asker.client, ask.asker.request).ok_or(Errno::EHOSTDOWN))?;
+        self.with(|state| state.clients.set_of_result(ask.asker.client, ask.asker.request).ok_or(Stop::UNAVAILABLE))?;
         // The file may have moved, or have been deleted.
         match pieces::find(&self.volume, self.file).await? {
             Some(head) if head.record.number == number && head.record.append_end == offset + data.len() as u64 => {
@@ -95,16 +96,16 @@ impl Home {
                 self.write_reserved(ask, &self.all_pieces(head).await?, (offset, data), record).await
             }
             // It may be the one that was given up.
-            Some(head) if number <= head.record.abandoned => Err(Errno::EIO),
+            Some(head) if number <= head.record.abandoned => Err(Errno::EIO.into()),
             // Whatever came after it has found its data in place.
             head => Ok(written(ask, head, (offset, data))),
         }
     }
 
     /// The head and the parts. EIO if a part is missing, because the size is not known then.
-    async fn all_pieces(&self, head: Found) -> Result<Vec<Found>, Errno> {
+    async fn all_pieces(&self, head: Found) -> Result<Vec<Found>, Stop> {
         let parts = pieces::find_parts(&self.volume, self.stripes, head.object()).await?;
-        std::iter::once(Some(head)).chain(parts).map(|found| found.ok_or(Errno::EIO)).collect()
+        std::iter::once(Some(head)).chain(parts).map(|found| found.ok_or(Errno::EIO.into())).collect()
     }
 
     async fn write_reserved(
@@ -113,14 +114,14 @@ impl Home {
         all: &[Found],
         (offset, data): (u64, &Bytes),
         record: Record,
-    ) -> Result<FopReply, Errno> {
+    ) -> Result<FopReply, Stop> {
         for extent in self.stripes.split(offset, data.len() as u64) {
             let start = (extent.offset - offset) as usize;
             let bytes = data.slice(start..start + extent.length as usize);
             let write = Action::Write { number: record.number, offset: extent.local, data: bytes };
             let piece = all[usize::from(extent.piece)].object();
             let Err(error) = pieces::ask(&self.volume, piece, write).await.map_err(moved_meanwhile) else { continue };
-            if error != Errno::EHOSTDOWN
+            if !error.is_retry()
                 && let Err(cause) = self.take_back(ask, record, offset).await
             {
                 tracing::warn!(gfid = %self.file.gfid, "a failed append may have left some of its data: {cause}");
@@ -131,7 +132,7 @@ impl Home {
     }
 
     /// Gives back the range of an append that has failed for good, and removes the data that it has left there.
-    async fn take_back(&self, ask: &Ask, record: Record, offset: u64) -> Result<(), Errno> {
+    async fn take_back(&self, ask: &Ask, record: Record, offset: u64) -> Result<(), Stop> {
         let head = self.with(|state| pieces::read(state, self.file))?;
         let all = self.all_pieces(head).await.unwrap_or_default();
         let size = all.iter().map(|piece| self.size_by(piece)).max().unwrap_or(0);
@@ -147,10 +148,10 @@ impl Home {
     }
 
     /// Stores the head's record with the request's result, if the record is still `before`.
-    fn replace_record(&self, ask: &Ask, (before, after): (Record, Record), outcome: Outcome) -> Result<(), Errno> {
+    fn replace_record(&self, ask: &Ask, (before, after): (Record, Record), outcome: Outcome) -> Result<(), Stop> {
         self.with(|state| {
             if pieces::read(state, self.file)?.record != before {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             let now = state.now();
             state.commit(self.file.home, Some(ask.asker), now, vec![after.step(self.file.gfid)?], outcome).map(drop)

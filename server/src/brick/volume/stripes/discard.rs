@@ -1,6 +1,7 @@
 //! Removes the end of one piece for a client that rolls back a failed write or fallocate.
 
 use crate::brick::records::effect::Step;
+use crate::brick::set::Stop;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -14,11 +15,11 @@ const READS_MAX: usize = 8;
 const READ_BYTES: usize = 64 << 10;
 
 /// Cuts a piece at the start of `range`. EBUSY if that would remove more than the client may have put there.
-pub fn run(state: &mut State, ask: &Ask, piece: ObjectRef, range: Range<u64>, mode: i32) -> Result<FopReply, Errno> {
+pub fn run(state: &mut State, ask: &Ask, piece: ObjectRef, range: Range<u64>, mode: i32) -> Result<FopReply, Stop> {
     let size = state.set(piece.home)?.store.open_file(&piece.gfid)?.size()?;
     if size > range.start {
         if size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
-            return Err(Errno::EBUSY);
+            return Err(Errno::EBUSY.into());
         }
         if ask.uid != 0 {
             file_io::kill_priv(state, piece, ask.asker)?;
@@ -30,7 +31,7 @@ pub fn run(state: &mut State, ask: &Ask, piece: ObjectRef, range: Range<u64>, mo
     Ok(done(ask.asker.request))
 }
 
-fn is_zero_from(state: &mut State, piece: ObjectRef, mut offset: u64) -> Result<bool, Errno> {
+fn is_zero_from(state: &mut State, piece: ObjectRef, mut offset: u64) -> Result<bool, Stop> {
     let store = &mut state.set(piece.home)?.store;
     for _ in 0..READS_MAX {
         offset = match store.seek_in(&piece.gfid, offset, libc::SEEK_DATA) {

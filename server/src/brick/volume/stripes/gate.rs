@@ -7,6 +7,7 @@
 use super::{Home, append, discard, space};
 use crate::brick::records::effect::Outcome as Kept;
 use crate::brick::records::stripe_record::marker_of;
+use crate::brick::set::Stop;
 use crate::brick::store::files::Allocation;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::{Outcome, Progress, running};
@@ -40,7 +41,7 @@ pub fn holds_back(volume: &Volume, state: &mut State, fop: &Fop) -> bool {
     let Some(home) = volume.stripes().filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else {
         return false;
     };
-    let meta = state.set(home.file.home).and_then(|engine| engine.store.meta(&home.file.gfid));
+    let meta = state.set(home.file.home).and_then(|engine| Ok(engine.store.meta(&home.file.gfid)?));
     let is_resizing = meta.is_ok_and(|meta| meta.home == home.file.home && marker_of(meta.flags) == Marker::Resizing);
     if is_resizing {
         home.complete_later();
@@ -72,7 +73,7 @@ pub fn is_striped(volume: &Volume, fop: &Fop) -> bool {
 /// Decides a call that has not run before.
 pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
     let Some(stripes) = volume.stripes() else { return Verdict::Run(None) };
-    let refuse = |errno: Errno| Verdict::Taken(Outcome::Reply(Err(errno.into())));
+    let refuse = |stop: Stop| Verdict::Taken(Outcome::Reply(Err(stop)));
     match *fop {
         Fop::StatFs if !volume.is_without_lease && volume.world().cluster_version() >= CLUSTER_VERSION_0_3 => {
             let handle = volume.clone();
@@ -86,7 +87,7 @@ pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
         _ => {}
     }
     if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
-        return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM) };
+        return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM.into()) };
     }
     let Some(home) = home_of(volume, fop) else { return Verdict::Run(None) };
     // An error is the usual path's to report.
@@ -108,12 +109,12 @@ fn attr_of(volume: &Volume, file: ObjectRef) -> Option<Attr> {
     volume.lock().attr_at_home(file).ok().filter(|attr| attr.kind == Kind::File)
 }
 
-fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Attr)) -> Result<Verdict, Errno> {
+fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Attr)) -> Result<Verdict, Stop> {
     let (volume, is_striped) = (home.volume.clone(), is_partial(&head));
     let is_deleted = is_striped && head.nlink == 0 && !volume.lock().clients.opens().is_open(&head.gfid);
     if is_deleted && !matches!(fop, Fop::Release { .. }) {
         // Its parts may be gone already.
-        return Err(Errno::ESTALE);
+        return Err(Errno::ESTALE.into());
     }
     // Release 0.2 let appends take a plain file beyond its first block. Such a file stays plain.
     let may_stripe = is_striped || head.size <= stripes.block_bytes;
@@ -144,7 +145,7 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
             let length = length.min(source.size.saturating_sub(source_offset));
             // The kernel then reads and writes the bytes.
             let spans_sets = is_partial(&source) || is_beyond(offset, length);
-            return if spans_sets { Err(Errno::EOPNOTSUPP) } else { Ok(Verdict::Run(None)) };
+            return if spans_sets { Err(Errno::EOPNOTSUPP.into()) } else { Ok(Verdict::Run(None)) };
         }
         Fop::SetAttr { set: set @ SetAttr { size: Some(size), .. }, .. } if is_striped || is_beyond(0, size) => {
             check_size(size)?;
@@ -160,19 +161,19 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
     Ok(Verdict::Taken(outcome))
 }
 
-fn check_size(size: u64) -> Result<(), Errno> {
-    if size > FILE_BYTES_MAX { Err(Errno::EFBIG) } else { Ok(()) }
+fn check_size(size: u64) -> Result<(), Stop> {
+    if size > FILE_BYTES_MAX { Err(Errno::EFBIG.into()) } else { Ok(()) }
 }
 
 /// Answers EREMOTE once the file is striped: the client has to split the call.
-fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Progress, Errno> {
+fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Progress, Stop> {
     check_size(end)?;
     Ok(start(&home.volume.clone(), ask, async move {
         let _turn = home.turn().await;
-        home.widen().await.and(Err(Errno::EREMOTE))
+        home.widen().await.and(Err(Errno::EREMOTE.into()))
     }))
 }
 
-fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Errno>> + Send + 'static) -> Progress {
+fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Stop>> + Send + 'static) -> Progress {
     running::start(volume, ask.asker, async move { Ok(work.await?) })
 }

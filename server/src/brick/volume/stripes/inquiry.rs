@@ -2,6 +2,7 @@
 //! asked on any node, and change nothing.
 
 use super::pieces::{self, Found};
+use crate::brick::set::Stop;
 use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::lookup;
@@ -43,7 +44,7 @@ pub async fn check(volume: &Volume) -> Vec<String> {
     faults
 }
 
-async fn check_set(volume: &Volume, stripes: Stripes, set: SetId, faults: &mut Vec<String>) -> Result<(), Errno> {
+async fn check_set(volume: &Volume, stripes: Stripes, set: SetId, faults: &mut Vec<String>) -> Result<(), Stop> {
     let mut cursor = Some(parts::FIRST_FILE);
     while let Some(from) = cursor.filter(|_| faults.len() <= FAULTS_MAX) {
         let files;
@@ -71,7 +72,7 @@ async fn check_file(
     stripes: Stripes,
     (gfid, home): (Gfid, SetId),
     path: &str,
-) -> Result<Vec<String>, Errno> {
+) -> Result<Vec<String>, Stop> {
     let file = ObjectRef { gfid, home };
     let Some(head) = pieces::find(volume, file).await? else { return Ok(Vec::new()) };
     if head.record.intent.is_some() {
@@ -99,7 +100,7 @@ pub fn missing_from(set: SetId) -> String {
     format!("is missing from set {set},")
 }
 
-async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Result<Option<String>, Errno> {
+async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Result<Option<String>, Stop> {
     if pieces::find(volume, stripes.file_of(part)).await?.is_some() {
         return Ok(None);
     }
@@ -112,19 +113,19 @@ async fn check_part(volume: &Volume, stripes: Stripes, part: ObjectRef) -> Resul
 }
 
 /// Where the object at a path is stored. Symbolic links are not followed.
-pub async fn locate(volume: &Volume, names: &[Name]) -> Result<Location, Errno> {
+pub async fn locate(volume: &Volume, names: &[Name]) -> Result<Location, Stop> {
     let object = match names.split_last() {
         None => lookup::find_dir(volume, &[]).await?,
         Some((name, dirs)) => match lookup::see(volume, lookup::find_dir(volume, dirs).await?.gfid, name, false).await?
         {
             Seen::Found(found) => found.object,
-            Seen::Absent(_) => return Err(Errno::ENOENT),
+            Seen::Absent(_) => return Err(Errno::ENOENT.into()),
         },
     };
     let attr = volume.sure_attr_of(object).await?.ok_or(Errno::ENOENT)?;
     let object = ObjectRef { home: if attr.gfid == Gfid::ROOT { object.home } else { attr.home }, ..object };
     if Marker::of(&attr) == Marker::Resizing {
-        return Err(Errno::EBUSY);
+        return Err(Errno::EBUSY.into());
     }
     let path: String = names.iter().map(|name| format!("/{}", String::from_utf8_lossy(name.as_bytes()))).collect();
     // A brick may still have a renamed directory under its old name, but a file's handle is always in place.

@@ -25,7 +25,7 @@ mod space;
 mod unsynced;
 
 use super::{State, Volume};
-use brickfs_common::errno::Errno;
+use crate::brick::set::Stop;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use brickfs_common::stripes::Stripes;
@@ -44,7 +44,7 @@ struct Home {
 
 impl Home {
     /// Runs `work` under the volume's lock.
-    fn with<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
+    fn with<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Stop>) -> Result<T, Stop> {
         work(&mut self.volume.lock())
     }
 

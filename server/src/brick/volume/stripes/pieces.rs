@@ -5,7 +5,7 @@ use super::unsynced::Term;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
-use crate::brick::set::Asker;
+use crate::brick::set::{Asker, Stop};
 use crate::brick::volume::data::{disks, file_io};
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::overwrites;
@@ -85,9 +85,9 @@ impl Found {
 }
 
 /// Asks the set that `piece` names.
-pub(super) async fn send(volume: &Volume, piece: ObjectRef, action: Action) -> Result<PeerReply, Errno> {
+pub(super) async fn send(volume: &Volume, piece: ObjectRef, action: Action) -> Result<PeerReply, Stop> {
     if volume.lock().map.is_retired(piece.home) {
-        return Err(Errno::ESTALE);
+        return Err(Errno::ESTALE.into());
     }
     let call = Call { gfid: piece.gfid, action };
     match volume.is_here(piece.home) {
@@ -97,45 +97,41 @@ pub(super) async fn send(volume: &Volume, piece: ObjectRef, action: Action) -> R
 }
 
 /// The same for an action that is answered with the piece or with nothing.
-pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Result<Option<Found>, Errno> {
+pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Result<Option<Found>, Stop> {
     match send(volume, piece, action).await? {
         PeerReply::Piece(found) => Ok(Some(*found)),
         PeerReply::Done => Ok(None),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }
 
 /// A piece, if it is on the set that `piece` names.
-pub(super) async fn look(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+pub(super) async fn look(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Stop> {
     ask(volume, piece, Action::Look).await.or_else(|error| if error == Errno::ESTALE { Ok(None) } else { Err(error) })
 }
 
 /// A piece, wherever it is. `None` only if every set that could have it has denied that.
-pub(super) async fn find(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Errno> {
+pub(super) async fn find(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Stop> {
     let found = look(volume, piece).await?;
     if found.is_some() || !volume.lock().map.has_moves() {
         return Ok(found);
     }
     let Some(home) = locate::find(volume, piece.gfid, None).await? else { return Ok(None) };
-    look(volume, ObjectRef { home, ..piece }).await?.map(Some).ok_or(Errno::EHOSTDOWN)
+    look(volume, ObjectRef { home, ..piece }).await?.map(Some).ok_or(Stop::UNAVAILABLE)
 }
 
 /// The parts of a file, in order.
-pub(super) async fn find_parts(
-    volume: &Volume,
-    stripes: Stripes,
-    file: ObjectRef,
-) -> Result<Vec<Option<Found>>, Errno> {
+pub(super) async fn find_parts(volume: &Volume, stripes: Stripes, file: ObjectRef) -> Result<Vec<Option<Found>>, Stop> {
     try_join_all(stripes.parts().map(|part| find(volume, stripes.piece(file, part)))).await
 }
 
 /// Answers a call to a set of this node, once all its replicas have what the answer stands on.
-pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply, Errno> {
+pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply, Stop> {
     let piece = ObjectRef { gfid: call.gfid, home: set };
     if let Action::Resize { number, share, .. } | Action::ResizeUnsynced { number, share, .. } = call.action {
         while shorten(volume, piece, number, share) == Ok(true) {
             if !replication::driver::settle_reply(volume, set).await {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             tokio::time::sleep(SHORTEN_PAUSE).await;
         }
@@ -147,12 +143,12 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
     if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
         sync(volume, piece).await?;
     }
-    if replication::driver::settle_reply(volume, set).await { answer } else { Err(Errno::EHOSTDOWN) }
+    if replication::driver::settle_reply(volume, set).await { answer } else { Err(Stop::UNAVAILABLE) }
 }
 
 /// Frees the end of a large part, as `truncation` does for plain files. False once the rest can be freed in one go. An
 /// error is left to `act`, which meets it too.
-fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Result<bool, Errno> {
+fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Result<bool, Stop> {
     let state = &mut *volume.lock();
     let found = read(state, part)?;
     let is_due = state.map.is_part(part.gfid) && found.record.number < number;
@@ -161,15 +157,15 @@ fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Resu
     truncate(volume, state, &found, Intent { size, ..share }, false).map(|()| true)
 }
 
-fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Errno> {
+fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Stop> {
     let state = &mut *volume.lock();
     if usize::from(piece.home.0) >= state.map.sets.len() || !state.is_here(piece.home) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     if matches!(action, Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Delete)
         && !state.map.is_part(piece.gfid)
     {
-        return Err(Errno::EPROTO);
+        return Err(Errno::EPROTO.into());
     }
     if let Action::Check { creates } = action {
         return check(state, piece.home, *creates).map(|()| PeerReply::Done);
@@ -180,7 +176,9 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
         return disks::disks_of(state.set(piece.home)?, here, reserve_percent).map(PeerReply::Disks);
     }
     let found = match (read(state, piece), action) {
-        (Err(Errno::ESTALE), Action::Resize { create_in: Some(generation), .. }) => create(state, piece, *generation)?,
+        (Err(Stop::Failed(Errno::ESTALE)), Action::Resize { create_in: Some(generation), .. }) => {
+            create(state, piece, *generation)?
+        }
         (found, _) => found?,
     };
     match action {
@@ -212,49 +210,49 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
             let engine = state.set(piece.home)?;
             engine.delete_orphan(now, &piece.gfid)?;
             if engine.store.is_orphan(&piece.gfid) {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
         }
     }
     Ok(PeerReply::Done)
 }
 
-fn term_of(state: &mut State, set: SetId) -> Result<Term, Errno> {
+fn term_of(state: &mut State, set: SetId) -> Result<Term, Stop> {
     let engine = state.set(set)?;
     Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life))
 }
 
 /// Notes that a piece has got its share of a synced intent.
-pub(super) fn note_synced_cut(volume: &Volume, state: &mut State, piece: ObjectRef, size: u64) -> Result<(), Errno> {
+pub(super) fn note_synced_cut(volume: &Volume, state: &mut State, piece: ObjectRef, size: u64) -> Result<(), Stop> {
     term_of(state, piece.home).map(|term| volume.shared.unsynced_tails.begin(piece.gfid, term, size))
 }
 
 /// Whether a piece has data beyond `size` that may have been promised to be durable.
-pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found, size: u64) -> Result<bool, Errno> {
+pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found, size: u64) -> Result<bool, Stop> {
     let term = term_of(state, found.attr.home)?;
     Ok(size < found.attr.size && !volume.shared.unsynced_tails.covers(&found.attr.gfid, term, size))
 }
 
-fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Errno> {
+fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Stop> {
     let engine = state.set(set)?;
     match (&engine.replica, &engine.failed) {
-        (None, Some(_)) => return Err(Errno::EROFS),
-        (Some(_), Some(_)) => return Err(Errno::EHOSTDOWN),
+        (None, Some(_)) => return Err(Errno::EROFS.into()),
+        (Some(_), Some(_)) => return Err(Stop::UNAVAILABLE),
         (Some(replica), None) => replica.admit(&[], true)?,
         (None, None) => {}
     }
     if creates { state.check_object_space(set, 0) } else { Ok(()) }
 }
 
-/// A piece that is homed on a set of this node. EHOSTDOWN while it is being handed over.
-pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Errno> {
+/// A piece that is homed on a set of this node. `Retry` while it is being handed over.
+pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Stop> {
     let engine = state.set(piece.home)?;
     if engine.transit.is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let attr = engine.store.attr(&piece.gfid)?;
     if attr.home != piece.home {
-        return Err(Errno::ESTALE);
+        return Err(Errno::ESTALE.into());
     }
     // The flags are written after the record, so they say whether it counts.
     let record = match is_partial(&attr) {
@@ -266,20 +264,20 @@ pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Errno> 
 }
 
 /// Stores the record of a piece, for no client.
-pub(super) fn store(state: &mut State, piece: ObjectRef, record: Record) -> Result<(), Errno> {
+pub(super) fn store(state: &mut State, piece: ObjectRef, record: Record) -> Result<(), Stop> {
     commit(state, piece.home, record.step(piece.gfid)?)
 }
 
-pub(super) fn commit(state: &mut State, set: SetId, step: Step) -> Result<(), Errno> {
+pub(super) fn commit(state: &mut State, set: SetId, step: Step) -> Result<(), Stop> {
     let now = state.now();
     state.commit(set, None, now, vec![step], Outcome::default()).map(drop)
 }
 
 /// A part is an orphan that is its own set's from the start. Its room was checked before the intent was stored.
-fn create(state: &mut State, part: ObjectRef, generation: u64) -> Result<Found, Errno> {
+fn create(state: &mut State, part: ObjectRef, generation: u64) -> Result<Found, Stop> {
     // A set that is being removed may have reported already that it is empty.
     if generation != state.map.layout.generation || state.map.is_leaving(part.home) {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let stage = HandoverStep::Stage { gfid: part.gfid, kind: Kind::File, from: part.home, target: Vec::new() };
     commit(state, part.home, Step::Handover(stage))?;
@@ -294,7 +292,7 @@ pub(super) fn truncate(
     found: &Found,
     Intent { size, mtime }: Intent,
     grows: bool,
-) -> Result<(), Errno> {
+) -> Result<(), Stop> {
     let piece = found.object();
     check_overwrite(volume, state, piece, (size, TO_END))?;
     // The file's access time is the latest of its pieces', and a new part has not been read.
@@ -305,28 +303,23 @@ pub(super) fn truncate(
     Ok(())
 }
 
-/// EHOSTDOWN until the log of a replicated set names the piece as one whose old data changes (`replica::overwrites`).
-fn check_overwrite(
-    volume: &Volume,
-    state: &mut State,
-    piece: ObjectRef,
-    (start, end): (u64, u64),
-) -> Result<(), Errno> {
+/// `Retry` until the log of a replicated set names the piece as one whose old data changes (`replica::overwrites`).
+fn check_overwrite(volume: &Volume, state: &mut State, piece: ObjectRef, (start, end): (u64, u64)) -> Result<(), Stop> {
     if state.set(piece.home)?.may_write_over(&[Key::Data { gfid: piece.gfid, start, end }]) {
         return Ok(());
     }
     overwrites::name_overwritten(volume, state, piece.home);
-    Err(Errno::EHOSTDOWN)
+    Err(Stop::UNAVAILABLE)
 }
 
 /// Makes one piece durable on all replicas of a set that is led here.
-pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Errno> {
+pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Stop> {
     tracing::trace!(gfid = %piece.gfid, "syncing a piece");
     let waiting = {
         let mut state = volume.lock();
         let engine = state.set(piece.home)?;
         if engine.failed.is_some() {
-            return Err(if engine.replica.is_some() { Errno::EHOSTDOWN } else { Errno::EIO });
+            return Err(if engine.replica.is_some() { Stop::UNAVAILABLE } else { Errno::EIO.into() });
         }
         if let Some(replica) = &mut engine.replica {
             let waiting = replica.sync(piece.gfid);
@@ -349,5 +342,5 @@ pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Errno>
         Some(waiting) => waiting.await.unwrap_or(false),
         None => true,
     };
-    if is_synced { Ok(()) } else { Err(Errno::EHOSTDOWN) }
+    if is_synced { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }

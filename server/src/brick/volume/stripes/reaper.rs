@@ -11,6 +11,7 @@
 use super::Home;
 use super::pieces::{self, Action};
 use crate::brick::records::stripe_record::IS_STRIPED;
+use crate::brick::set::Stop;
 use crate::brick::volume::namespace::unnamed;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;
@@ -85,7 +86,7 @@ fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
     files
 }
 
-async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Errno> {
+async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Stop> {
     let life = volume.lock().set(set)?.life;
     let find = async |gfid: &Gfid| {
         let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
@@ -99,7 +100,7 @@ async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> 
         return Ok(());
     }
     if flush(volume, set).await? != life {
-        return Err(Errno::EHOSTDOWN);
+        return Err(Stop::UNAVAILABLE);
     }
     let parts = || found.iter().flat_map(|(_, _, parts)| parts).copied();
     let deleted = join_all(parts().map(|part| pieces::ask(volume, part, Action::Delete))).await;
@@ -116,9 +117,9 @@ async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> 
 }
 
 /// Returns the set's life.
-async fn flush(volume: &Volume, set: SetId) -> Result<u64, Errno> {
+async fn flush(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     match volume.peer(set, PeerCall::Barrier).await? {
         PeerReply::DoneIn { life } => Ok(life),
-        _ => Err(Errno::EPROTO),
+        _ => Err(Errno::EPROTO.into()),
     }
 }

@@ -17,6 +17,7 @@ use super::append::{closed, newest_number};
 use super::pieces::{self, Action, Found};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR, unsynced_in};
+use crate::brick::set::Stop;
 use crate::brick::volume::namespace::attrs::{check_owner, of};
 use crate::brick::volume::{Ask, State, done, replication};
 use brickfs_common::attr::{Attr, SetAttr, SetTime, Timestamp, without_suidgid};
@@ -39,7 +40,7 @@ enum Mode {
 impl Home {
     /// Stripes a file that has at most one block, unless it is striped already. Returns the head. The caller has the
     /// file's turn.
-    pub(super) async fn widen(&self) -> Result<Found, Errno> {
+    pub(super) async fn widen(&self) -> Result<Found, Stop> {
         let head = self.complete().await?;
         if is_partial(&head.attr) {
             return Ok(head);
@@ -56,7 +57,7 @@ impl Home {
     }
 
     /// Runs a `SetAttr` that sets the size, and opens the file if `opens`.
-    pub(super) async fn truncate(&self, ask: &Ask, set: SetAttr, size: u64, opens: bool) -> Result<FopReply, Errno> {
+    pub(super) async fn truncate(&self, ask: &Ask, set: SetAttr, size: u64, opens: bool) -> Result<FopReply, Stop> {
         let _turn = self.turn().await;
         let before = self.complete().await?;
         let parts = match is_partial(&before.attr) {
@@ -112,7 +113,7 @@ impl Home {
     }
 
     /// Completes a stored intent, if there is one, and returns the head. The caller has the file's turn.
-    pub(super) async fn complete(&self) -> Result<Found, Errno> {
+    pub(super) async fn complete(&self) -> Result<Found, Stop> {
         let head = self.with(|state| pieces::read(state, self.file))?;
         if Marker::of(&head.attr) != Marker::Resizing {
             return Ok(head);
@@ -124,7 +125,7 @@ impl Home {
     }
 
     /// Clears an unsynced intent from before a power loss. Returns whether there was one.
-    fn drop_outdated_intent(&self, state: &mut State) -> Result<bool, Errno> {
+    fn drop_outdated_intent(&self, state: &mut State) -> Result<bool, Stop> {
         let (record, engine) = (pieces::read(state, self.file)?.record, state.set(self.file.home)?);
         let stored = engine.store.xattr(&self.file.gfid, STRIPE_XATTR)?;
         if unsynced_in(&stored).is_none_or(|loss| loss == engine.told_loss()) {
@@ -140,7 +141,7 @@ impl Home {
     }
 
     /// As `check_sets` for a file with all its parts. Returns whether one of them would lose synced data.
-    async fn check_cut(&self, parts: &Parts, size: u64) -> Result<bool, Errno> {
+    async fn check_cut(&self, parts: &Parts, size: u64) -> Result<bool, Stop> {
         let check = |part: &Found| {
             let size = self.stripes.share(piece_of(part.attr.gfid), size);
             pieces::ask(&self.volume, part.object(), Action::CheckCut { size })
@@ -151,15 +152,15 @@ impl Home {
 
     /// An intent blocks the file, so none is stored unless every set has just said that it can do its share. `size` is
     /// the new size of a file that is striped already.
-    pub(super) async fn check_sets(&self, parts: &Parts, size: Option<u64>) -> Result<(), Errno> {
+    pub(super) async fn check_sets(&self, parts: &Parts, size: Option<u64>) -> Result<(), Stop> {
         let map = self.volume.lock().map.clone();
         let check = self.stripes.parts().zip(parts).map(|(part, found)| match found {
             Some(found) => Ok((found.object(), false)),
             // Its lost data would turn into zeros.
-            None if size.is_some_and(|size| self.stripes.share(part, size) > 0) => Err(Errno::EIO),
+            None if size.is_some_and(|size| self.stripes.share(part, size) > 0) => Err(Errno::EIO.into()),
             None => Ok((map.place_of_part(self.stripes, self.file, part), true)),
         });
-        let places: Vec<(ObjectRef, bool)> = check.collect::<Result<_, Errno>>()?;
+        let places: Vec<(ObjectRef, bool)> = check.collect::<Result<_, Stop>>()?;
         try_join_all(
             places.into_iter().map(|(place, creates)| pieces::ask(&self.volume, place, Action::Check { creates })),
         )
@@ -168,12 +169,12 @@ impl Home {
         Ok(())
     }
 
-    /// The head, if it still has intent `number` as its last one. EHOSTDOWN, which makes the client ask again, if it has
+    /// The head, if it still has intent `number` as its last one. `Retry`, which makes the client ask again, if it has
     /// not, or if an append has made a plain file too large to be striped.
-    fn resizable(&self, state: &mut State, number: u64) -> Result<Found, Errno> {
+    fn resizable(&self, state: &mut State, number: u64) -> Result<Found, Stop> {
         let head = pieces::read(state, self.file)?;
         let is_same = head.record.number == number && head.record.intent.is_none();
-        if is_same && head.attr.size <= self.stripes.block_bytes { Ok(head) } else { Err(Errno::EHOSTDOWN) }
+        if is_same && head.attr.size <= self.stripes.block_bytes { Ok(head) } else { Err(Stop::UNAVAILABLE) }
     }
 
     /// Applies what a `SetAttr` changes beside the size and the modification time. Repeating it does no harm.
@@ -183,7 +184,7 @@ impl Home {
         ask: &Ask,
         (before, now): (&Attr, Timestamp),
         set: SetAttr,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), Stop> {
         if set.perm.is_some() || set.uid.is_some() || set.gid.is_some() {
             check_owner(ask, before)?;
         }
@@ -198,7 +199,7 @@ impl Home {
     }
 
     /// Applies the stored intent to all pieces, and clears it.
-    async fn apply(&self, parts: Parts, mode: Mode) -> Result<(), Errno> {
+    async fn apply(&self, parts: Parts, mode: Mode) -> Result<(), Stop> {
         let before = self.with(|state| pieces::read(state, self.file))?;
         let record = before.record;
         if let Some(intent) = record.intent {
@@ -209,7 +210,7 @@ impl Home {
                 // Otherwise a power loss could leave a file that is cut in its parts only, or parts that nobody owns.
                 pieces::sync(&self.volume, self.file).await?;
             } else if !replication::driver::settle_reply(&self.volume, self.file.home).await {
-                return Err(Errno::EHOSTDOWN);
+                return Err(Stop::UNAVAILABLE);
             }
             let share = |piece| Intent { size: self.stripes.share(piece, intent.size), ..intent };
             let head = self.with(|state| {
@@ -257,8 +258,8 @@ impl Home {
     }
 
     /// The head, unless another primary has changed its record in the meantime.
-    fn unchanged(&self, state: &mut State, record: Record) -> Result<Found, Errno> {
-        Some(pieces::read(state, self.file)?).filter(|head| head.record == record).ok_or(Errno::EHOSTDOWN)
+    fn unchanged(&self, state: &mut State, record: Record) -> Result<Found, Stop> {
+        Some(pieces::read(state, self.file)?).filter(|head| head.record == record).ok_or(Stop::UNAVAILABLE)
     }
 }
 
@@ -270,6 +271,6 @@ fn time_of(time: Option<SetTime>, now: Timestamp) -> Option<Timestamp> {
 }
 
 /// A part that was found a moment ago and is gone from its set has moved. The next attempt finds it.
-pub(super) fn moved_meanwhile(error: Errno) -> Errno {
-    if error == Errno::ESTALE { Errno::EHOSTDOWN } else { error }
+pub(super) fn moved_meanwhile(error: Stop) -> Stop {
+    if error == Errno::ESTALE { Stop::UNAVAILABLE } else { error }
 }

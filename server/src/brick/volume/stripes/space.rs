@@ -2,9 +2,9 @@
 //! than the fullest set of that group has.
 
 use super::pieces::{self, Action};
+use crate::brick::set::Stop;
 use crate::brick::volume::data::disks::{self, SetDisks};
 use crate::brick::volume::{PeerReply, Volume};
-use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use brickfs_common::replicate::space::DiskReport;
@@ -19,7 +19,7 @@ struct Group {
 }
 
 /// The space of the sets that are led here. The client adds up the answers of all nodes.
-pub async fn stat_fs(volume: &Volume, stripes: Stripes, request: u64) -> Result<FopReply, Errno> {
+pub async fn stat_fs(volume: &Volume, stripes: Stripes, request: u64) -> Result<FopReply, Stop> {
     let (mut reply, led) = {
         let mut state = volume.lock();
         let led: BTreeSet<SetId> = state.open_sets().map(|engine| engine.id).collect();

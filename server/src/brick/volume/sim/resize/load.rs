@@ -1,8 +1,8 @@
 //! Programs that use a volume while it is resized, and know what they must find. They go on naming objects by the homes
 //! that these had at the start, until a reply says otherwise.
 
+use crate::brick::set::Stop;
 use crate::brick::sim::rng::Rng;
-use crate::brick::volume::Stop;
 use crate::brick::volume::sim::client::name;
 use crate::brick::volume::sim::cluster::{Back, Call, CallId, Cluster};
 use crate::brick::volume::sim::oracle;
