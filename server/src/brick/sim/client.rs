@@ -2,6 +2,7 @@
 //! and resends unanswered calls under their original numbers. Unlike a mount, it never gives up.
 
 use super::cluster::{Cluster, Event, lock};
+use super::intercept::Body;
 use super::manager::{VOLUME, VersionedMap};
 use super::network::{self, Host};
 use super::process::{Process, node_index};
@@ -13,6 +14,7 @@ use brickfs_common::fop::{
 };
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
+use futures::FutureExt as _;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -46,6 +48,8 @@ struct Connection {
     is_closed: Cell<bool>,
 }
 
+type EditHello = Box<dyn Fn(&mut Hello)>;
+
 /// See the file's header. Several programs use one client at a time.
 pub struct Client {
     cluster: Arc<Cluster>,
@@ -58,6 +62,8 @@ pub struct Client {
     /// Numbers both requests and sessions.
     last_number: Cell<u64>,
     unanswered: RefCell<BTreeMap<u64, (SetId, Fop)>>,
+    /// Lets a script announce open files and locks.
+    pub edit_hello: RefCell<EditHello>,
 }
 
 impl Client {
@@ -71,6 +77,7 @@ impl Client {
             handshakes: cluster.nodes.iter().map(|_| Default::default()).collect(),
             last_number: Cell::new(0),
             unanswered: RefCell::default(),
+            edit_hello: RefCell::new(Box::new(|_| {})),
         }
     }
 
@@ -176,7 +183,8 @@ impl Client {
         for process in self.cluster.nodes.iter().filter_map(|node| node.process()) {
             let news = lock(&process.machine().map).clone();
             let is_heard = !process.is_paused() && self.cluster.network.connects(self.host(), process.host());
-            if news.0 <= self.map.borrow().0 || !is_heard {
+            let passes = || self.cluster.rules.pass(process.host(), self.host(), Body::Map(&news.1)).now_or_never();
+            if news.0 <= self.map.borrow().0 || !is_heard || passes().flatten().is_none() {
                 continue;
             }
             let old = self.map.replace(news.clone()).1;
@@ -207,7 +215,14 @@ impl Client {
             epoch: map.sets[usize::from(set.0)].epoch,
             ..CallHeader::default()
         };
-        let call = connection.session.clone().call(header, fop.clone());
+        let (cluster, session, host, fop) =
+            (self.cluster.clone(), connection.session.clone(), self.host(), fop.clone());
+        let call = async move {
+            cluster.rules.pass(host, Host::Node(node), Body::Call(set, &fop)).await?;
+            let reply = session.call(header, fop.clone()).await?;
+            cluster.rules.pass(Host::Node(node), host, Body::Reply(&fop, &reply)).await?;
+            Some(reply)
+        };
         let mut reply = pin!(network::ask(self.host(), &connection.process, call));
         loop {
             let arrived = timeout(Duration::from_millis(POLL_MS as u64), reply.as_mut()).await;
@@ -229,11 +244,13 @@ impl Client {
     async fn connect(&self, node: usize) -> Option<Rc<Connection>> {
         let _turn = self.handshakes[node].lock().await;
         let known = self.connections.borrow()[node].clone();
-        if let Some(connection) = known.filter(|connection| !connection.is_closed.get()) {
+        // In a script, a call to a restarted node must not lose time on the old session.
+        let is_known_dead = |it: &Connection| self.cluster.scenario.is_scripted && !it.process.is_alive();
+        if let Some(connection) = known.filter(|it| !it.is_closed.get() && !is_known_dead(it)) {
             return Some(connection);
         }
         let epochs = || self.map.borrow().1.sets.iter().map(|set| set.epoch).collect::<Vec<u64>>();
-        let hello = Hello {
+        let mut hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
             features: FEATURE_ELASTIC | FEATURE_STRIPES | FEATURE_UNSYNCED_TRUNCATION,
@@ -248,6 +265,7 @@ impl Client {
             epochs: epochs(),
             origin: Default::default(),
         };
+        self.edit_hello.borrow()(&mut hello);
         let (process, announced) = (self.cluster.nodes[node].process()?, hello.epochs.clone());
         let handshake = network::ask(self.host(), &process, Session::begin(process.clone(), hello));
         let session = timeout(Duration::from_secs(2), handshake).await.ok()???;

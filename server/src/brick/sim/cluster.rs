@@ -1,5 +1,6 @@
 //! What all parts of a simulation share: the nodes, the clock, the random numbers and the report.
 
+use super::intercept::Rules;
 use super::manager::Manager;
 use super::network::Network;
 use super::process::Node;
@@ -7,7 +8,7 @@ use super::rng::Rng;
 use super::scenario::Scenario;
 use brickfs_common::attr::Timestamp;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -87,7 +88,10 @@ pub struct Cluster {
     pub clock: Arc<Clock>,
     pub nodes: Vec<Node>,
     pub network: Network,
+    pub rules: Rules,
     pub manager: Manager,
+    /// Whether the servers pass barriers and flush their bricks periodically.
+    pub runs_flushes: AtomicBool,
     /// For the small record files that replicas keep outside their store.
     pub directory: TempDir,
     rng: Mutex<Rng>,
@@ -103,7 +107,8 @@ impl Cluster {
         let manager = Manager::new(&scenario, directory.path());
         let nodes = (0..scenario.nodes).map(|index| Node::new(index, &scenario, &clock, manager.map())).collect();
         let (rng, network, report) = (Mutex::new(Rng::new(!scenario.seed)), Network::default(), Mutex::default());
-        let cluster = Cluster { scenario, clock, nodes, network, manager, directory, rng, report };
+        let (rules, runs_flushes) = (Rules::default(), AtomicBool::new(!scenario.is_scripted));
+        let cluster = Cluster { scenario, clock, nodes, network, rules, manager, runs_flushes, directory, rng, report };
         cluster.format_bricks(0..cluster.scenario.sets);
         Arc::new(cluster)
     }

@@ -97,20 +97,25 @@ async fn die(cluster: &Cluster, node: &Node, loses_power: bool) {
     if loses_power { node.lose_power(cluster) } else { node.kill() }
 }
 
-fn choose_cuts(cluster: &Cluster, node: Host) -> Vec<(Host, Host)> {
+fn hosts(cluster: &Cluster) -> Vec<Host> {
     let clients = (0..Scenario::CLIENTS).map(Host::Client);
-    let hosts: Vec<Host> = (0..cluster.nodes.len()).map(Host::Node).chain(clients).chain([Host::Manager]).collect();
-    let other = hosts[cluster.below(hosts.len())];
-    let isolate = |side: &[Host]| {
-        let outside = hosts.iter().filter(|host| !side.contains(host));
-        outside.flat_map(|far| side.iter().flat_map(|near| [(*near, *far), (*far, *near)])).collect()
-    };
+    (0..cluster.nodes.len()).map(Host::Node).chain(clients).chain([Host::Manager]).collect()
+}
+
+/// The links between some hosts and all others.
+pub fn isolate(cluster: &Cluster, side: &[Host]) -> Vec<(Host, Host)> {
+    let outside = hosts(cluster).into_iter().filter(|host| !side.contains(host));
+    outside.flat_map(|far| side.iter().flat_map(move |near| [(*near, far), (far, *near)])).collect()
+}
+
+fn choose_cuts(cluster: &Cluster, node: Host) -> Vec<(Host, Host)> {
+    let other = cluster.rng().pick(&hosts(cluster));
     match cluster.below(6) {
         0 => vec![(node, other)],
         1 => vec![(node, other), (other, node)],
-        2 => isolate(&[node]),
-        3 => isolate(&[node, other]),
+        2 => isolate(cluster, &[node]),
+        3 => isolate(cluster, &[node, other]),
         // The client keeps asking a primary that has been replaced.
-        _ => isolate(&[node, Host::Client(cluster.below(Scenario::CLIENTS))]),
+        _ => isolate(cluster, &[node, Host::Client(cluster.below(Scenario::CLIENTS))]),
     }
 }

@@ -2,6 +2,7 @@
 //! replaced by one state that is always available, and that commits after a delay.
 
 use super::cluster::{Cluster, Event, lock};
+use super::intercept::Body;
 use super::network::{self, Host};
 use super::process::{Process, node_id, node_index};
 use super::scenario::{Resizing, Scenario};
@@ -115,7 +116,7 @@ impl Manager {
 }
 
 /// Applies a command after a delay, and sends the new map to the nodes. False if the command is refused.
-async fn commit(cluster: &Cluster, command: Command) -> bool {
+pub async fn commit(cluster: &Cluster, command: Command) -> bool {
     sleep(cluster.up_to(if network::strikes(cluster, 5) { 1_500 } else { 15 })).await;
     let mut state = lock(&cluster.manager.0);
     let Ok(next) = apply(&state.cluster, &command) else { return false };
@@ -133,7 +134,7 @@ async fn commit(cluster: &Cluster, command: Command) -> bool {
     state.note_exposed_sets();
     for process in cluster.nodes.iter().filter_map(|node| node.process()) {
         let (receiver, map) = (process.clone(), state.map.clone());
-        network::tell(Host::Manager, &process, async move { server::take_map(&receiver, map) });
+        network::tell(Host::Manager, &process, async move { server::take_map(&receiver, map).await });
     }
     true
 }
@@ -148,7 +149,10 @@ pub fn ask_for_change(from: &Process, ask: SetAsk) {
     tokio::spawn(async move {
         let change = ChangeSet { set: SetAt { volume, set, epoch }, change, now_ms: 0 };
         let is_refused = |state: &State| refuse_ask(&state.cluster, &state.heard, &change).is_some();
-        if network::travel(&cluster, host, Host::Manager).await && !is_refused(&lock(&cluster.manager.0)) {
+        if network::travel(&cluster, host, Host::Manager).await
+            && cluster.rules.pass(host, Host::Manager, Body::Membership(set, &change.change)).await.is_some()
+            && !is_refused(&lock(&cluster.manager.0))
+        {
             commit(&cluster, Command::ChangeSet(change)).await;
         }
     });
@@ -164,11 +168,12 @@ pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
     }
     from.is_alive()
         && network::travel(cluster, from.host(), Host::Manager).await
+        && cluster.rules.pass(from.host(), Host::Manager, Body::Resize(&action)).await.is_some()
         && commit(cluster, resizing(action)).await
         && network::travel(cluster, Host::Manager, from.host()).await
 }
 
-fn resizing(action: ResizeAction) -> Command {
+pub fn resizing(action: ResizeAction) -> Command {
     Command::Resize(Resize { volume: VOLUME, action, now_ms: 0 })
 }
 
@@ -207,6 +212,14 @@ pub async fn watch_nodes(cluster: Arc<Cluster>) {
     }
 }
 
+/// Formats the bricks of another set or stripe group, and returns the action that adds them.
+pub fn new_sets(cluster: &Cluster) -> ResizeAction {
+    let sets = cluster.manager.map().1.sets.len();
+    let added = sets..sets + cluster.scenario.stripe;
+    cluster.format_bricks(added.clone());
+    ResizeAction::AddSets { bricks: bricks(&cluster.scenario, cluster.directory.path(), added), weights: vec![1; sets] }
+}
+
 /// Carries out the scenario's resizing to its end.
 pub async fn resize(cluster: &Cluster) {
     let Scenario { sets, stripe, resizing: how, .. } = cluster.scenario;
@@ -222,12 +235,9 @@ pub async fn resize(cluster: &Cluster) {
         }
     };
     sleep(cluster.up_to(4_000)).await;
-    let (added, weights) = (sets..sets + stripe, vec![1; sets + stripe]);
-    cluster.format_bricks(added.clone());
-    let bricks = bricks(&cluster.scenario, cluster.directory.path(), added);
-    order(ResizeAction::AddSets { bricks, weights: vec![1; sets] }).await;
+    order(new_sets(cluster)).await;
     let leaving: BTreeSet<SetId> = (0..stripe as u16).map(SetId).filter(|_| how == Resizing::Replace).collect();
-    let start = ResizeAction::Start { leaving: leaving.clone(), weights };
+    let start = ResizeAction::Start { leaving: leaving.clone(), weights: vec![1; sets + stripe] };
     if how == Resizing::Grow && cluster.scenario.seed.is_multiple_of(4) {
         // The operator stops the run, and starts it again.
         commit(cluster, resizing(start.clone())).await;

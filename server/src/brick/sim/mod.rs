@@ -14,6 +14,8 @@
 mod client;
 mod cluster;
 mod faults;
+mod fops;
+mod intercept;
 mod manager;
 pub mod mistakes;
 mod network;
@@ -21,6 +23,8 @@ pub mod oracle;
 mod process;
 pub mod rng;
 mod scenario;
+mod script;
+mod scripted;
 mod server;
 mod switchovers;
 mod tests;
@@ -37,10 +41,14 @@ use workload::Workload;
 /// The virtual time in which a history has to end.
 const HISTORY_MAX: Duration = Duration::from_secs(400);
 
+/// One thread, in virtual time.
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+}
+
 /// Plays the history of a seed.
 fn run(seed: u64) -> Report {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    runtime().block_on(async {
         let cluster = Cluster::new(Scenario::of(seed));
         let clients: Vec<Client> = (0..Scenario::CLIENTS).map(|index| Client::new(&cluster, index)).collect();
         let renewals = futures::future::join_all(clients.iter().map(Client::renew_forever));
@@ -66,7 +74,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client]) {
     workload.check_names(&tree);
     // Lookups may have removed stale claims.
     come_to_rest(cluster).await;
-    oracle::check_bricks(cluster, tree);
+    oracle::check_bricks(cluster, tree, true);
 }
 
 async fn come_to_rest(cluster: &Cluster) {

@@ -55,7 +55,7 @@ pub async fn travel(cluster: &Cluster, from: Host, to: Host) -> bool {
     let most_ms = match () {
         () if is_lost => 200,
         () if strikes(cluster, 50) => 3_000,
-        () if cluster.is_one_in(30) => 40,
+        () if !cluster.scenario.is_scripted && cluster.is_one_in(30) => 40,
         () => 2,
     };
     sleep(cluster.up_to(most_ms)).await;

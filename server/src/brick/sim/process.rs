@@ -41,7 +41,8 @@ impl Node {
         let mut disks = shared.lock();
         (disks.gfids_chosen, disks.is_striped) = ((index as u64) << 32, scenario.stripe > 1);
         // Over the seeds, a power loss can bring back the state after any call.
-        (disks.keeps_history, disks.skipped_states) = (scenario.loses_power(), 4 + scenario.seed % 5);
+        (disks.keeps_history, disks.skipped_states) =
+            (scenario.loses_power(), if scenario.is_scripted { 0 } else { 4 + scenario.seed % 5 });
         disks.segment_records = scenario.segment_records;
         disks.clock = Some(Box::new(move || clock.now()));
         drop(disks);

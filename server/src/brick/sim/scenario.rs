@@ -49,6 +49,8 @@ pub struct Scenario {
     pub shares_device: bool,
     /// Small segments make the effect log rotate.
     pub segment_records: Option<usize>,
+    /// A script causes all faults, and no message is late by chance.
+    pub is_scripted: bool,
 }
 
 impl Scenario {
@@ -72,11 +74,12 @@ impl Scenario {
             faults,
             shares_device: rng.is_one_in(2),
             segment_records: rng.pick(&[None, None, Some(100)]),
+            is_scripted: false,
         }
     }
 
     pub fn loses_power(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault, Fault::PowerLoss | Fault::Blackout))
+        self.is_scripted || self.faults.iter().any(|fault| matches!(fault, Fault::PowerLoss | Fault::Blackout))
     }
 
     /// The nodes of a set's replicas.

@@ -1,7 +1,8 @@
 //! The adapter between the simulator and the server's code. It does what `host` does in `brickd`: it opens the volume, gives
 //! it its surroundings, calls its periodic work, and passes on handshakes, calls and messages.
 
-use super::cluster::lock;
+use super::cluster::{Cluster, lock};
+use super::intercept::Body;
 use super::manager::{self, VersionedMap};
 use super::network;
 use super::process::{Process, node_id, node_index};
@@ -15,7 +16,7 @@ use crate::brick::store::BrickStore;
 use crate::brick::store::model::ModelStore;
 use crate::brick::store::model::index::ModelTable;
 use crate::brick::volume::pipeline::{self, Outcome, Request};
-use crate::brick::volume::recovery::{pending_scan, transactions};
+use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::sessions::handshake;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, rebalance, replication, stripes, upkeep};
 use brickfs_common::attr::Timestamp;
@@ -35,11 +36,20 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The open volume of a process.
 #[derive(Clone)]
 pub struct Server {
-    volume: Volume,
+    pub volume: Volume,
     ways: Ways,
+    cluster: Arc<Cluster>,
 }
 
 impl Server {
+    /// Answers another set's call.
+    pub async fn answer(&self, set: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
+        match call {
+            PeerCall::Stripe(call) => stripes::pieces::serve(&self.volume, set, *call).await,
+            call => self.volume.serve_peer(set, call).await,
+        }
+    }
+
     /// Whether this node is the primary of the first set in this epoch, and admits requests.
     pub fn serves_in(&self, epoch: u64) -> bool {
         let state = self.volume.lock();
@@ -72,17 +82,18 @@ fn receiver(from: &Process, node: NodeId) -> Option<Arc<Process>> {
     from.cluster.nodes[node_index(node)].process().filter(|_| from.is_alive())
 }
 
-fn ask_set(from: &Process, node: NodeId, set: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+fn ask_set(from: &Process, node: NodeId, set: SetId, mut call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
     let Some(to) = receiver(from, node) else { return Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))) };
-    let process = to.clone();
-    let reply = network::ask(from.host(), &to, async move {
-        let volume = process.server().ok_or(Stop::UNAVAILABLE)?.volume;
-        let shown = tracing::enabled!(tracing::Level::DEBUG).then(|| format!("{call:?}"));
-        let reply = match call {
-            PeerCall::Stripe(call) => stripes::pieces::serve(&volume, set, *call).await,
-            call => volume.serve_peer(set, call).await,
-        };
-        tracing::debug!("set {set} answers {}: {reply:?}", shown.unwrap_or_default());
+    let (process, caller) = (to.clone(), from.host());
+    let reply = network::ask(caller, &to, async move {
+        let rules = &process.cluster.rules;
+        rules.pass(caller, process.host(), Body::Peer(set, &call)).await.ok_or(Stop::UNAVAILABLE)?;
+        if let Some(reply) = lock(&rules.tamper).and_then(|tamper| tamper(&mut call)) {
+            return Ok(reply);
+        }
+        let reply = process.server().ok_or(Stop::UNAVAILABLE)?.answer(set, call.clone()).await;
+        tracing::debug!("set {set} answers {call:?}: {reply:?}");
+        rules.pass(process.host(), caller, Body::PeerReply(&call, &reply)).await.ok_or(Stop::UNAVAILABLE)?;
         reply
     });
     Box::pin(async move { timeout(PEER_TIMEOUT, reply).await.ok().flatten().unwrap_or(Err(Stop::UNAVAILABLE)) })
@@ -94,8 +105,11 @@ fn tell_replica(sender: &Process, node: NodeId, message: MemberMessage) {
     };
     let duplicate = network::strikes(&sender.cluster, 50).then(|| message.clone());
     for message in duplicate.into_iter().chain([message]) {
-        let receiver = process.clone();
-        network::tell(sender.host(), &process, async move {
+        let (receiver, sender) = (process.clone(), sender.host());
+        network::tell(sender, &process, async move {
+            if receiver.cluster.rules.pass(sender, receiver.host(), Body::Replica(set, &message)).await.is_none() {
+                return;
+            }
             tracing::trace!("set {set} from {from}: {message:?}");
             receiver
                 .server()
@@ -178,25 +192,32 @@ pub async fn run(process: Arc<Process>) {
     if !process.is_alive() {
         return;
     }
-    let server = Server { volume, ways };
+    let server = Server { volume, ways, cluster: process.cluster.clone() };
     *lock(&process.server) = Some(server.clone());
-    every(&process, 100, async |Server { volume, ways }| {
+    every(&process, 100, async |Server { volume, ways, .. }| {
         upkeep::tick_replicas(&volume);
         rebalance::driver::tick(&volume, &ways.resize);
     });
-    every(&process, 1_000, move |Server { volume, ways }| async move {
+    every(&process, 1_000, move |Server { volume, ways, .. }| async move {
         upkeep::tick_clients(&volume);
         upkeep::open_bricks(&volume, node, &ways, true);
     });
-    every(&process, 1_000, async |server| transactions::pass_barriers(&server.volume).await);
+    every(&process, 1_000, async |server| match server.cluster.runs_flushes.load(Ordering::Relaxed) {
+        true => transactions::pass_barriers(&server.volume).await,
+        false => outbox::end_doubts(&server.volume).await,
+    });
     every(&process, 1_000, async |server| transactions::settle_unfinished(&server.volume).await);
     every(&process, 1_000, async |server| stripes::reaper::run(&server.volume).await);
-    every(&process, 5_000, async |server| upkeep::flush(&server.volume));
+    every(&process, 5_000, async |server| {
+        if server.cluster.runs_flushes.load(Ordering::Relaxed) {
+            upkeep::flush(&server.volume);
+        }
+    });
     // Raft repeats what a node has missed.
     loop {
         sleep(process.cluster.up_to(600)).await;
         if process.cluster.network.connects(process.host(), network::Host::Manager) {
-            take_map(&process, process.cluster.manager.map());
+            take_map(&process, process.cluster.manager.map()).await;
         }
     }
 }
@@ -217,10 +238,13 @@ fn every<F: Future<Output = ()> + Send>(
 }
 
 /// A map has reached a node.
-pub fn take_map(process: &Process, (version, map): VersionedMap) {
-    let Some(Server { volume, .. }) = process.server().filter(|_| version > lock(&process.machine().map).0) else {
+pub async fn take_map(process: &Process, (version, map): VersionedMap) {
+    let is_new = || version > lock(&process.machine().map).0;
+    if !is_new() || process.cluster.rules.pass(network::Host::Manager, process.host(), Body::Map(&map)).await.is_none()
+    {
         return;
-    };
+    }
+    let Some(Server { volume, .. }) = process.server().filter(|_| is_new()) else { return };
     *lock(&process.machine().map) = (version, map.clone());
     upkeep::update_map(&volume, node_id(process.node), version, VolumeMap::clone(&map));
 }

@@ -34,11 +34,10 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Runs a seed, and prints what the servers, the clients and the faults do.
-fn replay(seed: u64) -> Report {
+/// Prints what the servers, the clients and the faults do.
+pub fn log() -> impl tracing::Subscriber {
     let log = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).with_timer(VirtualTime(OnceLock::new()));
-    let log = log.with_target(false).with_ansi(false).with_writer(std::io::stderr).finish();
-    tracing::subscriber::with_default(log, || run(seed))
+    log.with_target(false).with_ansi(false).with_writer(std::io::stderr).finish()
 }
 
 /// Runs seeds on `BRICKFS_SIM_THREADS` threads, and prints each failure at once.
@@ -63,7 +62,7 @@ fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Report> {
 #[test] // N1-N5, R1-R6, R9, R10
 fn every_seed_keeps_the_promises() {
     if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
-        let report = replay(seed);
+        let report = tracing::subscriber::with_default(log(), || run(seed));
         return assert!(report.findings.is_empty(), "{}", describe(seed, &report));
     }
     let (first, count) =

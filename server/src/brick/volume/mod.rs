@@ -18,8 +18,6 @@ pub mod rebalance;
 pub mod recovery;
 pub mod replication;
 pub mod sessions;
-#[cfg(test)]
-pub mod sim;
 mod state;
 pub mod stripes;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::tree::Tree;
 use crate::brick::records::meta::Meta;
-use crate::brick::sim::workload::name;
+use crate::brick::sim::fops::name;
 use crate::brick::store::model::LIMBO;
 use crate::brick::store::model::disk::{Fs, Spot};
 use brickfs_common::attr::Kind;

@@ -38,7 +38,7 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
 }
 
 /// Checks that the replicas of each set are equal, undamaged, and hold exactly the objects of the tree.
-pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree) {
+pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps: bool) {
     let (map, mut findings) = (cluster.manager.map().1, Vec::new());
     let mut disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
     for set in map.live_sets() {
@@ -55,8 +55,9 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree) {
     }
     let bricks: Vec<(SetId, &Fs)> =
         map.live_sets().map(|set| (set.id, disks[node_index(set.members[0].node)].fs(set.id))).collect();
-    tree.stranded = bricks::stranded(&bricks, &tree, |set| cluster.manager.may_lose(set));
-    tree.lost_subdirs = bricks::lost_subdirs(&bricks, |set| cluster.manager.may_lose(set));
+    let may_lose = |set| allows_known_gaps && cluster.manager.may_lose(set);
+    tree.stranded = bricks::stranded(&bricks, &tree, may_lose);
+    tree.lost_subdirs = bricks::lost_subdirs(&bricks, may_lose);
     bricks::check(&map, &bricks, &tree, &mut findings);
     findings.into_iter().for_each(|finding| cluster.fail(finding));
 }

@@ -1,9 +1,8 @@
 //! I/O on a file that may be striped. A call goes to the file's home until the home says that the file is striped.
 
-use super::fsync;
 use crate::brick::sim::client::{Answered, Client, Verifier};
 use crate::brick::sim::cluster::{Cluster, Event};
-use brickfs_common::attr::SetAttr;
+use crate::brick::sim::fops::{fsync, truncate};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef, WriteFlags};
 use brickfs_common::stripes::{Stripes, is_partial};
@@ -68,8 +67,7 @@ impl<'a> File<'a> {
     }
 
     pub async fn truncate(&self, client: &Client, size: u64) -> Result<Verifier, Errno> {
-        let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        Ok(client.call(Fop::SetAttr { object: self.object, set }).await?.verifier)
+        Ok(client.call(truncate(self.object, size)).await?.verifier)
     }
 
     /// Syncs the head, and the piece that holds `offset`. Returns the verifier of that piece.

@@ -18,12 +18,12 @@ mod shared_names;
 use super::client::{Answered, Client};
 use super::cluster::Cluster;
 use super::faults::PHASE_MS;
+use super::fops::{NEW_FILE, fsync, make, name, rename_with as rename};
 use super::oracle::tree::Tree;
 use appends::Appends;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, Making, ObjectRef, RenameFlags};
+use brickfs_common::fop::{Making, ObjectRef};
 use brickfs_common::ids::Gfid;
-use brickfs_common::name::Name;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
@@ -37,24 +37,6 @@ use tokio::time::{Instant, sleep};
 
 /// Programs start operations for this long, which covers the failovers and heals after the last fault.
 const WORK_TIME: Duration = Duration::from_millis(PHASE_MS as u64 + 4_000);
-
-const NEW_FILE: Making = Making::File { open: false, exclusive: true, truncate: false };
-
-pub fn name(text: &str) -> Name {
-    Name::new(text.as_bytes().to_vec()).unwrap()
-}
-
-fn make(parent: ObjectRef, text: &str, making: Making) -> Fop {
-    Fop::Make { parent, name: name(text), making, perm: 0o755, umask: 0 }
-}
-
-fn rename((parent, old): (ObjectRef, &str), (new_parent, new): (ObjectRef, &str), flags: RenameFlags) -> Fop {
-    Fop::Rename { parent, name: name(old), new_parent, new_name: name(new), flags }
-}
-
-fn fsync(object: ObjectRef) -> Fop {
-    Fop::Fsync { object, data_only: false }
-}
 
 /// The object that a reply is about. ESTALE if a repeated request finds it gone.
 fn object_of(answered: Answered) -> Result<ObjectRef, Errno> {

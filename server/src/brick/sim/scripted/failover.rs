@@ -1,0 +1,46 @@
+//! A replica set loses its primary at a chosen moment.
+
+use crate::brick::sim::script::*;
+
+#[test] // R1, R6
+fn a_call_whose_reply_is_lost_has_its_result_at_the_next_primary() {
+    play(volume(1, 3), |stage| {
+        let reply = stage.hold(body!(Reply(Fop::Make { .. }, _)));
+        let creates = stage.start(create((ROOT, "file")));
+        stage.until_caught(reply);
+        stage.partition(&[Host::Node(0)]);
+        stage.discard(reply);
+        assert_eq!(stage.errno(&creates), None);
+        assert_eq!(stage.in_sync(0), [1, 2]);
+    });
+}
+
+#[test] // R1
+fn only_synced_data_survives_a_power_loss_on_all_replicas() {
+    for (replicas, kept, data) in [(1, Kept::Nothing, "a"), (2, Kept::Nothing, "a"), (2, Kept::Everything, "ab")] {
+        play(volume(1, replicas), |stage| {
+            let file = stage.create((ROOT, "file"));
+            stage.run(write_sync(file, 0, b"a"));
+            stage.run(write(file, 1, b"b"));
+            for node in 0..replicas {
+                stage.lose_power(node, kept);
+                stage.boot(node);
+            }
+            assert_eq!(stage.read(file), data.as_bytes());
+        });
+    }
+}
+
+#[test]
+fn a_new_primary_continues_the_removal_of_its_set() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create((ROOT, "file"));
+        stage.run(write(file, 0, b"data"));
+        stage.add_set();
+        stage.start_rebalance(&[0]);
+        stage.promote(0, 1 - stage.primary(0));
+        stage.commit_removal(&[0]);
+        assert_eq!(stage.find((ROOT, "file")), Ok(ObjectRef { home: SetId(1), ..file }));
+        assert_eq!(stage.read(file), b"data");
+    });
+}

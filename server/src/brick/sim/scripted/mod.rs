@@ -1,0 +1,3 @@
+//! Scripted tests of the namespace protocol, of recovery and of resizing.
+
+mod failover;
