@@ -101,6 +101,7 @@ pub(super) fn missing_lock_key(state: &ClusterState) -> Option<GrantKey> {
 pub async fn run(node: Arc<Node>) {
     let (mut ticks, mut keyless_since) = (every(INTERVAL), None);
     loop {
+        let changing = node.changing_members.lock().await;
         let status = node.member.status();
         drop_key_without_vote(&node, &status, &mut keyless_since);
         if let Some(fault) = &status.fault {
@@ -121,14 +122,17 @@ pub async fn run(node: Arc<Node>) {
                 .or_else(|| missing_lock_key(&state).map(Step::SetLockKey)),
             _ => None,
         };
-        match step {
-            None => _ = ticks.tick().await,
-            Some(step) => {
-                if let Err(error) = take_step(&node, &step).await {
-                    tracing::info!(?step, error, "a membership change is postponed");
-                    sleep(INTERVAL).await;
-                }
-            }
+        let Some(step) = step else {
+            drop(changing);
+            ticks.tick().await;
+            continue;
+        };
+        let changing = matches!(step, Step::Vote { .. } | Step::Finish(_)).then_some(changing);
+        let taken = take_step(&node, &step).await;
+        drop(changing);
+        if let Err(error) = taken {
+            tracing::info!(?step, error, "a membership change is postponed");
+            sleep(INTERVAL).await;
         }
     }
 }

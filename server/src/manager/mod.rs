@@ -35,6 +35,7 @@ mod join;
 mod locate;
 mod majority;
 pub mod node;
+mod node_removal;
 mod old_store;
 pub mod peers;
 mod raft;
@@ -208,31 +209,6 @@ impl Manager {
         self.answer(call, caller)
     }
 
-    /// Nobody listens to a removed voter any more: the others have to be a majority, or its vote can never be given away.
-    fn check_votes_without(&self, removed: NodeId, name: &str) -> anyhow::Result<()> {
-        let (state, voters, node) = (self.state()?, self.node.member.voters(), self.node.clone());
-        if state.nodes.len() == 1 || !state.nodes.contains_key(&removed) || !voters.contains(&removed) {
-            return Ok(());
-        }
-        if voters.len() == 1 {
-            bail!(
-                "'{name}' is the only voter, and the cluster cannot work without it: first add a third node or a \
-                 witness, so that other nodes vote too"
-            );
-        }
-        let reached = self.block_on(async move { reports::look_at_all(&node).await })?;
-        let stays =
-            |voter: &&NodeId| **voter != removed && state.nodes.contains_key(voter) && reached.contains_key(voter);
-        let (left, all) = (voters.iter().filter(stays).count(), voters.len());
-        if 2 * left <= all {
-            bail!(
-                "without '{name}' only {left} of {all} voters are reachable, which is no majority: first bring \
-                 back or remove the nodes that 'brickctl cluster status' shows as unreachable"
-            );
-        }
-        Ok(())
-    }
-
     fn command_of(&self, call: &AdminCall) -> anyhow::Result<Command> {
         Ok(match call.clone() {
             AdminCall::VolumeStart { name } => Command::StartVolume { name },
@@ -243,7 +219,10 @@ impl Manager {
             AdminCall::PeerRemove { node } => {
                 // A repetition finds no such node any more; its id says that it was done.
                 let removed = self.state()?.node_by_name(&node).or(node.parse().ok()).unwrap_or_default();
-                self.check_votes_without(removed, &node)?;
+                // The leader checks again, unless it runs an earlier release.
+                let this = self.node.clone();
+                self.block_on(async move { node_removal::check(&this, removed).await })?
+                    .map_err(|line| anyhow!(line))?;
                 if removed == self.node.id && !self.node.is_alone() {
                     // The others stop listening to it with the commit.
                     bail!("'{node}' cannot remove itself: run this command on another node");

@@ -7,7 +7,7 @@ use crate::manager::peers::look::{Look, StoreLook};
 use crate::manager::peers::{Peers, describe};
 use crate::manager::raft::{Outcome, Proposal, ProposeError, RaftMember};
 use crate::manager::set_asks::SetAsks;
-use crate::manager::set_care;
+use crate::manager::{node_removal, set_care};
 use crate::security::audit::Audit;
 use crate::security::authority::Authority;
 use crate::security::grants::Grants;
@@ -84,6 +84,8 @@ pub struct Node {
     pub(super) staging: Mutex<Staging>,
     /// What members of this node's sets ask for.
     pub(super) asks: SetAsks,
+    /// Held by the leader from the check of a removal, or the plan of a change of voters, until it is applied.
+    pub(super) changing_members: tokio::sync::Mutex<()>,
     /// See `Look::unserved`.
     pub(super) unserved: watch::Sender<Vec<BrickId>>,
     /// Set once the node has joined another cluster: everything starts anew.
@@ -228,7 +230,14 @@ impl Node {
 
     /// Applies a command for another node: only where this one leads.
     pub async fn propose_here(&self, id: CommandId, command: Command, deadline: Instant) -> Result<Outcome, Tried> {
-        if let Some(refusal) = set_care::refuse_command(self, &command) {
+        let removal = match command {
+            Command::RemoveNode { node, .. } => {
+                Some(node_removal::admit(self, node, deadline).await.ok_or(Tried::NotDone)?)
+            }
+            _ => None,
+        };
+        let refusal = removal.as_ref().and_then(|admitted| admitted.as_ref().err().cloned());
+        if let Some(refusal) = refusal.or_else(|| set_care::refuse_command(self, &command)) {
             let number = self.member.state().map_or(0, |state| state.applied);
             return Ok(Outcome { number, refusal: Some(refusal) });
         }

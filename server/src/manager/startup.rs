@@ -162,6 +162,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         staging: Mutex::new(Staging::open(dir)),
         asks: SetAsks::default(),
         unserved: watch::Sender::default(),
+        changing_members: Default::default(),
         is_rejoined: watch::Sender::new(false),
     });
     let opened = Opened { node, records, cluster: own.cluster, thread };

@@ -539,3 +539,26 @@ fn add_volumes(path: &Path, count: usize) -> anyhow::Result<()> {
     let sum = sum.split_whitespace().next().context("no checksum")?;
     fs::write(path, format!("{summed}sha256 {sum}\n")).at(path)
 }
+
+#[test]
+fn concurrent_removals_keep_the_majority() {
+    case(NODES, |case| {
+        let nodes = Nodes::cluster(&case.in_memory()?, 4)?;
+        let (leader, voters) = (nodes.leader()?, nodes.voters(1)?);
+        let (others, spare): (Vec<usize>, Vec<usize>) =
+            nodes.numbers().filter(|number| *number != leader).partition(|number| voters.contains(&name_of(*number)));
+        // Both commands wait for this node in their checks, so neither sees the other's removal there.
+        nodes.pause(spare[0])?;
+        let remove = |number: usize| nodes.brickctl(leader, &["peer", "remove", &name_of(number)])?.ok();
+        let removed = std::thread::scope(|scope| {
+            let first = scope.spawn(|| remove(others[0]));
+            [remove(others[1]), first.join().unwrap()]
+        });
+        nodes.resume(spare[0])?;
+        ensure!(removed.iter().any(Result::is_ok), "{removed:?}");
+        for error in removed.iter().filter_map(|result| result.as_ref().err()) {
+            ensure!(format!("{error:#}").contains("which is no majority"), "{error:#}");
+        }
+        nodes.make_volume(leader, VOLUME)
+    });
+}
