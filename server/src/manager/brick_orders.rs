@@ -131,6 +131,14 @@ pub enum BrickOrder {
         /// How many commands made that state.
         applied: u64,
     },
+    /// Waits until a volume's bricks follow a state that is new enough. Answers an `Unsettled` if they do not. Since
+    /// cluster version 7.
+    Settle {
+        /// The volume.
+        volume: VolumeId,
+        /// How many commands made that state.
+        applied: u64,
+    },
     /// Answers the `Contacts` of a volume, if it is served.
     Contacts {
         /// The volume.
@@ -164,7 +172,7 @@ impl BrickOrder {
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
             BrickOrder::Inspect {} | BrickOrder::StoreFinding { .. } => None,
-            BrickOrder::Campaign { .. } => None,
+            BrickOrder::Campaign { .. } | BrickOrder::Settle { .. } => None,
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -231,6 +239,11 @@ impl Manager {
             }
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
+            BrickOrder::Settle { volume, applied } => {
+                let state = self.state_of(applied)?;
+                anyhow::ensure!(state.applied >= applied, "it lags behind the cluster; see 'brickctl cluster status'");
+                serde_json::to_vec(&self.bricks.follow_for(&state, volume))?
+            }
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);
                 serde_json::to_vec(&health::bricks_here(self, &*self.state()?, volume))?

@@ -1,8 +1,8 @@
 //! The bricks of this node follow the cluster state: each change of it is taken to the host once, by whoever comes
 //! first, the watcher of the state or a command that answers how things are after it.
 
-use crate::brick::host::Host;
 use crate::brick::host::status::BrickStatus;
+use crate::brick::host::{Host, Unsettled};
 use crate::manager::follow::{Step, plan_steps};
 use crate::manager::node::Node;
 use crate::manager::raft::Published;
@@ -51,10 +51,10 @@ impl Bricks {
         self.host.settle(None);
     }
 
-    /// The same, but waits for one volume only.
-    pub fn follow_for(&self, state: &ClusterState, volume: VolumeId) {
+    /// The same, but waits for one volume only, and says why it has not followed.
+    pub fn follow_for(&self, state: &ClusterState, volume: VolumeId) -> Option<Unsettled> {
         self.announce(state);
-        self.host.settle(Some(volume));
+        self.host.settle(Some(volume))
     }
 
     /// Tells the host of a state. Each volume then follows it by itself.
@@ -146,7 +146,7 @@ impl Bricks {
             is_stopped.then(|| followed.starts.get(&volume).copied())
         };
         let before = starts_if_stopped()?;
-        let result = self.host.settle(Some(volume)).then(work)?;
+        let result = self.host.settle(Some(volume)).is_none().then(work)?;
         (starts_if_stopped()? == before).then_some(result)
     }
 

@@ -25,6 +25,7 @@ mod certificates;
 mod client_paths;
 mod clients;
 pub mod cluster_db;
+mod confirmation;
 mod create;
 mod figures;
 mod follow;
@@ -206,6 +207,7 @@ impl Manager {
             }
             _ => self.command(id, self.command_of(&call)?)?,
         }
+        confirmation::confirm(self, &call)?;
         self.answer(call, caller)
     }
 
@@ -274,7 +276,11 @@ impl Manager {
         if let Some(refusal) = outcome.refusal {
             return Err(anyhow!(refusal));
         }
-        self.bricks.follow(&*self.state()?);
+        let state = self.state()?;
+        if state.applied < outcome.number {
+            bail!("the change is stored, but has not reached this node yet: see 'brickctl cluster status'");
+        }
+        self.bricks.follow(&state);
         Ok(())
     }
 

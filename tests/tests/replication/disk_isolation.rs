@@ -55,7 +55,8 @@ pub fn wait_not_responding(nodes: &Nodes, node: usize, volume: &str, brick: &Pat
 
 /// The node's other volumes can be mounted, changed, created and stopped, although commands wait for the volume `hung`.
 fn administer_beside_a_hung_volume(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
-    nodes.brickctl(1, &["volume", "set", "hung", "reserve", "2%"])?.ok()?;
+    let line = nodes.brickctl(1, &["volume", "set", "hung", "reserve", "2%"])?.refused(1)?;
+    ensure!(line.contains("is stored, but is not in effect on node 'node-1'"), "{line}");
     nodes.make_volume_over(1, "new", 1, &[dir.join("brick-new")])?;
     let new = mount(nodes, 1, "new", &dir.join("m-new"))?;
     let file = new.path().join("file");
@@ -143,4 +144,21 @@ fn a_primary_on_a_frozen_disk_is_replaced_while_its_node_keeps_serving() {
 #[test] // R3
 fn a_backup_on_a_frozen_disk_is_removed_while_its_node_keeps_serving() {
     case(HANGING_DISK, |case| hang_one_replica(case, 2));
+}
+
+#[test]
+fn a_stop_fails_while_a_brick_on_another_node_cannot_be_closed() {
+    case(HANGING_DISK, |case| {
+        let dir = case.in_memory()?;
+        let disk = LoopFs::make(&dir, "disk", Kind::Ext4, DISK_MIB)?;
+        let nodes = Nodes::cluster(&dir, 2)?;
+        nodes.create(1, "hung", &[brick_on(2, &disk.path().join("brick"))])?.ok()?;
+        nodes.brickctl(1, &["volume", "start", "hung"])?.ok()?;
+        let frozen = disk.freeze()?;
+        let line = nodes.brickctl(1, &["volume", "stop", "hung"])?.refused(1)?;
+        ensure!(line.contains("not in effect on node 'node-2': a brick is not responding"), "{line}");
+        drop(frozen);
+        nodes.brickctl(1, &["volume", "start", "hung"])?.ok()?;
+        nodes.brickctl(1, &["volume", "stop", "hung"])?.ok().map(drop)
+    });
 }

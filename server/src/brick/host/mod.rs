@@ -15,7 +15,7 @@
 //! | `stalls` | detects a shard that hangs, and gives its sets away |
 //! | `queries`, `closed`, `mounts` | what the manager asks about bricks and mounts |
 //!
-//! No lock of these modules is held during I/O or while waiting for a `Volume`, so a disk that hangs blocks only the
+//! No lock that shards share is held during I/O or while waiting for a `Volume`, so a disk that hangs blocks only the
 //! threads of its shard. `Host::table` is locked before `Served::life`.
 
 pub mod closed;
@@ -31,10 +31,12 @@ mod shard;
 mod silence;
 mod stalls;
 pub mod status;
+#[cfg(test)]
+mod tests;
 pub mod world;
 
 pub use leases::Heard;
-pub use served::Served;
+pub use served::{Served, Unsettled};
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
@@ -146,14 +148,14 @@ impl Host {
         self.stop_volume(id);
     }
 
-    /// Waits for what the functions above have begun, for one volume or for all. It gives up on a volume that
-    /// takes too long, and then returns false.
-    pub fn settle(&self, only: Option<VolumeId>) -> bool {
+    /// Waits for what the functions above have begun, for one volume or for all. Returns the reason if
+    /// it gives up on a volume.
+    pub fn settle(&self, only: Option<VolumeId>) -> Option<Unsettled> {
         let table = lock(&self.table);
         let all = table.closing.iter().chain(table.started.values());
         let awaited: Vec<_> = all.filter(|served| only.is_none_or(|id| id == served.id)).cloned().collect();
         drop(table);
-        awaited.iter().filter(|served| !served.settle()).count() == 0
+        awaited.iter().filter_map(|served| served.settle()).max()
     }
 
     /// Waits until the bricks of all stopped volumes are closed, however long their disks take.

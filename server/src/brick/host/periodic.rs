@@ -36,6 +36,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |served, shard, count| {
+        let _reopening = lock(&shard.reopening);
         upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS));
         let unopened = slots::unopened(&shard.volume);
         *lock(&shard.unopened) = unopened;

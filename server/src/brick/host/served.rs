@@ -18,6 +18,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{SetId, VolumeId};
 use futures::executor::block_on;
 use futures::future::join_all;
+use serde::{Deserialize, Serialize};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -28,6 +29,18 @@ use tokio::sync::watch;
 const PATIENCE: Duration = Duration::from_secs(20);
 /// How often a wait checks whether it should give up.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Why the bricks of a volume have not followed a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Unsettled {
+    /// They still may.
+    #[error("a brick is not responding; check its disk, and the change takes effect when it responds")]
+    TimedOut,
+    /// A step has panicked.
+    #[error("brickd has hit an internal error; see its log, and restart it")]
+    Panicked,
+}
 
 /// A started volume.
 pub struct Served {
@@ -79,6 +92,8 @@ struct Follower {
     /// When its current step began, if a thread is working on it.
     busy_since: Option<Instant>,
     is_closed: bool,
+    /// Its last step has panicked, so the shard may be left between two maps.
+    has_panicked: bool,
 }
 
 impl Life {
@@ -114,7 +129,7 @@ impl Served {
         served.on_thread(move |served| {
             for other in closing {
                 // Another volume matters only if one of its bricks was wiped and given to this one.
-                while !other.settle() && other.id == served.id && !served.is_stopped() {
+                while other.settle() == Some(Unsettled::TimedOut) && other.id == served.id && !served.is_stopped() {
                     std::thread::sleep(CHECK_EVERY);
                 }
             }
@@ -152,7 +167,8 @@ impl Served {
         shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         let mut life = lock(&self.life);
-        life.followers = vec![Follower { applied, busy_since: None, is_closed: false }; shards.len()];
+        life.followers =
+            vec![Follower { applied, busy_since: None, is_closed: false, has_panicked: false }; shards.len()];
         life.shown = Version { applied, map };
         drop(life);
         for (index, shard) in self.shards.get_or_init(|| shards).iter().enumerate() {
@@ -199,14 +215,19 @@ impl Served {
     fn take_step(self: &Arc<Self>, index: usize) {
         let (shard, wanted, is_stopped) = (&self.shards()[index], lock(&self.life).wanted.clone(), self.is_stopped());
         let step = || match is_stopped {
-            true => upkeep::stop(&shard.volume),
+            true => {
+                upkeep::stop(&shard.volume);
+                drop(lock(&shard.reopening));
+            }
             false => upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone()),
         };
-        if catch_unwind(AssertUnwindSafe(step)).is_err() {
-            tracing::error!(volume = %wanted.map.name, "cannot apply a change of the cluster state to the bricks");
+        let has_panicked = catch_unwind(AssertUnwindSafe(step)).is_err();
+        if has_panicked {
+            tracing::error!(volume = %wanted.map.name, "cannot apply a change of the cluster state to the bricks: restart brickd");
         }
         let mut life = lock(&self.life);
-        life.followers[index] = Follower { applied: wanted.applied, busy_since: None, is_closed: is_stopped };
+        life.followers[index] =
+            Follower { applied: wanted.applied, busy_since: None, is_closed: is_stopped, has_panicked };
         let is_news = !is_stopped && wanted.applied > life.shown.applied;
         if is_news {
             life.shown = wanted.clone();
@@ -226,21 +247,23 @@ impl Served {
         self.progress.wait_timeout(life, CHECK_EVERY).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Waits until the steps that have been asked for are done. Returns false if it gives up.
-    pub(super) fn settle(&self) -> bool {
+    /// Waits until the steps that have been asked for are done. Returns the reason if they are not.
+    pub(super) fn settle(&self) -> Option<Unsettled> {
         let mut life = lock(&self.life);
         let wanted = life.wanted.applied;
         loop {
             let mut behind = life.followers.iter().zip(self.shards()).filter(|(it, _)| self.is_behind(it, wanted));
             if !life.is_opening && behind.clone().next().is_none() {
-                return true;
+                let has_not_opened = !self.is_open() && !self.is_stopped();
+                return (has_not_opened || life.followers.iter().any(|it| it.has_panicked))
+                    .then_some(Unsettled::Panicked);
             }
             let gives_up = match life.is_opening || self.is_stopped() {
                 true => life.asked_at.elapsed() > PATIENCE,
                 false => behind.all(|(_, shard)| shard.health.is_stalled()),
             };
             if gives_up {
-                return false;
+                return Some(Unsettled::TimedOut);
             }
             life = self.wait(life);
         }
@@ -261,6 +284,10 @@ impl Served {
     /// When a shard began the step that it is taking.
     pub(super) fn step_began(&self, index: usize) -> Option<Instant> {
         lock(&self.life).followers[index].busy_since
+    }
+
+    pub(super) fn has_panicked(&self, index: usize) -> bool {
+        lock(&self.life).followers[index].has_panicked
     }
 
     pub(super) fn is_open(&self) -> bool {

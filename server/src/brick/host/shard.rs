@@ -58,6 +58,8 @@ pub struct Shard {
     pub(super) probes: Probes,
     /// A recent copy of `slots::unopened`, for threads that must not take the volume's lock.
     pub(super) unopened: Mutex<Vec<SetId>>,
+    /// Held while missing bricks are opened. A stop waits for it, because they are in use until then.
+    pub(super) reopening: Mutex<()>,
     /// The ways from this shard to others.
     pub(super) ways: Ways,
     /// Signals a new map during a layout change.
@@ -118,6 +120,7 @@ impl Shard {
             worker,
             health,
             ways,
+            reopening: Mutex::default(),
             probes: Probes::default(),
             map_changes: watch::Sender::new(()),
             silence: served.silence.clone(),

@@ -98,6 +98,8 @@ pub(super) async fn watch(served: Arc<Served>, index: usize) {
             *lock(&shard.health.deaf_at) = Some(Instant::now());
         }
         let blocked = in_poll.max(step.check(served.step_began(index)).saturating_sub(MAP_ALLOWANCE));
+        // A shard that has failed to take over a map must not go on by the old one.
+        let blocked = if served.has_panicked(index) { Duration::MAX } else { blocked };
         let (is_stalled, map) = (blocked >= STALLED_AFTER, served.newest_map());
         let has_changed =
             shard.health.is_stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);

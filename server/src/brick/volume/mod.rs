@@ -21,7 +21,7 @@ pub mod sessions;
 mod state;
 pub mod stripes;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 pub mod upkeep;
 mod world;
 

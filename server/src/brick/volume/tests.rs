@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-const HERE: NodeId = NodeId([1; 16]);
-const CLIENT: ClientId = ClientId([7; 16]);
+pub const HERE: NodeId = NodeId([1; 16]);
+pub const CLIENT: ClientId = ClientId([7; 16]);
 
 fn map(brick: &Path) -> VolumeMap {
     let member = |id: u8| MemberMap {
@@ -49,7 +49,7 @@ fn map(brick: &Path) -> VolumeMap {
 }
 
 /// The volume, whose first brick is made in this directory.
-fn make(dir: &Path) -> VolumeMap {
+pub fn make(dir: &Path) -> VolumeMap {
     let brick = dir.join("b");
     std::fs::create_dir(&brick).unwrap();
     let map = map(&brick);
@@ -59,7 +59,7 @@ fn make(dir: &Path) -> VolumeMap {
 }
 
 /// Ways that lead nowhere; what is asked of the manager is kept.
-fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
+pub fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
     let asked = asked.clone();
     Ways {
         ask: Arc::new(|_: NodeId, _: VolumeId, _: SetId, _: PeerCall| -> BoxFuture<Result<PeerReply, Stop>> {
@@ -75,7 +75,7 @@ fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
     }
 }
 
-fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Volume {
+pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> Volume {
     let world = ThisNode::detached(&map, ways);
     futures::executor::block_on(open::open_volume(applied, map, node, ways, world))
 }

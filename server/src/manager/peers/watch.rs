@@ -67,7 +67,12 @@ impl Peers {
 
     /// Those of `nodes` that failed their last probe and fail a new one. The last probe may predate a node's restart.
     pub async fn unreachable_among(self: Arc<Self>, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let mut away: BTreeSet<NodeId> = nodes.into_iter().filter(|node| self.is_known_away(*node)).collect();
+        let away = nodes.into_iter().filter(|node| self.is_known_away(*node)).collect();
+        self.silent_among(away).await
+    }
+
+    /// Asks each of these nodes now, and returns those that do not answer.
+    pub async fn silent_among(self: Arc<Self>, mut away: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         for look in join_all(away.iter().map(|node| self.look(*node))).await.into_iter().flatten() {
             away.remove(&look.node);
         }

@@ -1,0 +1,77 @@
+//! A host with real bricks and no other nodes.
+
+use super::world::Ways;
+use super::{Host, Unsettled, lock};
+use crate::brick::records::format::{BrickIdentity, initialise};
+use crate::brick::set::Stop;
+use crate::brick::volume::pipeline::{self, Request};
+use crate::brick::volume::tests::{CLIENT, HERE, make, open_volume, ways};
+use crate::brick::volume::{Ran, Volume};
+use crate::workers::EventLoop;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::fop::{CallHeader, Fop, Making, ObjectRef};
+use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId};
+use brickfs_common::layout::generation::Layout;
+use brickfs_common::membership::recall::begin_recall;
+use brickfs_common::name::Name;
+use futures::executor::block_on;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+fn start(events: &EventLoop, map: &VolumeMap, ways: Ways) -> Arc<Host> {
+    let host = Host::new(map.cluster, HERE, String::new(), ways, events.scheduler());
+    host.start_volume(1, map.clone(), false);
+    host
+}
+
+#[test]
+fn a_panic_while_a_volume_is_opened_is_reported() {
+    let (dir, events) = (tempfile::tempdir_in("/dev/shm").unwrap(), EventLoop::start(None).unwrap());
+    let mut map = make(dir.path());
+    // A brick of such a set reports to the manager while it is opened.
+    begin_recall(&mut map.sets[0]);
+    let ways = Ways { manager: Arc::new(|_| panic!("planted")), ..ways(dir.path(), &Arc::default()) };
+    assert_eq!(start(&events, &map, ways).settle(None), Some(Unsettled::Panicked));
+}
+
+#[test]
+fn a_panic_at_a_new_map_is_reported_and_takes_the_bricks_offline() {
+    let (dir, events) = (tempfile::tempdir_in("/dev/shm").unwrap(), EventLoop::start(None).unwrap());
+    let (mut map, mut ways) = (make(dir.path()), ways(dir.path(), &Arc::default()));
+    static IS_PLANTED: AtomicBool = AtomicBool::new(false);
+    ways.tell = Arc::new(|_, _| assert!(!IS_PLANTED.load(Ordering::SeqCst)));
+    let host = start(&events, &map, ways);
+    assert_eq!(host.settle(None), None);
+    IS_PLANTED.store(true, Ordering::SeqCst);
+    map.sets[0].epoch += 1;
+    host.update_map(2, map.clone());
+    assert_eq!(host.settle(None), Some(Unsettled::Panicked));
+    block_on(host.served(map.id).unwrap().shards()[0].health.unless_stalled(std::future::pending::<()>()));
+    assert!(!host.volume_status(map.id)[0].online);
+}
+
+#[test]
+fn a_stop_waits_for_a_brick_that_is_being_opened() {
+    let (dir, events) = (tempfile::tempdir_in("/dev/shm").unwrap(), EventLoop::start(None).unwrap());
+    let (mut map, mut ways) = (make(dir.path()), ways(dir.path(), &Arc::default()));
+    let ((began, has_begun), opening) = (mpsc::channel(), Arc::new(Mutex::new(())));
+    let held = opening.clone();
+    ways.manager = Arc::new(move |_| {
+        let _held = lock(&held);
+        began.send(()).ok();
+        // As on a slow disk.
+        std::thread::sleep(Duration::from_millis(500));
+    });
+    let mut elsewhere = map.clone();
+    elsewhere.sets[0].members[0].node = NodeId([3; 16]);
+    let host = start(&events, &elsewhere, ways);
+    assert_eq!(host.settle(None), None);
+    begin_recall(&mut map.sets[0]);
+    host.update_map(2, map.clone());
+    has_begun.recv().unwrap();
+    host.stop_volume(map.id);
+    assert_eq!(host.settle(None), None);
+    assert!(opening.try_lock().is_ok());
+}
