@@ -1,4 +1,4 @@
-//! A replicated volume with bricks on several file systems of one node. Each has its own worker, and to a mount they are one server.
+//! A volume with bricks on several file systems of one node. Each has its own worker, and to a mount they are one server.
 
 use crate::disk_isolation::{begin_write, end_write, mount, wait_blocked, wait_not_responding};
 use anyhow::{Context as _, anyhow, ensure};
@@ -229,5 +229,26 @@ fn the_space_of_a_volume_is_that_of_all_disks_of_its_node() {
             Ok(())
         })?;
         mounted.unmount()
+    });
+}
+
+#[test]
+fn an_unreplicated_brick_goes_on_while_another_disk_of_its_volume_is_frozen() {
+    case(HANGING_DISK, |case| {
+        let dir = case.in_memory()?;
+        let (disks, nodes) = (make_disks(&dir)?, Nodes::cluster(&dir, 1)?);
+        nodes.make_volume_over(1, VOLUME, 1, &disks.each_ref().map(brick_of))?;
+        let volume = mount(&nodes, 1, VOLUME, &dir.join("m"))?;
+        let well = open(&volume, &make_file_on(&disks[0], &volume, "a")?)?;
+        let late = volume.path().join(make_file_on(&disks[1], &volume, "b")?);
+        write_and_read(&well)?;
+        let frozen = disks[1].freeze()?;
+        let writer = begin_write(&late)?;
+        wait_blocked(&nodes, 1)?;
+        wait_not_responding(&nodes, 1, VOLUME, &brick_of(&disks[1]))?;
+        write_and_read(&well)?;
+        drop((frozen, well));
+        end_write(writer, &late)?;
+        volume.unmount()
     });
 }

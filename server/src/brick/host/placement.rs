@@ -1,52 +1,96 @@
-//! Divides the bricks that a replicated volume has on this node into shards, one for each file system. Bricks on one file
-//! system hang together, so a finer division would isolate nothing.
+//! Divides the bricks that a volume has on this node into shards, one for each file system. Bricks on one file system hang
+//! together, so a finer division would isolate nothing.
 //!
-//! A volume without replicas has one shard. Its sets rely on being served together: on one device they keep no records of
-//! their transactions with each other, and a request may store its result on another set than the one that it was sent to.
-//! A restart that divided them differently would break both. Replica sets assume neither, because their primaries move.
+//! Bricks without replicas must share a shard whenever they share a device. They keep no records of their transactions
+//! with each other then, and every later start has to come to the same conclusion.
 //!
-//! The division is made when the volume is opened. A brick that comes later belongs to the first shard until the next time.
+//! The shards are made when the volume is opened. A set that is added later joins the shard of its device, or else the
+//! first shard, until the next time.
 
+use super::{Shard, lock};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::{Arc, Mutex};
 
 /// The shard of each set.
-#[derive(Default, PartialEq, Eq, Debug)]
-pub(super) struct Placement(Vec<usize>);
+#[derive(Default)]
+pub(super) struct Placement {
+    /// The device of each shard.
+    devices: Vec<u64>,
+    /// The shard of each set. It only grows.
+    shards: Mutex<Vec<usize>>,
+}
+
+/// The device of each set's brick from set `first` on, if this node has one. Waits for their disks.
+fn devices_of(map: &VolumeMap, node: NodeId, first: usize) -> Vec<Option<u64>> {
+    map.sets.iter().skip(first).map(|set| Some(std::fs::metadata(&set.member_on(node)?.path).ok()?.dev())).collect()
+}
 
 impl Placement {
-    /// Looks at the bricks, which waits for their disks. `is_pair` says that the cluster has two nodes.
+    /// Looks at the bricks. `is_pair` says that the cluster has two nodes.
     pub fn find(map: &VolumeMap, node: NodeId, is_pair: bool) -> Placement {
-        let is_replicated = map.live_sets().all(|set| set.members.len() > 1);
         // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
-        if !is_replicated || is_pair && reads_without_lease(&map.options) {
+        if is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1) {
             return Placement::default();
         }
-        Placement::of(map.sets.iter().map(|set| Some(std::fs::metadata(&set.member_on(node)?.path).ok()?.dev())))
+        Placement::of(&devices_of(map, node, 0))
     }
 
-    /// From the device of each set's brick, if this node has one.
-    fn of(devices: impl IntoIterator<Item = Option<u64>>) -> Placement {
-        let mut known = Vec::new();
-        let mut index_of = |device: u64| {
-            known.iter().position(|other| *other == device).unwrap_or_else(|| {
-                known.push(device);
-                known.len() - 1
-            })
-        };
-        Placement(devices.into_iter().map(|device| device.map_or(0, &mut index_of)).collect())
+    fn of(bricks: &[Option<u64>]) -> Placement {
+        let mut placement = Placement::default();
+        for device in bricks.iter().flatten() {
+            if !placement.devices.contains(device) {
+                placement.devices.push(*device);
+            }
+        }
+        placement.add(0, bricks);
+        placement
+    }
+
+    /// Places the sets that a map adds. Each shard calls this before it takes over the map.
+    pub fn follow(&self, map: &VolumeMap, node: NodeId) {
+        if self.count() > 1 {
+            let first = lock(&self.shards).len();
+            self.add(first, &devices_of(map, node, first));
+        }
+    }
+
+    /// Places the sets from `first` on, unless another thread has.
+    fn add(&self, first: usize, bricks: &[Option<u64>]) {
+        let shard_of = |brick: &Option<u64>| self.devices.iter().position(|it| Some(*it) == *brick).unwrap_or(0);
+        let mut shards = lock(&self.shards);
+        let placed = shards.len() - first;
+        shards.extend(bricks.iter().skip(placed).map(shard_of));
     }
 
     /// The number of shards, which is at least 1.
     pub fn count(&self) -> usize {
-        self.0.iter().max().map_or(1, |last| last + 1)
+        self.devices.len().max(1)
     }
 
     /// The shard that answers for a set, also if that only means saying that the set is elsewhere.
     pub fn index_of(&self, set: SetId) -> usize {
-        self.0.get(usize::from(set.0)).copied().unwrap_or(0)
+        lock(&self.shards).get(usize::from(set.0)).copied().unwrap_or(0)
+    }
+
+    /// Tells all shards which requests have run in the others. A name operation may have stored its result on any
+    /// unreplicated set that was served together with the addressed one, and its retry has to be redirected there.
+    pub fn share_results(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
+        for set in map.live_sets().filter(|set| set.members.len() == 1 && shards.len() > 1) {
+            let own = &shards[self.index_of(set.id)];
+            let mut results = own.volume.lock().clients.kept_results(set.id);
+            results.retain(|result| result.outcome.written.is_none());
+            for other in shards.iter().filter(|other| !Arc::ptr_eq(other, own)) {
+                let clients = &mut other.volume.lock().clients;
+                for result in &results {
+                    if result.client().and_then(|client| clients.set_of_result(client, result.request)).is_none() {
+                        clients.remember(set.id, result);
+                    }
+                }
+            }
+        }
     }
 }
 
@@ -56,9 +100,17 @@ mod tests {
 
     #[test]
     fn bricks_share_a_shard_exactly_if_they_share_a_device() {
-        let placement = Placement::of([None, Some(7), Some(3), Some(7), None, Some(9), Some(3)]);
-        assert_eq!((placement.count(), &placement), (3, &Placement(vec![0, 0, 1, 0, 0, 2, 1])));
+        let placement = Placement::of(&[None, Some(7), Some(3), Some(7), None, Some(9), Some(3)]);
+        assert_eq!((placement.count(), lock(&placement.shards).clone()), (3, vec![0, 0, 1, 0, 0, 2, 1]));
         assert_eq!(placement.index_of(SetId(100)), 0);
-        assert_eq!((Placement::of([None]).count(), Placement::default().count()), (1, 1));
+        assert_eq!((Placement::of(&[None]).count(), Placement::default().count()), (1, 1));
+    }
+
+    #[test]
+    fn an_added_set_joins_the_shard_of_its_device_and_stays_there() {
+        let placement = Placement::of(&[Some(7), Some(3)]);
+        placement.add(2, &[Some(3), Some(5)]);
+        placement.add(2, &[None, None, Some(3)]);
+        assert_eq!(*lock(&placement.shards), [0, 1, 1, 0, 1]);
     }
 }

@@ -164,6 +164,7 @@ impl Served {
             shards.iter().for_each(|shard| upkeep::stop(&shard.volume));
             return None;
         }
+        placement.share_results(&map, &shards);
         shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         let mut life = lock(&self.life);
@@ -219,7 +220,10 @@ impl Served {
                 upkeep::stop(&shard.volume);
                 drop(lock(&shard.reopening));
             }
-            false => upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone()),
+            false => {
+                self.placement.get().into_iter().for_each(|placement| placement.follow(&wanted.map, self.context.node));
+                upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone());
+            }
         };
         let has_panicked = catch_unwind(AssertUnwindSafe(step)).is_err();
         if has_panicked {

@@ -75,3 +75,40 @@ fn a_stop_waits_for_a_brick_that_is_being_opened() {
     assert_eq!(host.settle(None), None);
     assert!(opening.try_lock().is_ok());
 }
+
+fn run(volume: &Volume, set: u16, request: u64, fop: Fop) -> Ran {
+    volume.lock().clients.client(CLIENT).session = 1;
+    let header = CallHeader { set, request, lowest_unanswered: request, generation: 1, epoch: 1, ..Default::default() };
+    block_on(pipeline::finish(volume, pipeline::run(&Request::new(volume.clone(), CLIENT, 1, &header, fop))))
+}
+
+#[test] // R6
+fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
+    let dirs = [tempfile::tempdir_in("/dev/shm").unwrap(), tempfile::tempdir_in("/var/tmp").unwrap()];
+    let (mut map, ways) = (make(dirs[0].path()), ways(dirs[0].path(), &Arc::default()));
+    let first = map.sets[0].members[0].clone();
+    let second = MemberMap { brick: BrickId([9; 16]), path: dirs[1].path().display().to_string(), ..first.clone() };
+    map.sets = vec![SetMap::first(SetId(0), vec![first]), SetMap::first(SetId(1), vec![second.clone()])];
+    map.layout = Layout::first(&[1, 1]);
+    map.options.clear();
+    initialise(dirs[1].path(), &BrickIdentity::of(&map, &map.sets[1], &second), Timestamp::default()).unwrap();
+    let mut names = (0..).map(|number| Name::new(format!("f{number}")).unwrap());
+    let name = names.find(|name| map.layout.dentry_set(&Gfid::ROOT, name) == SetId(1)).unwrap();
+    let parent = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
+    let making = Making::File { open: false, exclusive: true, truncate: false };
+    let unlink = Fop::Unlink { parent, name: name.clone() };
+
+    // Earlier releases served all sets together.
+    let together = open_volume(1, map.clone(), HERE, &ways);
+    run(&together, 1, 1, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).unwrap();
+    run(&together, 0, 2, unlink.clone()).unwrap();
+    crate::brick::volume::upkeep::stop(&together);
+
+    let events = EventLoop::start(None).unwrap();
+    let host = start(&events, &map, ways);
+    assert_eq!(host.settle(None), None);
+    let served = host.served(map.id).unwrap();
+    assert_eq!(served.shards().len(), 2);
+    assert_eq!(run(&served.shards()[0].volume, 0, 2, unlink.clone()).err(), Some(Stop::Redirect(SetId(1))));
+    assert!(run(&served.shards()[1].volume, 1, 2, unlink).unwrap().result.is_ok());
+}
