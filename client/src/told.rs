@@ -37,6 +37,8 @@ struct Known {
     map: Option<Arc<VolumeMap>>,
     /// How calls for its sets go: follows the map, and is ahead or behind it for a moment.
     leads: Arc<[Lead]>,
+    /// The sets whose current primary has not accepted a handshake yet, each with the last epoch whose primary had.
+    unreclaimed: BTreeMap<usize, u64>,
     /// See `Placed::stand_in`.
     stand_in: Option<usize>,
     nodes: BTreeMap<NodeId, Vec<String>>,
@@ -127,7 +129,24 @@ impl Told {
     /// How calls go from now on.
     pub fn set_leads(&self, leads: Arc<[Lead]>, stand_in: Option<usize>) {
         let mut known = self.write();
+        for (set, (before, now)) in known.leads.clone().iter().zip(&*leads).enumerate() {
+            if !before.goes_on_as(now) {
+                known.unreclaimed.entry(set).or_insert(before.epoch);
+            }
+        }
         (known.leads, known.stand_in) = (leads, stand_in);
+    }
+
+    /// The node of a session has accepted the client's locks in all sets that it leads.
+    pub fn note_reclaimed(&self, place: usize) {
+        let Known { leads, unreclaimed, .. } = &mut *self.write();
+        unreclaimed.retain(|set, _| leads.get(*set).is_some_and(|lead| lead.place != place));
+    }
+
+    /// See `Hello::reclaimed_in`.
+    pub fn reclaimed_in(&self) -> Vec<u64> {
+        let (epochs, known) = (self.epochs_of_replicas(), self.read());
+        epochs.iter().enumerate().map(|(set, epoch)| *known.unreclaimed.get(&set).unwrap_or(epoch)).collect()
     }
 
     /// See `Placed::stand_in`.

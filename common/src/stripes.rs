@@ -26,10 +26,16 @@ pub const BLOCK_BYTES: RangeInclusive<u64> = 64 << 10..=64 << 20;
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 
 /// A mode of `Fop::Fallocate` on a striped volume, which the kernel never sends. It cuts a piece at the start of the range,
-/// and fails with EBUSY if the piece goes on beyond the range.
+/// and fails with EBUSY if the piece goes on beyond the range. It also fails if another client has changed the piece:
+/// `CallHeader::fence` must be the piece's current `FopReply::others`.
 pub const DISCARD_TAIL: i32 = 1 << 16;
 /// As `DISCARD_TAIL`, but it also fails unless the range reads as zeros.
 pub const DISCARD_ZERO_TAIL: i32 = 1 << 17;
+/// `CallHeader::fence` of an empty write to a striped file. The offset in the answer is the file's fencing token, or 0 before
+/// cluster version 7. A change under a lock has the token as its `fence`, and fails with ENOLCK once that is outdated.
+pub const FENCE_GET_TOKEN: u64 = 1;
+/// The same, but the home first replaces the token. The client has given up a change that may still be on its way.
+pub const FENCE_NEW_TOKEN: u64 = 2;
 /// Feature of a client: it repeats a truncation during which a set has lost power, so the truncation need not be synced.
 pub const FEATURE_UNSYNCED_TRUNCATION: u64 = 256;
 

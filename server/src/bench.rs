@@ -83,6 +83,7 @@ impl Bricks {
             open_objects: Vec::new(),
             locks: Vec::new(),
             epochs: Vec::new(),
+            reclaimed_in: Vec::new(),
             origin: Origin::default(),
             lowest_unanswered: 1,
         };

@@ -76,6 +76,7 @@ impl Shared {
             lowest_unanswered: state.pending.lowest_unanswered(),
             // Those by which what is announced was given to this session.
             epochs: self.told.epochs_of_replicas(),
+            reclaimed_in: self.told.reclaimed_in(),
             origin: Origin {
                 host: Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
                 pid: Some(std::process::id()),
@@ -91,6 +92,9 @@ impl Shared {
     pub(crate) fn welcomed(&self, welcome: &Welcome, borrowed: Option<Borrowed>) -> Result<(), ConnectError> {
         if *self.node.get_or_init(|| welcome.node) != welcome.node {
             return Err(ConnectError::Refused(format!("node {} answered instead of the expected node", welcome.node)));
+        }
+        if !welcome.locks_lost {
+            self.note_reclaimed();
         }
         self.hear(&welcome.news)?;
         if let Some(root) = welcome.root {
@@ -111,6 +115,14 @@ impl Shared {
         }
         self.lose_locks(welcome.locks_lost);
         Ok(())
+    }
+
+    /// The node has accepted the handshake. That counts only if no set has moved to or from this session since it was sent.
+    pub(super) fn note_reclaimed(&self) {
+        let state = self.lock();
+        if !state.is_to_greet {
+            self.told.note_reclaimed(self.place);
+        }
     }
 
     /// Where this client was away for longer than its lease, `here` or at a former primary: what it would still do under its

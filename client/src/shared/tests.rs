@@ -417,3 +417,20 @@ fn only_reads_go_to_a_stand_in_and_what_they_opened_goes_home_after_it() {
     assert_eq!((rig.client.told.stand_in(), rig.greet(0).open_objects[0].count), (None, 2));
     assert_eq!(requests(&rig.sent(0)), [2]);
 }
+
+#[test] // PROTOCOL 16
+fn a_handshake_names_the_last_epoch_whose_primary_accepted_the_locks() {
+    let mut rig = Rig::new(&[&[1, 2]]);
+    rig.lead_by(1);
+    let accepted = rig.map.sets[0].epoch;
+    assert_eq!(rig.greet(0).reclaimed_in, [accepted], "a primary that stays keeps the locks");
+    rig.lead_by(2);
+    rig.greet(0);
+    rig.sessions[0].note_reclaimed();
+    assert_eq!(rig.greet(1).reclaimed_in, [accepted], "a backup has accepted no locks");
+    rig.lead_by(1);
+    rig.sessions[0].note_reclaimed();
+    assert_eq!(rig.greet(0).reclaimed_in, [accepted], "that answer was to an earlier handshake");
+    rig.sessions[0].note_reclaimed();
+    assert_eq!(rig.greet(0).reclaimed_in, [rig.map.sets[0].epoch]);
+}

@@ -35,6 +35,8 @@ pub struct Hello {
     /// The epoch of each set that it goes by: what it announces is what it has of sets that this node leads in these.
     /// Empty where no set has several members.
     pub epochs: Vec<u64>,
+    /// For each set in `epochs`, the last epoch whose primary has accepted the client's locks. Older releases send none.
+    pub reclaimed_in: Vec<u64>,
     /// The client's host and release, for reports.
     pub origin: Origin,
 }

@@ -46,7 +46,8 @@ pub struct CallHeader {
     pub uid: u32,
     /// Group of that user.
     pub gid: u32,
-    /// Fence number of a held lease, 0 for none.
+    /// 0, `FENCE_NO_LOCKS` in a renewal, or on a striped volume the condition of a change (`stripes::FENCE_GET_TOKEN`,
+    /// `stripes::DISCARD_TAIL`).
     pub fence: u64,
 }
 

@@ -117,6 +117,7 @@ impl From<Hello> for v1::Call {
             lowest_unanswered: h.lowest_unanswered,
             locks: h.locks.iter().map(lock).collect(),
             epochs: h.epochs,
+            reclaimed_in: h.reclaimed_in,
             host: h.origin.host.unwrap_or_default(),
             pid: h.origin.pid.unwrap_or_default(),
             release: h.origin.version.unwrap_or_default(),
@@ -342,7 +343,7 @@ impl TryFrom<v1::Call> for ClientMessage {
 
 fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
     let is_too_much = h.open_objects.len() > OPEN_OBJECTS_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
-    if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len() > SET_IDS_MAX || is_too_much {
+    if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len().max(h.reclaimed_in.len()) > SET_IDS_MAX || is_too_much {
         return Err(Errno::EINVAL);
     }
     let cluster = match h.cluster.len() {
@@ -380,6 +381,7 @@ fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
         lowest_unanswered: h.lowest_unanswered,
         locks,
         epochs: h.epochs,
+        reclaimed_in: h.reclaimed_in,
         origin: Origin { host: label(&h.host), pid: (h.pid != 0).then_some(h.pid), version: label(&h.release) },
     })
 }

@@ -24,6 +24,7 @@ fn hello() -> Hello {
         lowest_unanswered: 42,
         locks: Vec::new(),
         epochs: Vec::new(),
+        reclaimed_in: Vec::new(),
         origin: Origin::default(),
     }
 }
@@ -46,6 +47,7 @@ fn the_first_message_of_a_session_keeps_its_golden_bytes() {
     let read = v1::Call::decode(&bytes[..]).unwrap();
     assert_eq!(ClientMessage::try_from(read), Ok(ClientMessage::Hello(locking)));
     let described = Hello {
+        reclaimed_in: vec![3, 1],
         origin: Origin { host: Some("web1".to_owned()), pid: Some(7), version: Some("1.2.3".to_owned()) },
         ..hello()
     };

@@ -206,6 +206,7 @@ fn hello(volume_id: Option<VolumeId>) -> Hello {
         lowest_unanswered: 1,
         locks: vec![OwnedLock { gfid: Gfid([1; 16]), owner: 1, lock, proof: None }],
         epochs: Vec::new(),
+        reclaimed_in: Vec::new(),
         origin: Origin::default(),
     }
 }

@@ -263,6 +263,7 @@ impl Client {
             lowest_unanswered: self.lowest_unanswered(),
             locks: Vec::new(),
             epochs: epochs(),
+            reclaimed_in: Vec::new(),
             origin: Default::default(),
         };
         self.edit_hello.borrow()(&mut hello);
