@@ -295,12 +295,12 @@ impl Links {
             return self.stat_fs(caller, done, SPACE_TRIES);
         }
         let (set, lead) = self.client.told.choose(&fop);
-        self.submit_by(lead, (set, Limit::None), caller, fop, done);
+        self.submit_by(lead, (set, Limit::NONE), caller, fop, done);
     }
 
     /// Sends an operation to a set.
     pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
-        self.submit_by(self.client.told.lead(set), (set, Limit::None), caller, fop, done);
+        self.submit_by(self.client.told.lead(set), (set, Limit::NONE), caller, fop, done);
     }
 
     /// As `submit`, with a limit.

@@ -14,15 +14,20 @@ use std::time::Instant;
 /// Called once with the reply, on the thread that drives the session; must not block.
 pub type Done = Box<dyn FnOnce(FopReply) + Send>;
 
-/// A limit of one call, beside the volume's timeout.
-#[derive(Clone, Copy, Debug)]
-pub enum Limit {
-    /// None.
-    None,
+/// The limits of one call, beside the volume's timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limit {
     /// It fails with EIO if it has no answer after this time.
-    Answer(std::time::Duration),
+    pub patience: Option<std::time::Duration>,
     /// See `PendingCall::resend_until`.
-    ResendUntil(Instant),
+    pub resend_until: Option<Instant>,
+    /// See `CallHeader::fence`.
+    pub fence: u64,
+}
+
+impl Limit {
+    /// No limit.
+    pub const NONE: Limit = Limit { patience: None, resend_until: None, fence: 0 };
 }
 
 /// A call without an answer.

@@ -266,7 +266,7 @@ impl Shared {
     ///
     /// The order of numbers is the order on the stream for calls on one object, see `outgoing`.
     pub(crate) fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) -> Option<(Fop, Done)> {
-        self.submit_within((set, Limit::None), caller, fop, done)
+        self.submit_within((set, Limit::NONE), caller, fop, done)
     }
 
     /// The same with a limit.
@@ -299,7 +299,7 @@ impl Shared {
     }
 
     fn send(&self, state: MutexGuard<'_, State>, new: NewCall, done: Done) {
-        self.send_within(state, new, Limit::None, done);
+        self.send_within(state, new, Limit::NONE, done);
     }
 
     fn send_within(&self, mut state: MutexGuard<'_, State>, new: NewCall, limit: Limit, done: Done) {
@@ -307,17 +307,12 @@ impl Shared {
         // A release is owed for as long as it takes: given up, the object would stay open on the server. Who waits for
         // a lock waits as long as there is a server.
         let is_patient = matches!(new.fop, Fop::Release { .. }) || lock.is_some_and(|call| call.waits);
-        let (patience, resend_until) = match limit {
-            Limit::None => (None, None),
-            Limit::Answer(patience) => (Some(patience), None),
-            Limit::ResendUntil(until) => (None, Some(until)),
-        };
-        let timeout = self.options.timeout.into_iter().chain(patience).min().filter(|_| !is_patient);
+        let timeout = self.options.timeout.into_iter().chain(limit.patience).min().filter(|_| !is_patient);
         if state.is_shut_down || state.pending.len().max(state.outgoing.len()) >= PENDING_MAX {
             drop(state);
             return done(FopReply::failed(0, Errno::EIO));
         }
-        let waker = self.push(&mut state, new, (timeout, resend_until), done);
+        let waker = self.push(&mut state, new, Limit { patience: timeout, ..limit }, done);
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -333,14 +328,9 @@ impl Shared {
     }
 
     /// Numbers and keeps a call; answers whom to wake to have it sent.
-    fn push(
-        &self,
-        state: &mut State,
-        new: NewCall,
-        (timeout, resend_until): (Option<Duration>, Option<Instant>),
-        done: Done,
-    ) -> Option<Waker> {
+    fn push(&self, state: &mut State, new: NewCall, limit: Limit, done: Done) -> Option<Waker> {
         let NewCall { set, placed: Placed { generation, epoch, lead, .. }, caller, fop } = new;
+        let Limit { patience: timeout, resend_until, fence } = limit;
         let (open_effect, lock) = (OpenEffect::of(&fop), LockCall::of(&fop));
         let since = Instant::now();
         let (request, lowest_unanswered) = state.pending.next_numbers();
@@ -353,7 +343,7 @@ impl Shared {
             deadline_ms: timeout.map_or(0, |t| t.as_millis() as u32),
             uid: caller.uid,
             gid: caller.gid,
-            fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { 0 },
+            fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { fence },
         };
         let call = call_to_wire(&header, self.without_descriptor(fop, lead));
         state.outgoing.push(call.clone());

@@ -3,6 +3,7 @@
 use crate::away::Away;
 use crate::links::Links;
 pub use crate::pending::Done;
+use crate::shared::OnLocksLost;
 use crate::stripes::Striper;
 use brickfs_common::activity::operations;
 use brickfs_common::cluster::map::VolumeMap;
@@ -11,7 +12,7 @@ use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{NodeId, SetId};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 /// Logs the operation's round trip when its reply arrives, if such events are enabled.
@@ -126,6 +127,7 @@ pub struct Volume {
     links: Arc<Links>,
     /// Operations on a striped volume go through it.
     striper: Option<Arc<Striper>>,
+    on_locks_lost: Arc<OnceLock<OnLocksLost>>,
 }
 
 impl Volume {
@@ -133,7 +135,14 @@ impl Volume {
     pub fn connect(options: ConnectOptions) -> Result<Volume, ConnectError> {
         let (timeout, links) = (options.timeout, Links::connect(options)?);
         let striper = links.map().stripes.map(|stripes| Striper::new(links.clone(), stripes, timeout));
-        Ok(Volume { links, striper })
+        let on_locks_lost = Arc::<OnceLock<OnLocksLost>>::default();
+        let (weak_striper, callback) =
+            (striper.as_ref().map(Arc::downgrade).unwrap_or_default(), on_locks_lost.clone());
+        links.set_on_locks_lost(Arc::new(move |objects: &[ObjectRef]| {
+            weak_striper.upgrade().iter().for_each(|striper| striper.lose_locks(objects));
+            callback.get().iter().for_each(|callback| callback(objects));
+        }));
+        Ok(Volume { links, striper, on_locks_lost })
     }
 
     /// The newest volume map.
@@ -267,11 +276,7 @@ impl Volume {
     /// Runs `on_locks_lost` with the files of which the locks are lost because this client was away for longer than its
     /// lease: what was written or is to be written under them fails. It must not block. The first one stays.
     pub fn on_locks_lost(&self, on_locks_lost: impl Fn(&[ObjectRef]) + Send + Sync + 'static) {
-        let striper = self.striper.as_ref().map(Arc::downgrade).unwrap_or_default();
-        self.links.set_on_locks_lost(Arc::new(move |objects: &[ObjectRef]| {
-            striper.upgrade().iter().for_each(|striper| striper.lose_locks(objects));
-            on_locks_lost(objects);
-        }));
+        self.on_locks_lost.set(Arc::new(on_locks_lost)).ok();
     }
 
     /// Ends the session; calls that wait fail with EIO.

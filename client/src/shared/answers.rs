@@ -3,6 +3,7 @@
 
 use super::{HOPS_MAX, NewCall, Shared, State, homes};
 use crate::opens::OpenEffect;
+use crate::pending::Limit;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
@@ -116,7 +117,7 @@ impl Shared {
             let set = object.home;
             let placed = self.told.place(set);
             let new = NewCall { set, placed, caller: Caller::default(), fop };
-            waker = self.push(&mut state, new, (None, None), Box::new(|_| ())).or(waker);
+            waker = self.push(&mut state, new, Limit::NONE, Box::new(|_| ())).or(waker);
         }
         drop(state);
         if let Some(waker) = waker {

@@ -24,6 +24,8 @@ pub struct Gathered {
     pub reply: FopReply,
     /// Parts that are missing, so that the size is only a lower bound.
     pub has_missing: bool,
+    /// `FopReply::others` of each piece.
+    pub stamps: Vec<u64>,
 }
 
 impl Striper {
@@ -79,7 +81,7 @@ impl Striper {
 
     fn file(&self, caller: Caller, head: &Attr) -> File<'_> {
         self.note(head.gfid, true);
-        File { striper: self, caller, object: ObjectRef { gfid: head.gfid, home: head.home } }
+        File { striper: self, caller, object: ObjectRef { gfid: head.gfid, home: head.home }, lock_losses: None }
     }
 }
 
@@ -101,7 +103,7 @@ impl File<'_> {
     }
 
     async fn gather_now(&self, head: Option<FopReply>, limit: Option<Duration>) -> Result<Gathered, Errno> {
-        let limit = limit.map_or(Limit::None, Limit::Answer);
+        let limit = Limit { patience: limit, ..Limit::NONE };
         let ask = |piece| self.striper.call_at(None, self.caller, Fop::GetAttr { object: self.piece(piece) }, limit);
         let ask_parts = || join_all(self.striper.stripes.parts().map(ask));
         let (head, parts) = match head {
@@ -151,6 +153,7 @@ impl File<'_> {
 
 fn combine(stripes: Stripes, mut head: FopReply, parts: &[FopReply]) -> Result<Gathered, Errno> {
     head.result.as_ref().map_err(|errno| *errno)?;
+    let stamps = std::iter::once(&head).chain(parts).map(|reply| reply.others).collect();
     let attr = head.attr.as_mut().ok_or(Errno::EIO)?;
     let mut missing: Vec<Piece> = Vec::new();
     for (part, reply) in stripes.parts().zip(parts) {
@@ -177,5 +180,5 @@ fn combine(stripes: Stripes, mut head: FopReply, parts: &[FopReply]) -> Result<G
         attr.size = (attr.size + goes_on).max(stripes.size_by(*part, 1));
     }
     attr.rdev = Marker::Whole as u32;
-    Ok(Gathered { reply: head, has_missing: !missing.is_empty() })
+    Ok(Gathered { reply: head, has_missing: !missing.is_empty(), stamps })
 }

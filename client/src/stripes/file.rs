@@ -6,7 +6,9 @@ use crate::pending::Limit;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::stripes::{DISCARD_ZERO_TAIL, Extent, FILE_BYTES_MAX, Piece, Stripes, is_partial};
+use brickfs_common::stripes::{
+    DISCARD_ZERO_TAIL, Extent, FENCE_GET_TOKEN, FENCE_NEW_TOKEN, FILE_BYTES_MAX, Piece, Stripes, is_partial,
+};
 use bytes::{Bytes, BytesMut};
 use futures::future::{join_all, try_join_all};
 use std::future::Future;
@@ -19,6 +21,8 @@ pub struct File<'a> {
     pub striper: &'a Striper,
     pub caller: Caller,
     pub object: ObjectRef,
+    /// `Striper::lock_losses` when the operation was submitted.
+    pub lock_losses: Option<u64>,
 }
 
 /// A part that is gone has lost its data. If the whole file is gone, its home says so.
@@ -40,7 +44,7 @@ impl File<'_> {
     }
 
     pub(super) fn call(&self, fop: Fop) -> impl Future<Output = FopReply> + use<> {
-        self.striper.call_at(None, self.caller, fop, Limit::None)
+        self.striper.call_at(None, self.caller, fop, Limit::NONE)
     }
 
     fn is_striped(&self) -> bool {
@@ -146,11 +150,14 @@ impl File<'_> {
 
     /// Runs an fallocate that may extend the file. If one piece refuses it, the others give their share back.
     async fn allocate_up_to(&self, end: u64, fop: &Fop, kill_priv: bool) -> Result<u64, Errno> {
-        let size = self.gather(None, None).await?.reply.attr.ok_or(Errno::EIO)?.size;
+        let before = self.gather(None, None).await?;
+        let size = before.reply.attr.ok_or(Errno::EIO)?.size;
         let allocated = self.change_pieces(fop, kill_priv).await;
         if allocated.is_ok() {
             self.striper.growth.note_size(self.object.gfid, size.max(end));
-        } else if let Err(error) = rollback::discard(*self, self.striper.stripes, size..end, DISCARD_ZERO_TAIL).await {
+        } else if let Err(error) =
+            rollback::discard(*self, self.striper.stripes, size..end, DISCARD_ZERO_TAIL, &before.stamps).await
+        {
             tracing::warn!(gfid = %self.object.gfid, "a failed fallocate may have extended this file: {error}");
         }
         allocated
@@ -198,30 +205,45 @@ impl File<'_> {
         };
         // All are waited for, also after an error: the next change of this range must not overtake one of them.
         let changed = join_all(calls.into_iter().map(|call| self.change_piece(call, kill_priv))).await;
+        if self.lock_losses.is_some() && changed.iter().any(|it| matches!(it, Err(Errno::EIO | Errno::EINTR))) {
+            // The change may still be on its way. This call reaches the home before the unlock, so nobody waits for it.
+            drop(File { caller: self.caller.unattended(), ..*self }.ask_home(false, FENCE_NEW_TOKEN));
+        }
         changed.into_iter().try_fold(u64::MAX, |least, loss| Ok(least.min(loss?)))
     }
 
-    /// Sends one change to a piece, after asking the home if the file is locked or may have to lose setuid. `lock_losses`
-    /// is what `Files::locked` had when the operation began.
-    async fn call_fenced(&self, call: &Fop, mut kill_priv: bool, lock_losses: Option<u64>) -> Result<FopReply, Errno> {
-        let began = Instant::now();
+    /// Sends the empty write that announces a change of the parts.
+    fn ask_home(&self, kill_priv: bool, fence: u64) -> impl Future<Output = FopReply> + use<> {
+        let flags = WriteFlags { kill_priv, ..WriteFlags::default() };
+        let write = Fop::Write { object: self.object, offset: 0, data: Bytes::new(), flags };
+        self.striper.call_at(None, self.caller, write, Limit { fence, ..Limit::NONE })
+    }
+
+    /// Sends one change to a piece, after asking the home if the file is locked or may have to lose setuid.
+    async fn call_fenced(&self, call: &Fop, mut kill_priv: bool) -> Result<FopReply, Errno> {
+        let (began, is_locked) = (Instant::now(), self.lock_losses.is_some());
         while self.striper.timeout.is_none_or(|timeout| began.elapsed() < timeout) {
-            // The parts know nothing of locks. So a change under a lock is sent to a part only within a third of the lease
-            // after the home has confirmed that lease.
-            let until = Instant::now() + self.striper.links.first().lease() / 3;
-            if kill_priv || lock_losses.is_some() {
-                let flags = WriteFlags { kill_priv, ..WriteFlags::default() };
-                self.call(Fop::Write { object: self.object, offset: 0, data: Bytes::new(), flags }).await.result?;
+            let mut limit = Limit::NONE;
+            if is_locked {
+                // Before cluster version 7 there is no token, and only this time limit protects the next holder.
+                let until = Instant::now() + self.striper.links.first().lease() / 3;
+                let Answer::Written { offset: token, .. } = self.ask_home(kill_priv, FENCE_GET_TOKEN).await.result?
+                else {
+                    return Err(Errno::EIO);
+                };
+                if self.has_lost_locks() {
+                    break;
+                }
+                if Instant::now() >= until {
+                    continue;
+                }
+                limit = Limit { resend_until: Some(until), fence: token, ..limit };
+            } else if kill_priv {
+                self.ask_home(true, 0).await.result?;
             }
-            let limit = match lock_losses {
-                None => Limit::None,
-                Some(before) if self.lock_losses().is_some_and(|now| now != before) => break,
-                Some(_) if Instant::now() >= until => continue,
-                Some(_) => Limit::ResendUntil(until),
-            };
             let reply = self.striper.call_at(None, self.caller, call.clone(), limit).await;
             match reply.result {
-                Err(Errno::ETIMEDOUT) if lock_losses.is_some() => {}
+                Err(Errno::ETIMEDOUT | Errno::ENOLCK) if is_locked => {}
                 // The file is setuid, and the servers do not take this client's root for root.
                 Err(Errno::EREMOTE) if kill_priv => return Err(Errno::EPERM),
                 Err(Errno::EREMOTE) => kill_priv = true,
@@ -231,15 +253,17 @@ impl File<'_> {
         Err(Errno::EIO)
     }
 
-    pub(super) fn lock_losses(&self) -> Option<u64> {
-        self.striper.files().locked.get(&self.object.gfid).copied()
+    /// Whether the client has lost its locks on the file since the operation was submitted.
+    pub(super) fn has_lost_locks(&self) -> bool {
+        self.lock_losses
+            .is_some_and(|before| self.striper.lock_losses(&self.object.gfid).is_some_and(|now| now != before))
     }
 
     /// A brick allocates a long range a piece at a time, and is asked for the rest.
     async fn change_piece(&self, mut call: Fop, kill_priv: bool) -> Result<u64, Errno> {
-        let (mut loss, lock_losses) = (u64::MAX, self.lock_losses());
+        let mut loss = u64::MAX;
         loop {
-            let reply = self.call_fenced(&call, kill_priv, lock_losses).await?;
+            let reply = self.call_fenced(&call, kill_priv).await?;
             loss = loss.min(reply.loss);
             match (reply.result?, &mut call) {
                 (Answer::Written { count, .. }, Fop::Fallocate { offset, length, .. })

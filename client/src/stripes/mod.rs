@@ -96,6 +96,11 @@ impl Striper {
         }
     }
 
+    /// How often the client has lost its locks on a file; `None` if it has not locked the file.
+    fn lock_losses(&self, gfid: &Gfid) -> Option<u64> {
+        self.files().locked.get(gfid).copied()
+    }
+
     /// As `Volume::submit`, or `Volume::submit_to` with a set.
     pub fn submit(self: &Arc<Self>, set: Option<SetId>, caller: Caller, mut fop: Fop, done: Done) {
         match &mut fop {
@@ -104,13 +109,13 @@ impl Striper {
             Fop::Lock { object, kind: Some(_), .. } => drop(self.files().locked.entry(object.gfid).or_default()),
             _ => {}
         }
-        let me = self.clone();
+        let (me, lock_losses) = (self.clone(), fop.objects()[0].and_then(|object| self.lock_losses(&object.gfid)));
         let Some((gfid, kind)) = self.kind_of(&fop) else {
-            return task::spawn(async move { done(me.run(set, caller, fop).await) });
+            return task::spawn(async move { done(me.run(set, caller, fop, lock_losses).await) });
         };
         let start = move |turn: order::Turn| {
             task::spawn(async move {
-                let reply = me.run(set, caller, fop).await;
+                let reply = me.run(set, caller, fop, lock_losses).await;
                 me.lanes.end(turn);
                 done(reply);
             });
@@ -141,14 +146,17 @@ impl Striper {
         Some((gfid, kind))
     }
 
-    async fn run(self: &Arc<Self>, set: Option<SetId>, caller: Caller, fop: Fop) -> FopReply {
+    async fn run(self: &Arc<Self>, set: Option<SetId>, caller: Caller, fop: Fop, lock_losses: Option<u64>) -> FopReply {
         let object = fop.objects()[0];
-        if let Some(file) = self.on_file(caller, &fop)
+        let file = object.map(|object| file::File { striper: self, caller, object, lock_losses });
+        if let Some(file) = file
             && let Err(errno) = self.follow_failed_writes(file, &fop).await
         {
             return FopReply::failed(0, errno);
         }
-        let mut reply = match (self.on_file(caller, &fop), &fop) {
+        let mut reply = match (file, &fop) {
+            // It has waited behind other operations on the file.
+            (Some(file), _) if fop.is_mutation() && file.has_lost_locks() => FopReply::failed(0, Errno::EIO),
             (Some(file), Fop::Read { offset, size, .. }) => file.read(*offset, *size).await,
             (Some(file), Fop::Write { offset, data, flags, .. }) if !flags.append => {
                 self.write(file, &fop, *offset, data).await
@@ -159,7 +167,7 @@ impl Striper {
             (Some(file), Fop::SetAttr { set, .. }) => file.set_attr(*set).await,
             (Some(file), Fop::GetAttr { .. }) if self.is_striped(&file.object.gfid) => file.stat(None).await,
             _ => {
-                let reply = self.call_at(set, caller, fop.clone(), Limit::None).await;
+                let reply = self.call_at(set, caller, fop.clone(), Limit::NONE).await;
                 self.complete_attrs(caller, &fop, reply).await
             }
         };
@@ -209,10 +217,6 @@ impl Striper {
         }
     }
 
-    fn on_file(&self, caller: Caller, fop: &Fop) -> Option<file::File<'_>> {
-        fop.objects()[0].map(|object| file::File { striper: self, caller, object })
-    }
-
     /// Sends a call now.
     ///
     /// A file's changes lie on several sets, so the reply's `loss` counts the power losses of all sets.
@@ -230,7 +234,7 @@ impl Striper {
         });
         match (set, limit) {
             (Some(set), _) => self.links.submit_to(set, caller, fop, done),
-            (None, Limit::None) => self.links.submit(caller, fop, done),
+            (None, Limit::NONE) => self.links.submit(caller, fop, done),
             (None, limit) => self.links.submit_within(limit, caller, fop, done),
         }
         async move { reply.await.unwrap_or_else(|_| FopReply::failed(0, Errno::EIO)) }

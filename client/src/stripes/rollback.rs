@@ -2,7 +2,7 @@
 //!
 //! A truncation could destroy what another client is writing further on. So each piece is asked to discard one range at a
 //! time, from the end downwards, and refuses if it goes on beyond the range. A range that this client has not written is
-//! discarded only if it reads as zeros.
+//! discarded only if it reads as zeros. A piece also refuses if another client has changed it since this one looked.
 
 use super::Striper;
 use super::file::File;
@@ -12,7 +12,7 @@ use crate::volume::Caller;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
-use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Piece, Stripes};
+use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Piece, Stripes, piece_of};
 use futures::future::{join_all, try_join_all};
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const PLAIN: Stripes = Stripes { count: 0, block_bytes: FILE_BYTES_MAX };
 
 /// Rolls a failure back, and gives its writes their verdicts.
 pub async fn run(striper: Arc<Striper>, caller: Caller, object: ObjectRef, mut failure: Failure) {
-    let file = File { striper: &striper, caller: caller.unattended(), object };
+    let file = File { striper: &striper, caller: caller.unattended(), object, lock_losses: None };
     let (errno, began) = (failure.errno, Instant::now());
     let patience = striper.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE));
     let gap = loop {
@@ -69,31 +69,47 @@ async fn attempt(file: File<'_>, failure: &Failure, is_late: bool) -> Result<Opt
     let geometry = if is_striped { file.striper.stripes } else { PLAIN };
     let look = || try_join_all(geometry.pieces().map(|piece| look_at(file, piece)));
     let seen = look().await?;
-    let size = seen.iter().map(|(size, _)| *size).max().unwrap_or(0);
+    let size = seen.iter().map(|piece| piece.file_size).max().unwrap_or(0);
     let end = failure.writes.iter().map(Write::end).max().unwrap_or(0);
     // Another client has written further on, or has taken over this one's locks.
-    if size > end || file.lock_losses().is_some_and(|losses| losses > 0) {
+    if size > end || file.striper.lock_losses(&file.object.gfid).is_some_and(|losses| losses > 0) {
         return Ok(None);
     }
     let Some(gap) = find_gap(file, geometry, failure, is_late).await? else { return Ok(None) };
     if look().await? != seen {
         return Err(Errno::EBUSY);
     }
+    let stamps: Vec<u64> = seen.iter().map(|piece| piece.stamp).collect();
     for (range, mode) in ranges_beyond(&failure.writes, gap).into_iter().rev() {
-        discard(file, geometry, range.start..range.end.min(size), mode).await?;
+        discard(file, geometry, range.start..range.end.min(size), mode, &stamps).await?;
     }
     Ok(Some(gap))
 }
 
 async fn call(file: File<'_>, fop: Fop) -> Result<FopReply, Errno> {
-    let reply = file.striper.call_at(None, file.caller.unattended(), fop, Limit::Answer(PATIENCE)).await;
+    call_with_fence(file, fop, 0).await
+}
+
+async fn call_with_fence(file: File<'_>, fop: Fop, fence: u64) -> Result<FopReply, Errno> {
+    let limit = Limit { patience: Some(PATIENCE), fence, ..Limit::NONE };
+    let reply = file.striper.call_at(None, file.caller.unattended(), fop, limit).await;
     reply.result.clone().map(|_| reply)
 }
 
-/// The size of the file that one piece implies, and the modification time of that piece.
-async fn look_at(file: File<'_>, piece: Piece) -> Result<(u64, Timestamp), Errno> {
-    let attr = call(file, Fop::GetAttr { object: file.piece(piece) }).await?.attr.ok_or(Errno::EIO)?;
-    Ok((file.striper.stripes.size_by(piece, attr.size), attr.mtime))
+/// The state of one piece.
+#[derive(PartialEq, Eq)]
+struct Seen {
+    /// The size of the file that the piece implies.
+    file_size: u64,
+    mtime: Timestamp,
+    /// See `FopReply::others`.
+    stamp: u64,
+}
+
+async fn look_at(file: File<'_>, piece: Piece) -> Result<Seen, Errno> {
+    let reply = call(file, Fop::GetAttr { object: file.piece(piece) }).await?;
+    let attr = reply.attr.ok_or(Errno::EIO)?;
+    Ok(Seen { file_size: file.striper.stripes.size_by(piece, attr.size), mtime: attr.mtime, stamp: reply.others })
 }
 
 /// The first byte that a failed write has not stored, and beyond which the writes cover no data of anybody else.
@@ -155,9 +171,18 @@ fn ranges_beyond(writes: &[Write], gap: u64) -> Vec<(Range<u64>, i32)> {
     ranges
 }
 
-/// Removes a range at the end of the file from all pieces. EBUSY if one of them refuses.
-pub async fn discard(file: File<'_>, geometry: Stripes, range: Range<u64>, mode: i32) -> Result<(), Errno> {
-    let calls = file.allocations(geometry, range, mode).into_iter().map(|fop| call(file, fop));
+/// Removes a range at the end of the file from all pieces, whose `stamps` must be unchanged. EBUSY if one of them refuses.
+pub async fn discard(
+    file: File<'_>,
+    geometry: Stripes,
+    range: Range<u64>,
+    mode: i32,
+    stamps: &[u64],
+) -> Result<(), Errno> {
+    let calls = file.allocations(geometry, range, mode).into_iter().map(|fop| {
+        let stamp = fop.objects()[0].and_then(|piece| stamps.get(usize::from(piece_of(piece.gfid))));
+        call_with_fence(file, fop, stamp.copied().unwrap_or(0))
+    });
     join_all(calls).await.into_iter().try_for_each(|reply| reply.map(drop))
 }
 
