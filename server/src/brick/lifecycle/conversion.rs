@@ -28,6 +28,7 @@ use crate::brick::set::replication::past;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::store::BrickStore;
 use crate::brick::store::condition::BrickCondition as _;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::{EffectLog, SEGMENT_BYTES};
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
@@ -38,9 +39,8 @@ use brickfs_common::attr::Kind;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
-use rustix::fs::{CWD, RenameFlags};
+use rustix::fs::RenameFlags;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -91,7 +91,7 @@ pub fn convert(store: &mut PosixStore, set: &SetMap, me: BrickId, log: Vec<Effec
 fn is_member_log(dot_dir: &Path, log: &[Effect]) -> anyhow::Result<bool> {
     // A conversion may have written a member's log, and the process died before it wrote `run`.
     let is_barrier = |record: &Effect| matches!(record.steps[..], [Step::Note(Note::Flushed(_))]);
-    Ok(!dot_dir.join(LOG).join(ALONE).try_exists()? && (last_run(dot_dir)? > 0 || log.iter().any(is_barrier)))
+    Ok(!fs::exists(dot_dir.join(LOG).join(ALONE))? && (last_run(dot_dir)? > 0 || log.iter().any(is_barrier)))
 }
 
 /// A position above the whole log. The gap separates the effects of two processes, see `replay::find_cut`.
@@ -191,12 +191,12 @@ fn replace_log(dot_dir: &Path, records: &[Effect], is_member: bool) -> anyhow::R
         File::create(new.join(ALONE))?.sync_all()?;
     }
     File::open(&new)?.sync_all()?;
-    rustix::fs::renameat_with(CWD, &new, CWD, dot_dir.join(LOG), RenameFlags::EXCHANGE)?;
+    fs::rename_with(&new, dot_dir.join(LOG), RenameFlags::EXCHANGE)?;
     Ok(File::open(dot_dir)?.sync_all()?)
 }
 
 fn remove_dir(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
+    match fs::remove_tree(path).map_err(io::Error::from) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

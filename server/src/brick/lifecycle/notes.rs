@@ -13,11 +13,11 @@
 //! A copy of a running brick that is younger than two barriers, and put back before its process was started again, cannot be
 //! told from the brick.
 
+use crate::brick::store::fs::{self, File};
 use brickfs_common::ids::BrickId;
 use brickfs_common::replicate::position::Position;
-use std::fs::{self, File, OpenOptions};
+use rustix::fs::OFlags;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 const VERSION: u32 = 1;
@@ -69,7 +69,7 @@ impl BrickNote {
     pub fn open(dir: &Path, brick: BrickId, incarnation: u64) -> io::Result<BrickNote> {
         fs::create_dir_all(dir)?;
         let path = dir.join(format!("{brick}-{incarnation}"));
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = File::open_with(path, OFlags::RDWR | OFlags::CREATE)?;
         let mut bytes = [0; LEN];
         let noted = match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => Noted::decode(&bytes).unwrap_or_default(),

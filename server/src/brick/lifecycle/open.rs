@@ -91,22 +91,34 @@ impl Machine for LocalMachine {
         set: &SetMap,
         member: &MemberMap,
     ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
-        let path = Path::new(&member.path);
-        find_brick(map, set, member, now())?;
-        let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
-        check_copy(path)?;
-        crate::brick::records::format::note_layout(path, map)?;
-        let disk_error = DiskError::recover(member, &self.notes)?;
-        let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
-        let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
-        let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(open_error)?;
-        let effects = convert(&mut store, set, member.brick, effects)?;
+        let (store, effects) = open_store(map, set, member, &self.notes, now())?;
         Ok((Box::new(store), effects))
     }
 
     fn open_index(&self, _set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
         StoredIndex::open(dot_dir)
     }
+}
+
+/// Checks and opens a brick, and returns its store and the records of its log. See `Ways::notes` for `notes`.
+pub fn open_store(
+    map: &VolumeMap,
+    set: &SetMap,
+    member: &MemberMap,
+    notes: &Path,
+    now: Timestamp,
+) -> anyhow::Result<(PosixStore, Vec<Effect>)> {
+    let path = Path::new(&member.path);
+    find_brick(map, set, member, now)?;
+    let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
+    check_copy(path)?;
+    crate::brick::records::format::note_layout(path, map)?;
+    let disk_error = DiskError::recover(member, notes)?;
+    let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+    let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
+    let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(open_error)?;
+    let effects = convert(&mut store, set, member.brick, effects)?;
+    Ok((store, effects))
 }
 
 /// Connects one replica to its node's clock, to the other replicas and to the manager.

@@ -17,12 +17,14 @@
 use crate::brick::records::format::{
     BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format,
 };
+use crate::brick::store::fs::{self, File};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::BrickId;
-use std::fs::{self, File};
+use std::ffi::OsString;
 use std::io;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 /// Where the former contents of a brick are, below its `.brickfs`.
@@ -38,7 +40,7 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
     let path = Path::new(&member.path);
     let expected = BrickIdentity::of(map, set, member);
     let is_given_up = set.fresh.contains(&member.brick);
-    if is_given_up && next_dir(path, member.brick).join("format").exists() {
+    if is_given_up && fs::exists(next_dir(path, member.brick).join("format")).unwrap_or(false) {
         return renew(path, &expected, now);
     }
     // A brick of a set with copies need not stay away.
@@ -76,10 +78,10 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
 /// Sets aside what a brick has, and makes it empty, under this identity.
 fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow::Result<()> {
     let (dot, next) = (brick_dir.join(DOT_DIR), next_dir(brick_dir, identity.brick));
-    if !next.join("format").exists() {
+    if !fs::exists(next.join("format")).unwrap_or(false) {
         // Nothing is moved before it is whole.
-        if next.exists() {
-            fs::remove_dir_all(&next)?;
+        if fs::exists(&next).unwrap_or(false) {
+            fs::remove_tree(&next)?;
         }
         make_dot_dir(&next)?;
     }
@@ -90,12 +92,12 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
         _ => {}
     }
-    let names: io::Result<Vec<_>> = fs::read_dir(brick_dir)?.map(|entry| Ok(entry?.file_name())).collect();
-    let is_of_users = |name: &std::ffi::OsString| *name != DOT_DIR && Some(name.as_os_str()) != next.file_name();
-    for name in names?.iter().filter(|name| is_of_users(name)) {
-        fs::rename(brick_dir.join(name), former.join(name))?;
+    let entries: Result<Vec<_>, _> = fs::entries(File::open(brick_dir)?)?.collect();
+    let names = entries?.into_iter().map(|entry| OsString::from_vec(entry.name));
+    for name in names.filter(|name| name != DOT_DIR && Some(name.as_os_str()) != next.file_name()) {
+        fs::rename(brick_dir.join(&name), former.join(name))?;
     }
-    if dot.exists() {
+    if fs::exists(&dot).unwrap_or(false) {
         fs::rename(&dot, former.join(DOT_DIR))?;
     }
     mark_root(brick_dir, identity, made)?;
@@ -112,6 +114,7 @@ mod tests {
     use brickfs_common::ids::{ClusterId, NodeId, SetId, VolumeId};
     use brickfs_common::layout::generation::Layout;
     use std::collections::{BTreeMap, BTreeSet};
+    use std::fs;
 
     const BRICK: BrickId = BrickId([3; 16]);
 

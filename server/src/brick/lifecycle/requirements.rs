@@ -1,10 +1,10 @@
 //! Tests that the file system of a new brick has every feature that BrickFS uses. Otherwise a missing feature would only
 //! show when a program needs it, as an I/O error or as a replica that drops out.
 
+use crate::brick::store::fs::{self, File};
 use anyhow::{Context as _, bail};
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::Errno;
-use std::fs::{self, File};
 use std::path::Path;
 
 /// A test in a directory that holds the files `a` and `b`. An error means that the feature is missing.
@@ -12,23 +12,19 @@ type Probe = fn(&File, &Path) -> Result<(), Errno>;
 
 const PROBES: [(&str, Probe); 9] = [
     ("trusted.* extended attributes", |_, path| set_xattr(&path.join("a"))),
-    ("hard links", |dir, _| rustix::fs::linkat(dir, "a", dir, "link", AtFlags::empty())),
+    ("hard links", |dir, _| fs::linkat(dir, "a", dir, "link")),
     ("symbolic links with extended attributes", |dir, path| {
-        rustix::fs::symlinkat("a", dir, "symlink").and_then(|()| set_xattr(&path.join("symlink")))
+        fs::symlinkat(dir, "symlink", b"a").and_then(|()| set_xattr(&path.join("symlink")))
     }),
-    ("POSIX ACLs", |_, path| {
-        rustix::fs::setxattr(path.join("a"), "system.posix_acl_access", &acl(), XattrFlags::empty())
-    }),
+    ("POSIX ACLs", |_, path| fs::lsetxattr(path.join("a"), "system.posix_acl_access", &acl())),
     ("case-sensitive names", |dir, _| create(dir, b"A")),
     ("names of 255 arbitrary bytes", |dir, _| create(dir, &[0xff; 255])),
     ("timestamps in nanoseconds", keeps_nanoseconds),
     ("the flags of renameat2", |dir, _| {
-        rustix::fs::renameat_with(dir, "a", dir, "b", RenameFlags::EXCHANGE)?;
-        rustix::fs::renameat_with(dir, "b", dir, "c", RenameFlags::NOREPLACE)
+        fs::renameat_with(dir, "a", dir, "b", RenameFlags::EXCHANGE)?;
+        fs::renameat_with(dir, "b", dir, "c", RenameFlags::NOREPLACE)
     }),
-    ("openat2", |dir, _| {
-        rustix::fs::openat2(dir, "a", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::BENEATH).map(drop)
-    }),
+    ("openat2", |dir, _| fs::open_beneath(dir, "a", OFlags::RDONLY).map(drop)),
 ];
 
 /// Runs the tests in a subdirectory of `tmp`, and names every feature that is missing.
@@ -47,7 +43,7 @@ pub fn check(tmp: &Path) -> anyhow::Result<()> {
             Err(_) => missing.push(feature),
         }
     }
-    fs::remove_dir_all(&path).with_context(cannot_write)?;
+    fs::remove_tree(&path).with_context(cannot_write)?;
     if !missing.is_empty() {
         bail!(
             "the file system does not support {}: run brickd as root, and use XFS, ext4 or btrfs with default options",
@@ -59,11 +55,11 @@ pub fn check(tmp: &Path) -> anyhow::Result<()> {
 
 fn create(dir: &File, name: &[u8]) -> Result<(), Errno> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR).map(drop)
+    fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR).map(drop)
 }
 
 fn set_xattr(path: &Path) -> Result<(), Errno> {
-    rustix::fs::lsetxattr(path, "trusted.brickfs.probe", b"1", XattrFlags::empty())
+    fs::lsetxattr(path, "trusted.brickfs.probe", b"1")
 }
 
 /// An access ACL in the kernel's format. It has a mask entry, so that mode bits alone cannot express it.
@@ -75,9 +71,9 @@ fn acl() -> Vec<u8> {
     [&VERSION.to_le_bytes(), entries.as_flattened()].concat()
 }
 
-fn keeps_nanoseconds(dir: &File, _: &Path) -> Result<(), Errno> {
+fn keeps_nanoseconds(dir: &File, path: &Path) -> Result<(), Errno> {
     let time = Timespec { tv_sec: 1_000_000_000, tv_nsec: 123_456_789 };
-    rustix::fs::utimensat(dir, "a", &Timestamps { last_access: time, last_modification: time }, AtFlags::empty())?;
-    let kept = rustix::fs::statat(dir, "a", AtFlags::empty())?.st_mtime_nsec;
+    fs::lutimens(path.join("a"), &Timestamps { last_access: time, last_modification: time })?;
+    let kept = fs::statat(dir, "a", AtFlags::empty())?.st_mtime_nsec;
     if kept == 123_456_789 { Ok(()) } else { Err(Errno::OPNOTSUPP) }
 }

@@ -2,13 +2,14 @@
 //! brick is made; a later version or an unknown feature is refused and nothing is written.
 
 use crate::brick::records::meta::{META_XATTR, Meta, Position};
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, SetId, VolumeId};
+use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
-use std::io::Write as _;
 use std::path::Path;
 
 /// Version of the brick's format that this build writes and reads.
@@ -108,7 +109,7 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
         }
     }
     write_file(&dot, &file)?;
-    Ok(std::fs::File::open(&dot)?.sync_all()?)
+    Ok(File::open(&dot)?.sync_all()?)
 }
 
 /// Marks a brick so that releases before 0.3.0 refuse it, even with a cluster state that was restored from their time.
@@ -120,14 +121,14 @@ pub fn note_cluster_7(brick_dir: &Path) -> anyhow::Result<()> {
     }
     file.features.push(CLUSTER_7.to_owned());
     write_file(&dot, &file)?;
-    Ok(std::fs::File::open(&dot)?.sync_all()?)
+    Ok(File::open(&dot)?.sync_all()?)
 }
 
 /// Reads `format` under a lock that keeps other updates out. The lock is on `log`, because an update replaces the file.
-fn read_for_update(dot: &Path) -> anyhow::Result<(FormatFile, std::fs::File)> {
-    let lock = std::fs::File::open(dot.join("log")).with_context(|| format!("cannot open {}/log", dot.display()))?;
+fn read_for_update(dot: &Path) -> anyhow::Result<(FormatFile, File)> {
+    let lock = File::open(dot.join("log")).with_context(|| format!("cannot open {}/log", dot.display()))?;
     lock.lock()?;
-    Ok((serde_json::from_slice(&std::fs::read(dot.join("format"))?)?, lock))
+    Ok((serde_json::from_slice(&fs::read(dot.join("format"))?)?, lock))
 }
 
 /// Whether the brick's format allows compact metadata. The full form is valid on every brick, so any doubt means no.
@@ -141,7 +142,7 @@ pub fn has_cluster_7(brick_dir: &Path) -> bool {
 }
 
 fn has_feature(brick_dir: &Path, feature: &str) -> bool {
-    let text = std::fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
+    let text = fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
     serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == feature))
 }
 
@@ -156,11 +157,10 @@ pub fn initialise(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -
 
 /// Makes the directory of ours, without its `format`.
 pub fn make_dot_dir(dot: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir(dot).with_context(|| format!("cannot make {}", dot.display()))?;
-    use std::os::unix::fs::PermissionsExt as _;
-    std::fs::set_permissions(dot, std::fs::Permissions::from_mode(0o700))?;
+    fs::create_dir(dot).with_context(|| format!("cannot make {}", dot.display()))?;
+    fs::chmod(dot, Mode::from_raw_mode(0o700))?;
     for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
-        std::fs::create_dir(dot.join(name))?;
+        fs::create_dir(dot.join(name))?;
     }
     crate::brick::lifecycle::requirements::check(&dot.join("tmp"))?;
     EffectLog::create(&dot.join("log"))
@@ -181,16 +181,13 @@ pub fn mark_root(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) ->
         subdirs: 0,
         spread: Vec::new(),
     };
-    rustix::fs::setxattr(brick_dir, META_XATTR, &meta.encode(), rustix::fs::XattrFlags::empty()).with_context(
-        || {
-            format!(
-                "{}: the file system does not support trusted.* extended attributes; use ext4, xfs, btrfs or tmpfs",
-                brick_dir.display()
-            )
-        },
-    )?;
-    use std::os::unix::fs::PermissionsExt as _;
-    std::fs::set_permissions(brick_dir, std::fs::Permissions::from_mode(0o755))?;
+    fs::lsetxattr(brick_dir.join("."), META_XATTR, &meta.encode()).with_context(|| {
+        format!(
+            "{}: the file system does not support trusted.* extended attributes; use ext4, xfs, btrfs or tmpfs",
+            brick_dir.display()
+        )
+    })?;
+    fs::chmod(brick_dir, Mode::from_raw_mode(0o755))?;
     Ok(())
 }
 
@@ -202,32 +199,32 @@ pub fn write_format(dot: &Path, identity: &BrickIdentity) -> anyhow::Result<()> 
 
 fn write_file(dot: &Path, file: &FormatFile) -> anyhow::Result<()> {
     let tmp = dot.join("format.tmp");
-    let mut out = std::fs::File::create(&tmp)?;
-    out.write_all(&serde_json::to_vec_pretty(file)?)?;
+    let out = File::create(&tmp)?;
+    out.write_all_at(&serde_json::to_vec_pretty(file)?, 0)?;
     out.sync_all()?;
-    std::fs::rename(&tmp, dot.join("format"))?;
+    fs::rename(&tmp, dot.join("format"))?;
     Ok(())
 }
 
 /// The last thing that is done to a new brick: it is on the disk when this returns.
 pub fn seal(brick_dir: &Path, made: Timestamp) -> anyhow::Result<()> {
-    let dir = std::fs::File::open(brick_dir)?;
+    let dir = File::open(brick_dir)?;
     let mtime = rustix::fs::Timespec { tv_sec: made.sec, tv_nsec: i64::from(made.nsec) };
     let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
     let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
-    rustix::fs::futimens(&dir, &times)?;
-    rustix::fs::syncfs(&dir).context("cannot flush the new brick")?;
+    fs::futimens(&dir, &times)?;
+    fs::syncfs(&dir).context("cannot flush the new brick")?;
     Ok(())
 }
 
 /// Whose brick `brick_dir` is; `None` if it has no `.brickfs`.
 pub fn read_identity(brick_dir: &Path) -> anyhow::Result<Option<BrickIdentity>> {
     let dot = brick_dir.join(DOT_DIR);
-    if !dot.try_exists().with_context(|| format!("cannot read the directory {}", brick_dir.display()))? {
+    if !fs::exists(&dot).with_context(|| format!("cannot read the directory {}", brick_dir.display()))? {
         return Ok(None);
     }
     let path = dot.join("format");
-    let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     parse_identity(brick_dir, &text).map(Some)
 }
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tempfile::TempDir;
 use tokio::time::Instant;
 
 /// The wall-clock time at which every history starts, in microseconds.
@@ -92,8 +91,6 @@ pub struct Cluster {
     pub manager: Manager,
     /// Whether the servers pass barriers and flush their bricks periodically.
     pub runs_flushes: AtomicBool,
-    /// For the small record files that replicas keep outside their store.
-    pub directory: TempDir,
     rng: Mutex<Rng>,
     report: Mutex<Report>,
 }
@@ -101,22 +98,21 @@ pub struct Cluster {
 impl Cluster {
     /// A new volume whose nodes are not started yet.
     pub fn new(scenario: Scenario) -> Arc<Cluster> {
-        // Those files are synced often, which costs nothing in memory.
-        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let clock = Arc::new(Clock { start: Instant::now(), last_us: AtomicU64::new(0) });
-        let manager = Manager::new(&scenario, directory.path());
+        let manager = Manager::new(&scenario);
         let nodes = (0..scenario.nodes).map(|index| Node::new(index, &scenario, &clock, manager.map())).collect();
         let (rng, network, report) = (Mutex::new(Rng::new(!scenario.seed)), Network::default(), Mutex::default());
         let (rules, runs_flushes) = (Rules::default(), AtomicBool::new(!scenario.is_scripted));
-        let cluster = Cluster { scenario, clock, nodes, network, rules, manager, runs_flushes, directory, rng, report };
+        let cluster = Cluster { scenario, clock, nodes, network, rules, manager, runs_flushes, rng, report };
         cluster.format_bricks(0..cluster.scenario.sets);
         Arc::new(cluster)
     }
 
     /// Prepares the bricks of new sets.
     pub fn format_bricks(&self, sets: std::ops::Range<usize>) {
+        let made = self.clock.now();
         for set in sets {
-            self.scenario.nodes_of(set).for_each(|node| self.nodes[node].format(self, set));
+            self.scenario.nodes_of(set).for_each(|node| self.nodes[node].format(self, set, made));
         }
     }
 

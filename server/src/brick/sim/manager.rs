@@ -2,6 +2,7 @@
 //! replaced by one state that is always available, and that commits after a delay.
 
 use super::cluster::{Cluster, Event, lock};
+use super::disk::brick_path;
 use super::intercept::Body;
 use super::network::{self, Host};
 use super::process::{Process, node_id, node_index};
@@ -20,7 +21,6 @@ use brickfs_common::membership::care::Heard;
 use brickfs_common::membership::transition::{SetChange, apply_change};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -34,15 +34,15 @@ const LOST_AFTER: Duration = Duration::from_millis(1_250);
 /// A map, and the number of commands that led to it.
 pub type VersionedMap = (u64, Arc<VolumeMap>);
 
-pub fn brick_path(directory: &Path, node: usize, set: usize) -> PathBuf {
-    directory.join(format!("node{node}/set{set}"))
+pub fn brick_id(node: usize, set: usize) -> BrickId {
+    BrickId([(set * 16 + node) as u8; 16])
 }
 
-fn bricks(scenario: &Scenario, directory: &Path, sets: Range<usize>) -> Vec<NewBrick> {
+fn bricks(scenario: &Scenario, sets: Range<usize>) -> Vec<NewBrick> {
     let brick = |(set, node): (usize, usize)| NewBrick {
-        brick: BrickId([(set * 16 + node) as u8; 16]),
+        brick: brick_id(node, set),
         node: node_id(node),
-        path: brick_path(directory, node, set).display().to_string(),
+        path: brick_path(node, set).display().to_string(),
         weight: 1,
     };
     sets.flat_map(|set| scenario.nodes_of(set).map(move |node| (set, node))).map(brick).collect()
@@ -74,12 +74,12 @@ pub struct Manager(Mutex<State>);
 
 impl Manager {
     /// A cluster with a started volume.
-    pub fn new(scenario: &Scenario, directory: &Path) -> Manager {
+    pub fn new(scenario: &Scenario) -> Manager {
         let mut cluster = ClusterState::of_one_node(ClusterId([1; 16]), node_id(0), "node0");
         let node = |index| (node_id(index), NodeState::first(&format!("node{index}"), Vec::new()));
         cluster.nodes.extend((1..scenario.nodes).map(node));
         let (replica, stripe) = (scenario.replicas as u16, scenario.stripe as u16);
-        let bricks = bricks(scenario, directory, 0..scenario.sets);
+        let bricks = bricks(scenario, 0..scenario.sets);
         let create = CreateVolume { name: VOLUME_NAME.into(), id: VOLUME, replica, stripe, force: true, bricks };
         let create = match stripe {
             1 => Command::CreateVolume(create),
@@ -217,7 +217,7 @@ pub fn new_sets(cluster: &Cluster) -> ResizeAction {
     let sets = cluster.manager.map().1.sets.len();
     let added = sets..sets + cluster.scenario.stripe;
     cluster.format_bricks(added.clone());
-    ResizeAction::AddSets { bricks: bricks(&cluster.scenario, cluster.directory.path(), added), weights: vec![1; sets] }
+    ResizeAction::AddSets { bricks: bricks(&cluster.scenario, added), weights: vec![1; sets] }
 }
 
 /// Carries out the scenario's resizing to its end.

@@ -1,4 +1,4 @@
-//! Deliberate bugs in the server's replication code, which tests switch on to show that the simulator finds them.
+//! Deliberate bugs in the server's code, which tests switch on to show that the simulator finds them.
 
 use std::cell::Cell;
 
@@ -15,6 +15,8 @@ pub enum Mistake {
     SkipsTransactions,
     /// A replica confirms an fsync without syncing the file.
     SkipsSync,
+    /// The redo after a crash counts an append as done although its data is not in the file.
+    RedoTrustsAppend,
 }
 
 thread_local! {

@@ -1,8 +1,8 @@
-//! The deterministic simulator of a whole volume. Clients send their calls to the real server code, which runs on model
-//! bricks in one thread and in virtual time. A seed decides the volume's shape, the workload, every delay and every fault.
+//! The deterministic simulator of a whole volume. Clients send their calls to the real server code, which runs on
+//! simulated disks in one thread and in virtual time. A seed decides the volume's shape, the workload, every delay and every fault.
 //!
 //! ```text
-//! workload ─▶ client ─▶ network ─▶ server: real sessions, requests, replication, recovery, moves ─▶ model store
+//! workload ─▶ client ─▶ network ─▶ server: real sessions, requests, replication, recovery, moves ─▶ store ─▶ disk
 //!                          ▲          ▲ maps     │ membership requests
 //!             faults ──────┘          └─ manager ◀┘  real cluster commands, without Raft
 //! ```
@@ -13,6 +13,7 @@
 
 mod client;
 mod cluster;
+pub mod disk;
 mod faults;
 mod fops;
 mod intercept;

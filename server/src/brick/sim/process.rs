@@ -2,12 +2,13 @@
 //! of the cluster state outlive its processes.
 
 use super::cluster::{Clock, Cluster, Event, lock};
-use super::manager::{VersionedMap, brick_path};
+use super::disk::{self, SharedDisks};
+use super::manager::{self, VersionedMap};
 use super::network::Host;
 use super::scenario::Scenario;
 use super::server::{self, Server};
-use crate::brick::records::format::DOT_DIR;
-use crate::brick::store::model::disk::{self, Inode, SharedDisks};
+use crate::brick::records::format::{BrickIdentity, initialise};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{NodeId, SetId};
 use futures::FutureExt as _;
 use std::future::poll_fn;
@@ -37,24 +38,27 @@ pub struct Node {
 
 impl Node {
     pub fn new(index: usize, scenario: &Scenario, clock: &Arc<Clock>, map: VersionedMap) -> Node {
-        let (shared, clock) = (SharedDisks::default(), clock.clone());
-        let mut disks = shared.lock();
-        (disks.gfids_chosen, disks.is_striped) = ((index as u64) << 32, scenario.stripe > 1);
-        // Over the seeds, a power loss can bring back the state after any call.
-        (disks.keeps_history, disks.skipped_states) =
-            (scenario.loses_power(), if scenario.is_scripted { 0 } else { 4 + scenario.seed % 5 });
-        disks.segment_records = scenario.segment_records;
-        disks.clock = Some(Box::new(move || clock.now()));
-        drop(disks);
-        Node { index, disks: shared, map: Mutex::new(map), has_slow_disk: false.into(), process: Mutex::default() }
+        let clock = clock.clone();
+        let disks = SharedDisks::new(index, scenario.seed, move || clock.now());
+        Node { index, disks, map: Mutex::new(map), has_slow_disk: false.into(), process: Mutex::default() }
     }
 
     /// Prepares this node's brick of a set.
-    pub fn format(&self, cluster: &Cluster, set: usize) {
+    pub fn format(&self, cluster: &Cluster, set: usize, made: Timestamp) {
         let device = self.index * 100 + if cluster.scenario.shares_device { 0 } else { set };
-        let (id, root_home) = (SetId(set as u16), cluster.manager.map().1.root_home);
-        self.disks.lock().add(id, device as u64, Inode::root(id, root_home));
-        std::fs::create_dir_all(brick_path(cluster.directory.path(), self.index, set).join(DOT_DIR)).unwrap();
+        let (map, path) = (cluster.manager.map().1, disk::brick_path(self.index, set));
+        let (brick, set) = (manager::brick_id(self.index, set), SetId(set as u16));
+        let identity = BrickIdentity {
+            cluster: map.cluster,
+            volume: map.id,
+            volume_name: map.name.clone(),
+            brick,
+            incarnation: 1,
+            set,
+            is_root_home: set == map.root_home,
+        };
+        self.disks.lock().mount(set, device as u64);
+        self.disks.as_operator(|| initialise(&path, &identity, made)).unwrap();
     }
 
     /// The process, if one is running.
@@ -69,6 +73,7 @@ impl Node {
             let (calls, server, takes_power_along, tasks) = Default::default();
             let (cluster, node) = (cluster.clone(), self.index);
             let process = Arc::new(Process { cluster, node, calls, server, takes_power_along, tasks });
+            self.disks.lock().process = process.calls.clone();
             *lock(&self.process) = Some(process.clone());
             process.spawn(server::run(process.clone()));
         }

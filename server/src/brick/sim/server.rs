@@ -2,19 +2,19 @@
 //! it its surroundings, calls its periodic work, and passes on handshakes, calls and messages.
 
 use super::cluster::{Cluster, lock};
+use super::disk::index::SimulatedTable;
+use super::disk::notes_path;
 use super::intercept::Body;
 use super::manager::{self, VersionedMap};
 use super::network;
 use super::process::{Process, node_id, node_index};
 use crate::brick::host::world::Ways;
-use crate::brick::lifecycle::open::{Machine, open_volume};
+use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
 use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::store::BrickStore;
-use crate::brick::store::model::ModelStore;
-use crate::brick::store::model::index::ModelTable;
 use crate::brick::volume::pipeline::{self, Outcome, Request};
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::sessions::handshake;
@@ -69,7 +69,7 @@ impl Simulated {
             tell: Arc::new(move |node, message| tell_replica(&teller, node, message)),
             manager: Arc::new(move |ask| manager::ask_for_change(&member, ask)),
             resize: Arc::new(move |_, action| Box::pin(manager::ask_for_resize(resizer.clone(), action))),
-            notes: self.0.cluster.directory.path().join(format!("node{}/notes", self.0.node)),
+            notes: notes_path(self.0.node),
             machine: self.clone(),
             cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
             lock_key: Arc::default(),
@@ -166,19 +166,18 @@ impl Machine for Simulated {
 
     fn open_store(
         &self,
-        _: &VolumeMap,
+        map: &VolumeMap,
         set: &SetMap,
         member: &MemberMap,
     ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
-        let (disks, keeps_dirs) = (self.0.machine().disks.clone(), self.0.cluster.is_one_in(2));
-        let mut store = ModelStore::open(set.id, disks, self.0.calls.clone(), keeps_dirs);
-        store.path = member.path.clone().into();
-        let log = store.log_records();
+        let cluster = &self.0.cluster;
+        let (mut store, log) = open_store(map, set, member, &notes_path(self.0.node), cluster.clock.now())?;
+        store.shrink(cluster.scenario.segment_records, cluster.is_one_in(2));
         Ok((Box::new(store), log))
     }
 
     fn open_index(&self, set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
-        let table = ModelTable::open(set, self.0.machine().disks.clone(), self.0.calls.clone());
+        let table = SimulatedTable::open(set, self.0.machine().disks.clone(), self.0.calls.clone());
         Ok(StoredIndex::in_table(Box::new(table), dot_dir.to_owned()))
     }
 }

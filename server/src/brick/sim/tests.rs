@@ -93,7 +93,7 @@ fn a_seed_always_gives_the_same_history() {
 fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
     match mistake {
         Mistake::SkipsSync => scenario.faults.contains(&Fault::Blackout),
-        Mistake::RepliesEarly => !scenario.loses_power(),
+        Mistake::RepliesEarly | Mistake::RedoTrustsAppend => !scenario.loses_power(),
         _ => true,
     }
 }
@@ -101,7 +101,9 @@ fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
 /// Requires a seed that passes without the mistake to end in a finding that contains `symptom`.
 fn assert_found(mistake: Mistake, symptom: &str) {
     let shows = |seed: &u64| mistake.during(|| run(*seed)).findings.iter().any(|finding| finding.contains(symptom));
-    let mut seeds: Vec<u64> = (0..4 * SEEDS).filter(|seed| Scenario::of(*seed).replicas > 1).collect();
+    let needs_replicas = mistake != Mistake::RedoTrustsAppend;
+    let mut seeds: Vec<u64> =
+        (0..4 * SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
     seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
     let seed = seeds.into_iter().find(shows);
     let seed = seed.unwrap_or_else(|| panic!("no seed shows {mistake:?} as '{symptom}'"));
@@ -127,6 +129,11 @@ fn a_backup_that_drops_data_is_found() {
 #[test]
 fn a_new_primary_that_ignores_transactions_is_found() {
     assert_found(Mistake::SkipsTransactions, "does not come to rest");
+}
+
+#[test]
+fn a_redo_that_trusts_an_interrupted_append_is_found() {
+    assert_found(Mistake::RedoTrustsAppend, "did not run exactly once");
 }
 
 #[test]

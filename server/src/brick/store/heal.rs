@@ -1,6 +1,7 @@
 //! What replicas need from their stores to compare and heal each other, key by key (PROTOCOL 17).
 
 use super::files::OpenFile;
+use crate::brick::store::fs::File;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::portion::{Digests, Inside};
@@ -10,11 +11,10 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-/// A directory that a store has opened for its `Scanner`. A store that needs no descriptors passes `None`.
-pub type OpenDir = Option<Arc<OwnedFd>>;
+/// A directory that a store has opened for its `Scanner`. `None` if the object is not a directory.
+pub type OpenDir = Option<Arc<File>>;
 
 /// The result of a scan for recent changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -6,10 +6,10 @@
 //! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
 
 use crate::brick::records::effect::Effect;
+use crate::brick::store::fs::{self, File};
 use anyhow::Context as _;
 use brickfs_common::errno::Errno;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt as _;
+use rustix::fs::OFlags;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +21,8 @@ const MAGIC: &[u8; 8] = b"BFSLOG01";
 pub const HEADER_BYTES: u64 = 32;
 /// Longest record: an xattr of 64 KiB with names, with room.
 pub const RECORD_MAX_BYTES: u64 = 512 << 10;
+/// The rest of a segment is only read if its end mark is not within this many bytes.
+const FIRST_READ_BYTES: usize = 256 << 10;
 
 /// The open effect log of one brick.
 pub struct EffectLog {
@@ -33,6 +35,9 @@ pub struct EffectLog {
     is_head_flushed: Arc<AtomicBool>,
     /// That could not be written. The kernel says so once: what a later flush says of the same pages is nothing.
     has_failed: Arc<AtomicBool>,
+    /// The records that were appended since the last rotation or the start, and how many fill a segment.
+    #[cfg(test)]
+    pub(super) record_limit: (usize, Option<usize>),
 }
 
 fn header(generation: u64) -> [u8; HEADER_BYTES as usize] {
@@ -45,10 +50,10 @@ fn header(generation: u64) -> [u8; HEADER_BYTES as usize] {
 impl EffectLog {
     /// Makes the two segments in `dir` (a brick's `.brickfs/log`).
     pub fn create(dir: &Path) -> anyhow::Result<()> {
-        std::fs::create_dir(dir)?;
+        fs::create_dir(dir)?;
         for (index, name) in ["0", "1"].iter().enumerate() {
-            let file = File::create_new(dir.join(name))?;
-            if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, SEGMENT_BYTES).is_err() {
+            let file = File::open_with(dir.join(name), OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+            if fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, SEGMENT_BYTES).is_err() {
                 file.write_all_at(&vec![0u8; SEGMENT_BYTES as usize], 0)
                     .context("no space for the effect log (2 x 4 MiB)")?;
             }
@@ -61,10 +66,7 @@ impl EffectLog {
     /// Opens the log and reads every record, oldest first.
     pub fn open(dir: &Path) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
         let open = |name: &str| {
-            OpenOptions::new()
-                .read(true)
-                .write(true)
-                .open(dir.join(name))
+            File::open_with(dir.join(name), OFlags::RDWR)
                 .with_context(|| format!("effect log segment {} is missing", dir.join(name).display()))
         };
         let segments = [open("0")?, open("1")?];
@@ -82,19 +84,35 @@ impl EffectLog {
         }
         let current = usize::from(generations[1] > generations[0]);
         let mut effects = Vec::new();
-        read_records(&segments[1 - current], &mut effects);
-        let end = read_records(&segments[current], &mut effects);
+        read_records(&segments[1 - current], &mut effects).context("cannot read the effect log")?;
+        let end = read_records(&segments[current], &mut effects).context("cannot read the effect log")?;
         let generation = generations[current];
         let (buffer, is_head_flushed) = (Vec::with_capacity(4096), Arc::new(AtomicBool::new(true)));
         let has_failed = Arc::default();
-        Ok((EffectLog { segments, current, generation, end, buffer, is_head_flushed, has_failed }, effects))
+        Ok((
+            EffectLog {
+                segments,
+                current,
+                generation,
+                end,
+                buffer,
+                is_head_flushed,
+                has_failed,
+                #[cfg(test)]
+                record_limit: (0, None),
+            },
+            effects,
+        ))
     }
 
     /// Every record, oldest first.
     pub fn records(&self) -> Vec<Effect> {
         let mut effects = Vec::new();
-        read_records(&self.segments[1 - self.current], &mut effects);
-        read_records(&self.segments[self.current], &mut effects);
+        for segment in [1 - self.current, self.current] {
+            if let Err(error) = read_records(&self.segments[segment], &mut effects) {
+                tracing::error!("cannot read the effect log: {error}");
+            }
+        }
         effects
     }
 
@@ -124,6 +142,10 @@ impl EffectLog {
 
     /// Whether the current segment has no room for one more record of any size.
     pub fn is_full(&self) -> bool {
+        #[cfg(test)]
+        if matches!(self.record_limit, (count, Some(most)) if count >= most) {
+            return true;
+        }
         self.end + RECORD_MAX_BYTES + 8 > SEGMENT_BYTES
     }
 
@@ -158,6 +180,10 @@ impl EffectLog {
             }
             self.append(effect)?;
         }
+        #[cfg(test)]
+        {
+            self.record_limit.0 = 0;
+        }
         Ok(())
     }
 
@@ -181,19 +207,28 @@ impl EffectLog {
         }
         self.segments[self.current].write_all_at(&buffer, self.end)?;
         self.end += u64::from(length) + 8;
+        #[cfg(test)]
+        {
+            tracing::debug!("logs {effect:?}");
+            self.record_limit.0 += 1;
+        }
         self.buffer = buffer;
         Ok(())
     }
 }
 
 /// Reads the records of a segment into `effects`; answers the offset behind the last good one.
-fn read_records(file: &File, effects: &mut Vec<Effect>) -> u64 {
-    let mut bytes = vec![0u8; SEGMENT_BYTES as usize];
-    let mut filled = 0;
-    while let Ok(n @ 1..) = file.read_at(&mut bytes[filled..], filled as u64) {
-        filled += n;
+fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<u64> {
+    let (known, mut bytes) = (effects.len(), vec![0u8; FIRST_READ_BYTES]);
+    let filled = file.read_up_to(&mut bytes, 0)?;
+    let end = parse_records(&bytes[..filled], effects);
+    if filled < FIRST_READ_BYTES || bytes[end as usize..].starts_with(&[0; 8]) {
+        return Ok(end);
     }
-    parse_records(&bytes[..filled], effects)
+    effects.truncate(known);
+    bytes.resize(SEGMENT_BYTES as usize, 0);
+    let filled = filled + file.read_up_to(&mut bytes[filled..], filled as u64)?;
+    Ok(parse_records(&bytes[..filled], effects))
 }
 
 /// The same of the bytes of a segment.
@@ -256,7 +291,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         EffectLog::create(&path).unwrap();
-        std::fs::OpenOptions::new().write(true).open(path.join("0")).unwrap().write_all_at(b"BFSLOG02", 0).unwrap();
+        File::open_with(path.join("0"), OFlags::WRONLY).unwrap().write_all_at(b"BFSLOG02", 0).unwrap();
         let error = EffectLog::open(&path).err().unwrap().to_string();
         assert!(error.contains("02") && error.contains("01"), "{error}");
     }

@@ -1,15 +1,14 @@
 //! The interface between a replica set's engine and its brick. `BrickStore` has the namespace and the effect log, and
 //! includes the traits for file data (`files`), healing (`heal`) and the brick's condition (`condition`). `posix` keeps
-//! ordinary files in ordinary directories; `model` keeps everything in memory, for the simulator.
+//! ordinary files in ordinary directories; it reaches them through `fs`, which the simulator implements too.
 //!
 //! A store looks things up and applies effects. It decides nothing, and one thread uses it at a time.
 
 pub mod condition;
 pub mod files;
+pub mod fs;
 pub mod heal;
 pub mod log;
-#[cfg(test)]
-pub mod model;
 pub mod posix;
 pub mod xattrs;
 

@@ -6,10 +6,10 @@
 //!                                one that grants shorter ones notes that when the former are over
 //! ```
 
+use crate::brick::store::fs;
 use anyhow::{Context as _, anyhow};
 use brickfs_common::membership::lease::LEASE_MS;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "lease";
@@ -55,15 +55,8 @@ impl Granted {
     }
 
     fn note(&mut self, lease_ms: u64) -> anyhow::Result<()> {
-        let new = self.path.with_extension("new");
-        let write = || -> std::io::Result<()> {
-            let mut file = File::create(&new)?;
-            writeln!(file, "{lease_ms}")?;
-            file.sync_all()?;
-            fs::rename(&new, &self.path)?;
-            File::open(self.path.parent().unwrap_or(Path::new("/")))?.sync_all()
-        };
-        write().with_context(|| format!("cannot write {}", self.path.display()))?;
+        fs::replace(&self.path, format!("{lease_ms}\n"))
+            .with_context(|| format!("cannot write {}", self.path.display()))?;
         self.longest_ms = lease_ms;
         Ok(())
     }
@@ -81,7 +74,7 @@ mod tests {
         assert_eq!((open(9_000).longest_ms(), open(1_000).longest_ms()), (9_000, 9_000));
         open(1_000).former_are_over(1_000);
         assert_eq!((open(1_000).longest_ms(), open(LEASE_MS).longest_ms()), (1_000, LEASE_MS));
-        fs::write(dir.path().join(FILE), "soon").unwrap();
+        std::fs::write(dir.path().join(FILE), "soon").unwrap();
         assert!(Granted::open(dir.path(), 1_000).is_err());
     }
 }

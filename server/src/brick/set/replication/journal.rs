@@ -4,6 +4,7 @@
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::set::replication::keys::keys_of;
+use crate::brick::store::fs;
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
@@ -13,8 +14,6 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Did;
 use brickfs_common::replicate::position::Position;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::Write as _;
 use std::path::Path;
 
 /// File below `.brickfs` with the number of the last process, and the effect number that it began at.
@@ -259,15 +258,7 @@ pub fn begin_run(dot_dir: &Path, logged: Position, now_us: u64, noted: u64) -> a
     let former = if known.0 == 0 { 0 } else { known.1.saturating_add(SEQ_ROOM) };
     let first_seq = now_us.max(logged.seq.saturating_add(1)).max(former);
     ensure!(first_seq < u64::MAX - SEQ_ROOM, "{}: the effect sequence numbers are exhausted", path.display());
-    let new = dot_dir.join("run.new");
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&new)?;
-        writeln!(file, "{run} {first_seq}")?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(dot_dir)?.sync_all()
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
+    fs::replace(&path, format!("{run} {first_seq}\n")).with_context(|| format!("cannot write {}", path.display()))?;
     Ok((run, first_seq))
 }
 
@@ -444,7 +435,7 @@ mod tests {
         assert_eq!(begin_run(dir.path(), at(u64::MAX / 2), 50, 2).unwrap(), (3, u64::MAX / 2 + 1));
         // An older copy was put back.
         assert_eq!(begin_run(dir.path(), at(0), 50, 7).unwrap().0, 8);
-        fs::write(dir.path().join("run"), "nonsense").unwrap();
+        std::fs::write(dir.path().join("run"), "nonsense").unwrap();
         assert!(begin_run(dir.path(), at(0), 0, 0).unwrap_err().to_string().contains("damaged"));
     }
 }

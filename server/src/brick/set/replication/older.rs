@@ -2,9 +2,9 @@
 //! (R7): `.brickfs/older`, the epoch in which it was noticed. Kept on the brick itself, since its next process cannot notice it
 //! any more.
 
+use crate::brick::store::fs;
 use anyhow::{Context as _, ensure};
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "older";
@@ -33,15 +33,8 @@ impl OlderCopy {
         // A copy of a copy: the later word counts, for an operator may have chosen the first.
         let Some(since_epoch) = noticed_in.max(known) else { return Ok(None) };
         if known != Some(since_epoch) {
-            let new = dot_dir.join("older.new");
-            let write = || -> std::io::Result<()> {
-                let mut file = File::create(&new)?;
-                writeln!(file, "{since_epoch}")?;
-                file.sync_all()?;
-                fs::rename(&new, &path)?;
-                File::open(dot_dir)?.sync_all()
-            };
-            write().with_context(|| format!("cannot write {}", path.display()))?;
+            fs::replace(&path, format!("{since_epoch}\n"))
+                .with_context(|| format!("cannot write {}", path.display()))?;
             tracing::error!(
                 brick = %dot_dir.display(),
                 "this brick was emptied or restored from an older copy: it does not count as in sync until it is \
@@ -71,7 +64,7 @@ mod tests {
         assert_eq!(since(Some(5)), Some(5), "once more");
         OlderCopy::look(dir.path(), None).unwrap().unwrap().end();
         assert_eq!(since(None), None);
-        fs::write(dir.path().join("older"), "x").unwrap();
+        std::fs::write(dir.path().join("older"), "x").unwrap();
         assert!(OlderCopy::look(dir.path(), None).is_err());
     }
 }

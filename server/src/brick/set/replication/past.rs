@@ -9,15 +9,15 @@
 use crate::brick::lifecycle::renew::find_brick;
 use crate::brick::records::format::{BrickIdentity, DOT_DIR, read_identity};
 use crate::brick::set::replication::journal::last_run;
+use crate::brick::store::fs::{self, File};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::BrickId;
 use brickfs_common::membership::transition::SetChange;
+use rustix::fs::OFlags;
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 const FILE: &str = "past";
@@ -87,7 +87,7 @@ pub fn note(dot_dir: &Path, set: &SetMap, me: BrickId) -> io::Result<bool> {
     if past.epoch > set.epoch || past == past.after(set, me) {
         return Ok(past.epoch <= set.epoch);
     }
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(dot_dir.join(FILE))?;
+    let file = File::open_with(dot_dir.join(FILE), OFlags::WRONLY | OFlags::CREATE)?;
     // Two maps may come at once, the older one last.
     file.lock()?;
     let past = Past::read(dot_dir)?.unwrap_or_default();

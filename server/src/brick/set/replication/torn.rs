@@ -2,7 +2,7 @@
 //! from before the first of them is changed until the brick has been flushed with what it was healed of. Who else is in sync
 //! leads instead (PROTOCOL 19).
 
-use std::fs::{self, File};
+use crate::brick::store::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ impl Torn {
     /// What the brick says of itself.
     pub fn open(dot_dir: &Path) -> io::Result<Torn> {
         let path = dot_dir.join(FILE);
-        let is_torn = path.try_exists()?;
+        let is_torn = fs::exists(&path)?;
         Ok(Torn { path, is_torn })
     }
 

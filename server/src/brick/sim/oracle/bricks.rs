@@ -2,9 +2,8 @@
 
 use super::tree::Tree;
 use crate::brick::records::meta::Meta;
+use crate::brick::sim::disk::{Fs, LIMBO, Spot};
 use crate::brick::sim::fops::name;
-use crate::brick::store::model::LIMBO;
-use crate::brick::store::model::disk::{Fs, Spot};
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
@@ -84,9 +83,7 @@ fn check_objects(map: &VolumeMap, set: SetId, fs: &Fs, tree: &Tree, findings: &m
     for (gfid, inode) in &fs.inodes {
         let owner = if map.is_part(*gfid) { with_piece(*gfid, 0) } else { *gfid };
         let is_placed = fs.entries.values().any(|other| other == gfid);
-        // A directory that was being made lies in `tmp`, which the next start empties.
-        let is_in_tmp = inode.meta.kind == Kind::Directory && !is_placed && !fs.dir_handles.contains_key(gfid);
-        if !tree.accounts_for(&owner) && !is_in_tmp {
+        if !tree.accounts_for(&owner) {
             let (kind, home) = (inode.meta.kind, inode.meta.home);
             findings.push(format!("{kind:?} {gfid} of set {home} has no name (N3); on set {set}, placed: {is_placed}"));
         }

@@ -4,9 +4,8 @@ pub mod bricks;
 pub mod tree;
 
 use super::cluster::{Cluster, lock};
+use super::disk::{Disks, Fs};
 use super::process::node_index;
-use crate::brick::store::model::disk::{Disks, Fs};
-use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::BTreeSet;
 use tree::Tree;
@@ -22,14 +21,14 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
             return Some(format!("set {} is not whole", set.id));
         }
         for node in set.members.iter().map(|member| node_index(member.node)) {
-            let mut disks = cluster.nodes[node].disks.lock();
+            let disks = cluster.nodes[node].disks.lock();
             let brick = disks.brick(set.id);
             // A backup's own record of a pending scan matters only if it becomes the primary.
             let is_primary = set.member(set.primary).is_some_and(|primary| node_index(primary.node) == node);
             if brick.lost_power || brick.is_unseen && is_primary {
                 return Some(format!("set {} has not recovered from a power loss on node {node}", set.id));
             }
-            if let Some(leftovers) = bricks::leftovers(&map, disks.fs(set.id)) {
+            if let Some(leftovers) = bricks::leftovers(&map, &disks.fs(set.id)) {
                 return Some(format!("set {} has on node {node}: {leftovers}", set.id));
             }
         }
@@ -40,7 +39,7 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
 /// Checks that the replicas of each set are equal, undamaged, and hold exactly the objects of the tree.
 pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps: bool) {
     let (map, mut findings) = (cluster.manager.map().1, Vec::new());
-    let mut disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
+    let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
     for set in map.live_sets() {
         let nodes: Vec<usize> = set.members.iter().map(|member| node_index(member.node)).collect();
         let first = describe(&disks[nodes[0]], set.id);
@@ -49,12 +48,13 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps:
             if !differences.is_empty() {
                 findings.push(format!("the replicas of set {} differ on node {node}: {differences:#?}", set.id));
             }
-            let damage = disks[node].brick(set.id).damage.iter();
+            let damage = disks[node].brick(set.id).damage.into_iter().chain(disks[node].fs(set.id).strays);
             findings.extend(damage.map(|line| format!("damage in set {} on node {node}: {line}", set.id)));
         }
     }
-    let bricks: Vec<(SetId, &Fs)> =
+    let bricks: Vec<(SetId, Fs)> =
         map.live_sets().map(|set| (set.id, disks[node_index(set.members[0].node)].fs(set.id))).collect();
+    let bricks: Vec<(SetId, &Fs)> = bricks.iter().map(|(set, fs)| (*set, fs)).collect();
     let may_lose = |set| allows_known_gaps && cluster.manager.may_lose(set);
     tree.stranded = bricks::stranded(&bricks, &tree, may_lose);
     tree.lost_subdirs = bricks::lost_subdirs(&bricks, may_lose);
@@ -67,13 +67,12 @@ fn describe(disks: &Disks, set: SetId) -> BTreeSet<String> {
     let fs = disks.fs(set);
     let is_reachable = |gfid: &Gfid| *gfid == Gfid::ROOT || fs.has_file(gfid) || fs.dir_handles.contains_key(gfid);
     let objects = fs.inodes.iter().filter(|(gfid, _)| is_reachable(gfid)).map(|(gfid, inode)| {
-        let content = disks.content(set, inode.number).filter(|_| inode.meta.kind == Kind::File);
-        let bytes: Vec<_> = content.iter().flat_map(|it| &it.bytes).filter(|(_, byte)| **byte != 0).collect();
+        let bytes = disks.content(inode.number).non_zero();
         let attributes = (inode.perm, inode.uid, inode.gid, inode.size, &inode.xattrs, fs.orphans.contains(gfid));
         format!("{:?} {attributes:?} {bytes:?}", inode.meta)
     });
     let names =
-        bricks::native_names(set, fs).map(|((dir, name), gfid)| format!("{dir}/{}: {gfid}", name.escape_ascii()));
+        bricks::native_names(set, &fs).map(|((dir, name), gfid)| format!("{dir}/{}: {gfid}", name.escape_ascii()));
     let claims = fs.claims.iter().map(|((dir, name), claim)| format!("{dir}/{}: {claim:?}", name.escape_ascii()));
     objects.chain(names).chain(claims).collect()
 }

@@ -1,6 +1,7 @@
 //! All access of scripts to the disks and to what the bricks store.
 
 use super::*;
+use crate::brick::sim::disk::Failure;
 
 /// The unsynced changes that a disk keeps in a power loss.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +42,26 @@ impl Stage<'_> {
         let mut disks = self.cluster.nodes[node].disks.lock();
         let device = disks.device(SetId(set));
         disks.flush(device);
+    }
+
+    /// Another program takes all but so many bytes of a brick's disk, or gives everything back.
+    pub fn fill_disk(&self, node: usize, set: u16, free_bytes: Option<u64>) {
+        let mut disks = self.cluster.nodes[node].disks.lock();
+        let device = disks.device(SetId(set));
+        disks.fill(device, free_bytes);
+    }
+
+    /// Makes a brick's disk fail, or repairs it.
+    pub fn fail_disk(&self, node: usize, set: u16, failure: Option<Failure>) {
+        let mut disks = self.cluster.nodes[node].disks.lock();
+        let device = disks.device(SetId(set));
+        disks.fail(device, failure);
+    }
+
+    /// The content of a file on one brick.
+    pub fn stored_data(&self, node: usize, set: u16, file: ObjectRef) -> Vec<u8> {
+        let disks = self.cluster.nodes[node].disks.lock();
+        disks.content(disks.fs(SetId(set)).inodes[&file.gfid].number).read(0, usize::MAX)
     }
 
     /// Cuts the power of a node, which may be dead already. True if a change of metadata was lost.

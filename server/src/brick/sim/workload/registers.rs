@@ -7,8 +7,8 @@
 use super::file::File;
 use crate::brick::sim::client::{Client, Verifier};
 use crate::brick::sim::cluster::{Cluster, Event};
+use crate::brick::sim::disk::content::PAGE_BYTES;
 use crate::brick::sim::manager::BLOCK_BYTES;
-use crate::brick::store::model::content::PAGE_BYTES;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use std::cell::{Cell, RefCell};

@@ -7,19 +7,19 @@ use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
 use super::{
     PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
-    redo, xattr_at,
+    redo,
 };
 use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::set::replication::overwrites::Overwriting;
 use crate::brick::store::files::FileStore as _;
+use crate::brick::store::fs::{self, Stat};
 use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use rustix::fs::{AtFlags, Mode, OFlags, Stat, StatxFlags};
-use std::os::fd::AsFd as _;
+use rustix::fs::{Mode, OFlags};
 
 /// Lines about damage that are kept for `volume status`.
 const DAMAGE_LINES_MAX: usize = 100;
@@ -36,9 +36,9 @@ impl BrickStore for PosixStore {
     fn check_disk(&self) -> Result<(), Errno> {
         let try_it = || -> Result<(), rustix::io::Errno> {
             let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-            let file = rustix::fs::openat(&self.tmp, c".", flags, Mode::RUSR | Mode::WUSR)?;
-            rustix::io::write(&file, &[0])?;
-            rustix::fs::fsync(&file)
+            let file = fs::openat(&self.tmp, c".", flags, Mode::RUSR | Mode::WUSR)?;
+            fs::pwrite(&file, &[0], 0)?;
+            fs::fsync(&file)
         };
         match try_it().map_err(errno) {
             Err(error) if error.is_of_disk() => Err(error),
@@ -48,7 +48,7 @@ impl BrickStore for PosixStore {
     }
 
     fn space(&self) -> Result<Space, Errno> {
-        let s = rustix::fs::fstatvfs(&*self.root).map_err(errno)?;
+        let s = fs::fstatvfs(&self.root).map_err(errno)?;
         let bytes = |blocks: u64| blocks.saturating_mul(s.f_frsize);
         Ok(Space {
             total_bytes: bytes(s.f_blocks),
@@ -66,10 +66,9 @@ impl BrickStore for PosixStore {
     fn overwriting(&mut self, gfid: &Gfid, offset: u64, barrier: Timestamp) -> Overwriting {
         // Who asks meets the same error.
         let Ok(file) = self.file(gfid) else { return Overwriting::Nothing };
-        let wanted = StatxFlags::SIZE | StatxFlags::BTIME;
-        let Ok(stat) = rustix::fs::statx(&*file, c"", AtFlags::EMPTY_PATH, wanted) else { return Overwriting::Old };
-        let is_young = stat.stx_mask & StatxFlags::BTIME.bits() != 0 && stat.stx_btime.tv_sec > barrier.sec;
-        match stat.stx_size <= offset {
+        let Ok((size, born)) = fs::size_and_birth(&file) else { return Overwriting::Old };
+        let is_young = born.is_some_and(|born| born > barrier.sec);
+        match size <= offset {
             true => Overwriting::Nothing,
             false if is_young => Overwriting::Young,
             false => Overwriting::Old,
@@ -123,11 +122,11 @@ impl BrickStore for PosixStore {
     /// Objects of one brick share the first two bytes by the hundred, so that handles do not each need a
     /// directory of their own; the other 112 bits are random.
     fn choose_gfid(&mut self) -> Gfid {
-        if self.bucket.1 >= BUCKET_OBJECTS {
-            self.bucket = (rand::random(), 0);
+        let mut id = fs::random(&self.root).to_be_bytes();
+        if self.bucket.1.is_multiple_of(BUCKET_OBJECTS) {
+            self.bucket = ([id[0], id[1]], 0);
         }
         self.bucket.1 += 1;
-        let mut id: [u8; 16] = rand::random();
         id[..2].copy_from_slice(&self.bucket.0);
         brickfs_common::stripes::with_piece(Gfid(id), 0)
     }
@@ -138,7 +137,7 @@ impl BrickStore for PosixStore {
             Err(Errno::ENOENT) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let meta = match read_meta(|bytes| xattr_at::read(dir.as_fd(), name, META_XATTR, bytes)) {
+        let meta = match read_meta(|bytes| fs::getxattrat(&dir, name, META_XATTR, bytes)) {
             Ok(meta) => meta,
             Err(ReadError::Errno(error)) => return Err(error),
             Err(ReadError::Damaged(problem)) => {
@@ -166,14 +165,14 @@ impl BrickStore for PosixStore {
         if let Some(meta) = self.metas.get(gfid) {
             return Ok(meta.clone());
         }
-        let path = proc_path(self.handles.as_fd(), handle_path(gfid).as_bytes());
+        let path = proc_path(&self.handles, handle_path(gfid).as_bytes());
         let file = if *gfid == Gfid::ROOT { None } else { self.read_meta_of(gfid, &path)? };
         let meta = match file {
             Some(meta) => meta,
             None => match self.dir(gfid) {
-                Ok(dir) => read_meta_of_dir(dir.as_fd())?,
+                Ok(dir) => read_meta_of_dir(&dir)?,
                 Err(Errno::ENOENT) => {
-                    let path = proc_path(self.orphans.as_fd(), gfid.hex().as_bytes());
+                    let path = proc_path(&self.orphans, gfid.hex().as_bytes());
                     self.read_meta_of(gfid, &path)?.ok_or(Errno::ESTALE)?
                 }
                 Err(error) => return Err(error),
@@ -207,8 +206,8 @@ impl BrickStore for PosixStore {
     }
 
     fn dir_place(&self, gfid: &Gfid) -> Result<Option<(Gfid, Vec<u8>)>, Errno> {
-        let target = match rustix::fs::readlinkat(&self.handles, dir_handle_path(gfid), Vec::new()) {
-            Ok(target) => target.into_bytes(),
+        let target = match fs::readlinkat(&self.handles, dir_handle_path(gfid)) {
+            Ok(target) => target,
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::INVAL) => return Ok(None),
             Err(error) => return Err(errno(error)),
         };
@@ -275,14 +274,14 @@ impl BrickStore for PosixStore {
     }
 
     fn handles(&self, first: u8) -> Result<Vec<(Gfid, bool)>, Errno> {
-        let bucket = match open_dir(self.handles.as_fd(), format!("{first:02x}").as_bytes()) {
+        let bucket = match open_dir(&self.handles, format!("{first:02x}").as_bytes()) {
             Ok(bucket) => bucket,
             Err(Errno::ENOENT) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
         let mut found = Vec::new();
-        for second in own_names(bucket.as_fd())? {
-            let names = own_names(open_dir(bucket.as_fd(), &second)?.as_fd())?;
+        for second in own_names(&bucket)? {
+            let names = own_names(&open_dir(&bucket, &second)?)?;
             found.extend(names.iter().filter_map(|name| {
                 let name = std::str::from_utf8(name).ok()?;
                 let (hex, is_dir) = name.strip_suffix(".d").map_or((name, false), |hex| (hex, true));
@@ -299,7 +298,7 @@ impl BrickStore for PosixStore {
     fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
         let dir = self.dir(parent)?;
         self.make_bucket(gfid)?;
-        match rustix::fs::linkat(&*dir, name, &self.handles, handle_path(gfid), AtFlags::empty()) {
+        match fs::linkat(&dir, name, &self.handles, handle_path(gfid)) {
             Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
             Err(error) => Err(errno(error)),
         }
@@ -314,7 +313,7 @@ impl BrickStore for PosixStore {
     }
 
     fn orphans(&self) -> Result<Vec<Gfid>, Errno> {
-        let names = own_names(self.orphans.as_fd())?;
+        let names = own_names(&self.orphans)?;
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
@@ -365,6 +364,8 @@ impl BrickStore for PosixStore {
         }
         if self.damage.len() < DAMAGE_LINES_MAX && !self.damage.contains(&line) {
             tracing::error!(brick = %self.path.display(), "{line}");
+            #[cfg(test)]
+            crate::brick::sim::disk::note_damage(&self.root, self.set, &line);
             self.damage.push(line);
         }
     }

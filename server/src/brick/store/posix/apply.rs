@@ -12,13 +12,13 @@ use crate::brick::records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step}
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
 use crate::brick::records::stripe_record::{IS_STRIPED, flags_after};
 use crate::brick::store::files::FileStore as _;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::{BrickStore as _, TouchedAt};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// The xattr of an access ACL.
@@ -83,10 +83,10 @@ impl PosixStore {
         self.files.pop(gfid);
         self.dirs.pop(gfid);
         let removed = if kind == Kind::Directory {
-            rustix::fs::unlinkat(&self.handles, dir_handle_path(gfid), AtFlags::empty())
-                .and_then(|()| rustix::fs::unlinkat(&self.tmp, gfid.hex(), AtFlags::REMOVEDIR))
+            fs::unlinkat(&self.handles, dir_handle_path(gfid), AtFlags::empty())
+                .and_then(|()| fs::unlinkat(&self.tmp, gfid.hex(), AtFlags::REMOVEDIR))
         } else {
-            rustix::fs::unlinkat(&self.handles, handle_path(gfid), AtFlags::empty())
+            fs::unlinkat(&self.handles, handle_path(gfid), AtFlags::empty())
         };
         if let Err(error) = removed
             && error != Sys::NOENT
@@ -99,7 +99,7 @@ impl PosixStore {
     /// for the journal of the brick's file system.
     pub(super) fn drop_unfinished_file(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
         let path = handle_path(gfid);
-        let stat = match rustix::fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
+        let stat = match fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
             Err(Sys::NOENT) => return Ok(false),
             Err(error) => return Err(errno(error)),
@@ -109,11 +109,11 @@ impl PosixStore {
             return Ok(false);
         }
         let mut no_bytes: [u8; 0] = [];
-        match rustix::fs::lgetxattr(proc_path(self.handles.as_fd(), path.as_bytes()), META_XATTR, &mut no_bytes[..]) {
+        match fs::lgetxattr(proc_path(&self.handles, path.as_bytes()), META_XATTR, &mut no_bytes[..]) {
             Err(Sys::NODATA) => {}
             _ => return Ok(false),
         }
-        rustix::fs::unlinkat(&self.handles, path.as_str(), AtFlags::empty()).map_err(errno)?;
+        fs::unlinkat(&self.handles, path.as_str(), AtFlags::empty()).map_err(errno)?;
         Ok(true)
     }
 
@@ -123,8 +123,8 @@ impl PosixStore {
             return Ok(());
         }
         let mode = Mode::from_raw_mode(0o700);
-        unless(rustix::fs::mkdirat(&self.handles, format!("{:02x}", bucket[0]), mode), Sys::EXIST)?;
-        unless(rustix::fs::mkdirat(&self.handles, format!("{:02x}/{:02x}", bucket[0], bucket[1]), mode), Sys::EXIST)?;
+        unless(fs::mkdirat(&self.handles, format!("{:02x}", bucket[0]), mode), Sys::EXIST)?;
+        unless(fs::mkdirat(&self.handles, format!("{:02x}/{:02x}", bucket[0], bucket[1]), mode), Sys::EXIST)?;
         self.made_buckets.insert(bucket);
         Ok(())
     }
@@ -196,16 +196,16 @@ impl PosixStore {
         let path = handle_path(&meta.gfid);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NOATIME;
         let mode = Mode::from_raw_mode(object.perm);
-        let fd = rustix::fs::openat(&self.handles, path.as_str(), flags, mode).map_err(errno)?;
+        let fd = fs::openat(&self.handles, path.as_str(), flags, mode).map_err(errno)?;
         if object.uid != 0 || object.gid != 0 {
-            chown(fd.as_fd(), object.uid, object.gid)?;
+            chown(&fd, object.uid, object.gid)?;
             if object.perm & 0o6000 != 0 {
-                rustix::fs::fchmod(&fd, mode).map_err(errno)?;
+                fs::fchmod(&fd, mode).map_err(errno)?;
             }
         }
-        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
+        fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta)).map_err(errno)?;
         if let Some(acl) = &object.access_acl {
-            rustix::fs::fsetxattr(&fd, ACCESS_ACL, acl, XattrFlags::empty()).map_err(errno)?;
+            fs::fsetxattr(&fd, ACCESS_ACL, acl).map_err(errno)?;
         }
         if place.name.is_empty() {
             unnamed::make_orphan(self, meta.gfid)?;
@@ -220,10 +220,10 @@ impl PosixStore {
 
     fn make_symlink(&mut self, place: &Place, object: &NewObject, meta: &Meta) -> Result<(), Errno> {
         let path = handle_path(&meta.gfid);
-        unless(rustix::fs::symlinkat(&object.target[..], &self.handles, path.as_str()), Sys::EXIST)?;
-        chown_at(self.handles.as_fd(), &path, object.uid, object.gid)?;
-        let full = proc_path(self.handles.as_fd(), path.as_bytes());
-        rustix::fs::lsetxattr(full, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
+        unless(fs::symlinkat(&self.handles, path.as_str(), &object.target[..]), Sys::EXIST)?;
+        chown_at(&self.handles, &path, object.uid, object.gid)?;
+        let full = proc_path(&self.handles, path.as_bytes());
+        fs::lsetxattr(full, META_XATTR, &self.stored_meta(meta)).map_err(errno)?;
         self.link_handle(&path, place, meta.gfid)
     }
 
@@ -231,9 +231,7 @@ impl PosixStore {
     pub(super) fn link_handle(&mut self, handle: &str, place: &Place, gfid: Gfid) -> Result<(), Errno> {
         let parent = self.dir(&place.parent())?;
         self.seen.clear();
-        let link = |handles: &OwnedFd| {
-            rustix::fs::linkat(handles, handle, &*parent, &place.name[..], AtFlags::empty()).map_err(errno)
-        };
+        let link = |handles: &File| fs::linkat(handles, handle, &parent, &place.name[..]).map_err(errno);
         match link(&self.handles) {
             Err(Errno::EEXIST) if self.bears(&gfid, &place.parent(), &place.name)? => Ok(()),
             Err(Errno::EEXIST) if self.free_of_copy(place)? => link(&self.handles),
@@ -247,30 +245,30 @@ impl PosixStore {
         }
         let name = meta.gfid.hex();
         let mode = Mode::from_raw_mode(object.perm);
-        unless(rustix::fs::mkdirat(&self.tmp, name.as_str(), mode), Sys::EXIST)?;
-        let fd = open_dir(self.tmp.as_fd(), name.as_bytes())?;
+        unless(fs::mkdirat(&self.tmp, name.as_str(), mode), Sys::EXIST)?;
+        let fd = open_dir(&self.tmp, name.as_bytes())?;
         if object.uid != 0 || object.gid != 0 {
-            chown(fd.as_fd(), object.uid, object.gid)?;
+            chown(&fd, object.uid, object.gid)?;
         }
         // mkdir(2) takes no setuid and setgid.
         if object.perm & 0o6000 != 0 {
-            rustix::fs::fchmod(&fd, mode).map_err(errno)?;
+            fs::fchmod(&fd, mode).map_err(errno)?;
         }
-        rustix::fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
+        fs::fsetxattr(&fd, META_XATTR, &self.stored_meta(meta)).map_err(errno)?;
         for (xattr, acl) in [(ACCESS_ACL, &object.access_acl), (DEFAULT_ACL, &object.default_acl)] {
             if let Some(acl) = acl {
-                rustix::fs::fsetxattr(&fd, xattr, acl, XattrFlags::empty()).map_err(errno)?;
+                fs::fsetxattr(&fd, xattr, acl).map_err(errno)?;
             }
         }
-        super::times::set_initial(fd.as_fd(), meta.btime)?;
+        super::times::set_initial(&fd, meta.btime)?;
         self.put_dir_handle(&meta.gfid, &place.parent(), &place.name)?;
         let parent = self.dir(&place.parent())?;
         self.seen.clear();
-        match rename_new(self.tmp.as_fd(), &name, parent.as_fd(), &place.name) {
+        match rename_new(&self.tmp, &name, &parent, &place.name) {
             Err(Sys::EXIST) => {
                 // The copy of a directory that has moved away.
                 self.free_name(place, None)?;
-                rename_new(self.tmp.as_fd(), &name, parent.as_fd(), &place.name).map_err(errno)?;
+                rename_new(&self.tmp, &name, &parent, &place.name).map_err(errno)?;
             }
             other => other.map_err(errno)?,
         }
@@ -281,7 +279,7 @@ impl PosixStore {
     /// Writes a directory's handle, replacing an older one at once.
     pub(super) fn put_dir_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
         self.make_bucket(gfid)?;
-        put_symlink(&self.tmp, self.handles.as_fd(), dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
+        put_symlink(&self.tmp, &self.handles, dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
     }
 
     fn link(&mut self, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {
@@ -302,7 +300,7 @@ impl PosixStore {
         if self.bears(&gfid, &place.parent(), &place.name)? {
             let parent = self.dir(&place.parent())?;
             self.seen.clear();
-            unless(rustix::fs::unlinkat(&*parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
+            unless(fs::unlinkat(&parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
         }
         self.settle_rest(&gfid, rest, at)
     }
@@ -342,7 +340,7 @@ impl PosixStore {
         };
         if parent == limbo_gfid() || self.bears(&gfid, &parent, &name)? {
             self.seen.clear();
-            let remove = || rustix::fs::unlinkat(&*parent_dir, &name[..], AtFlags::REMOVEDIR);
+            let remove = || fs::unlinkat(&parent_dir, &name[..], AtFlags::REMOVEDIR);
             match remove() {
                 Err(Sys::NOTEMPTY | Sys::EXIST) => {
                     self.clear_copies_below(&gfid)?;
@@ -359,7 +357,7 @@ impl PosixStore {
         self.metas.pop(gfid);
         self.changes.forget(gfid);
         self.touched.pop(gfid);
-        unless(rustix::fs::unlinkat(&self.handles, dir_handle_path(gfid), AtFlags::empty()), Sys::NOENT)
+        unless(fs::unlinkat(&self.handles, dir_handle_path(gfid), AtFlags::empty()), Sys::NOENT)
     }
 
     fn inherit(&mut self, copy: &CopyOf) -> Result<(), Errno> {
@@ -369,11 +367,11 @@ impl PosixStore {
             Err(Errno::ENOENT) => return Ok(()),
             Err(error) => return Err(error),
         };
-        chown(dir.as_fd(), copy.uid, copy.gid)?;
-        rustix::fs::fchmod(&*dir, Mode::from_raw_mode(copy.perm)).map_err(errno)?;
+        chown(&dir, copy.uid, copy.gid)?;
+        fs::fchmod(&dir, Mode::from_raw_mode(copy.perm)).map_err(errno)?;
         match &copy.default_acl {
-            Some(acl) => rustix::fs::fsetxattr(&*dir, DEFAULT_ACL, acl, XattrFlags::empty()).map_err(errno)?,
-            None => unless(rustix::fs::fremovexattr(&*dir, DEFAULT_ACL), Sys::NODATA)?,
+            Some(acl) => fs::fsetxattr(&dir, DEFAULT_ACL, acl).map_err(errno)?,
+            None => unless(fs::fremovexattr(&dir, DEFAULT_ACL), Sys::NODATA)?,
         }
         self.rewrite_meta(&gfid, |meta| {
             meta.flags = copy_flags(copy);
@@ -398,7 +396,7 @@ impl PosixStore {
         self.touched.put(gfid, latest);
         if self.meta(&gfid)?.home == self.set || gfid == Gfid::ROOT {
             let times = Timestamps { last_access: UTIME_OMIT, last_modification: timespec(Some(latest.time)) };
-            rustix::fs::futimens(&*dir, &times).map_err(errno)?;
+            fs::futimens(&dir, &times).map_err(errno)?;
         }
         Ok(())
     }
@@ -421,11 +419,11 @@ impl PosixStore {
         {
             self.rewrite_meta(gfid, |meta| meta.set_spread(set, count))?;
         }
-        let stat = rustix::fs::fstat(&*dir).map_err(errno)?;
+        let stat = fs::fstat(&dir).map_err(errno)?;
         let mtime = || Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
         let Some(time) = touch.mtime_over(self.meta(gfid)?.ctime, mtime) else { return Ok(()) };
         let times = Timestamps { last_access: UTIME_OMIT, last_modification: timespec(Some(time)) };
-        rustix::fs::futimens(&*dir, &times).map_err(errno)
+        fs::futimens(&dir, &times).map_err(errno)
     }
 
     /// Writes the record of an object again.
@@ -435,12 +433,12 @@ impl PosixStore {
         let bytes = self.stored_meta(&meta);
         if meta.kind == Kind::Directory {
             let dir = self.dir(gfid)?;
-            rustix::fs::fsetxattr(&*dir, META_XATTR, &bytes, XattrFlags::empty()).map_err(errno)?;
+            fs::fsetxattr(&dir, META_XATTR, &bytes).map_err(errno)?;
         } else if let Some(file) = self.files.get(gfid) {
-            rustix::fs::fsetxattr(&**file, META_XATTR, &bytes, XattrFlags::empty()).map_err(errno)?;
+            fs::fsetxattr(file, META_XATTR, &bytes).map_err(errno)?;
         } else {
             let path = self.object_path(gfid)?;
-            rustix::fs::lsetxattr(path, META_XATTR, &bytes, XattrFlags::empty()).map_err(errno)?;
+            fs::lsetxattr(path, META_XATTR, &bytes).map_err(errno)?;
         }
         self.metas.put(*gfid, meta);
         Ok(())
@@ -457,7 +455,7 @@ impl PosixStore {
     fn set_attr(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
         let Step::SetAttr { gfid, size: Some(size), .. } = step else { return self.set_other_attr(step, at) };
         let file = self.file(&Gfid(*gfid))?;
-        rustix::fs::ftruncate(&*file, *size).map_err(errno)?;
+        fs::ftruncate(&file, *size).map_err(errno)?;
         // Cut it is, whatever becomes of the rest: half done, and no refusal that changed nothing.
         self.set_other_attr(step, at).map_err(|error| {
             tracing::error!(gfid = %Gfid(*gfid), "a file was truncated, but its attributes were not changed: {error}");
@@ -477,26 +475,25 @@ impl PosixStore {
         let sets_times = atime.is_some() || mtime.is_some();
         // The order matters: a change of owner drops setuid and setgid.
         if let Some(fd) = self.open_fd(&gfid, kind)? {
-            owner.map_or(Ok(()), |(uid, gid)| rustix::fs::fchown(&fd, uid, gid)).map_err(errno)?;
-            mode.map_or(Ok(()), |mode| rustix::fs::fchmod(&fd, mode)).map_err(errno)?;
+            owner.map_or(Ok(()), |(uid, gid)| fs::fchown(&fd, uid, gid)).map_err(errno)?;
+            mode.map_or(Ok(()), |mode| fs::fchmod(&fd, mode)).map_err(errno)?;
             if sets_times {
-                rustix::fs::futimens(&fd, &times).map_err(errno)?;
+                fs::futimens(&fd, &times).map_err(errno)?;
             }
         } else {
-            let (path, at_cwd) = (self.object_path(&gfid)?, rustix::fs::CWD);
-            let nofollow = AtFlags::SYMLINK_NOFOLLOW;
-            owner.map_or(Ok(()), |(u, g)| rustix::fs::chownat(at_cwd, &path[..], u, g, nofollow)).map_err(errno)?;
-            let chmod = |mode| rustix::fs::chmodat(at_cwd, &path[..], mode, AtFlags::empty());
+            let path = self.object_path(&gfid)?;
+            owner.map_or(Ok(()), |(u, g)| fs::lchown(&path[..], u, g)).map_err(errno)?;
+            let chmod = |mode| fs::chmod(&path[..], mode);
             mode.map_or(Ok(()), chmod).map_err(errno)?;
             if sets_times {
-                rustix::fs::utimensat(at_cwd, &path[..], &times, nofollow).map_err(errno)?;
+                fs::lutimens(&path[..], &times).map_err(errno)?;
             }
         }
         self.mark(&gfid, at)
     }
 
     /// A descriptor that is open anyhow: calls on it need no path.
-    fn open_fd(&mut self, gfid: &Gfid, kind: Kind) -> Result<Option<Arc<OwnedFd>>, Errno> {
+    fn open_fd(&mut self, gfid: &Gfid, kind: Kind) -> Result<Option<Arc<File>>, Errno> {
         match kind {
             Kind::Directory => self.dir(gfid).map(Some),
             _ => Ok(self.files.get(gfid).cloned()),
@@ -506,8 +503,8 @@ impl PosixStore {
     fn set_xattr(&mut self, gfid: Gfid, name: &[u8], value: Option<&[u8]>, at: &Stamp) -> Result<(), Errno> {
         let path = self.object_path(&gfid)?;
         match value {
-            Some(value) => rustix::fs::lsetxattr(path, name, value, XattrFlags::empty()).map_err(errno)?,
-            None => unless(rustix::fs::lremovexattr(path, name), Sys::NODATA)?,
+            Some(value) => fs::lsetxattr(path, name, value).map_err(errno)?,
+            None => unless(fs::lremovexattr(path, name), Sys::NODATA)?,
         }
         let bit = match name {
             b"security.capability" => HAS_CAPABILITY,
@@ -526,22 +523,22 @@ impl PosixStore {
 }
 
 /// Creates or replaces a symlink atomically, by way of `tmp`.
-pub(super) fn put_symlink(tmp: &OwnedFd, dir: BorrowedFd<'_>, path: &[u8], text: &[u8]) -> Result<(), Errno> {
-    match rustix::fs::symlinkat(text, dir, path) {
+pub(super) fn put_symlink(tmp: &File, dir: &File, path: &[u8], text: &[u8]) -> Result<(), Errno> {
+    match fs::symlinkat(dir, path, text) {
         Err(Sys::EXIST) => {
-            if rustix::fs::readlinkat(dir, path, Vec::new()).is_ok_and(|old| old.as_bytes() == text) {
+            if fs::readlinkat(dir, path).is_ok_and(|old| old == text) {
                 return Ok(());
             }
-            unless(rustix::fs::unlinkat(tmp, "link", AtFlags::empty()), Sys::NOENT)?;
-            rustix::fs::symlinkat(text, tmp, "link").map_err(errno)?;
-            rustix::fs::renameat(tmp, "link", dir, path).map_err(errno)
+            unless(fs::unlinkat(tmp, "link", AtFlags::empty()), Sys::NOENT)?;
+            fs::symlinkat(tmp, "link", text).map_err(errno)?;
+            fs::renameat(tmp, "link", dir, path).map_err(errno)
         }
         other => other.map_err(errno),
     }
 }
 
-fn rename_new(from_dir: BorrowedFd<'_>, from: &str, to_dir: BorrowedFd<'_>, to: &[u8]) -> Result<(), Sys> {
-    rustix::fs::renameat_with(from_dir, from, to_dir, to, RenameFlags::NOREPLACE)
+fn rename_new(from_dir: &File, from: &str, to_dir: &File, to: &[u8]) -> Result<(), Sys> {
+    fs::renameat_with(from_dir, from, to_dir, to, RenameFlags::NOREPLACE)
 }
 
 fn copy_flags(copy: &CopyOf) -> u16 {
@@ -553,12 +550,12 @@ fn ids(uid: u32, gid: u32) -> (Option<rustix::fs::Uid>, Option<rustix::fs::Gid>)
     (some(uid).map(rustix::fs::Uid::from_raw), some(gid).map(rustix::fs::Gid::from_raw))
 }
 
-fn chown(fd: BorrowedFd<'_>, uid: u32, gid: u32) -> Result<(), Errno> {
+fn chown(fd: &File, uid: u32, gid: u32) -> Result<(), Errno> {
     let (uid, gid) = ids(uid, gid);
-    rustix::fs::fchown(fd, uid, gid).map_err(errno)
+    fs::fchown(fd, uid, gid).map_err(errno)
 }
 
-fn chown_at(dir: BorrowedFd<'_>, path: impl rustix::path::Arg, uid: u32, gid: u32) -> Result<(), Errno> {
+fn chown_at(dir: &File, path: &str, uid: u32, gid: u32) -> Result<(), Errno> {
     let (uid, gid) = ids(uid, gid);
-    rustix::fs::chownat(dir, path, uid, gid, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)
+    fs::lchown(proc_path(dir, path.as_bytes()), uid, gid).map_err(errno)
 }

@@ -2,8 +2,8 @@
 
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Meta};
 use crate::brick::records::stripe_record::marker_of;
+use crate::brick::store::fs::Stat;
 use brickfs_common::attr::{Attr, Kind, Timestamp};
-use rustix::fs::Stat;
 
 /// Attributes from the record and stat(2). The ctime is the record's, or mtime where a plain write
 /// moved it later: the local mtime then lies at or before the local ctime, which an mtime that a user

@@ -6,11 +6,10 @@
 
 use super::{DOT_DIR, handle_path};
 use crate::brick::records::meta::{META_LEN_MAX, META_XATTR, Meta};
+use crate::brick::store::fs;
 use anyhow::bail;
 use brickfs_common::ids::Gfid;
 use rustix::io::Errno;
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Directory entries that one search reads at most.
@@ -36,12 +35,12 @@ pub fn check_copy(brick: &Path) -> anyhow::Result<()> {
 }
 
 fn lacks_record(path: &Path) -> bool {
-    matches!(rustix::fs::lgetxattr(path, META_XATTR, &mut [0_u8; 0][..]), Err(Errno::NODATA | Errno::NOTSUP))
+    matches!(fs::lgetxattr(path, META_XATTR, &mut [0_u8; 0][..]), Err(Errno::NODATA | Errno::NOTSUP))
 }
 
 fn gfid_of(path: &Path) -> Option<Gfid> {
     let mut record = vec![0; META_LEN_MAX];
-    let length = rustix::fs::lgetxattr(path, META_XATTR, &mut record[..]).ok()?;
+    let length = fs::lgetxattr(path, META_XATTR, &mut record[..]).ok()?;
     Some(Meta::decode(&record[..length]).ok()?.gfid)
 }
 
@@ -54,7 +53,7 @@ fn are_all_unlinked(brick: &Path, handles: &Path) -> bool {
     let is_unlinked = |name: PathBuf| {
         let gfid = gfid_of(&name)?;
         let handle = handles.join(handle_path(&gfid));
-        let inode = |path: &Path| fs::symlink_metadata(path).ok().map(|meta| meta.ino());
+        let inode = |path: &Path| fs::lstat(path).ok().map(|stat| stat.st_ino);
         let differs = inode(&name)? != inode(&handle)?;
         (gfid_of(&handle)? == gfid).then_some(differs)
     };
@@ -65,18 +64,17 @@ fn are_all_unlinked(brick: &Path, handles: &Path) -> bool {
 /// The regular files below a directory, without `.brickfs` and without what cannot be read.
 fn files_below(top: &Path) -> impl Iterator<Item = PathBuf> {
     let own = top.join(DOT_DIR);
-    let (mut unread, mut reading) = (vec![top.to_owned()], None::<fs::ReadDir>);
+    let (mut unread, mut reading) = (Vec::new(), fs::read_dir(top.to_owned()).ok());
     let entries = std::iter::from_fn(move || {
         loop {
-            let Some(Ok(entry)) = reading.as_mut().and_then(Iterator::next) else {
+            let Some(Ok((path, kind))) = reading.as_mut().and_then(Iterator::next) else {
                 reading = fs::read_dir(unread.pop()?).ok();
                 continue;
             };
-            let (path, kind) = (entry.path(), entry.file_type().ok());
-            if kind.is_some_and(|kind| kind.is_dir()) && path != own {
+            if kind.is_dir() && path != own {
                 unread.push(path.clone());
             }
-            return Some(kind.is_some_and(|kind| kind.is_file()).then_some(path));
+            return Some(kind.is_file().then_some(path));
         }
     });
     entries.take(ENTRIES_MAX).flatten()

@@ -7,10 +7,10 @@
 use super::apply::unless;
 use super::errno;
 use crate::brick::records::effect::Step;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
-use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno as Sys;
-use std::os::fd::OwnedFd;
 
 const BALLAST_BYTES: u64 = 1 << 20;
 /// The ballast is only allocated while this much is available, so that it never takes the last blocks itself.
@@ -21,7 +21,7 @@ const REFILL_ABOVE_INODES: u64 = 8 * SPARE_INODES;
 
 /// The ballast file of one brick.
 pub(super) struct Ballast {
-    dot_dir: OwnedFd,
+    dot_dir: File,
     /// The ballast must be allocated as soon as there is room.
     is_due: bool,
     /// The same for the spare inodes.
@@ -30,7 +30,7 @@ pub(super) struct Ballast {
 
 impl Ballast {
     /// Allocates the ballast, or releases it if the disk is full.
-    pub(super) fn open(dot_dir: &OwnedFd) -> Result<Ballast, Errno> {
+    pub(super) fn open(dot_dir: &File) -> Result<Ballast, Errno> {
         let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, is_due: true, are_spares_due: true };
         ballast.release();
         ballast.refill();
@@ -38,12 +38,12 @@ impl Ballast {
     }
 
     fn available_bytes(&self) -> Option<u64> {
-        rustix::fs::fstatvfs(&self.dot_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+        fs::fstatvfs(&self.dot_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    fn file(&self, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    fn file(&self, flags: OFlags) -> rustix::io::Result<File> {
         let flags = flags | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        rustix::fs::openat(&self.dot_dir, c"ballast", flags, Mode::RUSR | Mode::WUSR)
+        fs::openat(&self.dot_dir, c"ballast", flags, Mode::RUSR | Mode::WUSR)
     }
 
     /// Releases the ballast if a full disk has refused the metadata of a step. Returns whether to apply the step again.
@@ -53,7 +53,7 @@ impl Ballast {
 
     /// `None` if the file system has no fixed number.
     fn free_inodes(&self) -> Option<u64> {
-        rustix::fs::fstatvfs(&self.dot_dir).ok().filter(|stat| stat.f_files > 0).map(|stat| stat.f_ffree)
+        fs::fstatvfs(&self.dot_dir).ok().filter(|stat| stat.f_files > 0).map(|stat| stat.f_ffree)
     }
 
     /// Gives inodes to a file system that has none. Returns whether any were freed.
@@ -64,15 +64,13 @@ impl Ballast {
         }
         (self.is_due, self.are_spares_due) = (true, true);
         // A brick that an older release has filled has no spares, and only the inode of the ballast to give.
-        let remove = |name: &str| rustix::fs::unlinkat(&self.dot_dir, name, AtFlags::empty()).is_ok();
+        let remove = |name: &str| fs::unlinkat(&self.dot_dir, name, AtFlags::empty()).is_ok();
         (0..SPARE_INODES).filter(|number| remove(&format!("spare/{number}"))).count() > 0 || remove("ballast")
     }
 
     fn make_spares(&self) -> Result<(), Errno> {
-        unless(rustix::fs::mkdirat(&self.dot_dir, c"spare", Mode::RWXU), Sys::EXIST)?;
-        let make = |number| {
-            rustix::fs::mknodat(&self.dot_dir, format!("spare/{number}"), FileType::RegularFile, Mode::RUSR, 0)
-        };
+        unless(fs::mkdirat(&self.dot_dir, c"spare", Mode::RWXU), Sys::EXIST)?;
+        let make = |number| fs::mknodat(&self.dot_dir, format!("spare/{number}"), Mode::RUSR);
         (0..SPARE_INODES).try_for_each(|number| unless(make(number), Sys::EXIST))
     }
 
@@ -82,12 +80,12 @@ impl Ballast {
             return false;
         }
         let Ok(file) = self.file(OFlags::empty()) else { return false };
-        if !rustix::fs::fstat(&file).is_ok_and(|stat| stat.st_size > 0) {
+        if !fs::fstat(&file).is_ok_and(|stat| stat.st_size > 0) {
             return false;
         }
         self.is_due = true;
         // ext4 reuses freed blocks only after its journal has committed.
-        rustix::fs::ftruncate(&file, 0).and_then(|()| rustix::fs::fsync(&file)).is_ok()
+        fs::ftruncate(&file, 0).and_then(|()| fs::fsync(&file)).is_ok()
     }
 
     /// Allocates a ballast that was released, once the disk has room again. Also releases the spare inodes if they are
@@ -107,7 +105,7 @@ impl Ballast {
             return;
         }
         self.is_due = false;
-        let allocate = |file: OwnedFd| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES);
+        let allocate = |file: File| fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES);
         if let Err(error) = self.file(OFlags::CREATE).and_then(allocate).map_err(errno) {
             tracing::debug!("the brick runs without a ballast file: {error}");
         }

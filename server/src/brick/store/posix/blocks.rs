@@ -3,16 +3,16 @@
 use super::errno;
 use super::extents::{Extent, FIEMAP_EXTENT_UNWRITTEN, extents, reserved};
 use crate::brick::store::files::Blocks;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use rustix::fs::{IFlags, SeekFrom};
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 
 /// See `DataFile::blocks`.
-pub fn blocks(file: &OwnedFd, range: Range<u64>) -> Result<Blocks, Errno> {
-    let (stat, fs) = (rustix::fs::fstat(file).map_err(errno)?, rustix::fs::fstatfs(file).map_err(errno)?);
+pub fn blocks(file: &File, range: Range<u64>) -> Result<Blocks, Errno> {
+    let (stat, fs) = (fs::fstat(file).map_err(errno)?, fs::fstatfs(file).map_err(errno)?);
     let last_block_end = (stat.st_size as u64).next_multiple_of((fs.f_bsize as u64).max(1));
     // Beyond the end, XFS also has blocks that nobody reserved, and that other replicas lack.
     let mut at = range.start.max(last_block_end);
@@ -21,7 +21,7 @@ pub fn blocks(file: &OwnedFd, range: Range<u64>) -> Result<Blocks, Errno> {
         at = end;
     }
     let always_copies = fs.f_type == libc::BTRFS_SUPER_MAGIC
-        && !rustix::fs::ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW));
+        && !file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW));
     let (mut at, end, mut worst) = (range.start, range.end.min(last_block_end), Blocks::Reserved);
     while at < end {
         let Some(found) = extents(file, at..end)? else {
@@ -52,18 +52,18 @@ fn kind_of(extent: &Extent, always_copies: bool) -> Blocks {
 }
 
 /// The end of the reservation that begins at the start of a range, if there is one.
-fn reserved_from(file: &OwnedFd, range: Range<u64>) -> Result<Option<u64>, Errno> {
+fn reserved_from(file: &File, range: Range<u64>) -> Result<Option<u64>, Errno> {
     let start = range.start;
     Ok(reserved(file, range)?.ranges.first().filter(|first| first.contains(&start)).map(|first| first.end))
 }
 
 /// For a range within a sparse file on a file system without FIEMAP, such as tmpfs.
-fn by_seeking(file: &OwnedFd, Range { start: mut at, end }: Range<u64>) -> Result<Blocks, Errno> {
+fn by_seeking(file: &File, Range { start: mut at, end }: Range<u64>) -> Result<Blocks, Errno> {
     if at >= end {
         return Ok(Blocks::Missing);
     }
     while at < end {
-        at = rustix::fs::seek(file, SeekFrom::Hole(at)).map_err(errno)?;
+        at = fs::seek(file, SeekFrom::Hole(at)).map_err(errno)?;
         if at < end {
             let Some(next) = reserved_from(file, at..end)? else { return Ok(Blocks::Missing) };
             at = next;

@@ -6,8 +6,8 @@
 
 use brickfs_common::ids::Gfid;
 use lru::LruCache;
+use rustix::fs::Timespec;
 use std::num::NonZeroUsize;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// See the file's head.
 pub struct Changes {
@@ -17,14 +17,14 @@ pub struct Changes {
 }
 
 /// Where a process that starts at this time begins: the clock in microseconds is above all that an earlier one has counted.
-fn first_count(now: SystemTime) -> u64 {
-    now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+fn first_count(now: Timespec) -> u64 {
+    u64::try_from(now.tv_sec * 1_000_000 + now.tv_nsec / 1_000).unwrap_or(0)
 }
 
 impl Changes {
     /// Counts of this many directories.
-    pub fn new(capacity: NonZeroUsize) -> Changes {
-        Changes { counts: LruCache::sparse(capacity), highest: first_count(SystemTime::now()) }
+    pub fn new(capacity: NonZeroUsize, now: Timespec) -> Changes {
+        Changes { counts: LruCache::sparse(capacity), highest: first_count(now) }
     }
 
     /// The count of a directory.
@@ -50,12 +50,13 @@ impl Changes {
 mod tests {
     use super::*;
 
+    const START: Timespec = Timespec { tv_sec: 1_700_000_000, tv_nsec: 0 };
     const A: Gfid = Gfid([1; 16]);
     const B: Gfid = Gfid([2; 16]);
 
     #[test]
     fn each_directory_counts_its_own_changes_by_one() {
-        let mut changes = Changes::new(NonZeroUsize::new(8).unwrap());
+        let mut changes = Changes::new(NonZeroUsize::new(8).unwrap(), START);
         let (a, b) = (changes.of(&A), changes.of(&B));
         for _ in 0..5 {
             changes.count(&A);
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_count_never_goes_back() {
-        let mut changes = Changes::new(NonZeroUsize::new(1).unwrap());
+        let mut changes = Changes::new(NonZeroUsize::new(1).unwrap(), START);
         let first = changes.of(&A);
         (0..3).for_each(|_| changes.count(&A));
         assert!(changes.of(&B) >= first + 3, "which drops the other");
@@ -76,6 +77,6 @@ mod tests {
         let last = changes.of(&A);
         changes.forget(&A);
         assert!(changes.of(&A) >= last);
-        assert!(first_count(SystemTime::now() + std::time::Duration::from_millis(1)) > last, "a later process");
+        assert!(first_count(Timespec { tv_nsec: 1_000_000, ..START }) > last, "a later process");
     }
 }

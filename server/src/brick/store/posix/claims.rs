@@ -10,11 +10,11 @@ use super::apply::{put_symlink, unless};
 use super::records::{claim_text, read_claim};
 use super::{errno, open_dir, own_names, proc_path};
 use crate::brick::records::effect::{Claim, Place};
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::{AtFlags, Mode, XattrFlags};
+use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno as Sys;
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -29,8 +29,8 @@ const STAGED: &str = "claim";
 
 /// The directory `.brickfs/claims`.
 pub(super) struct Claims {
-    dir: OwnedFd,
-    tmp: Arc<OwnedFd>,
+    dir: File,
+    tmp: Arc<File>,
     may_pack: bool,
     /// The path of the newest packed claim, and how many claims its pack has taken.
     last_packed: Option<(Vec<u8>, usize)>,
@@ -50,7 +50,7 @@ fn claim_path(parent: &Gfid, name: &[u8]) -> Vec<u8> {
 }
 
 impl Claims {
-    pub fn new(dir: OwnedFd, tmp: Arc<OwnedFd>) -> Claims {
+    pub fn new(dir: File, tmp: Arc<File>) -> Claims {
         Claims { dir, tmp, may_pack: false, last_packed: None }
     }
 
@@ -60,20 +60,20 @@ impl Claims {
     }
 
     /// The directory itself, for scans.
-    pub fn dir(&self) -> &OwnedFd {
+    pub fn dir(&self) -> &File {
         &self.dir
     }
 
     /// The claim of a name, if it has one.
     pub fn get(&self, parent: &Gfid, name: &[u8]) -> Result<Option<Claim>, Errno> {
         let path = claim_path(parent, name);
-        let text = match rustix::fs::readlinkat(&self.dir, &path, Vec::new()) {
-            Ok(text) if text.as_bytes() == PACK => {
-                let (pack, mut text) = (proc_path(self.dir.as_fd(), &path), [0; 64]);
-                let length = rustix::fs::lgetxattr(pack, packed_name(&path), &mut text[..]).map_err(|_| Errno::EIO)?;
+        let text = match fs::readlinkat(&self.dir, &path) {
+            Ok(text) if text == PACK => {
+                let (pack, mut text) = (proc_path(&self.dir, &path), [0; 64]);
+                let length = fs::lgetxattr(pack, packed_name(&path), &mut text[..]).map_err(|_| Errno::EIO)?;
                 text[..length].to_vec()
             }
-            Ok(text) => text.into_bytes(),
+            Ok(text) => text,
             Err(Sys::NOENT) => return Ok(None),
             Err(error) => return Err(errno(error)),
         };
@@ -82,7 +82,7 @@ impl Claims {
 
     /// Whether claims may exist for names in a directory.
     pub fn has_any(&self, dir: &Gfid) -> Result<bool, Errno> {
-        match rustix::fs::statat(&self.dir, dir.hex(), AtFlags::SYMLINK_NOFOLLOW) {
+        match fs::statat(&self.dir, dir.hex(), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(true),
             Err(Sys::NOENT) => Ok(false),
             Err(error) => Err(errno(error)),
@@ -91,8 +91,8 @@ impl Claims {
 
     /// The claimed names in a directory.
     pub fn names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
-        match open_dir(self.dir.as_fd(), dir.hex().as_bytes()) {
-            Ok(claims) => own_names(claims.as_fd()),
+        match open_dir(&self.dir, dir.hex().as_bytes()) {
+            Ok(claims) => own_names(&claims),
             Err(Errno::ENOENT) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -100,21 +100,20 @@ impl Claims {
 
     /// The directories that may have claims.
     pub fn parents(&self) -> Result<Vec<Gfid>, Errno> {
-        let names = own_names(self.dir.as_fd())?;
+        let names = own_names(&self.dir)?;
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 
     /// Creates or replaces a claim atomically.
     pub fn put(&mut self, place: &Place, claim: &Claim) -> Result<(), Errno> {
         let dir = place.parent().hex();
-        unless(rustix::fs::mkdirat(&self.dir, dir.as_str(), Mode::from_raw_mode(0o700)), Sys::EXIST)?;
+        unless(fs::mkdirat(&self.dir, dir.as_str(), Mode::from_raw_mode(0o700)), Sys::EXIST)?;
         let (path, text) = (claim_path(&place.parent(), &place.name), claim_text(claim));
-        let is_scarce = || rustix::fs::fstatvfs(&self.dir).is_ok_and(|fs| fs.f_ffree < fs.f_files / SCARCE_DIVISOR);
+        let is_scarce = || fs::fstatvfs(&self.dir).is_ok_and(|fs| fs.f_ffree < fs.f_files / SCARCE_DIVISOR);
         if !self.may_pack || !is_scarce() {
-            return put_symlink(&self.tmp, self.dir.as_fd(), &path, &text);
+            return put_symlink(&self.tmp, &self.dir, &path, &text);
         }
-        let is_pack =
-            |path: &[u8]| rustix::fs::readlinkat(&self.dir, path, Vec::new()).is_ok_and(|it| it.as_bytes() == PACK);
+        let is_pack = |path: &[u8]| fs::readlinkat(&self.dir, path).is_ok_and(|it| it == PACK);
         let count = match self.last_packed.take().filter(|(last, count)| *count < PACKED_MAX && is_pack(last)) {
             // With small blocks a pack is full sooner.
             Some((last, count)) if self.put_packed(Some(&last), &path, &text).is_ok() => count + 1,
@@ -126,15 +125,15 @@ impl Claims {
 
     /// Adds a claim to the pack of the claim `beside`, or to a new one.
     fn put_packed(&self, beside: Option<&[u8]>, path: &[u8], text: &[u8]) -> Result<(), Errno> {
-        let clean_up = || unless(rustix::fs::unlinkat(&self.tmp, STAGED, AtFlags::empty()), Sys::NOENT);
+        let clean_up = || unless(fs::unlinkat(&self.tmp, STAGED, AtFlags::empty()), Sys::NOENT);
         clean_up()?;
-        let staged = proc_path(self.tmp.as_fd(), STAGED.as_bytes());
+        let staged = proc_path(&self.tmp, STAGED.as_bytes());
         let stored = match beside {
-            Some(other) => rustix::fs::linkat(&self.dir, other, &self.tmp, STAGED, AtFlags::empty()),
-            None => rustix::fs::symlinkat(PACK, &self.tmp, STAGED),
+            Some(other) => fs::linkat(&self.dir, other, &self.tmp, STAGED),
+            None => fs::symlinkat(&self.tmp, STAGED, PACK),
         }
-        .and_then(|()| rustix::fs::lsetxattr(staged, packed_name(path), text, XattrFlags::empty()))
-        .and_then(|()| rustix::fs::renameat(&self.tmp, STAGED, &self.dir, path));
+        .and_then(|()| fs::lsetxattr(staged, packed_name(path), text))
+        .and_then(|()| fs::renameat(&self.tmp, STAGED, &self.dir, path));
         // A rename onto another link of the same pack leaves both names.
         stored.map_err(errno).and(clean_up())
     }
@@ -142,7 +141,7 @@ impl Claims {
     /// Removes a claim if it exists.
     pub fn remove(&self, place: &Place) -> Result<(), Errno> {
         let path = claim_path(&place.parent(), &place.name);
-        match rustix::fs::unlinkat(&self.dir, path, AtFlags::empty()) {
+        match fs::unlinkat(&self.dir, path, AtFlags::empty()) {
             Ok(()) | Err(Sys::NOENT) => Ok(()),
             Err(error) => Err(errno(error)),
         }
@@ -151,15 +150,15 @@ impl Claims {
     /// Removes what claims are left for names of a directory that is going away.
     pub fn clear(&self, gfid: &Gfid) -> Result<(), Errno> {
         let name = gfid.hex();
-        match rustix::fs::unlinkat(&self.dir, name.as_str(), AtFlags::REMOVEDIR) {
+        match fs::unlinkat(&self.dir, name.as_str(), AtFlags::REMOVEDIR) {
             Ok(()) | Err(Sys::NOENT) => return Ok(()),
             Err(Sys::NOTEMPTY | Sys::EXIST) => {}
             Err(error) => return Err(errno(error)),
         }
-        let dir = open_dir(self.dir.as_fd(), name.as_bytes())?;
-        for claim in own_names(dir.as_fd())? {
-            unless(rustix::fs::unlinkat(&dir, &claim[..], AtFlags::empty()), Sys::NOENT)?;
+        let dir = open_dir(&self.dir, name.as_bytes())?;
+        for claim in own_names(&dir)? {
+            unless(fs::unlinkat(&dir, &claim[..], AtFlags::empty()), Sys::NOENT)?;
         }
-        unless(rustix::fs::unlinkat(&self.dir, name.as_str(), AtFlags::REMOVEDIR), Sys::NOENT)
+        unless(fs::unlinkat(&self.dir, name.as_str(), AtFlags::REMOVEDIR), Sys::NOENT)
     }
 }

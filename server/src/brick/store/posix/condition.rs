@@ -4,11 +4,11 @@ use super::{PosixStore, apply, own_names, redo, wiped};
 use crate::brick::records::effect::Effect;
 use crate::brick::records::meta::Position;
 use crate::brick::store::condition::BrickCondition;
+use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
 use brickfs_common::replicate::space::FsLimits;
 use rustix::fs::AtFlags;
-use std::os::fd::AsFd as _;
 use std::path::Path;
 
 impl BrickCondition for PosixStore {
@@ -84,15 +84,15 @@ impl BrickCondition for PosixStore {
     }
 
     fn note_client(&self, id: &ClientId) -> Result<(), Errno> {
-        apply::unless(rustix::fs::symlinkat(b"1".as_slice(), &self.clients, id.hex()), rustix::io::Errno::EXIST)
+        apply::unless(fs::symlinkat(&self.clients, id.hex(), b"1".as_slice()), rustix::io::Errno::EXIST)
     }
 
     fn forget_client(&self, id: &ClientId) -> Result<(), Errno> {
-        apply::unless(rustix::fs::unlinkat(&self.clients, id.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)
+        apply::unless(fs::unlinkat(&self.clients, id.hex(), AtFlags::empty()), rustix::io::Errno::NOENT)
     }
 
     fn noted_clients(&self) -> Result<Vec<ClientId>, Errno> {
-        let names = own_names(self.clients.as_fd())?;
+        let names = own_names(&self.clients)?;
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
     }
 }

@@ -1,10 +1,10 @@
 //! Descriptors of a brick's objects that are kept open. All bricks of a process share what the process may have open:
 //! beyond that a cache gives up its own oldest ones, down to its share.
 
+use crate::brick::store::fs::File;
 use brickfs_common::ids::Gfid;
 use lru::LruCache;
 use std::num::NonZeroUsize;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -36,7 +36,7 @@ impl Budget {
 
 /// See the file's head.
 pub struct DescriptorCache {
-    kept: LruCache<Gfid, Arc<OwnedFd>>,
+    kept: LruCache<Gfid, Arc<File>>,
     budget: Arc<Budget>,
 }
 
@@ -48,7 +48,7 @@ impl DescriptorCache {
     }
 
     /// The descriptor of an object, which counts as used.
-    pub fn get(&mut self, gfid: &Gfid) -> Option<&Arc<OwnedFd>> {
+    pub fn get(&mut self, gfid: &Gfid) -> Option<&Arc<File>> {
         self.kept.get(gfid)
     }
 
@@ -58,12 +58,12 @@ impl DescriptorCache {
     }
 
     /// All kept descriptors.
-    pub fn all(&self) -> Vec<Arc<OwnedFd>> {
+    pub fn all(&self) -> Vec<Arc<File>> {
         self.kept.iter().map(|(_, fd)| fd.clone()).collect()
     }
 
     /// Keeps a descriptor, and returns those that it has displaced.
-    pub fn put(&mut self, gfid: Gfid, fd: Arc<OwnedFd>) -> Vec<(Gfid, Arc<OwnedFd>)> {
+    pub fn put(&mut self, gfid: Gfid, fd: Arc<File>) -> Vec<(Gfid, Arc<File>)> {
         let mut evicted = Vec::from_iter(self.kept.push(gfid, fd));
         if evicted.is_empty() {
             self.budget.held.fetch_add(1, Ordering::Relaxed);
@@ -100,8 +100,8 @@ mod tests {
         gfid
     }
 
-    fn descriptor() -> Arc<OwnedFd> {
-        Arc::new(std::fs::File::open("/").unwrap().into())
+    fn descriptor() -> Arc<File> {
+        Arc::new(File::open("/").unwrap())
     }
 
     #[test]

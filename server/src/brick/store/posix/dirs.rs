@@ -5,6 +5,7 @@ use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -12,7 +13,6 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
 use rustix::fs::AtFlags;
 use rustix::io::Errno as Sys;
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// How the name of a handle ends that waits in `tmp` for its directory to move.
@@ -20,7 +20,7 @@ const NEXT_HANDLE: &str = ".next";
 
 impl PosixStore {
     /// An open descriptor of a directory: ENOENT if this brick has none of that gfid.
-    pub fn dir(&mut self, gfid: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
+    pub fn dir(&mut self, gfid: &Gfid) -> Result<Arc<File>, Errno> {
         // Up to what is open, then down again.
         let (mut at, mut way) = (*gfid, Vec::new());
         let mut fd = loop {
@@ -39,13 +39,13 @@ impl PosixStore {
             }
             way.push((at, name));
             if parent == limbo_gfid() {
-                break Arc::new(rustix::io::dup(&self.limbo).map_err(errno)?);
+                break Arc::new(fs::dup(&self.limbo).map_err(errno)?);
             }
             at = parent;
         };
         for (gfid, name) in way.into_iter().rev() {
-            let next = open_dir(fd.as_fd(), &name)?;
-            let meta = read_meta_of_dir(next.as_fd())?;
+            let next = open_dir(&fd, &name)?;
+            let meta = read_meta_of_dir(&next)?;
             if meta.gfid != gfid {
                 // It has moved, which a crash has kept from its handle: see `heal_dir_handle`.
                 tracing::info!("handle of directory {gfid} leads to {} ({})", name.escape_ascii(), meta.gfid);
@@ -59,9 +59,9 @@ impl PosixStore {
     }
 
     /// A directory of ours or of the volume as the physical parent of an entry.
-    pub(super) fn physical_dir(&mut self, parent: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
+    pub(super) fn physical_dir(&mut self, parent: &Gfid) -> Result<Arc<File>, Errno> {
         if *parent == limbo_gfid() {
-            return Ok(Arc::new(rustix::io::dup(&self.limbo).map_err(errno)?));
+            return Ok(Arc::new(fs::dup(&self.limbo).map_err(errno)?));
         }
         self.dir(parent)
     }
@@ -87,12 +87,11 @@ impl PosixStore {
         rename: impl FnOnce(&mut Self) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let next = |gfid: &Gfid| format!("{}{NEXT_HANDLE}", gfid.hex());
-        let remove = |store: &Self, gfid: &Gfid| {
-            unless(rustix::fs::unlinkat(&store.tmp, next(gfid), AtFlags::empty()), Sys::NOENT)
-        };
+        let remove =
+            |store: &Self, gfid: &Gfid| unless(fs::unlinkat(&store.tmp, next(gfid), AtFlags::empty()), Sys::NOENT);
         for (gfid, to) in dirs {
             remove(self, gfid)?;
-            rustix::fs::symlinkat(dir_handle_text(&to.parent(), &to.name), &self.tmp, next(gfid)).map_err(errno)?;
+            fs::symlinkat(&self.tmp, next(gfid), &dir_handle_text(&to.parent(), &to.name)).map_err(errno)?;
         }
         if let Err(error) = rename(self) {
             // What stays misleads nobody, and goes at the next start.
@@ -101,7 +100,7 @@ impl PosixStore {
         }
         for (gfid, _) in dirs {
             self.make_bucket(gfid)?;
-            rustix::fs::renameat(&self.tmp, next(gfid), &self.handles, dir_handle_path(gfid)).map_err(errno)?;
+            fs::renameat(&self.tmp, next(gfid), &self.handles, dir_handle_path(gfid)).map_err(errno)?;
         }
         Ok(())
     }
@@ -109,9 +108,9 @@ impl PosixStore {
     /// A crash may have come between the move of a directory and that of its handle: who is at the place that a handle in
     /// `tmp` names gets its handle by being looked at.
     pub(super) fn heal_moved(&mut self) -> Result<(), Errno> {
-        for next in own_names(self.tmp.as_fd())?.into_iter().filter(|name| name.ends_with(NEXT_HANDLE.as_bytes())) {
-            let text = rustix::fs::readlinkat(&self.tmp, next, Vec::new()).ok();
-            let place = text.and_then(|text| read_dir_handle(text.as_bytes()));
+        for next in own_names(&self.tmp)?.into_iter().filter(|name| name.ends_with(NEXT_HANDLE.as_bytes())) {
+            let text = fs::readlinkat(&self.tmp, next).ok();
+            let place = text.and_then(|text| read_dir_handle(&text));
             let Some((parent, Ok(name))) = place.map(|(parent, name)| (parent, Name::new(name))) else { continue };
             if let Err(error) = self.entry(&parent, name.as_bytes()) {
                 tracing::warn!(%parent, %name, "cannot locate a directory whose move was interrupted: {error}");
@@ -122,7 +121,7 @@ impl PosixStore {
 
     /// A crash may have kept a copy's way into the limbo from its handle.
     pub(super) fn heal_limbo(&mut self) -> Result<(), Errno> {
-        for name in own_names(self.limbo.as_fd())? {
+        for name in own_names(&self.limbo)? {
             let gfid: Option<Gfid> = std::str::from_utf8(&name).ok().and_then(|name| name.parse().ok());
             let Some(gfid) = gfid else { continue };
             if self.dir_place(&gfid)? != Some((limbo_gfid(), name.clone())) {
@@ -133,8 +132,8 @@ impl PosixStore {
     }
 }
 
-pub fn read_meta_of_dir(fd: BorrowedFd<'_>) -> Result<Meta, Errno> {
-    super::decode_xattr(|bytes| rustix::fs::fgetxattr(fd, META_XATTR, bytes)).map_err(errno)?.map_err(|_| Errno::EIO)
+pub fn read_meta_of_dir(fd: &File) -> Result<Meta, Errno> {
+    super::decode_xattr(|bytes| fs::fgetxattr(fd, META_XATTR, bytes)).map_err(errno)?.map_err(|_| Errno::EIO)
 }
 
 /// The parent gfid that stands for `.brickfs/limbo`.

@@ -8,13 +8,12 @@
 
 use super::mount_record;
 use crate::brick::records::format::DOT_DIR;
+use crate::brick::store::fs::{self, File};
 use anyhow::Context as _;
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::errno::Errno;
-use rustix::fs::Advice;
-use std::fs::{self, File};
+use rustix::fs::OFlags;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -38,7 +37,7 @@ impl DiskError {
     fn recover_at(brick: &Path, marker_on_node: PathBuf) -> io::Result<DiskError> {
         let dot = brick.join(DOT_DIR);
         let markers = vec![marker_on_node, dot.join("disk-error")];
-        if markers[0].try_exists()? || markers[1].try_exists()? {
+        if fs::exists(&markers[0])? || fs::exists(&markers[1])? {
             tracing::warn!(brick = %brick.display(), "the disk has failed before: recovering as after a power loss");
             match_cache_to_disk(&dot)?;
             mount_record::note_disk_error(brick)?;
@@ -86,29 +85,28 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Writes the log again and drops the cached file data. Otherwise a heal would compare pages that the disk does not have.
 fn match_cache_to_disk(dot: &Path) -> io::Result<()> {
     // Only clean pages can be dropped. An error here belongs to the loss that is being recovered.
-    rustix::fs::syncfs(File::open(dot)?).ok();
+    fs::syncfs(&File::open(dot)?).ok();
     for dir in ["handles", "orphans"] {
         each_file(&dot.join(dir), &|path| {
             let file = File::open(path)?;
             // Consumes the old error, which would otherwise fail the brick again at the file's next fsync.
-            brickfs_host::page_cache::finish_writeback(&file).ok();
-            Ok(rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?)
+            fs::finish_writeback(&file).ok();
+            Ok(fs::drop_cache(&file)?)
         })?;
     }
     each_file(&dot.join("log"), &|path| {
-        let file = File::options().write(true).open(path)?;
-        brickfs_host::page_cache::finish_writeback(&file).ok();
+        let file = File::open_with(path, OFlags::WRONLY)?;
+        fs::finish_writeback(&file).ok();
         file.write_all_at(&fs::read(path)?, 0)?;
         file.sync_all()
     })
 }
 
 fn each_file(dir: &Path, visit: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<()> {
-    for entry in unless_missing(fs::read_dir(dir))?.into_iter().flatten() {
-        let entry = entry?;
-        match entry.file_type()? {
-            kind if kind.is_dir() => each_file(&entry.path(), visit)?,
-            kind if kind.is_file() => visit(&entry.path())?,
+    for entry in unless_missing(fs::read_dir(dir.to_owned()))?.into_iter().flatten() {
+        match entry? {
+            (path, kind) if kind.is_dir() => each_file(&path, visit)?,
+            (path, kind) if kind.is_file() => visit(&path)?,
             _ => {}
         }
     }

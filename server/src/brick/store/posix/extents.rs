@@ -5,13 +5,14 @@
 use super::errno;
 use super::ranges::Disk;
 use crate::brick::store::files::Reserved;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use brickfs_common::stripes::FILE_BYTES_MAX;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno as Sys;
 use rustix::ioctl::{Getter, Opcode, Updater, ioctl, opcode};
 use std::ops::Range;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::AsRawFd as _;
 
 /// Most extents that one call returns.
 pub const EXTENTS_MAX: usize = 256;
@@ -51,9 +52,10 @@ struct Fiemap {
 }
 
 /// The first `EXTENTS_MAX` extents that overlap a range, which must not be empty. `None` if the file system has no FIEMAP.
-pub fn extents(file: &OwnedFd, range: Range<u64>) -> Result<Option<Vec<Extent>>, Errno> {
+pub fn extents(file: &File, range: Range<u64>) -> Result<Option<Vec<Extent>>, Errno> {
     let (start, length, extents) = (range.start, range.end - range.start, [Extent::default(); EXTENTS_MAX]);
     let mut map = Fiemap { start, length, flags: 0, mapped: 0, count: EXTENTS_MAX as u32, padding: 0, extents };
+    let Ok(file) = file.as_linux() else { return Ok(None) };
     // SAFETY: `Fiemap` has the kernel's layout, and room for `count` extents.
     match unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, Fiemap>::new(&mut map)) } {
         Ok(()) => Ok(Some(map.extents.into_iter().take(map.mapped as usize).collect())),
@@ -65,13 +67,13 @@ pub fn extents(file: &OwnedFd, range: Range<u64>) -> Result<Option<Vec<Extent>>,
 }
 
 /// See `DataFile::reserved`.
-pub fn reserved(file: &OwnedFd, range: Range<u64>) -> Result<Reserved, Errno> {
+pub fn reserved(file: &File, range: Range<u64>) -> Result<Reserved, Errno> {
     let (mut found, range) = (Reserved::nothing(range.end), range.start..range.end.min(FILE_BYTES_MAX));
-    let stat = rustix::fs::fstat(file).map_err(errno)?;
+    let stat = fs::fstat(file).map_err(errno)?;
     if range.is_empty() || stat.st_blocks == 0 {
         return Ok(found);
     }
-    let fs = rustix::fs::fstatfs(file).map_err(errno)?;
+    let fs = fs::fstatfs(file).map_err(errno)?;
     match fs.f_type {
         libc::TMPFS_MAGIC => add_pages_in_holes(file, range, fs.f_bsize as u64, &mut found)?,
         // XFS also allocates ahead of appends, and takes that back later unless the file has this flag.
@@ -81,7 +83,8 @@ pub fn reserved(file: &OwnedFd, range: Range<u64>) -> Result<Reserved, Errno> {
     Ok(found)
 }
 
-fn xfs_flags(file: &OwnedFd) -> Result<u32, Errno> {
+fn xfs_flags(file: &File) -> Result<u32, Errno> {
+    let Ok(file) = file.as_linux() else { return Ok(0) };
     // SAFETY: the call fills one `struct fsxattr`.
     Ok(unsafe { ioctl(file, Getter::<FS_IOC_FSGETXATTR, FsXattr>::new()) }.map_err(errno)?[0])
 }
@@ -101,7 +104,7 @@ fn add(found: &mut Reserved, range: Range<u64>) {
     }
 }
 
-fn add_unwritten(file: &OwnedFd, range: Range<u64>, found: &mut Reserved) -> Result<(), Errno> {
+fn add_unwritten(file: &File, range: Range<u64>, found: &mut Reserved) -> Result<(), Errno> {
     let extents = extents(file, range.clone())?.unwrap_or_default();
     if let Some(last) = extents.get(EXTENTS_MAX - 1) {
         found.end = found.end.min(last.offset + last.length);
@@ -113,7 +116,7 @@ fn add_unwritten(file: &OwnedFd, range: Range<u64>, found: &mut Reserved) -> Res
 }
 
 /// tmpfs has no FIEMAP. What it has reserved are pages that lie in holes.
-fn add_pages_in_holes(file: &OwnedFd, range: Range<u64>, page: u64, found: &mut Reserved) -> Result<(), Errno> {
+fn add_pages_in_holes(file: &File, range: Range<u64>, page: u64, found: &mut Reserved) -> Result<(), Errno> {
     let seek = |to, otherwise: u64| match Disk::Other.seek(file, to) {
         Err(Errno::ENXIO) => Ok(otherwise),
         at => at.map(|at| at.min(range.end)),
@@ -137,8 +140,9 @@ fn add_pages_in_holes(file: &OwnedFd, range: Range<u64>, page: u64, found: &mut 
 }
 
 /// How many pages of a range are in memory or swapped out. 0 before Linux 6.5, which cannot tell.
-fn count_pages(file: &OwnedFd, range: Range<u64>) -> u64 {
+fn count_pages(file: &File, range: Range<u64>) -> u64 {
     let (range, mut counts) = ([range.start, range.end - range.start], [0u64; 5]);
+    let Ok(file) = file.as_linux() else { return 0 };
     // SAFETY: the arrays have the layouts of `struct cachestat_range` and `struct cachestat`.
     let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
     let [cached, _dirty, _writeback, evicted, _recently_evicted] = counts;

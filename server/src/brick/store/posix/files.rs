@@ -4,20 +4,18 @@ use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
 use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::Atime;
-use brickfs_host::page_cache;
 use bytes::Bytes;
-use rustix::buffer::spare_capacity;
 use rustix::fs::{OFlags, SeekFrom};
-use std::os::fd::OwnedFd;
 
-impl DataFile for OwnedFd {
+impl DataFile for File {
     fn size(&self) -> Result<u64, Errno> {
-        Ok(rustix::fs::fstat(self).map_err(errno)?.st_size as u64)
+        Ok(fs::fstat(self).map_err(errno)?.st_size as u64)
     }
 
     fn blocks(&self, range: std::ops::Range<u64>) -> Result<Blocks, Errno> {
@@ -25,7 +23,7 @@ impl DataFile for OwnedFd {
     }
 
     fn mtime(&self) -> Result<Timestamp, Errno> {
-        let stat = rustix::fs::fstat(self).map_err(errno)?;
+        let stat = fs::fstat(self).map_err(errno)?;
         Ok(Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 })
     }
 
@@ -37,17 +35,17 @@ impl DataFile for OwnedFd {
         let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
         let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
         let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
-        rustix::fs::futimens(self, &times).map_err(errno)
+        fs::futimens(self, &times).map_err(errno)
     }
 
     fn note_read(&self, policy: Atime, ctime: Timestamp) {
         // The local ctime does not count, because setting the access time changes it.
         const DAY_S: i64 = 24 * 3600;
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
+        let now = fs::file_clock(self);
         let is_due = match policy {
             Atime::Noatime => false,
             Atime::Strict => true,
-            Atime::Relatime => rustix::fs::fstat(self).is_ok_and(|stat| {
+            Atime::Relatime => fs::fstat(self).is_ok_and(|stat| {
                 let atime = (stat.st_atime, stat.st_atime_nsec);
                 let changed = (ctime.sec, u64::from(ctime.nsec)).max((stat.st_mtime, stat.st_mtime_nsec));
                 atime <= changed || stat.st_atime + DAY_S < now.tv_sec
@@ -56,13 +54,13 @@ impl DataFile for OwnedFd {
         if is_due {
             let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
             // A read is good also where its time cannot be kept: a full or read-only disk.
-            rustix::fs::futimens(self, &rustix::fs::Timestamps { last_access: now, last_modification: omit }).ok();
+            fs::futimens(self, &rustix::fs::Timestamps { last_access: now, last_modification: omit }).ok();
         }
     }
 
     fn read_unless_uncached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
         let cannot_tell =
-            || page_cache::read(self, &mut Vec::with_capacity(1), offset) == Err(rustix::io::Errno::OPNOTSUPP);
+            || fs::pread_cached(self, &mut Vec::with_capacity(1), offset) == Err(rustix::io::Errno::OPNOTSUPP);
         match self.read_cached(offset, size)? {
             None if cannot_tell() => self.read(offset, size).map(Some),
             cached => Ok(cached),
@@ -71,16 +69,16 @@ impl DataFile for OwnedFd {
 
     fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
         let mut data = Vec::with_capacity(size);
-        match page_cache::read(self, &mut data, offset) {
+        match fs::pread_cached(self, &mut data, offset) {
             Ok(n) => {
-                let is_all = n >= size || offset + n as u64 >= rustix::fs::fstat(self).map_err(errno)?.st_size as u64;
+                let is_all = n >= size || offset + n as u64 >= fs::fstat(self).map_err(errno)?.st_size as u64;
                 // The allocator may have given more room than was asked for.
                 data.truncate(size);
                 Ok(is_all.then(|| Bytes::from(data)))
             }
             Err(rustix::io::Errno::AGAIN) => Ok(None),
             // Without RWF_NOWAIT, only tmpfs is known to answer from memory.
-            Err(rustix::io::Errno::OPNOTSUPP) => match rustix::fs::fstatfs(self).map_err(errno)?.f_type {
+            Err(rustix::io::Errno::OPNOTSUPP) => match fs::fstatfs(self).map_err(errno)?.f_type {
                 libc::TMPFS_MAGIC => self.read(offset, size).map(Some),
                 _ => Ok(None),
             },
@@ -94,7 +92,7 @@ impl DataFile for OwnedFd {
         let mut data = Vec::with_capacity(size);
         while data.len() < size {
             let at = offset + data.len() as u64;
-            match rustix::io::pread(self, spare_capacity(&mut data), at) {
+            match fs::pread_spare(self, &mut data, at) {
                 Ok(0) => break,
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(errno(error)),
@@ -107,7 +105,7 @@ impl DataFile for OwnedFd {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite> {
         let mut written = 0;
         while written < data.len() {
-            match rustix::io::pwrite(self, &data[written..], offset + written as u64) {
+            match fs::pwrite(self, &data[written..], offset + written as u64) {
                 Ok(0) => return Err(ShortWrite { written, error: Errno::EIO }),
                 Ok(n) => written += n,
                 Err(rustix::io::Errno::INTR) => {}
@@ -118,11 +116,11 @@ impl DataFile for OwnedFd {
     }
 
     fn truncate(&self, size: u64) -> Result<(), Errno> {
-        rustix::fs::ftruncate(self, size).map_err(errno)
+        fs::ftruncate(self, size).map_err(errno)
     }
 
     fn start_writeback(&self) {
-        page_cache::start_writeback(self);
+        fs::start_writeback(self);
     }
 }
 
@@ -135,13 +133,13 @@ impl FileStore for PosixStore {
         syncing::fsyncer(self, gfid, data_only)
     }
 
-    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno> {
+    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<std::os::fd::OwnedFd>, Errno> {
         let noatime = match policy {
             Atime::Noatime => OFlags::NOATIME,
             Atime::Relatime if self.keeps_relatime => OFlags::empty(),
             Atime::Relatime | Atime::Strict => return Ok(None),
         };
-        self.open_object(gfid, OFlags::RDONLY | noatime).map(Some)
+        self.open_object(gfid, OFlags::RDONLY | noatime).map(File::into_linux)
     }
 
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno> {
@@ -183,17 +181,17 @@ impl FileStore for PosixStore {
         if meta.kind != Kind::Symlink {
             return Err(Errno::EINVAL);
         }
-        let target = match rustix::fs::readlinkat(&self.handles, handle_path(gfid), Vec::new()) {
-            Err(rustix::io::Errno::NOENT) => rustix::fs::readlinkat(&self.orphans, gfid.hex(), Vec::new()),
+        let target = match fs::readlinkat(&self.handles, handle_path(gfid)) {
+            Err(rustix::io::Errno::NOENT) => fs::readlinkat(&self.orphans, gfid.hex()),
             other => other,
         };
-        Ok(target.map_err(errno)?.into_bytes())
+        target.map_err(errno)
     }
 
     fn xattr(&mut self, gfid: &Gfid, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let path = self.object_path(gfid)?;
         let mut value = vec![0u8; XATTR_VALUE_MAX];
-        let n = rustix::fs::lgetxattr(path, name, &mut value[..]).map_err(errno)?;
+        let n = fs::lgetxattr(path, name, &mut value[..]).map_err(errno)?;
         value.truncate(n);
         Ok(value)
     }
@@ -201,7 +199,7 @@ impl FileStore for PosixStore {
     fn xattr_names(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
         let path = self.object_path(gfid)?;
         let mut names = vec![0u8; XATTR_VALUE_MAX];
-        let n = rustix::fs::llistxattr(path, &mut names[..]).map_err(errno)?;
+        let n = fs::llistxattr(path, &mut names[..]).map_err(errno)?;
         let shown = names[..n]
             .split_inclusive(|b| *b == 0)
             .filter(|name| !name.starts_with(brickfs_common::name::RESERVED_XATTR_PREFIX))
@@ -236,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_file_system_without_nonblocking_reads_is_read_at_once() {
-        let file = OwnedFd::from(std::fs::File::open("/proc/self/status").unwrap());
+        let file = File::open("/proc/self/status").unwrap();
         assert_eq!(file.read_unless_uncached(0, 5), Ok(Some(Bytes::from_static(b"Name:"))));
     }
 }

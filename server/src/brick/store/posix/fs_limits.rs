@@ -1,8 +1,8 @@
 //! Finds the limits of a brick's file system, which the other replicas of its set must respect.
 
+use crate::brick::store::fs::{self, File};
 use brickfs_common::replicate::space::FsLimits;
-use rustix::fs::{Mode, OFlags, SeekFrom, XattrFlags};
-use std::os::fd::OwnedFd;
+use rustix::fs::{Mode, OFlags, SeekFrom};
 
 const PROBE_XATTR: &str = "trusted.p";
 /// XATTR_SIZE_MAX.
@@ -13,11 +13,11 @@ const EXT4_BLOCK_OVERHEAD: u64 = 36;
 const VALUE_LEAST: u64 = 3900;
 
 /// The limits of the file system that holds the directory `dir`. Leaves nothing in it.
-pub(super) fn probe(dir: &OwnedFd) -> rustix::io::Result<FsLimits> {
-    let stat = rustix::fs::fstatfs(dir)?;
+pub(super) fn probe(dir: &File) -> rustix::io::Result<FsLimits> {
+    let stat = fs::fstatfs(dir)?;
     let scratch = || {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        rustix::fs::openat(dir, c".", flags, Mode::RUSR | Mode::WUSR).ok()
+        fs::openat(dir, c".", flags, Mode::RUSR | Mode::WUSR).ok()
     };
     let one_xattr = || scratch().as_ref().map_or(Some(0), xattr_limit).map_or(u64::MAX, |bytes| bytes.max(VALUE_LEAST));
     Ok(match stat.f_type {
@@ -29,11 +29,11 @@ pub(super) fn probe(dir: &OwnedFd) -> rustix::io::Result<FsLimits> {
     })
 }
 
-fn ext4_limits(block_bytes: u64, scratch: Option<&OwnedFd>) -> FsLimits {
+fn ext4_limits(block_bytes: u64, scratch: Option<&File>) -> FsLimits {
     // All attributes of an inode share one block, unless the file system has the feature ea_inode.
     let has_large_values = scratch.is_some_and(|file| takes_xattr(file, (2 * block_bytes).min(VALUE_MAX)));
     // The largest size depends on the block size and on features, and lseek(2) enforces it.
-    let largest_file = |file| largest(i64::MAX as u64, |size| rustix::fs::seek(file, SeekFrom::Start(size)).is_ok());
+    let largest_file = |file| largest(i64::MAX as u64, |size| fs::seek(file, SeekFrom::Start(size)).is_ok());
     FsLimits {
         xattr_bytes: u64::MAX,
         xattrs_bytes: if has_large_values { u64::MAX } else { block_bytes.saturating_sub(EXT4_BLOCK_OVERHEAD) },
@@ -44,13 +44,13 @@ fn ext4_limits(block_bytes: u64, scratch: Option<&OwnedFd>) -> FsLimits {
 }
 
 /// The longest value that the file takes; `None` if it takes all that Linux allows.
-fn xattr_limit(file: &OwnedFd) -> Option<u64> {
+fn xattr_limit(file: &File) -> Option<u64> {
     (!takes_xattr(file, VALUE_MAX)).then(|| largest(VALUE_MAX, |length| takes_xattr(file, length)))
 }
 
-fn takes_xattr(file: &OwnedFd, length: u64) -> bool {
-    rustix::fs::fsetxattr(file, PROBE_XATTR, &vec![0; length as usize], XattrFlags::empty())
-        .and_then(|()| rustix::fs::fremovexattr(file, PROBE_XATTR))
+fn takes_xattr(file: &File, length: u64) -> bool {
+    fs::fsetxattr(file, PROBE_XATTR, &vec![0; length as usize])
+        .and_then(|()| fs::fremovexattr(file, PROBE_XATTR))
         .is_ok()
 }
 

@@ -14,7 +14,6 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::AsFd as _;
 
 impl HealStore for PosixStore {
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
@@ -122,7 +121,7 @@ impl Scanner for Looker {
         max: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(BTreeSet<Vec<u8>>, u64), Errno> {
-        Looker::names(self, gfid, dir.as_ref().map(|dir| dir.as_fd()), max, wanted)
+        Looker::names(self, gfid, dir.as_deref(), max, wanted)
     }
 
     fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno> {

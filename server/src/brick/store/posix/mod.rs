@@ -36,12 +36,11 @@ mod files;
 mod freeing;
 mod fs_limits;
 mod healing;
-mod mount_identity;
 mod mount_record;
 mod moves;
 mod objects;
 mod ranges;
-mod records;
+pub(in crate::brick) mod records;
 mod redo;
 mod seen;
 mod syncing;
@@ -51,12 +50,13 @@ mod tx_records;
 mod unnamed;
 mod upgrade;
 mod wiped;
-mod xattr_at;
 
+use super::fs::proc_path;
 use super::{BrickStore, NameReader};
 use crate::brick::records::effect::Stamp;
 use crate::brick::records::format::{DOT_DIR, has_compact_meta};
 use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -69,12 +69,11 @@ use disk_error::DiskError;
 use lru::LruCache;
 use mount_record::MountRecord;
 use ranges::{Allocator, Disk};
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, StatVfsMountFlags};
 use seen::Seen;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::num::NonZeroUsize;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -122,16 +121,16 @@ pub struct PosixStore {
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
     is_redoing: bool,
     log: EffectLog,
-    root: Arc<OwnedFd>,
+    root: Arc<File>,
     syncing: syncing::Syncing,
-    handles: OwnedFd,
-    orphans: OwnedFd,
+    handles: File,
+    orphans: File,
     claims: Claims,
-    limbo: OwnedFd,
-    tmp: Arc<OwnedFd>,
+    limbo: File,
+    tmp: Arc<File>,
     tx_records: TxRecords,
-    parked: OwnedFd,
-    clients: OwnedFd,
+    parked: File,
+    clients: File,
     /// How many links of a file are parked: they are not names.
     parked_links: HashMap<Gfid, u32>,
     /// Directories that are parked: until they are given back they are not here.
@@ -146,9 +145,9 @@ pub struct PosixStore {
     /// What may be in `orphans`.
     orphaned: HashSet<Gfid>,
     /// Those of them that are striped files, as far as that has been noticed.
-    striped_orphans: HashSet<Gfid>,
+    striped_orphans: BTreeSet<Gfid>,
     /// Striped files that have an intent, as far as that has been noticed.
-    resizing: HashSet<Gfid>,
+    resizing: BTreeSet<Gfid>,
     made_buckets: HashSet<[u8; 2]>,
     bucket: ([u8; 2], u32),
     /// The ctime that the root directory had when `was_emptied` found it empty last.
@@ -166,22 +165,13 @@ fn dir_handle_path(gfid: &Gfid) -> String {
     format!("{}.d", handle_path(gfid))
 }
 
-/// A path through /proc that names an entry of an open directory, for calls without an `at` form.
-fn proc_path(dir: BorrowedFd<'_>, name: &[u8]) -> Vec<u8> {
-    let mut path = format!("/proc/self/fd/{}/", dir.as_raw_fd()).into_bytes();
-    path.extend_from_slice(name);
-    path
-}
-
 /// Opens an entry of a directory, whatever a hand has put in its way: no link is followed, no other file
 /// system is entered.
-fn open_beneath(at: BorrowedFd<'_>, path: impl rustix::path::Arg, flags: OFlags) -> Result<OwnedFd, Errno> {
-    let resolve =
-        ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
-    rustix::fs::openat2(at, path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve).map_err(errno)
+fn open_beneath(at: &File, path: impl rustix::path::Arg, flags: OFlags) -> Result<File, Errno> {
+    fs::open_beneath(at, path, flags).map_err(errno)
 }
 
-fn open_dir(at: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno> {
+fn open_dir(at: &File, name: &[u8]) -> Result<File, Errno> {
     open_beneath(at, name, OFlags::RDONLY | OFlags::DIRECTORY)
 }
 
@@ -189,20 +179,20 @@ impl PosixStore {
     /// Opens the brick's directories around an open log.
     pub fn open(path: &Path, set: SetId, log: EffectLog, disk_error: DiskError) -> Result<PosixStore, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let root = Arc::new(rustix::fs::open(path, flags, Mode::empty()).map_err(errno)?);
-        let dot = open_dir(root.as_fd(), DOT_DIR.as_bytes())?;
+        let root = Arc::new(fs::open(path, flags, Mode::empty()).map_err(errno)?);
+        let dot = open_dir(&root, DOT_DIR.as_bytes())?;
         let ballast = ballast::Ballast::open(&dot)?;
         let mut missing = Vec::new();
-        let mut sub = |name: &'static str| match open_dir(dot.as_fd(), name.as_bytes()) {
+        let mut sub = |name: &'static str| match open_dir(&dot, name.as_bytes()) {
             Err(Errno::ENOENT) => {
-                rustix::fs::mkdirat(&dot, name, Mode::RWXU).map_err(errno)?;
+                fs::mkdirat(&dot, name, Mode::RWXU).map_err(errno)?;
                 missing.push(name);
-                open_dir(dot.as_fd(), name.as_bytes())
+                open_dir(&dot, name.as_bytes())
             }
             opened => opened,
         };
-        let device = rustix::fs::fstat(&root).map_err(errno)?.st_dev;
-        let flags = rustix::fs::fstatvfs(&root).map_err(errno)?.f_flag;
+        let device = fs::fstat(&root).map_err(errno)?.st_dev;
+        let flags = fs::fstatvfs(&root).map_err(errno)?.f_flag;
         let unwanted = StatVfsMountFlags::NOATIME | StatVfsMountFlags::RDONLY;
         let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
         let mut store = PosixStore {
@@ -236,14 +226,14 @@ impl PosixStore {
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
             metas: LruCache::sparse(META_CACHE),
-            changes: Changes::new(META_CACHE),
+            changes: Changes::new(META_CACHE, fs::file_clock(&dot)),
             touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),
             orphaned: HashSet::new(),
-            striped_orphans: HashSet::new(),
-            resizing: HashSet::new(),
+            striped_orphans: BTreeSet::new(),
+            resizing: BTreeSet::new(),
             made_buckets: HashSet::new(),
-            bucket: (rand::random(), 0),
+            bucket: Default::default(),
             empty_at: Default::default(),
         };
         if store.mount.follows_crash() {
@@ -262,6 +252,15 @@ impl PosixStore {
         Ok(store)
     }
 
+    /// Makes log rotations and cache misses frequent, and the caches independent of other tests in the process.
+    #[cfg(test)]
+    pub fn shrink(&mut self, segment_records: Option<usize>, has_small_caches: bool) {
+        self.log.record_limit.1 = segment_records;
+        let (budget, most) = (Budget::new(usize::MAX), if has_small_caches { NonZeroUsize::MIN } else { DIR_CACHE });
+        (self.dirs, self.files) = (DescriptorCache::new(most, &budget), DescriptorCache::new(FILE_CACHE, &budget));
+        self.metas.resize(most);
+    }
+
     /// Continues with another effect log, see `conversion`.
     pub fn replace_log(&mut self, log: EffectLog) {
         self.log = log;
@@ -273,7 +272,7 @@ impl PosixStore {
     }
 
     fn read_meta_at(&self, path: &[u8]) -> Result<Option<Meta>, ReadError> {
-        read_meta(|bytes| rustix::fs::lgetxattr(path, META_XATTR, bytes))
+        read_meta(|bytes| fs::lgetxattr(path, META_XATTR, bytes))
     }
 
     /// The record of a file by a handle or another path of ours.
@@ -289,15 +288,15 @@ impl PosixStore {
 
     /// What a process that died was making.
     fn clear_tmp(&self) -> Result<(), Errno> {
-        for name in own_names(self.tmp.as_fd())? {
-            match rustix::fs::unlinkat(&self.tmp, &name[..], AtFlags::REMOVEDIR) {
+        for name in own_names(&self.tmp)? {
+            match fs::unlinkat(&self.tmp, &name[..], AtFlags::REMOVEDIR) {
                 Err(rustix::io::Errno::NOTDIR) => {
-                    rustix::fs::unlinkat(&self.tmp, &name[..], AtFlags::empty()).map_err(errno)?;
+                    fs::unlinkat(&self.tmp, &name[..], AtFlags::empty()).map_err(errno)?;
                 }
                 // Not made by us: ours are empty.
                 Err(rustix::io::Errno::NOTEMPTY) => {
                     let path = self.path.join(DOT_DIR).join("tmp").join(OsStr::from_bytes(&name));
-                    std::fs::remove_dir_all(path)?;
+                    fs::remove_tree(path).map_err(errno)?;
                 }
                 other => other.map_err(errno)?,
             }
@@ -308,7 +307,7 @@ impl PosixStore {
     /// Up to `most` names in a directory of the volume, which is opened with further `flags`.
     fn dir_names(&mut self, gfid: &Gfid, flags: OFlags, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
         match self.dir(gfid) {
-            Ok(dir) => read_names(dir.as_fd(), flags, *gfid == Gfid::ROOT, most),
+            Ok(dir) => read_names(&dir, flags, *gfid == Gfid::ROOT, most),
             Err(Errno::ENOENT) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -321,26 +320,26 @@ impl PosixStore {
             Err(Errno::ENOENT) => return Ok(None),
             Err(error) => return Err(error),
         };
-        if rustix::fs::fstat(&*dir).map_err(errno)?.st_size <= LARGE_DIR_BYTES {
+        if fs::fstat(&dir).map_err(errno)?.st_size <= LARGE_DIR_BYTES {
             return Ok(None);
         }
         let is_root = *gfid == Gfid::ROOT;
-        Ok(Some(Box::new(move || read_names(dir.as_fd(), OFlags::empty(), is_root, usize::MAX))))
+        Ok(Some(Box::new(move || read_names(&dir, OFlags::empty(), is_root, usize::MAX))))
     }
 }
 
 /// The names in one of the directories below `.brickfs`.
-fn own_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
+fn own_names(dir: &File) -> Result<Vec<Vec<u8>>, Errno> {
     read_names(dir, OFlags::empty(), false, usize::MAX)
 }
 
 /// Up to `most` names in a directory. In the brick's root, `.brickfs` is left out.
-fn read_names(dir: BorrowedFd<'_>, flags: OFlags, is_root: bool, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
+fn read_names(dir: &File, flags: OFlags, is_root: bool, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
     let listing = open_beneath(dir, &b"."[..], OFlags::RDONLY | OFlags::DIRECTORY | flags)?;
     let mut names = Vec::new();
-    for entry in rustix::fs::Dir::new(listing).map_err(errno)? {
-        let name = entry.map_err(errno)?.file_name().to_bytes().to_vec();
-        if name != b"." && name != b".." && !(is_root && name == DOT_DIR.as_bytes()) {
+    for entry in fs::entries(listing).map_err(errno)? {
+        let name = entry.map_err(errno)?.name;
+        if !(is_root && name == DOT_DIR.as_bytes()) {
             names.push(name);
         }
         if names.len() == most {

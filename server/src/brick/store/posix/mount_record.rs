@@ -10,14 +10,11 @@
 //! An extended attribute of the root directory identifies the last power loss, which is reported to clients. A replica that
 //! is repaired copies it with the directory (see `docs/internals/replication.md`).
 
-use super::mount_identity::mount_identity;
 use super::{DOT_DIR, errno};
 use crate::brick::records::meta::Position;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
-use rustix::fd::AsFd;
-use rustix::fs::XattrFlags;
-use std::io::{self, ErrorKind, Write as _};
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -33,32 +30,25 @@ fn file(brick: &Path) -> PathBuf {
     brick.join(DOT_DIR).join("mounted")
 }
 
-/// What the brick is used under now.
-fn this_mount(root: impl AsFd) -> io::Result<String> {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    let mount = mount_identity(root)?;
-    Ok(format!("{} {mount}\n", boot.trim()))
-}
-
 fn unseen_file(brick: &Path) -> PathBuf {
     brick.join(DOT_DIR).join("unseen")
 }
 
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
-    let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(path)?;
-    (&file).write_all(text.as_bytes())?;
+    let file = File::create(path)?;
+    file.write_all_at(text.as_bytes(), 0)?;
     file.sync_all()
 }
 
 /// Makes the next start of the brick count as one after a new power loss.
 pub(super) fn note_disk_error(brick: &Path) -> io::Result<()> {
-    write_durably(&file(brick), &format!("{DISK_ERROR} {}\n", rand::random::<u64>()))
+    write_durably(&file(brick), &format!("{DISK_ERROR} {}\n", fs::random(&File::open(brick)?) as u64))
 }
 
 /// The power loss state of one brick.
 pub(super) struct MountRecord {
     path: PathBuf,
-    root: Arc<OwnedFd>,
+    root: Arc<File>,
     lost_power: bool,
     is_unseen: bool,
     /// The record as the last process left it.
@@ -67,13 +57,13 @@ pub(super) struct MountRecord {
 
 impl MountRecord {
     /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
-    pub fn open(path: &Path, root: Arc<OwnedFd>) -> Result<MountRecord, Errno> {
-        let previous = std::fs::read_to_string(file(path)).unwrap_or_default();
+    pub fn open(path: &Path, root: Arc<File>) -> Result<MountRecord, Errno> {
+        let previous = fs::read_to_string(file(path)).unwrap_or_default();
         let mut record = MountRecord {
             path: path.to_owned(),
             root,
             lost_power: false,
-            is_unseen: unseen_file(path).exists(),
+            is_unseen: fs::exists(unseen_file(path)).unwrap_or(false),
             previous,
         };
         record.lost_power = record.look_at_mount()?;
@@ -93,8 +83,8 @@ impl MountRecord {
     /// Whether power may have been lost since the brick was last used; if not, notes that it is used now.
     fn look_at_mount(&self) -> Result<bool, Errno> {
         let io_errno = |error: io::Error| error.raw_os_error().map_or(Errno::EIO, Errno);
-        let now = this_mount(&*self.root).map_err(io_errno)?;
-        match std::fs::read_to_string(file(&self.path)) {
+        let now = fs::this_mount(&self.root).map_err(io_errno)?;
+        match fs::read_to_string(file(&self.path)) {
             Ok(then) if then != now && then != CLEAN => return Ok(true),
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -120,19 +110,19 @@ impl MountRecord {
     }
 
     fn write_loss(&self, flushed: Position) -> Result<(), Errno> {
-        let mount = this_mount(&*self.root)?;
+        let mount = fs::this_mount(&self.root)?;
         let error = self.previous.strip_prefix(DISK_ERROR).unwrap_or_default();
         let number = xxh3_64(format!("{mount}{flushed}{error}").as_bytes()).max(1);
         if self.loss()? == number {
             return Ok(());
         }
-        rustix::fs::fsetxattr(&*self.root, LOSS_XATTR, &number.to_le_bytes(), XattrFlags::empty()).map_err(errno)
+        fs::fsetxattr(&self.root, LOSS_XATTR, &number.to_le_bytes()).map_err(errno)
     }
 
     /// The number of the loss that the state of the brick comes from; 0: none yet.
     pub fn loss(&self) -> Result<u64, Errno> {
         let mut bytes = [0u8; 8];
-        match rustix::fs::fgetxattr(&*self.root, LOSS_XATTR, &mut bytes[..]) {
+        match fs::fgetxattr(&self.root, LOSS_XATTR, &mut bytes[..]) {
             Ok(_) => Ok(u64::from_le_bytes(bytes)),
             Err(rustix::io::Errno::NODATA) => Ok(0),
             Err(error) => Err(errno(error)),
@@ -142,7 +132,7 @@ impl MountRecord {
     /// The brick has been looked through.
     pub fn note_mended(&mut self) {
         self.lost_power = false;
-        self.note(this_mount(&*self.root));
+        self.note(fs::this_mount(&self.root));
     }
 
     /// Whether it is to be looked through by who leads its set.
@@ -154,7 +144,7 @@ impl MountRecord {
     pub fn note_unseen(&mut self, is_unseen: bool) {
         self.is_unseen = is_unseen;
         let path = unseen_file(&self.path);
-        let noted = if is_unseen { write_durably(&path, "") } else { std::fs::remove_file(&path) };
+        let noted = if is_unseen { write_durably(&path, "") } else { fs::remove_file(&path) };
         if let Err(error) = noted {
             tracing::warn!(brick = %self.path.display(), is_unseen, "cannot record this, so a restart will not know of it: {error}");
         }

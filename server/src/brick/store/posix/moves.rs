@@ -6,6 +6,7 @@ use super::dirs::limbo_gfid;
 use super::{PosixStore, errno};
 use crate::brick::records::effect::{Place, Rest, Stamp};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -43,7 +44,7 @@ impl PosixStore {
         self.seen.clear();
         // Programs do not see the copy in this directory, so its departure is no change for them.
         handover::keeping_mtimes(self, &[*parent], |store| {
-            rustix::fs::renameat(&*dir, physical, &store.limbo, name.as_str()).map_err(errno)
+            fs::renameat(&dir, physical, &store.limbo, name.as_str()).map_err(errno)
         })?;
         self.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
     }
@@ -117,13 +118,13 @@ impl PosixStore {
         }
         let to_dir = self.dir(&to.parent())?;
         self.seen.clear();
-        match rustix::fs::renameat(&*from_dir, &from.name[..], &*to_dir, &to.name[..]) {
+        match fs::renameat(&from_dir, &from.name[..], &to_dir, &to.name[..]) {
             Err(Sys::NOTEMPTY | Sys::EXIST) if replaced.is_some() => {
                 replaced.map_or(Ok(()), |old| self.clear_copies_below(&old))?;
-                rustix::fs::renameat(&*from_dir, &from.name[..], &*to_dir, &to.name[..]).map_err(errno)
+                fs::renameat(&from_dir, &from.name[..], &to_dir, &to.name[..]).map_err(errno)
             }
             Err(Sys::INVAL) if self.clear_way(&moved, &to.parent())? => {
-                rustix::fs::renameat(&*from_dir, &from.name[..], &*to_dir, &to.name[..]).map_err(errno)
+                fs::renameat(&from_dir, &from.name[..], &to_dir, &to.name[..]).map_err(errno)
             }
             other => other.map_err(errno),
         }
@@ -132,7 +133,7 @@ impl PosixStore {
     fn exchange_physical(&mut self, one: (Gfid, &Place), two: (Gfid, &Place)) -> Result<(), Errno> {
         let (a, b) = (self.dir(&one.1.parent())?, self.dir(&two.1.parent())?);
         self.seen.clear();
-        let exchange = || rustix::fs::renameat_with(&*a, &one.1.name[..], &*b, &two.1.name[..], RenameFlags::EXCHANGE);
+        let exchange = || fs::renameat_with(&a, &one.1.name[..], &b, &two.1.name[..], RenameFlags::EXCHANGE);
         match exchange() {
             Err(Sys::INVAL)
                 if self.clear_way(&one.0, &two.1.parent())? | self.clear_way(&two.0, &one.1.parent())? =>

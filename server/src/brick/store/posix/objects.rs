@@ -3,11 +3,11 @@
 use super::{PosixStore, errno, gone, handle_path, open_beneath, proc_path};
 use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File, Stat};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::{AtFlags, OFlags, Stat};
-use std::os::fd::{AsFd as _, OwnedFd};
+use rustix::fs::{AtFlags, OFlags};
 use std::sync::Arc;
 
 impl PosixStore {
@@ -15,14 +15,14 @@ impl PosixStore {
     pub(super) fn stat_raw(&mut self, gfid: &Gfid, meta: &Meta) -> Result<Stat, Errno> {
         if meta.kind == Kind::Directory {
             let dir = self.dir(gfid)?;
-            return rustix::fs::fstat(&*dir).map_err(errno);
+            return fs::fstat(&dir).map_err(errno);
         }
         if let Some(fd) = self.files.get(gfid) {
-            return rustix::fs::fstat(&**fd).map_err(errno);
+            return fs::fstat(fd).map_err(errno);
         }
-        match rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
+        match fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
             Err(rustix::io::Errno::NOENT) => {
-                rustix::fs::statat(&self.orphans, gfid.hex(), AtFlags::SYMLINK_NOFOLLOW).map_err(gone)
+                fs::statat(&self.orphans, gfid.hex(), AtFlags::SYMLINK_NOFOLLOW).map_err(gone)
             }
             other => other.map_err(errno),
         }
@@ -30,7 +30,7 @@ impl PosixStore {
 
     /// An open descriptor of a regular file, for reading and writing. Reading through it does not change
     /// the access time: the volume's option decides that, not how the brick's disk is mounted.
-    pub fn file(&mut self, gfid: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
+    pub fn file(&mut self, gfid: &Gfid) -> Result<Arc<File>, Errno> {
         if let Some(fd) = self.files.get(gfid) {
             return Ok(fd.clone());
         }
@@ -39,10 +39,10 @@ impl PosixStore {
         Ok(fd)
     }
 
-    pub(super) fn open_object(&self, gfid: &Gfid, flags: OFlags) -> Result<OwnedFd, Errno> {
+    pub(super) fn open_object(&self, gfid: &Gfid, flags: OFlags) -> Result<File, Errno> {
         let flags = flags | OFlags::NONBLOCK;
-        match open_beneath(self.handles.as_fd(), handle_path(gfid), flags) {
-            Err(Errno::ENOENT) => match open_beneath(self.orphans.as_fd(), gfid.hex(), flags) {
+        match open_beneath(&self.handles, handle_path(gfid), flags) {
+            Err(Errno::ENOENT) => match open_beneath(&self.orphans, gfid.hex(), flags) {
                 Err(Errno::ENOENT) => Err(Errno::ESTALE),
                 other => other,
             },
@@ -55,12 +55,12 @@ impl PosixStore {
         let meta = self.meta(gfid)?;
         if meta.kind == Kind::Directory {
             let dir = self.dir(gfid)?;
-            return Ok(proc_path(dir.as_fd(), b"."));
+            return Ok(proc_path(&dir, b"."));
         }
         let path = handle_path(gfid);
-        match rustix::fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(_) => Ok(proc_path(self.handles.as_fd(), path.as_bytes())),
-            Err(_) => Ok(proc_path(self.orphans.as_fd(), gfid.hex().as_bytes())),
+        match fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(_) => Ok(proc_path(&self.handles, path.as_bytes())),
+            Err(_) => Ok(proc_path(&self.orphans, gfid.hex().as_bytes())),
         }
     }
 }

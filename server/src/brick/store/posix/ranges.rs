@@ -3,10 +3,10 @@
 
 use super::errno;
 use crate::brick::store::files::Allocation;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno as Sys;
-use std::os::fd::OwnedFd;
 
 /// Most bytes that are allocated at once where that takes a few extents.
 const EXTENTS_PIECE_BYTES: u64 = 256 << 20;
@@ -38,8 +38,8 @@ pub enum Disk {
 
 impl Disk {
     /// The one that a file lies on.
-    pub(super) fn of(file: &OwnedFd) -> Result<Disk, Errno> {
-        Ok(match rustix::fs::fstatfs(file).map_err(errno)?.f_type {
+    pub(super) fn of(file: &File) -> Result<Disk, Errno> {
+        Ok(match fs::fstatfs(file).map_err(errno)?.f_type {
             libc::EXT4_SUPER_MAGIC => Disk::Ext,
             libc::XFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => Disk::Extents,
             _ => Disk::Other,
@@ -49,14 +49,14 @@ impl Disk {
     /// Looks for data or a hole. ext4 overlooks data that it has not written back yet in files without extents (those
     /// of a disk that was made as ext3): they are said to be without holes. And where there are no more data, it now and
     /// then answers the file's size, in place of ENXIO.
-    pub(super) fn seek(self, file: &OwnedFd, to: SeekFrom) -> Result<u64, Errno> {
-        let is_blind =
-            self == Disk::Ext && rustix::fs::ioctl_getflags(file).is_ok_and(|flags| flags.bits() & EXTENT_FLAG == 0);
+    pub(super) fn seek(self, file: &File, to: SeekFrom) -> Result<u64, Errno> {
+        let is_blind = self == Disk::Ext
+            && file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.bits() & EXTENT_FLAG == 0);
         let (SeekFrom::Data(at) | SeekFrom::Hole(at)) = to else {
-            return rustix::fs::seek(file, to).map_err(errno);
+            return fs::seek(file, to).map_err(errno);
         };
-        let found = if is_blind { None } else { Some(rustix::fs::seek(file, to).map_err(errno)?) };
-        let size = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
+        let found = if is_blind { None } else { Some(fs::seek(file, to).map_err(errno)?) };
+        let size = fs::fstat(file).map_err(errno)?.st_size as u64;
         match to {
             _ if at >= size => Err(Errno::ENXIO),
             SeekFrom::Data(_) => Some(found.unwrap_or(at)).filter(|data| *data < size).ok_or(Errno::ENXIO),
@@ -64,7 +64,7 @@ impl Disk {
         }
     }
 
-    fn punch_piece(self, file: &OwnedFd, offset: u64) -> Result<u64, Errno> {
+    fn punch_piece(self, file: &File, offset: u64) -> Result<u64, Errno> {
         if !has_many_blocks(file)? {
             return Ok(u64::MAX);
         }
@@ -76,8 +76,8 @@ impl Disk {
 
     /// The next size on the way to truncating a file to `target`, chosen so that the step frees one piece of data.
     /// `None` if the file can be truncated at once.
-    pub fn truncation_step(self, file: &OwnedFd, target: u64) -> Result<Option<u64>, Errno> {
-        let size = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
+    pub fn truncation_step(self, file: &File, target: u64) -> Result<Option<u64>, Errno> {
+        let size = fs::fstat(file).map_err(errno)?.st_size as u64;
         if size.saturating_sub(target) <= FREED_PIECE_BYTES || !has_many_blocks(file)? {
             return Ok(None);
         }
@@ -93,7 +93,7 @@ impl Disk {
         Ok(Some(low * FREED_PIECE_BYTES).filter(|step| *step > target))
     }
 
-    fn next_data(self, file: &OwnedFd, offset: u64) -> Result<Option<u64>, Errno> {
+    fn next_data(self, file: &File, offset: u64) -> Result<Option<u64>, Errno> {
         match self.seek(file, SeekFrom::Data(offset)) {
             Err(Errno::ENXIO) => Ok(None),
             found => found.map(Some),
@@ -114,7 +114,7 @@ impl Allocator {
     }
 
     /// How many bytes from `offset` on one effect may allocate or punch, so that nobody waits for long.
-    pub fn allocation_piece(&self, file: &OwnedFd, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
+    pub fn allocation_piece(&self, file: &File, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
         match allocation {
             _ if self.writes_out => Ok(WRITTEN_PIECE_BYTES),
             Allocation::Punch => self.disk.punch_piece(file, offset),
@@ -124,7 +124,7 @@ impl Allocator {
     }
 
     /// fallocate(2), or what comes to the same.
-    pub(super) fn allocate(&mut self, file: &OwnedFd, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {
+    pub(super) fn allocate(&mut self, file: &File, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {
         match fallocate(file, mode, offset, length) {
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => {}
             other => return other,
@@ -145,14 +145,14 @@ impl Allocator {
 }
 
 /// Whether freeing all blocks of a file is more than one piece of work.
-fn has_many_blocks(file: &OwnedFd) -> Result<bool, Errno> {
-    Ok(rustix::fs::fstat(file).map_err(errno)?.st_blocks as u64 * 512 > 2 * FREED_PIECE_BYTES)
+fn has_many_blocks(file: &File) -> Result<bool, Errno> {
+    Ok(fs::fstat(file).map_err(errno)?.st_blocks as u64 * 512 > 2 * FREED_PIECE_BYTES)
 }
 
-fn fallocate(file: &OwnedFd, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {
+fn fallocate(file: &File, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {
     let flags = FallocateFlags::from_bits_retain(mode as u32);
     loop {
-        match rustix::fs::fallocate(file, flags, offset, length) {
+        match fs::fallocate(file, flags, offset, length) {
             Err(Sys::INTR) => {}
             other => return other.map_err(errno),
         }
@@ -162,8 +162,8 @@ fn fallocate(file: &OwnedFd, mode: i32, offset: u64, length: u64) -> Result<(), 
 /// Does with writes what the file system does not do by itself. Where data are is seen by reading: what SEEK_DATA says
 /// is not to be relied on everywhere. What would be reserved beyond the end without growing the file cannot be:
 /// EOPNOTSUPP if that is what was asked for.
-fn write_out(file: &OwnedFd, allocation: Allocation, offset: u64, length: u64) -> Result<(), Errno> {
-    let size = rustix::fs::fstat(file).map_err(errno)?.st_size as u64;
+fn write_out(file: &File, allocation: Allocation, offset: u64, length: u64) -> Result<(), Errno> {
+    let size = fs::fstat(file).map_err(errno)?.st_size as u64;
     let end = offset + length;
     match allocation {
         Allocation::Zero { keeps_size } => write_zeros(file, offset, if keeps_size { end.min(size) } else { end }),
@@ -178,12 +178,12 @@ fn write_out(file: &OwnedFd, allocation: Allocation, offset: u64, length: u64) -
 
 /// Writes zeros over the blocks of a range, which does not go beyond the end, that are wanted: those that are all zeros,
 /// perhaps holes, or the others.
-fn each_block(file: &OwnedFd, (mut at, end): (u64, u64), is_wanted: fn(bool) -> bool) -> Result<(), Errno> {
+fn each_block(file: &File, (mut at, end): (u64, u64), is_wanted: fn(bool) -> bool) -> Result<(), Errno> {
     let mut chunk = vec![0; CHUNK_BYTES];
     while at < end {
         // From block to block, whatever the range begins with.
         let length = (CHUNK_BYTES as u64 - at % BLOCK_BYTES).min(end - at) as usize;
-        let count = match rustix::io::pread(file, &mut chunk[..length], at) {
+        let count = match fs::pread(file, &mut chunk[..length], at) {
             Ok(0) => break,
             Ok(count) => count,
             Err(Sys::INTR) => continue,
@@ -202,10 +202,10 @@ fn each_block(file: &OwnedFd, (mut at, end): (u64, u64), is_wanted: fn(bool) -> 
     Ok(())
 }
 
-fn write_zeros(file: &OwnedFd, mut at: u64, end: u64) -> Result<(), Errno> {
+fn write_zeros(file: &File, mut at: u64, end: u64) -> Result<(), Errno> {
     while at < end {
         let length = (end - at).min(CHUNK_BYTES as u64) as usize;
-        match rustix::io::pwrite(file, &ZEROS[..length], at) {
+        match fs::pwrite(file, &ZEROS[..length], at) {
             Ok(0) => return Err(Errno::EIO),
             Ok(n) => at += n as u64,
             Err(Sys::INTR) => {}
@@ -217,11 +217,11 @@ fn write_zeros(file: &OwnedFd, mut at: u64, end: u64) -> Result<(), Errno> {
 
 /// Copies bytes from (file, offset) to (file, offset). File systems with reflinks share them. Answers how many: fewer
 /// than `length` at the end of the source, or where an error came behind them.
-pub fn copy_range((source, from): (&OwnedFd, u64), (target, to): (&OwnedFd, u64), length: u64) -> Result<u64, Errno> {
+pub fn copy_range((source, from): (&File, u64), (target, to): (&File, u64), length: u64) -> Result<u64, Errno> {
     let mut copied = 0;
     while copied < length {
-        let (mut from, mut to, rest) = (from + copied, to + copied, length - copied);
-        let step = match rustix::fs::copy_file_range(source, Some(&mut from), target, Some(&mut to), rest as usize) {
+        let (from, to, rest) = (from + copied, to + copied, length - copied);
+        let step = match fs::copy_file_range(source, from, target, to, rest as usize) {
             // What the kernel does not copy is read and written.
             Ok(0) | Err(Sys::OPNOTSUPP | Sys::NOSYS | Sys::XDEV | Sys::INVAL) => {
                 copy_chunk((source, from), (target, to), rest)
@@ -239,16 +239,16 @@ pub fn copy_range((source, from): (&OwnedFd, u64), (target, to): (&OwnedFd, u64)
     Ok(copied)
 }
 
-fn copy_chunk((source, from): (&OwnedFd, u64), (target, to): (&OwnedFd, u64), length: u64) -> Result<usize, Sys> {
+fn copy_chunk((source, from): (&File, u64), (target, to): (&File, u64), length: u64) -> Result<usize, Sys> {
     let mut chunk = vec![0; length.min(CHUNK_BYTES as u64) as usize];
-    let count = rustix::io::pread(source, &mut chunk[..], from)?;
-    rustix::io::pwrite(target, &chunk[..count], to)
+    let count = fs::pread(source, &mut chunk[..], from)?;
+    fs::pwrite(target, &chunk[..count], to)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+    use std::os::unix::fs::FileExt as _;
 
     const DIRS: [&str; 2] = ["/dev/shm", "/var/tmp"];
     /// A file of data, hole, data.
@@ -259,23 +259,20 @@ mod tests {
         (0..SIZE).map(byte).collect()
     }
 
-    fn file_in(dir: &str) -> OwnedFd {
+    fn file_in(dir: &str) -> File {
         let file = tempfile::tempfile_in(dir).unwrap();
         let content = content();
         file.write_all_at(&content[..200_000], 0).unwrap();
         file.write_all_at(&content[401_408..], 401_408).unwrap();
-        file.into()
+        File::Linux(file.into())
     }
 
-    fn read(file: &OwnedFd) -> Vec<u8> {
-        let file = std::fs::File::from(file.try_clone().unwrap());
-        let mut content = vec![0; file.metadata().unwrap().len() as usize];
-        file.read_exact_at(&mut content, 0).unwrap();
-        content
+    fn read(file: &File) -> Vec<u8> {
+        file.read_all().unwrap()
     }
 
-    fn blocks(file: &OwnedFd) -> u64 {
-        std::fs::File::from(file.try_clone().unwrap()).metadata().unwrap().blocks()
+    fn blocks(file: &File) -> u64 {
+        fs::fstat(file).unwrap().st_blocks as u64
     }
 
     #[test]
@@ -320,7 +317,7 @@ mod tests {
             assert_eq!(blocks(&file), before, "{dir}");
             write_out(&file, Allocation::Reserve { keeps_size: false }, 0, SIZE as u64).unwrap();
             // ext4 allocates when it writes back.
-            rustix::fs::fsync(&file).unwrap();
+            fs::fsync(&file).unwrap();
             assert!(blocks(&file) * 512 >= SIZE as u64, "{dir}");
         }
     }

@@ -8,11 +8,13 @@
 use super::{PosixStore, errno};
 use crate::brick::records::effect::{Effect, Item, Place, Stamp, Step};
 use crate::brick::records::meta::Meta;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fd::AsFd;
 
 /// The smallest page size.
 const PAGE_BYTES: u64 = 4096;
@@ -91,7 +93,7 @@ fn is_past(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             continue;
         }
         match store.dir(&place.parent()) {
-            Ok(dir) if modified(&*dir)? > effect.time => return Ok(true),
+            Ok(dir) if modified(&dir)? > effect.time => return Ok(true),
             Ok(_) | Err(Errno::ENOENT) => {}
             Err(error) => return Err(error),
         }
@@ -160,7 +162,7 @@ fn is_left(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, Errn
     match step {
         Step::Write { gfid, offset, length, append: true } => {
             let file = store.file(&Gfid(*gfid))?;
-            let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
+            let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
             Ok(size >= offset + u64::from(*length))
         }
         Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!is_before(store, &Gfid(*gfid), at)?),
@@ -179,32 +181,36 @@ fn redo_write(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, E
         return Ok(true);
     }
     let file = store.file(&Gfid(*gfid))?;
-    let size = rustix::fs::fstat(&*file).map_err(errno)?.st_size as u64;
+    let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
     let end = offset + u64::from(*length);
     if size > end && !store.mount.lost_power() {
         // A backup has applied a later write beyond the append first, so the size proves nothing.
-        return has_tail(&*file, *offset, end);
+        return has_tail(&file, *offset, end);
     }
     if size >= end {
         return Ok(true);
     }
+    #[cfg(test)]
+    if Mistake::RedoTrustsAppend.is_planted() {
+        return Ok(true);
+    }
     if size > *offset {
-        rustix::fs::ftruncate(&*file, *offset).map_err(errno)?;
+        fs::ftruncate(&file, *offset).map_err(errno)?;
     }
     Ok(false)
 }
 
 /// Whether the last page of a range holds any data. An interrupted write ends at a page boundary. A complete write that ends
 /// in zeros counts as interrupted, and the primary sends it again.
-fn has_tail(file: impl AsFd, start: u64, end: u64) -> Result<bool, Errno> {
+fn has_tail(file: &File, start: u64, end: u64) -> Result<bool, Errno> {
     let from = start.max(end.saturating_sub(1) / PAGE_BYTES * PAGE_BYTES);
     let mut tail = vec![0u8; (end - from) as usize];
-    let read = rustix::io::pread(file, &mut tail[..], from).map_err(errno)?;
+    let read = fs::pread(file, &mut tail[..], from).map_err(errno)?;
     Ok(start == end || tail[..read].iter().any(|byte| *byte != 0))
 }
 
-fn modified(dir: impl AsFd) -> Result<Timestamp, Errno> {
-    let stat = rustix::fs::fstat(dir).map_err(errno)?;
+fn modified(dir: &File) -> Result<Timestamp, Errno> {
+    let stat = fs::fstat(dir).map_err(errno)?;
     Ok(Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 })
 }
 

@@ -14,16 +14,15 @@ use super::disk_error::{DiskError, lock};
 use super::{PosixStore, errno, open_dir};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::Flush;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_host::host_facts::{is_older, kernel_release};
-use brickfs_host::page_cache;
+use brickfs_host::host_facts::is_older;
 use lru::LruCache;
 use rustix::fs::{Timespec, Timestamps};
-use std::fs::{self, File};
 use std::num::NonZeroUsize;
-use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -49,7 +48,7 @@ pub(super) struct Syncing {
 
 /// The system calls. They run outside the volume's lock, and each holds one turn until its result is recorded.
 struct SyncCalls {
-    root: OwnedFd,
+    root: File,
     error: DiskError,
     flushes_begun: AtomicU64,
     flushes_ended: AtomicU64,
@@ -71,13 +70,13 @@ impl SyncCalls {
             return self.error.record(Ok(()));
         }
         let number = self.flushes_begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let result = self.error.record(rustix::fs::syncfs(&self.root).map_err(errno));
+        let result = self.error.record(fs::syncfs(&self.root).map_err(errno));
         self.flushes_ended.store(number, Ordering::SeqCst);
         result
     }
 
-    fn on_file(&self, file: &OwnedFd, call: impl FnOnce(&OwnedFd) -> rustix::io::Result<()>) -> Result<(), Errno> {
-        let _turn = lock(&self.file_turns[file.as_raw_fd() as usize % FILE_TURNS]);
+    fn on_file(&self, file: &File, call: impl FnOnce(&File) -> rustix::io::Result<()>) -> Result<(), Errno> {
+        let _turn = lock(&self.file_turns[file.as_linux().map_or(0, |fd| fd.as_raw_fd()) as usize % FILE_TURNS]);
         self.error.record(call(file).map_err(errno))
     }
 
@@ -87,27 +86,27 @@ impl SyncCalls {
     }
 
     /// Syncs the objects and the log, and commits the journal.
-    fn commit(&self, objects: &[Arc<OwnedFd>], log: &File) -> Result<(), Errno> {
+    fn commit(&self, objects: &[Arc<File>], log: &File) -> Result<(), Errno> {
         let now = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
-        self.error.record(rustix::fs::futimens(log, &times).map_err(errno))?;
+        self.error.record(fs::futimens(log, &times).map_err(errno))?;
         // Then one commit of the journal is for all of them.
-        page_cache::start_writeback(log);
-        objects.iter().skip(1).for_each(|object| page_cache::start_writeback(&**object));
-        objects.iter().try_for_each(|object| self.on_file(object, |file| rustix::fs::fsync(file)))?;
+        fs::start_writeback(log);
+        objects.iter().skip(1).for_each(|object| fs::start_writeback(object));
+        objects.iter().try_for_each(|object| self.on_file(object, fs::fsync))?;
         self.on_log(|| Ok(log.sync_all()?))
     }
 }
 
 impl Syncing {
-    pub(super) fn of(root: &OwnedFd, device: u64, error: DiskError) -> Result<Syncing, Errno> {
-        let keeps_order = match rustix::fs::fstatfs(root).map_err(errno)?.f_type {
+    pub(super) fn of(root: &File, device: u64, error: DiskError) -> Result<Syncing, Errno> {
+        let keeps_order = match fs::fstatfs(root).map_err(errno)?.f_type {
             libc::XFS_SUPER_MAGIC | libc::TMPFS_MAGIC => true,
             libc::EXT4_SUPER_MAGIC => has_journal(device).unwrap_or(false),
             _ => false,
         };
         let calls = SyncCalls {
-            root: open_dir(root.as_fd(), b".")?,
+            root: open_dir(&root, b".")?,
             error,
             flushes_begun: AtomicU64::new(0),
             flushes_ended: AtomicU64::new(0),
@@ -117,8 +116,8 @@ impl Syncing {
         };
         Ok(Syncing {
             keeps_order,
-            syncfs_misses_data_errors: is_older(&kernel_release(), (5, 8)),
-            syncfs_misses_journal_errors: is_older(&kernel_release(), (5, 17)),
+            syncfs_misses_data_errors: is_older(&fs::kernel_release(root), (5, 8)),
+            syncfs_misses_journal_errors: is_older(&fs::kernel_release(root), (5, 17)),
             closed: LruCache::sparse(CLOSED_MAX),
             others_covered_by: 0,
             calls: Arc::new(calls),
@@ -137,11 +136,11 @@ impl Syncing {
     }
 
     /// Takes the files that the descriptor cache has evicted. They may have unflushed writes.
-    pub(super) fn close(&mut self, evicted: Vec<(Gfid, Arc<OwnedFd>)>) {
+    pub(super) fn close(&mut self, evicted: Vec<(Gfid, Arc<File>)>) {
         for (gfid, file) in evicted {
             if self.syncfs_misses_data_errors {
                 // The next sync returns the error.
-                self.calls.on_file(&file, page_cache::finish_writeback).ok();
+                self.calls.on_file(&file, fs::finish_writeback).ok();
             } else if let Some((_, flush)) = self.closed.push(gfid, self.calls.next_flush()).filter(|old| old.0 != gfid)
             {
                 self.others_covered_by = self.others_covered_by.max(flush);
@@ -173,8 +172,9 @@ impl Syncing {
 /// Whether the ext4 on a device has one, as sysfs says.
 fn has_journal(device: u64) -> Option<bool> {
     let block =
-        fs::read_link(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device))).ok()?;
-    let task = fs::read_to_string(Path::new("/sys/fs/ext4").join(block.file_name()?).join("journal_task")).ok()?;
+        std::fs::read_link(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+            .ok()?;
+    let task = std::fs::read_to_string(Path::new("/sys/fs/ext4").join(block.file_name()?).join("journal_task")).ok()?;
     Some(task.trim() != "<none>")
 }
 
@@ -185,7 +185,7 @@ pub fn flusher(store: &PosixStore) -> Flush {
     let (calls, log) = (calls.clone(), syncfs_misses_journal_errors.then(|| store.log.file()));
     Box::new(move || {
         calls.flush()?;
-        files.iter().try_for_each(|file| calls.on_file(file, page_cache::finish_writeback))?;
+        files.iter().try_for_each(|file| calls.on_file(file, fs::finish_writeback))?;
         log.map_or(Ok(()), |log| calls.commit(&[], &log?))
     })
 }
@@ -205,7 +205,7 @@ pub fn fsyncer(store: &mut PosixStore, gfid: &Gfid, data_only: bool) -> Result<F
     let (calls, flush) = (store.syncing.calls.clone(), flusher_for(store, &[*gfid]));
     Ok(Box::new(move || {
         flush()?;
-        calls.on_file(&file, |file| if data_only { rustix::fs::fdatasync(file) } else { rustix::fs::fsync(file) })
+        calls.on_file(&file, |file| if data_only { fs::fdatasync(file) } else { fs::fsync(file) })
     }))
 }
 
@@ -217,7 +217,7 @@ pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
 }
 
 /// The objects and the log. `None`: that will not do, or one of them cannot be opened.
-fn open_to_sync(store: &mut PosixStore, objects: &[Gfid]) -> Option<(Vec<Arc<OwnedFd>>, File)> {
+fn open_to_sync(store: &mut PosixStore, objects: &[Gfid]) -> Option<(Vec<Arc<File>>, File)> {
     if objects.len() > OBJECTS_MAX || !store.syncing.keeps_order {
         return None;
     }
@@ -225,7 +225,7 @@ fn open_to_sync(store: &mut PosixStore, objects: &[Gfid]) -> Option<(Vec<Arc<Own
 }
 
 /// Opens a file or a directory.
-fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
+fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
     match store.meta(gfid)?.kind {
         Kind::File => store.file(gfid).map(Some),
         Kind::Directory => store.dir(gfid).map(Some),

@@ -7,12 +7,12 @@ use super::dirs::limbo_gfid;
 use super::{PosixStore, errno, own_names};
 use crate::brick::records::effect::{Item, Old, Place, Rest, Stamp, Step};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
 use rustix::fs::AtFlags;
 use rustix::io::Errno as Sys;
-use std::os::fd::AsFd as _;
 
 /// How `Finish` goes about one item.
 struct Finishing<'a> {
@@ -117,11 +117,11 @@ impl PosixStore {
             self.seen.clear();
             // The name may be back after a restart, and parked still: rename(2) leaves two links of one file alone.
             if self.parked_links.contains_key(&gfid)
-                && rustix::fs::unlinkat(&self.parked, how.parked_name(index), AtFlags::empty()).is_ok()
+                && fs::unlinkat(&self.parked, how.parked_name(index), AtFlags::empty()).is_ok()
             {
                 self.uncount_parked(&gfid);
             }
-            rustix::fs::renameat(&*parent, &place.name[..], &self.parked, how.parked_name(index)).map_err(errno)?;
+            fs::renameat(&parent, &place.name[..], &self.parked, how.parked_name(index)).map_err(errno)?;
             *self.parked_links.entry(gfid).or_insert(0) += 1;
         }
         self.mark(&gfid, how.at)
@@ -133,7 +133,7 @@ impl PosixStore {
         let parent_dir = self.physical_dir(&parent)?;
         let parked = how.parked_name(index);
         self.seen.clear();
-        unless(rustix::fs::renameat(&*parent_dir, &name[..], &self.parked, parked.as_str()), Sys::NOENT)?;
+        unless(fs::renameat(&parent_dir, &name[..], &self.parked, parked.as_str()), Sys::NOENT)?;
         self.dirs.pop(&gfid);
         self.metas.pop(&gfid);
         self.parked_dirs.insert(gfid);
@@ -167,10 +167,7 @@ impl PosixStore {
                 }
                 let parent_dir = self.physical_dir(&parent)?;
                 self.seen.clear();
-                unless(
-                    rustix::fs::renameat(&self.parked, how.parked_name(index), &*parent_dir, &name[..]),
-                    Sys::NOENT,
-                )?;
+                unless(fs::renameat(&self.parked, how.parked_name(index), &parent_dir, &name[..]), Sys::NOENT)?;
                 self.parked_dirs.remove(&Gfid(*gfid));
                 Ok(())
             }
@@ -194,10 +191,10 @@ impl PosixStore {
         self.free_name(place, Some(gfid))?;
         let parent = self.dir(&place.parent())?;
         self.seen.clear();
-        match rustix::fs::renameat(&self.parked, how.parked_name(index), &*parent, &place.name[..]) {
+        match fs::renameat(&self.parked, how.parked_name(index), &parent, &place.name[..]) {
             Ok(()) => {
                 // Where the name was back already, rename(2) has left both links.
-                unless(rustix::fs::unlinkat(&self.parked, how.parked_name(index), AtFlags::empty()), Sys::NOENT)?;
+                unless(fs::unlinkat(&self.parked, how.parked_name(index), AtFlags::empty()), Sys::NOENT)?;
                 self.uncount_parked(&gfid);
             }
             Err(Sys::NOENT) => {} // it was never taken
@@ -225,12 +222,12 @@ impl PosixStore {
     ) -> Result<(), Errno> {
         let name = parked_name(tx, index);
         let Some(rest) = rest else {
-            unless(rustix::fs::unlinkat(&self.parked, name, AtFlags::REMOVEDIR), Sys::NOENT)?;
+            unless(fs::unlinkat(&self.parked, name, AtFlags::REMOVEDIR), Sys::NOENT)?;
             self.parked_dirs.remove(&gfid);
             self.claims.clear(&gfid)?;
             return self.forget_dir(&gfid);
         };
-        match rustix::fs::unlinkat(&self.parked, name, AtFlags::empty()) {
+        match fs::unlinkat(&self.parked, name, AtFlags::empty()) {
             Ok(()) => self.uncount_parked(&gfid),
             Err(Sys::NOENT) => {}
             Err(error) => return Err(errno(error)),
@@ -240,8 +237,8 @@ impl PosixStore {
 
     /// What an earlier process has parked.
     pub(super) fn count_parked_links(&mut self) -> Result<(), Errno> {
-        for name in own_names(self.parked.as_fd())? {
-            let path = super::proc_path(self.parked.as_fd(), &name);
+        for name in own_names(&self.parked)? {
+            let path = super::proc_path(&self.parked, &name);
             let meta = match self.read_meta_at(&path) {
                 Ok(meta) => meta,
                 Err(super::ReadError::Errno(error)) => return Err(error),

@@ -10,15 +10,13 @@ use super::{DOT_DIR, errno, open_beneath, open_dir, own_names};
 use crate::brick::records::effect::{Commitment, Item};
 use crate::brick::records::meta::Position;
 use crate::brick::store::PendingPart;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::RECORD_MAX_BYTES;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// Longest text. A record comes from one log record, and escaping at most doubles its length.
@@ -45,19 +43,19 @@ pub struct TxState {
 
 /// The directories `.brickfs/pending` and `.brickfs/commits`.
 pub(super) struct TxRecords {
-    root: Arc<OwnedFd>,
-    pending: OwnedFd,
-    commits: OwnedFd,
-    tmp: Arc<OwnedFd>,
+    root: Arc<File>,
+    pending: File,
+    commits: File,
+    tmp: Arc<File>,
 }
 
 impl TxRecords {
-    pub fn new(root: Arc<OwnedFd>, pending: OwnedFd, commits: OwnedFd, tmp: Arc<OwnedFd>) -> TxRecords {
+    pub fn new(root: Arc<File>, pending: File, commits: File, tmp: Arc<File>) -> TxRecords {
         TxRecords { root, pending, commits, tmp }
     }
 
     /// `pending` and `commits`, for scans.
-    pub fn dirs(&self) -> [&OwnedFd; 2] {
+    pub fn dirs(&self) -> [&File; 2] {
         [&self.pending, &self.commits]
     }
 
@@ -70,42 +68,42 @@ impl TxRecords {
         items: &[Item],
         since: Position,
     ) -> Result<(), Errno> {
-        self.put_record(self.pending.as_fd(), &pending_name(tx, part), &pending_text(coordinator, items, since))
+        self.put_record(&self.pending, &pending_name(tx, part), &pending_text(coordinator, items, since))
     }
 
     /// Everything of the transaction is done here, and others may use its names: after a restart it must not
     /// be done again over what they did.
     pub fn mark_finished(&self, tx: &TxId) -> Result<(), Errno> {
         let finished = format!("{}{FINISHED}", pending_name(tx, 0));
-        unless(rustix::fs::renameat(&self.pending, pending_name(tx, 0), &self.pending, finished), Sys::NOENT)
+        unless(fs::renameat(&self.pending, pending_name(tx, 0), &self.pending, finished), Sys::NOENT)
     }
 
     /// Removes all parts of a transaction.
     pub fn drop_pending(&self, tx: &TxId, parts: u16) -> Result<(), Errno> {
         // From the last to the first, which carries the mark of all.
         for part in (0..parts).rev() {
-            unless(rustix::fs::unlinkat(&self.pending, pending_name(tx, part), AtFlags::empty()), Sys::NOENT)?;
+            unless(fs::unlinkat(&self.pending, pending_name(tx, part), AtFlags::empty()), Sys::NOENT)?;
         }
         let finished = format!("{}{FINISHED}", pending_name(tx, 0));
-        unless(rustix::fs::unlinkat(&self.pending, finished, AtFlags::empty()), Sys::NOENT)
+        unless(fs::unlinkat(&self.pending, finished, AtFlags::empty()), Sys::NOENT)
     }
 
     /// Records the coordinator's decision to commit.
     pub fn commit(&self, tx: &TxId, commitment: &Commitment) -> Result<(), Errno> {
-        self.put_record(self.commits.as_fd(), &tx.hex(), &commit_text(commitment))
+        self.put_record(&self.commits, &tx.hex(), &commit_text(commitment))
     }
 
     /// Records that a commit is on the disks of all participants.
     pub fn mark_flushed(&self, tx: &TxId) -> Result<(), Errno> {
         let flushed = format!("{}{FLUSHED}", tx.hex());
-        unless(rustix::fs::renameat(&self.commits, tx.hex(), &self.commits, flushed), Sys::NOENT)
+        unless(fs::renameat(&self.commits, tx.hex(), &self.commits, flushed), Sys::NOENT)
     }
 
     /// Removes a commit record.
     pub fn forget(&self, tx: &TxId) -> Result<(), Errno> {
-        unless(rustix::fs::unlinkat(&self.commits, tx.hex(), AtFlags::empty()), Sys::NOENT)?;
+        unless(fs::unlinkat(&self.commits, tx.hex(), AtFlags::empty()), Sys::NOENT)?;
         let flushed = format!("{}{FLUSHED}", tx.hex());
-        unless(rustix::fs::unlinkat(&self.commits, flushed, AtFlags::empty()), Sys::NOENT)
+        unless(fs::unlinkat(&self.commits, flushed, AtFlags::empty()), Sys::NOENT)
     }
 
     /// All prepared parts, oldest first.
@@ -135,17 +133,16 @@ impl TxRecords {
     pub fn read_tx(&self, gfid: &Gfid) -> Result<Option<TxState>, Errno> {
         let tx = TxId(gfid.0);
         let mut state = TxState::default();
-        if let Some(text) = read_record(self.pending.as_fd(), format!("{}{FINISHED}", pending_name(&tx, 0)).as_bytes())?
-        {
+        if let Some(text) = read_record(&self.pending, format!("{}{FINISHED}", pending_name(&tx, 0)).as_bytes())? {
             (state.parts, state.is_finished) = (vec![text], true);
         }
         for part in state.parts.len() as u16..u16::MAX {
-            let Some(text) = read_record(self.pending.as_fd(), pending_name(&tx, part).as_bytes())? else { break };
+            let Some(text) = read_record(&self.pending, pending_name(&tx, part).as_bytes())? else { break };
             state.parts.push(text);
         }
-        state.commit = read_record(self.commits.as_fd(), tx.hex().as_bytes())?;
+        state.commit = read_record(&self.commits, tx.hex().as_bytes())?;
         if state.commit.is_none() {
-            state.commit = read_record(self.commits.as_fd(), format!("{}{FLUSHED}", tx.hex()).as_bytes())?;
+            state.commit = read_record(&self.commits, format!("{}{FLUSHED}", tx.hex()).as_bytes())?;
             state.is_flushed = state.commit.is_some();
         }
         Ok((state != TxState::default()).then_some(state))
@@ -167,15 +164,15 @@ impl TxRecords {
         let (first, finished) = (pending_name(&tx, 0), format!("{}{FINISHED}", pending_name(&tx, 0)));
         for (part, text) in wanted.parts.iter().enumerate() {
             let name = if part == 0 && wanted.is_finished { finished.clone() } else { pending_name(&tx, part as u16) };
-            self.put_record(self.pending.as_fd(), &name, text)?;
+            self.put_record(&self.pending, &name, text)?;
         }
         for part in (wanted.parts.len()..here.parts.len()).rev() {
-            unless(rustix::fs::unlinkat(&self.pending, pending_name(&tx, part as u16), AtFlags::empty()), Sys::NOENT)?;
+            unless(fs::unlinkat(&self.pending, pending_name(&tx, part as u16), AtFlags::empty()), Sys::NOENT)?;
         }
         let (plain, flushed) = (tx.hex(), format!("{}{FLUSHED}", tx.hex()));
         if let Some(text) = &wanted.commit {
             let name = if wanted.is_flushed { &flushed } else { &plain };
-            self.put_record(self.commits.as_fd(), name, text)?;
+            self.put_record(&self.commits, name, text)?;
         }
         let is_kept = |flag: bool, some: bool| some && flag;
         let (parts, commit) = (!wanted.parts.is_empty(), wanted.commit.is_some());
@@ -186,14 +183,14 @@ impl TxRecords {
             (&self.commits, &flushed, is_kept(wanted.is_flushed, commit)),
         ] {
             if !stays {
-                unless(rustix::fs::unlinkat(dir, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
+                unless(fs::unlinkat(dir, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
             }
         }
         Ok(())
     }
 
     /// Creates or replaces a record atomically.
-    fn put_record(&self, dir: BorrowedFd<'_>, name: &str, text: &[u8]) -> Result<(), Errno> {
+    fn put_record(&self, dir: &File, name: &str, text: &[u8]) -> Result<(), Errno> {
         match put_symlink(&self.tmp, dir, name.as_bytes(), text) {
             Err(Errno::ENAMETOOLONG) => {}
             done => return done,
@@ -204,37 +201,36 @@ impl TxRecords {
         if read_record(dir, name.as_bytes()).is_ok_and(|old| old.as_deref() == Some(text)) {
             return Ok(());
         }
-        let stored = self.stage(text).and_then(|()| rustix::fs::renameat(&self.tmp, STAGED, dir, name).map_err(errno));
+        let stored = self.stage(text).and_then(|()| fs::renameat(&self.tmp, STAGED, dir, name).map_err(errno));
         if stored.is_err() {
-            unless(rustix::fs::unlinkat(&self.tmp, STAGED, AtFlags::empty()), Sys::NOENT)?;
+            unless(fs::unlinkat(&self.tmp, STAGED, AtFlags::empty()), Sys::NOENT)?;
         }
         stored
     }
 
     fn stage(&self, text: &[u8]) -> Result<(), Errno> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let staged = rustix::fs::openat(&self.tmp, STAGED, flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
-        let mut file = File::from(staged);
-        file.write_all(text)?;
-        Ok(file.sync_all()?)
+        let staged = fs::openat(&self.tmp, STAGED, flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
+        staged.write_all_at(text, 0)?;
+        Ok(staged.sync_all()?)
     }
 
     /// Opens a directory by its path, so that one that was removed is an error and does not appear empty.
-    fn reopen(&self, name: &str) -> Result<OwnedFd, Errno> {
-        open_dir(self.root.as_fd(), format!("{DOT_DIR}/{name}").as_bytes())
+    fn reopen(&self, name: &str) -> Result<File, Errno> {
+        open_dir(&self.root, format!("{DOT_DIR}/{name}").as_bytes())
     }
 }
 
 /// Reads all records of one directory. A damaged entry is described in `damage` and skipped.
 fn read_all<T>(
-    dir: &OwnedFd,
+    dir: &File,
     what: &str,
     read: impl Fn(&[u8], &[u8]) -> Option<T>,
     damage: &mut Vec<String>,
 ) -> Result<Vec<T>, Errno> {
     let mut records = Vec::new();
-    for name in own_names(dir.as_fd())? {
-        let record = match read_record(dir.as_fd(), &name) {
+    for name in own_names(&dir)? {
+        let record = match read_record(&dir, &name) {
             Ok(text) => text.and_then(|text| read(&name, &text)),
             Err(Errno::EINVAL) => None,
             Err(error) => return Err(error),
@@ -248,20 +244,18 @@ fn read_all<T>(
 }
 
 /// The text of a record; `None` if the name does not exist. EINVAL if the entry cannot be a record.
-fn read_record(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<Vec<u8>>, Errno> {
-    match rustix::fs::readlinkat(dir, name, Vec::new()) {
-        Ok(text) => return Ok(Some(text.into_bytes())),
+fn read_record(dir: &File, name: &[u8]) -> Result<Option<Vec<u8>>, Errno> {
+    match fs::readlinkat(dir, name) {
+        Ok(text) => return Ok(Some(text)),
         Err(Sys::NOENT) => return Ok(None),
         Err(Sys::INVAL) => {}
         Err(error) => return Err(errno(error)),
     }
-    let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    let stat = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
     if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() || stat.st_size as u64 > TEXT_MAX_BYTES {
         return Err(Errno::EINVAL);
     }
-    let mut text = Vec::new();
-    File::from(open_beneath(dir, name, OFlags::RDONLY)?).read_to_end(&mut text)?;
-    Ok(Some(text))
+    Ok(Some(open_beneath(dir, name, OFlags::RDONLY)?.read_all()?))
 }
 
 fn without_suffix<'a>(name: &'a [u8], suffix: &str) -> (&'a [u8], bool) {

@@ -5,22 +5,22 @@ use super::{PosixStore, handle_path};
 use crate::brick::records::effect::{Place, Stamp};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::renameat;
 use rustix::io::Errno as Sys;
 
 /// From now on only open descriptors keep the file.
 pub(super) fn make_orphan(store: &mut PosixStore, gfid: Gfid) -> Result<(), Errno> {
     store.orphaned.insert(gfid);
-    unless(renameat(&store.handles, handle_path(&gfid), &store.orphans, gfid.hex()), Sys::NOENT)
+    unless(fs::renameat(&store.handles, handle_path(&gfid), &store.orphans, gfid.hex()), Sys::NOENT)
 }
 
 /// Gives a file its first name. It leaves `orphans` before that, so a sweep never deletes the handle of a named file.
 pub(super) fn link(store: &mut PosixStore, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {
     let handle = handle_path(&gfid);
     store.make_bucket(&gfid)?;
-    unless(renameat(&store.orphans, gfid.hex(), &store.handles, handle.as_str()), Sys::NOENT)?;
+    unless(fs::renameat(&store.orphans, gfid.hex(), &store.handles, handle.as_str()), Sys::NOENT)?;
     store.orphaned.remove(&gfid);
     if let Err(error) = store.link_handle(&handle, place, gfid) {
         // After a power loss the flag can be left on a file that has a name.

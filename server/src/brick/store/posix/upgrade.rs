@@ -2,7 +2,8 @@
 
 use crate::brick::records::format::{has_cluster_7, note_cluster_7};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A full disk can refuse the record.
 const RETRY_EVERY: Duration = Duration::from_secs(5);

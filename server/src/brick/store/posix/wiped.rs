@@ -6,9 +6,9 @@
 
 use super::{PosixStore, errno, handle_path, open_dir};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
-use rustix::fs::{AtFlags, Dir};
-use std::os::fd::AsFd as _;
+use rustix::fs::AtFlags;
 
 /// Files that are looked at of those whose handles begin with one byte, evenly spread: a brick that is whole may have millions
 /// below names with a dot.
@@ -16,13 +16,13 @@ const LOOKED_AT_MAX: usize = 64;
 
 /// Whether the brick's own directories were removed while it is open. Asks no disk.
 pub fn is_wiped(store: &PosixStore) -> bool {
-    [&*store.tmp, &store.handles].into_iter().any(|dir| rustix::fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
+    [&*store.tmp, &store.handles].into_iter().any(|dir| fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
 }
 
 /// Whether it was emptied a moment ago, at the price of one fstat(2) where it was not. An effect sets the mtime of the root
 /// directory itself; who leaves that to the kernel, which makes it the ctime, is a hand.
 pub fn was_emptied(store: &mut PosixStore) -> bool {
-    let Ok(root) = rustix::fs::fstat(&*store.root) else { return false };
+    let Ok(root) = fs::fstat(&store.root) else { return false };
     let ctime = (root.st_ctime, root.st_ctime_nsec);
     if ctime != (root.st_mtime, root.st_mtime_nsec) || ctime == store.empty_at || has_shown_names(store) != Ok(false) {
         return false;
@@ -33,8 +33,8 @@ pub fn was_emptied(store: &mut PosixStore) -> bool {
 
 /// Whether its root has a name that does not begin with a dot.
 pub fn has_shown_names(store: &PosixStore) -> Result<bool, Errno> {
-    for entry in Dir::new(open_dir(store.root.as_fd(), b".")?).map_err(errno)? {
-        if !entry.map_err(errno)?.file_name().to_bytes().starts_with(b".") {
+    for entry in fs::entries(open_dir(&store.root, b".")?).map_err(errno)? {
+        if !entry.map_err(errno)?.name.starts_with(b".") {
             return Ok(true);
         }
     }
@@ -47,7 +47,7 @@ pub fn has_nameless_file(store: &PosixStore) -> Result<bool, Errno> {
         let mut files = store.handles(first)?;
         files.retain(|(_, is_dir)| !is_dir);
         for (gfid, _) in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
-            let stat = rustix::fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
+            let stat = fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
             if stat.map_err(errno)?.st_nlink == 1 {
                 return Ok(true);
             }

@@ -4,17 +4,17 @@
 use super::{KEPT_CAPABILITY, PosixStore, object};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{DataFile as _, Reserved};
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::errno;
 use crate::brick::store::posix::ranges::Disk;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::{SeekFrom, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{SeekFrom, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 
 const CAPABILITY: &str = "security.capability";
 /// More than any version of it takes.
@@ -80,7 +80,7 @@ mod raw {
 }
 
 /// Where data or a hole begins, `end` if not before it.
-fn next(disk: Disk, file: &OwnedFd, to: SeekFrom, end: u64) -> Result<u64, Errno> {
+fn next(disk: Disk, file: &File, to: SeekFrom, end: u64) -> Result<u64, Errno> {
     match disk.seek(file, to) {
         Ok(at) => Ok(at.min(end)),
         Err(Errno::ENXIO) => Ok(end),
@@ -88,17 +88,10 @@ fn next(disk: Disk, file: &OwnedFd, to: SeekFrom, end: u64) -> Result<u64, Errno
     }
 }
 
-fn read_exactly(file: &OwnedFd, offset: u64, length: usize) -> Result<Vec<u8>, Errno> {
+fn read_exactly(file: &File, offset: u64, length: usize) -> Result<Vec<u8>, Errno> {
     let mut bytes = vec![0; length];
-    let mut filled = 0;
-    while filled < length {
-        match rustix::io::pread(file, &mut bytes[filled..], offset + filled as u64) {
-            Ok(0) => break, // cut meanwhile: the rest is behind the end
-            Ok(count) => filled += count,
-            Err(Sys::INTR) => {}
-            Err(error) => return Err(errno(error)),
-        }
-    }
+    // The file may have been truncated meanwhile.
+    let filled = file.read_up_to(&mut bytes, offset)?;
     bytes.truncate(filled);
     Ok(bytes)
 }
@@ -106,7 +99,7 @@ fn read_exactly(file: &OwnedFd, offset: u64, length: usize) -> Result<Vec<u8>, E
 /// What is no hole of a range, at most so many bytes, and where it ends.
 pub fn read_extents(
     disk: Disk,
-    file: &OwnedFd,
+    file: &File,
     (start, limit): (u64, u64),
     max_bytes: usize,
 ) -> Result<(u64, Vec<Extent>), Errno> {
@@ -133,10 +126,10 @@ pub fn read_extents(
 
 /// The capabilities of a file that is about to be written, kept beside them until they are back: who is killed in between
 /// finds them when the same data are healed again.
-fn keep_capability(file: &OwnedFd) -> Result<Option<Vec<u8>>, Errno> {
+fn keep_capability(file: &File) -> Result<Option<Vec<u8>>, Errno> {
     let read = |name: &str| {
         let mut value = [0; CAPABILITY_MAX];
-        match rustix::fs::fgetxattr(file, name, &mut value[..]) {
+        match fs::fgetxattr(file, name, &mut value[..]) {
             Ok(length) => Ok(Some(value[..length].to_vec())),
             Err(Sys::NODATA | Sys::OPNOTSUPP) => Ok(None),
             Err(error) => Err(errno(error)),
@@ -147,21 +140,9 @@ fn keep_capability(file: &OwnedFd) -> Result<Option<Vec<u8>>, Errno> {
     }
     let capability = read(CAPABILITY)?;
     if let Some(capability) = &capability {
-        rustix::fs::fsetxattr(file, KEPT_CAPABILITY, capability, XattrFlags::empty()).map_err(errno)?;
+        fs::fsetxattr(file, KEPT_CAPABILITY, capability).map_err(errno)?;
     }
     Ok(capability)
-}
-
-pub(super) fn write_all(file: &OwnedFd, mut offset: u64, mut bytes: &[u8]) -> Result<(), Errno> {
-    while !bytes.is_empty() {
-        match rustix::io::pwrite(file, bytes, offset) {
-            Ok(0) => return Err(Errno::EIO),
-            Ok(count) => (offset, bytes) = (offset + count as u64, &bytes[count..]),
-            Err(Sys::INTR) => {}
-            Err(error) => return Err(errno(error)),
-        }
-    }
-    Ok(())
 }
 
 /// The data from `start` on, at most so many bytes, and where they end: with the range if the file ends before.
@@ -179,7 +160,7 @@ pub(super) fn read_data(
         _ => return Ok((end, None)),
     }
     let file = store.file(gfid)?;
-    let stat = rustix::fs::fstat(&*file).map_err(errno)?;
+    let stat = fs::fstat(&file).map_err(errno)?;
     let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
     let limit = end.min(stat.st_size as u64);
     let (at, extents) = read_extents(store.disk, &file, (start, limit), max_bytes)?;
@@ -239,7 +220,7 @@ pub(super) fn take_data(
     let mut at = start;
     for extent in &state.extents {
         punch(store, &file, at, extent.offset)?;
-        write_all(&file, extent.offset, &extent.bytes)?;
+        file.write_all_at(&extent.bytes, extent.offset)?;
         at = extent.offset + extent.bytes.len() as u64;
     }
     punch(store, &file, at, end)?;
@@ -247,17 +228,17 @@ pub(super) fn take_data(
         take_reservations(store, &file, start..end, state, reserved)?;
     }
     if let Some(capability) = capability {
-        rustix::fs::fsetxattr(&*file, CAPABILITY, &capability, XattrFlags::empty()).map_err(errno)?;
-        unless(rustix::fs::fremovexattr(&*file, KEPT_CAPABILITY), Sys::NODATA)?;
+        fs::fsetxattr(&file, CAPABILITY, &capability).map_err(errno)?;
+        unless(fs::fremovexattr(&file, KEPT_CAPABILITY), Sys::NODATA)?;
     }
     let mtime = Timespec { tv_sec: state.mtime.sec, tv_nsec: state.mtime.nsec as _ };
     let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
-    rustix::fs::futimens(&*file, &times).map_err(errno)
+    fs::futimens(&file, &times).map_err(errno)
 }
 
 /// Makes what there is of a range a hole.
-fn punch(store: &mut PosixStore, file: &OwnedFd, start: u64, end: u64) -> Result<(), Errno> {
-    let end = end.min(rustix::fs::fstat(file).map_err(errno)?.st_size as u64);
+fn punch(store: &mut PosixStore, file: &File, start: u64, end: u64) -> Result<(), Errno> {
+    let end = end.min(fs::fstat(file).map_err(errno)?.st_size as u64);
     if start >= end {
         return Ok(());
     }
@@ -271,7 +252,7 @@ fn punch(store: &mut PosixStore, file: &OwnedFd, start: u64, end: u64) -> Result
 /// Reserves the `wanted` ranges of a piece, and frees what is reserved here where the primary has nothing.
 fn take_reservations(
     store: &mut PosixStore,
-    file: &OwnedFd,
+    file: &File,
     piece: Range<u64>,
     state: &DataState,
     wanted: &[Range<u64>],

@@ -7,6 +7,7 @@ use super::object::{self, ObjectState};
 use super::{Content, PIECE_MAX_BYTES, PosixStore, place};
 use crate::brick::records::format::DOT_DIR;
 use crate::brick::records::meta::Meta;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::posix::tx_records::TxState;
 use crate::brick::store::posix::{errno, handle_path};
@@ -17,7 +18,6 @@ use brickfs_common::heal::verdict::{KeyState, NOTHING, TOO_MUCH_DATA};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use rustix::fs::AtFlags;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
@@ -67,14 +67,14 @@ pub fn describe(store: &mut PosixStore, key: &Key) -> KeyState {
 
 /// What a read of a file depends on beside its data, which are not looked at, and the file; `None`: there is none. An
 /// error of the disk (`Errno::is_of_disk`): what is here is damaged, or all of the brick is gone.
-pub fn see_file(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<(FileSeen, Arc<OwnedFd>)>, Errno> {
+pub fn see_file(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<(FileSeen, Arc<File>)>, Errno> {
     quietly(store, |store| {
         let Some((meta, _)) = object::record_here(store, gfid)?.filter(|(meta, _)| meta.kind == Kind::File) else {
-            let is_wiped = matches!(store.path.join(DOT_DIR).join("format").try_exists(), Ok(false));
+            let is_wiped = matches!(fs::exists(store.path.join(DOT_DIR).join("format")), Ok(false));
             return if is_wiped { Err(Errno::EIO) } else { Ok(None) };
         };
         let file = store.file(gfid)?;
-        let stat = rustix::fs::fstat(&*file).map_err(errno)?;
+        let stat = fs::fstat(&file).map_err(errno)?;
         let mtime = Timestamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 };
         Ok(Some((FileSeen { effect: meta.position, size: stat.st_size as u64, mtime, data: 0 }, file)))
     })
@@ -124,8 +124,8 @@ fn is_served_by(store: &mut PosixStore, gfid: &Gfid, parent: &Gfid, name: &[u8])
         Some(false) => (&store.handles, handle_path(gfid)),
         None => return Ok(false),
     };
-    let handle = rustix::fs::statat(kept, handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
-    let named = rustix::fs::statat(&*dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    let handle = fs::statat(kept, handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    let named = fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
     Ok(handle.st_ino == named.st_ino)
 }
 
@@ -137,14 +137,14 @@ fn digest_data(store: &mut PosixStore, gfid: &Gfid, range: (u64, u64), max_bytes
 }
 
 /// A digest of what a file has in a range.
-pub fn digest_range(disk: Disk, file: &OwnedFd, range: (u64, u64)) -> Result<u128, Errno> {
+pub fn digest_range(disk: Disk, file: &File, range: (u64, u64)) -> Result<u128, Errno> {
     digest_up_to(disk, file, range, u64::MAX)
 }
 
 /// EFBIG if the range holds more than `max_bytes` of data.
-fn digest_up_to(disk: Disk, file: &OwnedFd, (mut start, end): (u64, u64), mut max_bytes: u64) -> Result<u128, Errno> {
+fn digest_up_to(disk: Disk, file: &File, (mut start, end): (u64, u64), mut max_bytes: u64) -> Result<u128, Errno> {
     let mut blocks = Blocks::new();
-    let end = end.min(rustix::fs::fstat(file).map_err(errno)?.st_size as u64);
+    let end = end.min(fs::fstat(file).map_err(errno)?.st_size as u64);
     while start < end {
         let (behind, extents) = read_extents(disk, file, (start, end), PIECE_MAX_BYTES)?;
         for Extent { offset, bytes } in &extents {

@@ -3,6 +3,7 @@
 use super::{PosixStore, check_place, object, place};
 use crate::brick::records::effect::{Claim, Place};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::{errno, handle_path, proc_path};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -10,7 +11,6 @@ use brickfs_common::ids::Gfid;
 use rustix::fs::AtFlags;
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsFd as _, OwnedFd};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EntryState {
@@ -40,9 +40,7 @@ pub(super) fn take_entry(store: &mut PosixStore, parent: &Gfid, name: &[u8], wan
     let dir = place::any_dir(store, parent)?;
     match (wanted.object, dir) {
         (None, None) => {}
-        (None, Some(dir)) => {
-            place::keeping_times(store, &dir, |store| place::take_out_physical(store, dir.as_fd(), name))?
-        }
+        (None, Some(dir)) => place::keeping_times(store, &dir, |store| place::take_out_physical(store, &dir, name))?,
         (Some((gfid, _)), None) => return refuse(store, &place, &Gfid(gfid), "its directory is missing here"),
         (Some((gfid, Kind::Directory)), Some(dir)) => put_dir_name(store, &Gfid(gfid), &place, &dir)?,
         (Some((gfid, _)), Some(dir)) => put_file_name(store, &Gfid(gfid), &place, &dir)?,
@@ -59,36 +57,36 @@ fn refuse(store: &mut PosixStore, place: &Place, gfid: &Gfid, why: &str) -> Resu
 }
 
 /// A hard link of the handle: by its inode, since a damage may have left another file with this gfid.
-fn put_file_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &OwnedFd) -> Result<(), Errno> {
+fn put_file_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File) -> Result<(), Errno> {
     let (kept, source) = match object::file_is_orphan(store, gfid)? {
-        Some(true) => (store.orphans.as_fd(), gfid.hex()),
-        Some(false) => (store.handles.as_fd(), handle_path(gfid)),
+        Some(true) => (&store.orphans, gfid.hex()),
+        Some(false) => (&store.handles, handle_path(gfid)),
         None => return refuse(store, place, gfid, "it is missing here"),
     };
-    let inode = |dir, name: &[u8]| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_ino);
+    let inode = |dir, name: &[u8]| fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_ino);
     let wanted = inode(kept, source.as_bytes()).map_err(errno)?;
-    match inode(dir.as_fd(), &place.name) {
+    match inode(&dir, &place.name) {
         Ok(here) if here == wanted => return Ok(()),
         Ok(_) | Err(Sys::NOENT) => {}
         Err(error) => return Err(errno(error)),
     }
     let is_orphan = object::file_is_orphan(store, gfid)? == Some(true);
     place::keeping_times(store, dir, |store| {
-        place::take_out_physical(store, dir.as_fd(), &place.name)?;
+        place::take_out_physical(store, &dir, &place.name)?;
         let kept = if is_orphan { &store.orphans } else { &store.handles };
-        rustix::fs::linkat(kept, source.as_str(), dir, &place.name[..], AtFlags::empty()).map_err(errno)
+        fs::linkat(kept, source.as_str(), dir, &place.name[..]).map_err(errno)
     })
 }
 
-fn put_dir_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &OwnedFd) -> Result<(), Errno> {
-    let here = store.read_meta_at(&proc_path(dir.as_fd(), &place.name)).ok().flatten();
+fn put_dir_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File) -> Result<(), Errno> {
+    let here = store.read_meta_at(&proc_path(&dir, &place.name)).ok().flatten();
     if here.is_some_and(|meta| meta.gfid == *gfid) {
         return store.put_dir_handle(gfid, &place.parent(), &place.name);
     }
     if store.parked_dirs.contains(gfid) || place::any_dir(store, gfid)?.is_none() {
         return refuse(store, place, gfid, "it is missing here");
     }
-    place::keeping_times(store, dir, |store| place::take_out_physical(store, dir.as_fd(), &place.name))?;
+    place::keeping_times(store, dir, |store| place::take_out_physical(store, &dir, &place.name))?;
     place::dir_to_limbo(store, gfid)?;
     // A copy that lies above the place and below the directory goes to the limbo.
     if place::put_dir_at(store, gfid, place)?

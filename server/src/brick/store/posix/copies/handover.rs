@@ -8,6 +8,7 @@ use crate::brick::records::handover::{HandoverStep, Image, Piece, PieceReader};
 use crate::brick::records::meta::{META_XATTR, Meta, Position};
 use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -15,9 +16,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
-use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
-use std::os::fd::AsFd as _;
 
 pub(in crate::brick::store::posix) fn apply_handover(
     store: &mut PosixStore,
@@ -33,9 +33,7 @@ pub(in crate::brick::store::posix) fn apply_handover(
         HandoverStep::DropNames { gfid, places } => drop_names(store, gfid, places),
         HandoverStep::AddXattrs { gfid, xattrs } => {
             let reached = object::reach(store, gfid)?.ok_or(Errno::ESTALE)?;
-            let set = |(name, value): &(Vec<u8>, Vec<u8>)| {
-                rustix::fs::lsetxattr(&reached.path, name, value, XattrFlags::empty())
-            };
+            let set = |(name, value): &(Vec<u8>, Vec<u8>)| fs::lsetxattr(&reached.path, name, value);
             xattrs.iter().try_for_each(set).map_err(errno)
         }
         // The position is the old home's, and means nothing to the new one.
@@ -54,7 +52,7 @@ pub(in crate::brick::store::posix) fn apply_handover(
 fn set_dir_mtime(store: &mut PosixStore, gfid: &Gfid, mtime: Timestamp) -> Result<(), Errno> {
     let last_modification = Timespec { tv_sec: mtime.sec, tv_nsec: mtime.nsec.into() };
     let times = Timestamps { last_access: UTIME_OMIT, last_modification };
-    rustix::fs::futimens(&*store.dir(gfid)?, &times).map_err(errno)
+    fs::futimens(&*store.dir(gfid)?, &times).map_err(errno)
 }
 
 /// Runs a change of physical entries that is no change of the directories for programs, such as the making of a copy.
@@ -78,22 +76,22 @@ fn stage_file(
     at: &Stamp,
 ) -> Result<(), Errno> {
     let name = gfid.hex();
-    unless(rustix::fs::unlinkat(&store.tmp, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
+    unless(fs::unlinkat(&store.tmp, name.as_str(), AtFlags::empty()), Sys::NOENT)?;
     if kind == Kind::Symlink {
-        rustix::fs::symlinkat(target, &store.tmp, name.as_str()).map_err(errno)?;
+        fs::symlinkat(&store.tmp, name.as_str(), target).map_err(errno)?;
     } else {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        rustix::fs::openat(&store.tmp, name.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
+        fs::openat(&store.tmp, name.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
     }
     let (btime, ctime, position, spread) = (at.time, at.time, at.position, Vec::new());
     let meta = Meta { gfid, kind, flags: 0, project: 0, btime, ctime, position, home, rdev: 0, subdirs: 0, spread };
-    let path = proc_path(store.tmp.as_fd(), name.as_bytes());
-    rustix::fs::lsetxattr(path, META_XATTR, &store.stored_meta(&meta), XattrFlags::empty()).map_err(errno)?;
+    let path = proc_path(&store.tmp, name.as_bytes());
+    fs::lsetxattr(path, META_XATTR, &store.stored_meta(&meta)).map_err(errno)?;
     // A crash in the middle of an earlier departure or heal can leave a handle without a name.
-    unless(rustix::fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
+    unless(fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
     store.files.pop(&gfid);
     store.orphaned.insert(gfid);
-    rustix::fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno)?;
+    fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno)?;
     store.metas.put(gfid, meta);
     Ok(())
 }
@@ -140,7 +138,7 @@ fn add_names(store: &mut PosixStore, gfid: &Gfid, places: &[Place]) -> Result<bo
     if meta.kind != Kind::Directory && !places.is_empty() {
         let handle = handle_path(gfid);
         store.make_bucket(gfid)?;
-        unless(rustix::fs::renameat(&store.orphans, gfid.hex(), &store.handles, handle.as_str()), Sys::NOENT)?;
+        unless(fs::renameat(&store.orphans, gfid.hex(), &store.handles, handle.as_str()), Sys::NOENT)?;
         store.orphaned.remove(gfid);
         places.iter().try_for_each(|place| store.link_handle(&handle, place, *gfid))?;
     }
@@ -160,7 +158,7 @@ fn drop_names(store: &mut PosixStore, gfid: &Gfid, places: &[Place]) -> Result<(
         if store.bears(gfid, &place.parent(), &place.name)? {
             let parent = store.dir(&place.parent())?;
             store.seen.clear();
-            unless(rustix::fs::unlinkat(&*parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
+            unless(fs::unlinkat(&parent, &place.name[..], AtFlags::empty()), Sys::NOENT)?;
         }
     }
     Ok(())

@@ -5,6 +5,7 @@ use super::digest::{self, digest_of_nothing, digest_range};
 use super::walk::{all_data, each_name, id_of};
 use super::{PosixStore, object, place};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::dirs::limbo_gfid;
 use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::posix::{errno, handle_path, open_beneath, open_dir};
@@ -17,7 +18,6 @@ use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::Key;
 use rustix::fs::{AtFlags, OFlags, SeekFrom};
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// Files up to this are told with their objects, larger ones piece by piece.
@@ -27,18 +27,18 @@ const PIECES_MAX: usize = 256;
 
 /// What reads a brick beside its store.
 pub struct Looker {
-    root: Arc<OwnedFd>,
-    handles: OwnedFd,
-    orphans: OwnedFd,
-    claims: OwnedFd,
-    pending: OwnedFd,
-    commits: OwnedFd,
+    root: Arc<File>,
+    handles: File,
+    orphans: File,
+    claims: File,
+    pending: File,
+    commits: File,
     disk: Disk,
 }
 
 /// What reads this brick beside the store.
 pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
-    let dup = |fd: &OwnedFd| fd.try_clone().map_err(Errno::from);
+    let dup = |fd: &File| fd.try_clone().map_err(Errno::from);
     let [pending, commits] = store.tx_records.dirs();
     Ok(Looker {
         root: store.root.clone(),
@@ -53,13 +53,13 @@ pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
 
 /// Digest of an object, what it is, and its directory.
 #[allow(clippy::type_complexity)] // three parts of one answer, taken apart at once
-pub fn outline(store: &mut PosixStore, gfid: &Gfid) -> (u128, Option<Kind>, Option<Arc<OwnedFd>>) {
+pub fn outline(store: &mut PosixStore, gfid: &Gfid) -> (u128, Option<Kind>, Option<Arc<File>>) {
     let digest = digest::digest(store, &brickfs_common::replicate::key::Key::Object { gfid: *gfid });
     let kind = object::record_here(store, gfid).ok().flatten().map(|(meta, _)| meta.kind);
     let dir =
         if matches!(kind, Some(Kind::Directory) | None) { place::any_dir(store, gfid).ok().flatten() } else { None };
     // What is damaged is equal to nothing.
-    (digest.unwrap_or_else(|_| rand::random()), kind, dir)
+    (digest.unwrap_or_else(|_| fs::random(&store.root)), kind, dir)
 }
 
 /// Where a name is, seen from the root of the volume.
@@ -79,13 +79,13 @@ pub fn path_of_dir(store: &mut PosixStore, gfid: &Gfid) -> Option<String> {
 }
 
 /// Where the names of a directory are, if this is one.
-pub fn dir_to_list(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
+pub fn dir_to_list(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
     place::any_dir(store, gfid)
 }
 
 /// The size of a file; 0 of what is none.
 pub fn size_of(store: &PosixStore, gfid: &Gfid) -> u64 {
-    let stat = rustix::fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
+    let stat = fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
     stat.map_or(0, |stat| stat.st_size as u64)
 }
 
@@ -94,7 +94,7 @@ impl Looker {
     pub fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
         let mut ids = BTreeSet::from([Gfid::ROOT]);
         for dir in [&self.orphans, &self.claims, &self.pending, &self.commits] {
-            each_name(dir.as_fd(), &mut |name| {
+            each_name(&dir, &mut |name| {
                 ids.extend(id_of(name));
                 Ok(())
             })?;
@@ -103,9 +103,9 @@ impl Looker {
         let mut handles_count = 0;
         'all: for first in from.0[0]..=u8::MAX {
             for second in self.buckets(first)?.into_iter().filter(|second| (first, *second) >= (from.0[0], from.0[1])) {
-                let bucket = open_dir(self.handles.as_fd(), format!("{first:02x}/{second:02x}").as_bytes())?;
+                let bucket = open_dir(&self.handles, format!("{first:02x}/{second:02x}").as_bytes())?;
                 let before = ids.len();
-                each_name(bucket.as_fd(), &mut |name| {
+                each_name(&bucket, &mut |name| {
                     ids.extend(id_of(name).filter(|id| id >= from));
                     Ok(())
                 })?;
@@ -122,23 +122,23 @@ impl Looker {
     }
 
     /// The keys of what is here of an id: the object, its names or its data.
-    pub fn keys(&self, gfid: &Gfid, dir: Option<&OwnedFd>) -> Result<Vec<Key>, Errno> {
+    pub fn keys(&self, gfid: &Gfid, dir: Option<&File>) -> Result<Vec<Key>, Errno> {
         let mut keys = vec![Key::Object { gfid: *gfid }];
-        let is_there = |dir: &OwnedFd, path: &[u8]| rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        let is_there = |dir: &File, path: &[u8]| fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         let has_file =
             is_there(&self.handles, handle_path(gfid).as_bytes()) || is_there(&self.orphans, gfid.hex().as_bytes());
         if dir.is_none() && has_file {
             keys.push(all_data(*gfid));
         }
-        let (names, _) = self.names(gfid, dir.map(|dir| dir.as_fd()), usize::MAX, |_| true)?;
+        let (names, _) = self.names(gfid, dir, usize::MAX, |_| true)?;
         keys.extend(names.into_iter().map(|name| Key::Entry { parent: *gfid, name }));
         Ok(keys)
     }
 
     fn buckets(&self, first: u8) -> Result<BTreeSet<u8>, Errno> {
         let mut buckets = BTreeSet::new();
-        match open_dir(self.handles.as_fd(), format!("{first:02x}").as_bytes()) {
-            Ok(dir) => each_name(dir.as_fd(), &mut |name| {
+        match open_dir(&self.handles, format!("{first:02x}").as_bytes()) {
+            Ok(dir) => each_name(&dir, &mut |name| {
                 let text = std::str::from_utf8(name).ok();
                 buckets.extend(text.and_then(|text| u8::from_str_radix(text, 16).ok()));
                 Ok(())
@@ -151,13 +151,13 @@ impl Looker {
 
     /// Has the kernel read what a store looks at next, so that it does not wait for the disk under its lock.
     pub fn warm(&self, gfid: &Gfid) {
-        rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW).ok();
+        fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW).ok();
     }
 
-    fn open(&self, gfid: &Gfid) -> Result<Option<OwnedFd>, Errno> {
+    fn open(&self, gfid: &Gfid) -> Result<Option<File>, Errno> {
         let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK;
-        let opened = match open_beneath(self.handles.as_fd(), handle_path(gfid), flags) {
-            Err(Errno::ENOENT) => open_beneath(self.orphans.as_fd(), gfid.hex(), flags),
+        let opened = match open_beneath(&self.handles, handle_path(gfid), flags) {
+            Err(Errno::ENOENT) => open_beneath(&self.orphans, gfid.hex(), flags),
             other => other,
         };
         match opened {
@@ -170,7 +170,7 @@ impl Looker {
     /// The data of a small file.
     pub fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno> {
         let Some(file) = self.open(gfid)? else { return Ok(Inside::Nothing) };
-        if rustix::fs::fstat(&file).map_err(errno)?.st_size as u64 > SMALL_FILE_BYTES {
+        if fs::fstat(&file).map_err(errno)?.st_size as u64 > SMALL_FILE_BYTES {
             return Ok(Inside::ManyData);
         }
         digest_range(self.disk, &file, (0, SMALL_FILE_BYTES)).map(Inside::Data)
@@ -180,7 +180,7 @@ impl Looker {
     pub fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno> {
         let mut told = Digests { of: Vec::new(), until: None };
         let Some(file) = self.open(gfid)? else { return Ok(told) };
-        let size = rustix::fs::fstat(&file).map_err(errno)?.st_size as u64;
+        let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
         let mut piece = from;
         loop {
             let at = match self.disk.seek(&file, SeekFrom::Data(piece.saturating_mul(PIECE_BYTES))) {
@@ -205,7 +205,7 @@ impl Looker {
     pub fn names(
         &self,
         gfid: &Gfid,
-        dir: Option<BorrowedFd<'_>>,
+        dir: Option<&File>,
         max: usize,
         wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<(BTreeSet<Vec<u8>>, u64), Errno> {
@@ -222,8 +222,8 @@ impl Looker {
         if let Some(dir) = dir {
             each_name(dir, &mut take)?;
         }
-        match open_dir(self.claims.as_fd(), gfid.hex().as_bytes()) {
-            Ok(claims) => each_name(claims.as_fd(), &mut take)?,
+        match open_dir(&self.claims, gfid.hex().as_bytes()) {
+            Ok(claims) => each_name(&claims, &mut take)?,
             Err(Errno::ENOENT) => {}
             Err(error) => return Err(error),
         }
@@ -234,25 +234,25 @@ impl Looker {
     pub fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno> {
         let mut wanted: BTreeMap<u64, Gfid> = BTreeMap::new();
         for gfid in gfids {
-            if let Ok(stat) = rustix::fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
+            if let Ok(stat) = fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
                 wanted.insert(stat.st_ino, *gfid);
             }
         }
         let (mut found, mut dirs) = (BTreeMap::new(), vec![b".".to_vec()]);
         while let Some(path) = dirs.pop().filter(|_| found.len() < wanted.len()) {
             // What has gone meanwhile, or lies too deep, is not looked into.
-            let Ok(dir) = open_dir(self.root.as_fd(), &path) else { continue };
-            for entry in rustix::fs::Dir::new(dir).map_err(errno)? {
+            let Ok(dir) = open_dir(&self.root, &path) else { continue };
+            for entry in fs::entries(dir).map_err(errno)? {
                 let entry = entry.map_err(errno)?;
-                let name = entry.file_name().to_bytes();
-                if name == b"." || name == b".." || (path == b"." && name == RESERVED_ROOT_NAME) {
+                let name = &entry.name[..];
+                if path == b"." && name == RESERVED_ROOT_NAME {
                     continue;
                 }
                 let below = [&path[..], b"/", name].concat();
-                if let Some(gfid) = wanted.get(&entry.ino()) {
+                if let Some(gfid) = wanted.get(&entry.inode) {
                     found.insert(*gfid, below[1..].escape_ascii().to_string());
                 }
-                if entry.file_type() == rustix::fs::FileType::Directory {
+                if entry.kind == rustix::fs::FileType::Directory {
                     dirs.push(below);
                 }
             }

@@ -46,7 +46,6 @@ use entry::EntryState;
 use object::ObjectContent;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use std::os::fd::AsFd as _;
 
 /// Most bytes of data in one piece.
 pub const PIECE_MAX_BYTES: usize = 1 << 20;
@@ -157,7 +156,7 @@ pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
 pub fn peek_name(store: &mut PosixStore, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno> {
     check_place(parent, name)?;
     let Some(dir) = place::any_dir(store, parent)? else { return Ok(None) };
-    match store.read_meta_at(&proc_path(dir.as_fd(), name)) {
+    match store.read_meta_at(&proc_path(&dir, name)) {
         Ok(meta) => Ok(meta.map(|meta| meta.gfid)),
         Err(ReadError::Errno(error)) => Err(error),
         Err(ReadError::Damaged(_)) => Err(Errno::EPROTO),

@@ -4,6 +4,7 @@ use super::{GONE_XATTR, KEPT_CAPABILITY, PosixStore, aside, place};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File, Stat};
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;
 use crate::brick::store::posix::tx_records::TxState;
@@ -13,11 +14,10 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, Stat, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 /// Most bytes of extended attributes of one object.
@@ -60,7 +60,7 @@ pub struct ObjectState {
 /// A path that reaches an object for as long as this lives.
 pub struct Reached {
     pub path: Vec<u8>,
-    _dir: Option<Arc<OwnedFd>>,
+    _dir: Option<Arc<File>>,
 }
 
 fn timespec(t: Timestamp) -> Timespec {
@@ -68,7 +68,7 @@ fn timespec(t: Timestamp) -> Timespec {
 }
 
 fn lstat(path: &[u8]) -> Result<Stat, Errno> {
-    rustix::fs::statat(CWD, path, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)
+    fs::lstat(path).map_err(errno)
 }
 
 fn is_ours(name: &[u8]) -> bool {
@@ -91,10 +91,10 @@ fn read_sized(mut read: impl FnMut(&mut [u8]) -> Result<usize, Sys>) -> Result<V
 }
 
 pub fn read_xattrs(path: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
-    let names = read_sized(|buffer| rustix::fs::llistxattr(path, buffer))?;
+    let names = read_sized(|buffer| fs::llistxattr(path, buffer))?;
     let (mut found, mut total) = (BTreeMap::new(), 0);
     for name in names.split(|b| *b == 0).filter(|name| !name.is_empty() && !is_ours(name)) {
-        let value = read_sized(|buffer| rustix::fs::lgetxattr(path, name, buffer))?;
+        let value = read_sized(|buffer| fs::lgetxattr(path, name, buffer))?;
         total += name.len() + value.len();
         if total > XATTRS_MAX_BYTES {
             return Err(Errno::EFBIG);
@@ -107,7 +107,7 @@ pub fn read_xattrs(path: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
 /// Where a file or symbolic link is kept: true in `orphans`.
 pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<bool>, Errno> {
     for (dir, name, is_orphan) in [(&store.handles, handle_path(gfid), false), (&store.orphans, gfid.hex(), true)] {
-        match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => return Ok(Some(is_orphan)),
             Err(Sys::NOENT) => {}
             Err(error) => return Err(errno(error)),
@@ -119,11 +119,11 @@ pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<b
 /// A path to an object, parked ones too; `None` if it is not here.
 pub(super) fn reach(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Reached>, Errno> {
     let path = match file_is_orphan(store, gfid)? {
-        Some(true) => proc_path(store.orphans.as_fd(), gfid.hex().as_bytes()),
-        Some(false) => proc_path(store.handles.as_fd(), handle_path(gfid).as_bytes()),
+        Some(true) => proc_path(&store.orphans, gfid.hex().as_bytes()),
+        Some(false) => proc_path(&store.handles, handle_path(gfid).as_bytes()),
         None => {
             let Some(dir) = place::any_dir(store, gfid)? else { return Ok(None) };
-            return Ok(Some(Reached { path: proc_path(dir.as_fd(), b"."), _dir: Some(dir) }));
+            return Ok(Some(Reached { path: proc_path(&dir, b"."), _dir: Some(dir) }));
         }
     };
     Ok(Some(Reached { path, _dir: None }))
@@ -161,7 +161,7 @@ pub(super) fn read_object(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<
     let Some((meta, at)) = record_here(store, gfid)? else { return Ok(None) };
     let stat = lstat(&at.path)?;
     let target = match meta.kind {
-        Kind::Symlink => rustix::fs::readlinkat(CWD, &at.path[..], Vec::new()).map_err(errno)?.into_bytes(),
+        Kind::Symlink => fs::readlink(&at.path[..]).map_err(errno)?,
         _ => Vec::new(),
     };
     let is_dir = meta.kind == Kind::Directory;
@@ -224,20 +224,20 @@ fn put_file(store: &mut PosixStore, meta: &Meta, state: &ObjectState, is_here: b
     if !is_here {
         store.files.pop(gfid);
         if meta.kind == Kind::Symlink {
-            rustix::fs::symlinkat(&state.target[..], &store.handles, path.as_str()).map_err(errno)?;
+            fs::symlinkat(&store.handles, path.as_str(), &state.target[..]).map_err(errno)?;
         } else {
             let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            rustix::fs::openat(&store.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
+            fs::openat(&store.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
         }
-        write_record(store, &proc_path(store.handles.as_fd(), path.as_bytes()), meta)?;
+        write_record(store, &proc_path(&store.handles, path.as_bytes()), meta)?;
     }
     match (file_is_orphan(store, gfid)?, state.is_orphan) {
         (Some(false), true) => {
             store.orphaned.insert(*gfid);
-            rustix::fs::renameat(&store.handles, path.as_str(), &store.orphans, gfid.hex()).map_err(errno)?;
+            fs::renameat(&store.handles, path.as_str(), &store.orphans, gfid.hex()).map_err(errno)?;
         }
         (Some(true), false) => {
-            rustix::fs::renameat(&store.orphans, gfid.hex(), &store.handles, path.as_str()).map_err(errno)?;
+            fs::renameat(&store.orphans, gfid.hex(), &store.handles, path.as_str()).map_err(errno)?;
             store.orphaned.remove(gfid);
         }
         _ => {}
@@ -246,7 +246,7 @@ fn put_file(store: &mut PosixStore, meta: &Meta, state: &ObjectState, is_here: b
 }
 
 fn write_record(store: &mut PosixStore, path: &[u8], meta: &Meta) -> Result<(), Errno> {
-    rustix::fs::lsetxattr(path, META_XATTR, &store.stored_meta(meta), XattrFlags::empty()).map_err(errno)
+    fs::lsetxattr(path, META_XATTR, &store.stored_meta(meta)).map_err(errno)
 }
 
 /// The links of a file below `parked`: exactly these.
@@ -257,10 +257,10 @@ fn settle_parked_links(store: &mut PosixStore, gfid: &Gfid, wanted: &[Vec<u8>]) 
             Some(true) => (&store.orphans, gfid.hex()),
             _ => (&store.handles, handle_path(gfid)),
         };
-        rustix::fs::linkat(dir, source, &store.parked, &name[..], AtFlags::empty()).map_err(errno)?;
+        fs::linkat(dir, source, &store.parked, &name[..]).map_err(errno)?;
     }
     for name in here.iter().filter(|name| !wanted.contains(name)) {
-        unless(rustix::fs::unlinkat(&store.parked, &name[..], AtFlags::empty()), Sys::NOENT)?;
+        unless(fs::unlinkat(&store.parked, &name[..], AtFlags::empty()), Sys::NOENT)?;
     }
     match wanted.len() {
         0 => store.parked_links.remove(gfid),
@@ -278,32 +278,32 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
     let before = lstat(path)?;
     if (before.st_uid, before.st_gid) != (state.uid, state.gid) {
         let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));
-        rustix::fs::chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+        fs::lchown(path, Some(uid), Some(gid)).map_err(errno)?;
     }
     if meta.kind == Kind::File && before.st_size as u64 != state.size {
-        rustix::fs::ftruncate(&*store.file(gfid)?, state.size).map_err(errno)?;
+        fs::ftruncate(&*store.file(gfid)?, state.size).map_err(errno)?;
     }
-    unless(rustix::fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
+    unless(fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
     let mut here = read_xattrs(path)?;
     here.retain(|name, _| !xattrs::is_private(name));
     let mut wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
     wanted.retain(|name, _| !xattrs::is_private(name));
     for name in here.keys().filter(|name| !wanted.contains_key(&name[..])) {
-        unless(rustix::fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
+        unless(fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
     }
     for (name, value) in
         wanted.iter().filter(|(name, value)| !is_ours(name) && here.get(**name).map(Vec::as_slice) != Some(**value))
     {
-        rustix::fs::lsetxattr(path, *name, value, XattrFlags::empty()).map_err(errno)?;
+        fs::lsetxattr(path, *name, value).map_err(errno)?;
     }
     if meta.kind != Kind::Symlink && lstat(path)?.st_mode & 0o7777 != state.perm {
-        rustix::fs::chmodat(CWD, path, Mode::from_raw_mode(state.perm), AtFlags::empty()).map_err(errno)?;
+        fs::chmod(path, Mode::from_raw_mode(state.perm)).map_err(errno)?;
     }
     if store.read_meta_at(path).ok().flatten().as_ref() != Some(meta) {
         write_record(store, path, meta)?;
     }
     let times = Timestamps { last_access: timespec(state.atime), last_modification: timespec(state.mtime) };
-    rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)?;
+    fs::lutimens(path, &times).map_err(errno)?;
     if store.parked_dirs.contains(gfid) {
         store.metas.pop(gfid);
     } else {
@@ -321,11 +321,11 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     let Some(is_orphan) = file_is_orphan(store, gfid)? else { return place::drop_dir(store, gfid, keeps_claims) };
     settle_parked_links(store, gfid, &[])?;
     let (path, name) = match is_orphan {
-        true => (proc_path(store.orphans.as_fd(), gfid.hex().as_bytes()), gfid.hex()),
-        false => (proc_path(store.handles.as_fd(), handle_path(gfid).as_bytes()), handle_path(gfid)),
+        true => (proc_path(&store.orphans, gfid.hex().as_bytes()), gfid.hex()),
+        false => (proc_path(&store.handles, handle_path(gfid).as_bytes()), handle_path(gfid)),
     };
     if lstat(&path)?.st_nlink > 1 {
-        rustix::fs::lsetxattr(&path[..], GONE_XATTR, b"1", XattrFlags::empty()).map_err(errno)?;
+        fs::lsetxattr(&path[..], GONE_XATTR, b"1").map_err(errno)?;
     }
     store.files.pop(gfid);
     store.metas.pop(gfid);

@@ -7,21 +7,21 @@ use super::{GONE_XATTR, PosixStore, aside, check_place};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta, Position};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::dirs::limbo_gfid;
 use crate::brick::store::posix::{ReadError, errno, handle_path, open_dir, own_names, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use rustix::fs::{AtFlags, Mode, RenameFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, Mode, RenameFlags, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// A directory of this brick, a parked one too; `None` if it is not here.
-pub(super) fn any_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<OwnedFd>>, Errno> {
+pub(super) fn any_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
     if let Some(name) = parked_name_of_dir(store, gfid)? {
-        return open_dir(store.parked.as_fd(), &name).map(|dir| Some(Arc::new(dir)));
+        return open_dir(&store.parked, &name).map(|dir| Some(Arc::new(dir)));
     }
     match store.dir(gfid) {
         Ok(dir) => Ok(Some(dir)),
@@ -43,8 +43,8 @@ pub(super) fn parked_names_of(store: &mut PosixStore, gfid: &Gfid) -> Result<Vec
         return Ok(Vec::new());
     }
     let mut names = Vec::new();
-    for name in own_names(store.parked.as_fd())? {
-        match store.read_meta_at(&proc_path(store.parked.as_fd(), &name)) {
+    for name in own_names(&store.parked)? {
+        match store.read_meta_at(&proc_path(&store.parked, &name)) {
             Ok(Some(meta)) if meta.gfid == *gfid => names.push(name),
             Ok(_) | Err(ReadError::Damaged(_)) => {}
             Err(ReadError::Errno(error)) => return Err(error),
@@ -63,14 +63,14 @@ pub(super) fn place_of_dir(store: &PosixStore, gfid: &Gfid) -> Result<Option<Pla
 /// Changes entries of a directory whose times are those of its object.
 pub(super) fn keeping_times<R>(
     store: &mut PosixStore,
-    dir: &OwnedFd,
+    dir: &File,
     change: impl FnOnce(&mut PosixStore) -> Result<R, Errno>,
 ) -> Result<R, Errno> {
-    let stat = rustix::fs::fstat(dir).map_err(errno)?;
+    let stat = fs::fstat(dir).map_err(errno)?;
     let result = change(store);
     let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec as _ };
     let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
-    rustix::fs::futimens(dir, &times).map_err(errno)?;
+    fs::futimens(dir, &times).map_err(errno)?;
     result
 }
 
@@ -107,17 +107,17 @@ pub(super) fn put_dir(store: &mut PosixStore, meta: &Meta, state: &ObjectState) 
 /// In `tmp`, which a start empties, until it is whole.
 fn make_dir_in_limbo(store: &mut PosixStore, meta: &Meta) -> Result<(), Errno> {
     let name = meta.gfid.hex();
-    unless(rustix::fs::mkdirat(&store.tmp, name.as_str(), Mode::RWXU), Sys::EXIST)?;
-    let fd = open_dir(store.tmp.as_fd(), name.as_bytes())?;
-    rustix::fs::fsetxattr(&fd, META_XATTR, &store.stored_meta(meta), XattrFlags::empty()).map_err(errno)?;
+    unless(fs::mkdirat(&store.tmp, name.as_str(), Mode::RWXU), Sys::EXIST)?;
+    let fd = open_dir(&store.tmp, name.as_bytes())?;
+    fs::fsetxattr(&fd, META_XATTR, &store.stored_meta(meta)).map_err(errno)?;
     store.put_dir_handle(&meta.gfid, &limbo_gfid(), name.as_bytes())?;
-    rustix::fs::renameat(&store.tmp, name.as_str(), &store.limbo, name.as_str()).map_err(errno)?;
+    fs::renameat(&store.tmp, name.as_str(), &store.limbo, name.as_str()).map_err(errno)?;
     store.dirs.put(meta.gfid, Arc::new(fd));
     Ok(())
 }
 
 /// The parent of a directory may come later than the directory: its own key makes it whole.
-fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<OwnedFd>, Errno> {
+fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<File>, Errno> {
     if let Some(dir) = any_dir(store, gfid)? {
         return Ok(dir);
     }
@@ -142,7 +142,7 @@ fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<OwnedFd>, Er
 fn unpark_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
     let Some(name) = parked_name_of_dir(store, gfid)? else { return Ok(()) };
     store.seen.clear();
-    rustix::fs::renameat(&store.parked, &name[..], &store.limbo, gfid.hex()).map_err(errno)?;
+    fs::renameat(&store.parked, &name[..], &store.limbo, gfid.hex()).map_err(errno)?;
     store.put_dir_handle(gfid, &limbo_gfid(), gfid.hex().as_bytes())?;
     store.parked_dirs.remove(gfid);
     Ok(())
@@ -152,7 +152,7 @@ fn unpark_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
 fn park_healed_dir(store: &mut PosixStore, gfid: &Gfid, name: &[u8]) -> Result<(), Errno> {
     empty_out(store, gfid)?;
     dir_to_limbo(store, gfid)?;
-    rustix::fs::renameat(&store.limbo, gfid.hex(), &store.parked, name).map_err(errno)?;
+    fs::renameat(&store.limbo, gfid.hex(), &store.parked, name).map_err(errno)?;
     store.dirs.pop(gfid);
     store.metas.pop(gfid);
     store.parked_dirs.insert(*gfid);
@@ -181,7 +181,7 @@ pub(super) fn put_dir_at(store: &mut PosixStore, gfid: &Gfid, place: &Place) -> 
     let name = gfid.hex();
     let moved = keeping_times(store, &parent, |store| {
         let new = RenameFlags::NOREPLACE;
-        Ok(rustix::fs::renameat_with(&store.limbo, name.as_str(), &*parent, &place.name[..], new))
+        Ok(fs::renameat_with(&store.limbo, name.as_str(), &parent, &place.name[..], new))
     })?;
     if moved.is_ok() {
         return Ok(true);
@@ -197,19 +197,19 @@ pub(super) fn put_dir_at(store: &mut PosixStore, gfid: &Gfid, place: &Place) -> 
 pub(super) fn dir_to_limbo(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
     let Some(place) = place_of_dir(store, gfid)? else { return Ok(()) };
     let parent = any_dir(store, &place.parent())?.ok_or(Errno::EIO)?;
-    keeping_times(store, &parent, |store| move_out(store, gfid, parent.as_fd(), &place.name))
+    keeping_times(store, &parent, |store| move_out(store, gfid, &parent, &place.name))
 }
 
-fn move_out(store: &mut PosixStore, gfid: &Gfid, parent: BorrowedFd<'_>, physical: &[u8]) -> Result<(), Errno> {
+fn move_out(store: &mut PosixStore, gfid: &Gfid, parent: &File, physical: &[u8]) -> Result<(), Errno> {
     let name = gfid.hex();
     store.seen.clear();
-    rustix::fs::renameat(parent, physical, &store.limbo, name.as_str()).map_err(errno)?;
+    fs::renameat(parent, physical, &store.limbo, name.as_str()).map_err(errno)?;
     store.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())
 }
 
 /// Takes out whatever has a physical name. The file of a name that a damage has taken the handle from gets it back,
 /// so that nothing is deleted here that no key says is gone.
-pub(super) fn take_out_physical(store: &mut PosixStore, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
+pub(super) fn take_out_physical(store: &mut PosixStore, dir: &File, name: &[u8]) -> Result<(), Errno> {
     let path = proc_path(dir, name);
     let meta = match store.read_meta_at(&path) {
         Ok(Some(meta)) => meta,
@@ -222,20 +222,20 @@ pub(super) fn take_out_physical(store: &mut PosixStore, dir: BorrowedFd<'_>, nam
     }
     let mut no_bytes: [u8; 0] = [];
     if object::file_is_orphan(store, &meta.gfid)?.is_none()
-        && rustix::fs::lgetxattr(&path[..], GONE_XATTR, &mut no_bytes[..]).is_err()
+        && fs::lgetxattr(&path[..], GONE_XATTR, &mut no_bytes[..]).is_err()
     {
         store.make_bucket(&meta.gfid)?;
-        rustix::fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid), AtFlags::empty()).map_err(errno)?;
+        fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid)).map_err(errno)?;
     }
     store.seen.clear();
-    unless(rustix::fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
+    unless(fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
 }
 
 /// Everything that is in a directory which has no entry where its state counts.
 fn empty_out(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
     let Some(dir) = any_dir(store, gfid)? else { return Ok(()) };
-    for name in own_names(dir.as_fd())? {
-        take_out_physical(store, dir.as_fd(), &name)?;
+    for name in own_names(&dir)? {
+        take_out_physical(store, &dir, &name)?;
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ pub(super) fn drop_dir(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) 
         empty_out(store, gfid)?;
         unpark_dir(store, gfid)?;
         dir_to_limbo(store, gfid)?;
-        unless(rustix::fs::unlinkat(&store.limbo, gfid.hex(), AtFlags::REMOVEDIR), Sys::NOENT)?;
+        unless(fs::unlinkat(&store.limbo, gfid.hex(), AtFlags::REMOVEDIR), Sys::NOENT)?;
     }
     store.forget_dir(gfid)
 }

@@ -3,6 +3,7 @@
 
 use super::{PosixStore, object, place};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::fs::{self, File, Stat};
 use crate::brick::store::heal::Scan;
 use crate::brick::store::posix::{errno, open_dir};
 use brickfs_common::attr::Timestamp;
@@ -10,8 +11,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_common::replicate::key::{Key, TO_END};
-use rustix::fs::{AtFlags, Stat};
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use rustix::fs::AtFlags;
 
 /// Keys that a scan tells; with more all are in doubt.
 const SCANNED_MAX: usize = 1 << 20;
@@ -21,13 +21,9 @@ pub(super) fn all_data(gfid: Gfid) -> Key {
 }
 
 /// Calls `each` with the names in a directory, one after the other.
-pub fn each_name(dir: BorrowedFd<'_>, each: &mut dyn FnMut(&[u8]) -> Result<(), Errno>) -> Result<(), Errno> {
-    for entry in rustix::fs::Dir::new(open_dir(dir, b".")?).map_err(errno)? {
-        let entry = entry.map_err(errno)?;
-        let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            each(name)?;
-        }
+pub fn each_name(dir: &File, each: &mut dyn FnMut(&[u8]) -> Result<(), Errno>) -> Result<(), Errno> {
+    for entry in fs::entries(open_dir(dir, b".")?).map_err(errno)? {
+        each(&entry.map_err(errno)?.name)?;
     }
     Ok(())
 }
@@ -41,8 +37,8 @@ fn is_since(stat: &Stat, time: Timestamp) -> bool {
     Timestamp { sec: stat.st_ctime, nsec: stat.st_ctime_nsec as u32 } >= time
 }
 
-fn lstat(dir: &OwnedFd, name: &[u8]) -> Result<Stat, Errno> {
-    rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)
+fn lstat(dir: &File, name: &[u8]) -> Result<Stat, Errno> {
+    fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(errno)
 }
 
 /// Every key that is here, none twice.
@@ -89,7 +85,7 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
 
 fn walk_file(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     match object::reach(store, &gfid)? {
-        Some(at) if is_since(&lstat(&store.root, &at.path)?, since) => {}
+        Some(at) if is_since(&fs::lstat(&at.path).map_err(errno)?, since) => {}
         _ => return Ok(()),
     }
     each(Key::Object { gfid });
@@ -102,12 +98,12 @@ fn walk_dir(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn
         each(Key::Object { gfid }); // a handle that leads nowhere
         return Ok(());
     };
-    if !is_since(&rustix::fs::fstat(&*dir).map_err(errno)?, since) {
+    if !is_since(&fs::fstat(&dir).map_err(errno)?, since) {
         return Ok(());
     }
     each(Key::Object { gfid });
     each(all_data(gfid));
-    each_name(dir.as_fd(), &mut |name| {
+    each_name(&dir, &mut |name| {
         if gfid != Gfid::ROOT || name != RESERVED_ROOT_NAME {
             each(Key::Entry { parent: gfid, name: name.to_vec() });
         }
@@ -117,12 +113,12 @@ fn walk_dir(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn
 
 fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     for parent in store.claim_parents()? {
-        let dir = open_dir(store.claims.dir().as_fd(), parent.hex().as_bytes())?;
-        if is_since(&rustix::fs::fstat(&dir).map_err(errno)?, since) {
+        let dir = open_dir(store.claims.dir(), parent.hex().as_bytes())?;
+        if is_since(&fs::fstat(&dir).map_err(errno)?, since) {
             each(Key::Object { gfid: parent });
             each(all_data(parent));
         }
-        each_name(dir.as_fd(), &mut |name| {
+        each_name(&dir, &mut |name| {
             if lstat(&dir, name).is_ok_and(|stat| is_since(&stat, since)) {
                 each(Key::Entry { parent, name: name.to_vec() });
             }
@@ -137,7 +133,7 @@ fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Ke
 fn walk_transactions(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     let mut ids: Vec<TxId> = Vec::new();
     for dir in store.tx_records.dirs() {
-        each_name(dir.as_fd(), &mut |name| {
+        each_name(&dir, &mut |name| {
             ids.extend(id_of(name).map(|id| TxId(id.0)));
             Ok(())
         })?;

@@ -71,7 +71,7 @@ impl Brick {
         for step in &effect.steps {
             self.store.apply(step, &effect.stamp())?;
             if let Step::Write { gfid, offset, length, .. } = step {
-                let file = std::fs::File::from(self.store.file(&Gfid(*gfid))?.try_clone().unwrap());
+                let file = std::fs::File::from(self.store.file(&Gfid(*gfid))?.as_linux().unwrap().try_clone().unwrap());
                 file.write_all_at(&data_of(effect.position.seq, *length as usize), *offset).unwrap();
             }
         }

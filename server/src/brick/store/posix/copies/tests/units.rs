@@ -75,7 +75,7 @@ pub fn brick() -> Brick {
 }
 
 pub fn file(brick: &mut Brick) -> std::fs::File {
-    brick.store.file(&F).unwrap().try_clone().unwrap().into()
+    brick.store.file(&F).unwrap().as_linux().unwrap().try_clone().unwrap().into()
 }
 
 fn copy(from: &mut Brick, to: &mut Brick, key: &Key) -> Key {

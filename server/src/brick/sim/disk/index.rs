@@ -1,32 +1,32 @@
-//! The table of a model brick's change index. A crash or a power loss takes the changes since its last sync.
+//! The table of a simulated brick's change index. A crash or a power loss takes the changes since its last sync.
 
-use super::disk::{Process, SharedDisks};
+use super::{Process, SharedDisks};
 use crate::brick::set::replication::index::{Row, Table};
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// See the file's header.
-pub struct ModelTable {
+pub struct SimulatedTable {
     disks: SharedDisks,
     set: SetId,
     process: Arc<Process>,
 }
 
-impl ModelTable {
-    pub fn open(set: SetId, disks: SharedDisks, process: Arc<Process>) -> ModelTable {
-        let synced = disks.lock().brick(set).index[1].clone();
-        disks.lock().brick(set).index[0] = synced;
-        ModelTable { disks, set, process }
+impl SimulatedTable {
+    pub fn open(set: SetId, disks: SharedDisks, process: Arc<Process>) -> SimulatedTable {
+        let synced = disks.lock().mounted(set).index[1].clone();
+        disks.lock().mounted(set).index[0] = synced;
+        SimulatedTable { disks, set, process }
     }
 
     fn with<R>(&self, work: impl FnOnce(&mut BTreeMap<Vec<u8>, Vec<u8>>) -> R) -> anyhow::Result<R> {
         anyhow::ensure!(!self.process.is_dead(), "the process is dead");
-        Ok(work(&mut self.disks.lock().brick(self.set).index[0]))
+        Ok(work(&mut self.disks.lock().mounted(self.set).index[0]))
     }
 }
 
-impl Table for ModelTable {
+impl Table for SimulatedTable {
     fn get(&self, key: &[u8]) -> anyhow::Result<Option<Vec<u8>>> {
         self.with(|rows| rows.get(key).cloned())
     }
@@ -50,7 +50,7 @@ impl Table for ModelTable {
     fn sync(&self) -> anyhow::Result<()> {
         self.process.call()?;
         let rows = self.with(|rows| rows.clone())?;
-        self.disks.lock().brick(self.set).index[1] = rows;
+        self.disks.lock().mounted(self.set).index[1] = rows;
         Ok(())
     }
 }

@@ -3,11 +3,11 @@
 
 #![allow(unsafe_code)] // neither rustix nor libc has getxattrat(2)
 
-use super::proc_path;
+use super::linux::proc_path;
 use rustix::fs::{Access, AtFlags, CWD};
 use rustix::io::{Errno, Result};
 use rustix::path::Arg as _;
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::sync::LazyLock;
 
 /// From asm-generic/unistd.h, for the architectures that `HAS_CALL` names.
@@ -28,7 +28,8 @@ struct Args {
 }
 
 /// As lgetxattr(2) of `name` in `dir`: the length of the value.
-pub(super) fn read(dir: BorrowedFd<'_>, name: &[u8], xattr: &str, value: &mut [u8]) -> Result<usize> {
+pub(super) fn read(dir: impl AsFd, name: &[u8], xattr: &str, value: &mut [u8]) -> Result<usize> {
+    let dir = dir.as_fd();
     if *HAS_CALL { by_call(dir, name, xattr, value) } else { by_proc(dir, name, xattr, value) }
 }
 
@@ -68,7 +69,6 @@ fn by_proc(dir: BorrowedFd<'_>, name: &[u8], xattr: &str, value: &mut [u8]) -> R
 mod tests {
     use super::*;
     use rustix::fs::XattrFlags;
-    use std::os::fd::AsFd as _;
 
     #[test]
     fn both_ways_say_the_same_and_follow_no_link() {

@@ -1,4 +1,4 @@
-//! The data of a model file, in the page cache and on the disk.
+//! The data of a simulated file, in the page cache and on the disk.
 //!
 //! The kernel writes pages back in any order, independently of the journal. After a power loss:
 //!
@@ -13,36 +13,99 @@ use std::collections::BTreeMap;
 /// The unit in which writes are interrupted and written back.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// The bytes of a file. Only those that were written are stored, so large offsets cost nothing.
+/// The bytes of a file. Only those that were written are stored, so holes and preallocated space cost nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Content {
     pub size: u64,
-    pub bytes: BTreeMap<u64, u8>,
+    /// By offset. A page ends with its last written byte.
+    pages: BTreeMap<u64, Vec<u8>>,
+    /// So many bytes at the start are preallocated.
+    reserved: u64,
+}
+
+fn page_of(offset: u64) -> u64 {
+    offset - offset % PAGE_BYTES
 }
 
 impl Content {
     /// Reads `length` bytes, or fewer at the end.
     pub fn read(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut data = vec![0; self.size.saturating_sub(offset).min(length as u64) as usize];
-        self.bytes
-            .range(offset..offset + data.len() as u64)
-            .for_each(|(at, byte)| data[(at - offset) as usize] = *byte);
+        self.read_into(&mut data, offset);
         data
     }
 
+    pub fn read_into(&self, buffer: &mut [u8], offset: u64) -> usize {
+        let length = self.size.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        buffer[..length].fill(0);
+        for (start, page) in self.pages.range(page_of(offset)..offset + length as u64) {
+            let source = page.get(offset.saturating_sub(*start) as usize..).unwrap_or_default();
+            let target = &mut buffer[start.saturating_sub(offset) as usize..length];
+            let count = source.len().min(target.len());
+            target[..count].copy_from_slice(&source[..count]);
+        }
+        length
+    }
+
+    /// The bytes that are not zero, with their offsets.
+    pub fn non_zero(&self) -> Vec<(u64, u8)> {
+        self.pages
+            .iter()
+            .flat_map(|(start, page)| (*start..).zip(page.iter().copied()))
+            .filter(|it| it.1 != 0)
+            .collect()
+    }
+
+    pub fn next_data(&self, offset: u64) -> Option<u64> {
+        Some(offset.max(*self.pages.range(page_of(offset)..).next()?.0)).filter(|data| *data < self.size)
+    }
+
+    pub fn next_hole(&self, offset: u64) -> Option<u64> {
+        let hole = (page_of(offset)..).step_by(PAGE_BYTES as usize).find(|page| !self.pages.contains_key(page))?;
+        (offset < self.size).then(|| hole.clamp(offset, self.size))
+    }
+
+    /// The pages that the file takes on the disk.
+    pub fn allocated(&self) -> u64 {
+        self.reserved.div_ceil(PAGE_BYTES) + self.pages.range(self.reserved..).count() as u64
+    }
+
+    /// The further pages that a change needs.
+    pub fn pages_for(&self, change: &Change) -> u64 {
+        match change {
+            Change::Write(offset, _) => {
+                u64::from(*offset >= self.reserved && !self.pages.contains_key(&page_of(*offset)))
+            }
+            Change::Reserve(end) => end.saturating_sub(self.reserved).div_ceil(PAGE_BYTES),
+            Change::Punch(..) | Change::Resize(_) => 0,
+        }
+    }
+
     fn write(&mut self, offset: u64, data: &[u8]) {
-        self.bytes.extend((offset..).zip(data.iter().copied()));
         if !data.is_empty() {
+            let (page, start) = (self.pages.entry(page_of(offset)).or_default(), (offset % PAGE_BYTES) as usize);
+            page.extend_from_slice(&[0; PAGE_BYTES as usize][..(start + data.len()).saturating_sub(page.len())]);
+            page[start..start + data.len()].copy_from_slice(data);
             self.size = self.size.max(offset + data.len() as u64);
         }
+    }
+
+    fn punch(&mut self, start: u64, end: u64) {
+        self.reserved = self.reserved.min(start);
+        self.pages.retain(|at, page| {
+            let [from, to] = [start, end].map(|offset| offset.saturating_sub(*at).min(page.len() as u64) as usize);
+            page[from..to].fill(0);
+            *at < start || end < at + PAGE_BYTES
+        });
     }
 
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Write(offset, data) => self.write(*offset, data),
-            Change::Punch(start, end) => self.bytes.retain(|at, _| !(start..end).contains(&at)),
+            Change::Punch(start, end) => self.punch(*start, *end),
+            Change::Reserve(end) => (self.size, self.reserved) = (self.size.max(*end), self.reserved.max(*end)),
             Change::Resize(size) => {
-                self.bytes.split_off(size);
+                self.punch(*size, u64::MAX);
                 self.size = *size;
             }
         }
@@ -56,6 +119,8 @@ pub enum Change {
     Write(u64, Vec<u8>),
     Punch(u64, u64),
     Resize(u64),
+    /// Preallocates the file up to an offset.
+    Reserve(u64),
 }
 
 /// A file's data in memory and on the disk.
@@ -77,6 +142,26 @@ impl Data {
     /// Writes everything back.
     pub fn sync(&mut self) {
         self.unsynced.drain(..).for_each(|(_, change)| self.durable.apply(&change));
+    }
+
+    pub fn is_dirty(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
+    /// Marks the dirty pages as clean without writing them.
+    pub fn fail_sync(&mut self) {
+        self.unsynced.retain(|(_, change)| !matches!(change, Change::Write(..)));
+    }
+
+    /// Keeps the last change from reaching the disk.
+    pub fn forget_last(&mut self) {
+        self.unsynced.pop();
+    }
+
+    /// Reads the clean pages from the disk again.
+    pub fn drop_cache(&mut self) {
+        self.cached = self.durable.clone();
+        self.unsynced.iter().for_each(|(_, change)| self.cached.apply(change));
     }
 
     /// Keeps what the table in the file's header allows. The journal has kept the entries up to `kept`.
@@ -103,6 +188,7 @@ impl Data {
                 }
                 _ if at <= kept => self.durable.apply(&change),
                 Change::Punch(start, _) | Change::Resize(start) => freed_from = freed_from.min(*start),
+                Change::Reserve(_) => {}
             }
         }
         self.cached = self.durable.clone();
