@@ -1,3 +1,4 @@
 //! Scripted tests of the namespace protocol, of recovery and of resizing.
 
+mod disks;
 mod failover;

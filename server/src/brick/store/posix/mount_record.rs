@@ -14,6 +14,7 @@ use super::{DOT_DIR, errno};
 use crate::brick::records::meta::Position;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
+use rustix::fs::OFlags;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,9 +35,19 @@ fn unseen_file(brick: &Path) -> PathBuf {
     brick.join(DOT_DIR).join("unseen")
 }
 
+/// The first line of the record. A crash in `write_durably` can leave the end of a longer record after it.
+fn read_record(brick: &Path) -> io::Result<String> {
+    Ok(fs::read_to_string(file(brick))?.split_inclusive('\n').take(1).collect())
+}
+
+/// A crash must not leave the record empty, which would count as a power loss. Overwriting it also works on a full disk.
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
-    let file = File::create(path)?;
+    let file = match File::open_with(path, OFlags::WRONLY) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return fs::replace(path, text),
+        opened => opened?,
+    };
     file.write_all_at(text.as_bytes(), 0)?;
+    fs::ftruncate(&file, text.len() as u64)?;
     file.sync_all()
 }
 
@@ -58,7 +69,7 @@ pub(super) struct MountRecord {
 impl MountRecord {
     /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
     pub fn open(path: &Path, root: Arc<File>) -> Result<MountRecord, Errno> {
-        let previous = fs::read_to_string(file(path)).unwrap_or_default();
+        let previous = read_record(path).unwrap_or_default();
         let mut record = MountRecord {
             path: path.to_owned(),
             root,
@@ -84,7 +95,7 @@ impl MountRecord {
     fn look_at_mount(&self) -> Result<bool, Errno> {
         let io_errno = |error: io::Error| error.raw_os_error().map_or(Errno::EIO, Errno);
         let now = fs::this_mount(&self.root).map_err(io_errno)?;
-        match fs::read_to_string(file(&self.path)) {
+        match read_record(&self.path) {
             Ok(then) if then != now && then != CLEAN => return Ok(true),
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -144,7 +155,8 @@ impl MountRecord {
     pub fn note_unseen(&mut self, is_unseen: bool) {
         self.is_unseen = is_unseen;
         let path = unseen_file(&self.path);
-        let noted = if is_unseen { write_durably(&path, "") } else { fs::remove_file(&path) };
+        let noted =
+            if is_unseen { File::create(&path).and_then(|file| file.sync_all()) } else { fs::remove_file(&path) };
         if let Err(error) = noted {
             tracing::warn!(brick = %self.path.display(), is_unseen, "cannot record this, so a restart will not know of it: {error}");
         }
