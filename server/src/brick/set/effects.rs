@@ -2,10 +2,11 @@
 //! effect comes from and in what they do when the disk refuses it.
 //!
 //! ```text
-//! primary: commit, commit_write   order ─▶ log ─▶ apply ─▶ send to the backups     on failure: roll back
+//! primary: perform, perform_write order ─▶ log ─▶ apply ─▶ send to the backups     on failure: roll back
 //! backup:  receive                decode ─▶ log ─▶ apply ─▶ acknowledge            on failure: leave the set
 //! ```
 
+use super::commit::Change;
 use super::{Asker, SetEngine};
 use crate::brick::records::effect::{Effect, Note, Outcome, Step};
 use crate::brick::set::Stop;
@@ -33,7 +34,7 @@ pub struct Write<'a> {
 }
 
 impl Write<'_> {
-    fn step(&self) -> Step {
+    pub(super) fn step(&self) -> Step {
         Step::Write { gfid: self.gfid.0, offset: self.offset, length: self.data.len() as u32, append: self.is_append }
     }
 }
@@ -89,14 +90,9 @@ impl SetEngine {
 
     /// Logs, applies and replicates an effect without data. If a step fails, the result is withdrawn, so that a retry
     /// runs as a new request.
-    pub fn commit(
-        &mut self,
-        asker: Option<Asker>,
-        time: Timestamp,
-        steps: Vec<Step>,
-        outcome: Outcome,
-    ) -> Result<Effect, Stop> {
-        let effect = self.log(asker, time, steps, outcome)?;
+    pub(super) fn perform(&mut self, change: Change) -> Result<Effect, Stop> {
+        let asker = change.asker();
+        let effect = self.log_change(change)?;
         let Err(Failure { step, error, .. }) = self.apply(&effect, &[], Origin::Here) else {
             self.applied += 1;
             self.replicate(&effect, None, None)?;
@@ -115,15 +111,10 @@ impl SetEngine {
     }
 
     /// Logs, applies and replicates a write. It does not count in `applied`, which tracks unflushed names.
-    pub fn commit_write(
-        &mut self,
-        asker: Option<Asker>,
-        time: Timestamp,
-        write: Write<'_>,
-        outcome: Outcome,
-    ) -> Result<Effect, Stop> {
+    pub(super) fn perform_write(&mut self, change: Change, write: Write<'_>) -> Result<Effect, Stop> {
+        let (asker, time) = (change.asker(), change.effect.time);
         let file = self.store.open_file(&write.gfid)?;
-        let effect = self.log(asker, time, vec![write.step()], outcome)?;
+        let effect = self.log_change(change)?;
         if let Err(Failure { error, written, .. }) = self.apply(&effect, write.data, Origin::Here) {
             // If the truncation fails too, part of the appended data stays, as on a local disk.
             let is_undone = written == 0 || (write.is_append && file.truncate(write.offset).is_ok());
@@ -183,6 +174,7 @@ impl SetEngine {
             self.store.append(&effect)?;
         }
         self.note_position(effect.position);
+        self.count_change(effect.client(), &effect);
         if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");

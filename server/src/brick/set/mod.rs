@@ -3,6 +3,7 @@
 //! effects: logged, then applied (R9; PROTOCOL 1).
 
 pub mod admission;
+pub mod commit;
 pub mod effects;
 pub mod replication;
 mod stop;
@@ -13,24 +14,20 @@ use crate::brick::records::effect::{Claim, Commitment, Effect, Note, Outcome, Pl
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::admission::transit::Transit;
 use crate::brick::set::replication::Replica;
-use crate::brick::set::replication::capacity::check_limits;
-use crate::brick::set::replication::keys::keys_of;
 use crate::brick::set::replication::overwrites::{Overwriting, overwritten};
 use crate::brick::set::transactions::held::Held;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
-use crate::brick::volume::restore_transit;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::Request;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 pub use stop::{Retry, Stop};
 
 /// Who asked for an effect.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Asker {
     /// The client.
     pub client: ClientId,
@@ -145,7 +142,8 @@ pub struct SetEngine {
     /// The loss of power that the state of this set comes from, as its brick says; 0: none.
     pub loss: u64,
     /// Objects on their way to or from other sets.
-    pub transit: Transit,
+    transit: Transit,
+    admission: admission::Admission,
     position: Position,
 }
 
@@ -177,6 +175,7 @@ impl SetEngine {
             cut_write: None,
             loss: 0,
             transit: Transit::default(),
+            admission: Default::default(),
             position,
         };
         engine.read_transactions()?;
@@ -202,7 +201,7 @@ impl SetEngine {
             })
             .collect();
         self.held = held;
-        restore_transit(self);
+        self.restore_transit();
         self.undecided.clear();
         self.touches.clear();
         self.untold.clear();
@@ -234,67 +233,6 @@ impl SetEngine {
         let committed = self.replica.as_mut().map_or(Ok(()), |replica| replica.commit(effect, mtime, data));
         // It is here alone.
         Ok(committed.map_err(|error| self.leave_half_done(error))?)
-    }
-
-    /// Gives an effect its position and writes its record.
-    pub fn log(
-        &mut self,
-        asker: Option<Asker>,
-        time: Timestamp,
-        steps: Vec<Step>,
-        outcome: Outcome,
-    ) -> Result<Effect, Stop> {
-        if self.failed.is_some() {
-            let can_move = self.replica.as_ref().is_some_and(|replica| replica.has_successor());
-            return Err(if can_move { Stop::UNAVAILABLE } else { Errno::EROFS.into() });
-        }
-        let position = Position { seq: self.position.seq + 1, ..self.position };
-        let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
-        let mut effect = Effect { position, time, client, request, steps, outcome };
-        self.transit.admit(self.id, &effect)?;
-        if let Some(replica) = self.replica.as_ref().filter(|_| asker.is_some()) {
-            check_limits(&mut *self.store, replica.member.limits_of_others(), &effect)?;
-            self.check_overwrites(&effect)?;
-        }
-        if let Some(replica) = &mut self.replica {
-            replica.order(&mut effect)?;
-        }
-        self.position = effect.position;
-        let appended = self.store.append(&effect);
-        self.log_error = appended.err().filter(|error| error.is_of_disk());
-        match appended {
-            Ok(()) => Ok(effect),
-            Err(error) => Err(self.disk_failed("its effect log", error).into()),
-        }
-    }
-
-    /// The call of an effect that writes over old data waits until the log names the file (PROTOCOL 19).
-    fn check_overwrites(&mut self, effect: &Effect) -> Result<(), Stop> {
-        let writes = |step: &Step| match step {
-            Step::Write { .. } | Step::Fallocate { .. } => true,
-            Step::SetAttr { size, .. } => size.is_some(),
-            _ => false,
-        };
-        if !effect.steps.iter().any(writes) {
-            return Ok(());
-        }
-        let keys = keys_of(effect);
-        match self.may_write_over(&keys) {
-            true => Ok(()),
-            false => {
-                self.replica.as_mut().into_iter().for_each(|replica| replica.refuse(effect, keys.clone()));
-                Err(Stop::UNAVAILABLE)
-            }
-        }
-    }
-
-    /// What a call needs first cannot be done yet: it waits for this object.
-    pub fn refuse_call(&mut self, asker: Asker, gfid: Gfid) {
-        let request = Request { client: asker.client, number: asker.request };
-        self.replica
-            .as_mut()
-            .into_iter()
-            .for_each(|replica| replica.blocked.refuse(request, vec![Key::Object { gfid }]));
     }
 
     /// Whether an effect with these keys may be applied here: what it writes over is named in the log, on the disk. If not,

@@ -35,7 +35,6 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 pub use peer_call::{PeerCall, PeerReply};
 pub use pipeline::{Ask, Ran};
-pub use rebalance::departure::restore as restore_transit;
 pub use state::{Slot, State};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

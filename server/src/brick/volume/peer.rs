@@ -181,7 +181,7 @@ impl Context {
 }
 
 fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
-    if let Err(error) = set.may_answer(call).and_then(|()| super::rebalance::gate::check(set, call)) {
+    if let Err(error) = set.may_answer(call).and_then(|()| set.admit_peer_call(call.access())) {
         return Answer::Now(Err(error));
     }
     match call {
@@ -284,9 +284,9 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         PeerCall::Release { tx } => set.release_part(context, tx).map(|()| PeerReply::DoneIn { life: set.life }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
         PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EPROTO.into()),
-        PeerCall::Ask { tx } if set.transit.withheld.get(tx) == Some(&Withheld::Recovered) => Err(Stop::UNAVAILABLE),
+        PeerCall::Ask { tx } if set.transit().withheld.get(tx) == Some(&Withheld::Recovered) => Err(Stop::UNAVAILABLE),
         PeerCall::Ask { tx } => Ok(PeerReply::Tx(match tx {
-            tx if set.transit.withheld.contains_key(tx) => TxState::Undecided,
+            tx if set.transit().withheld.contains_key(tx) => TxState::Undecided,
             tx if set.committed.contains_key(tx) => TxState::Committed,
             tx if set.is_undecided(tx) => TxState::Undecided,
             _ => TxState::Unknown,
@@ -443,7 +443,7 @@ fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply,
             Err(Errno::EIO.into())
         }
         // The copy of a directory that has another home by now.
-        Ok(attr) if attr.home != set.id && set.transit.has_moves() => Ok(PeerReply::Attr(None)),
+        Ok(attr) if attr.home != set.id && set.transit().has_moves() => Ok(PeerReply::Attr(None)),
         other => Ok(PeerReply::Attr(Some(Box::new(other?)))),
     }
 }
@@ -497,7 +497,7 @@ pub(super) fn prepare(
     for item in items {
         match item {
             Item::Name { place, new, .. } => {
-                set.transit.check_owner(set.id, place)?;
+                set.transit().check_owner(set.id, place)?;
                 let old = old_of(set.look_below(&place.parent(), &place.name)?);
                 olds.push(old);
                 held.push(Item::Name { place: place.clone(), new: *new, old });

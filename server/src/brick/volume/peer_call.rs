@@ -6,6 +6,7 @@ use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::records::meta::Position;
+use crate::brick::set::admission::rules::PeerAccess;
 use crate::brick::store::TouchedAt;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;
@@ -147,4 +148,22 @@ pub enum PeerReply {
     AccessAcl(Option<Vec<u8>>),
     /// To `Stripe`: the file systems of the set's replicas.
     Disks(SetDisks),
+}
+
+impl PeerCall {
+    /// The call as the rules of its set see it.
+    pub fn access(&self) -> PeerAccess<'_> {
+        match self {
+            PeerCall::Prepare { coordinator, items, .. } => PeerAccess::Prepare(items, *coordinator),
+            PeerCall::Release { tx } => PeerAccess::Release(tx),
+            PeerCall::MakeCopies { copies, .. } => PeerAccess::MakeCopies(copies.len()),
+            PeerCall::Look { place } | PeerCall::Reclaim { place, .. } => PeerAccess::Name(place),
+            PeerCall::Confirm { gfid, place } => PeerAccess::Confirm(gfid, place),
+            PeerCall::GetAttr { gfid } => PeerAccess::Attributes(gfid),
+            PeerCall::Describe { dir, .. } => PeerAccess::Describe(dir),
+            PeerCall::Touch { dir, .. } => PeerAccess::Touch(dir),
+            PeerCall::Inherit { copy } => PeerAccess::Inherit(copy),
+            _ => PeerAccess::Other,
+        }
+    }
 }

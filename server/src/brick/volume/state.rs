@@ -3,7 +3,6 @@
 
 use super::World;
 use super::data::gaps::Gaps;
-use super::data::space::Room;
 use super::data::writeback::Writeback;
 use super::data::{disks, periodic_flush, remote_flush};
 use super::namespace::listing::Snapshots;
@@ -15,6 +14,8 @@ use super::sessions::clients::{Clients, epoch_of};
 use super::sessions::node_locks::NodeLocks;
 use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::{Effect, Outcome, Step};
+use crate::brick::set::admission::space::Room;
+use crate::brick::set::commit::{Change, Results};
 use crate::brick::set::replication::Replica;
 use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::namespace::inheritance;
@@ -64,7 +65,7 @@ pub struct State {
     pub(super) last_time: Timestamp,
     pub(super) snapshots: Snapshots,
     pub(super) periodic_flushes: periodic_flush::PeriodicFlushes,
-    pub(super) room: Room,
+    room: Room,
     pub(super) gaps: Gaps,
     pub(super) disk_watch: disks::DiskWatch,
     pub(super) overflow: Overflow,
@@ -129,10 +130,9 @@ impl State {
         self.show_map();
     }
 
-    /// Once the volume has been resized, the sets judge calls by its map.
     fn show_map(&mut self) {
-        let map = self.map.elastic.is_some().then(|| self.map.clone());
-        self.bricks().for_each(|engine| engine.transit.map.clone_from(&map));
+        let (map, room) = (self.map.clone(), self.room.clone());
+        self.bricks().for_each(|engine| engine.configure_rules(&map, &room));
     }
 
     fn read_options(&mut self) {
@@ -182,6 +182,14 @@ impl State {
         self.bricks().filter(move |engine| engine.leads() || is_without_lease)
     }
 
+    /// A set whose brick is open here, whether it is the primary or not.
+    pub fn brick(&mut self, set: SetId) -> Option<&mut SetEngine> {
+        match self.sets.get_mut(usize::from(set.0))? {
+            Slot::Open(engine) => Some(engine),
+            Slot::Failed(_) | Slot::Elsewhere => None,
+        }
+    }
+
     /// The sets of which a brick is open here.
     pub fn bricks(&mut self) -> impl Iterator<Item = &mut SetEngine> {
         self.sets.iter_mut().filter_map(|slot| match slot {
@@ -206,7 +214,7 @@ impl State {
         self.map.layout.dentry_set(parent, name)
     }
 
-    /// Commits an effect on a set and keeps its result for retries.
+    /// Short for `commit_change` of a `Change::new`.
     pub fn commit(
         &mut self,
         set: SetId,
@@ -215,10 +223,14 @@ impl State {
         steps: Vec<Step>,
         outcome: Outcome,
     ) -> Result<Effect, Stop> {
-        self.check_reign(set, asker)?;
-        let effect = self.set(set)?.commit(asker, time, steps, outcome)?;
-        self.clients.remember(set, &effect);
-        Ok(effect)
+        self.commit_change(set, Change::new(asker, time, steps, outcome))
+    }
+
+    /// Hands a change to its set, together with the stored results.
+    pub fn commit_change(&mut self, set: SetId, change: Change) -> Result<Effect, Stop> {
+        self.set(set)?;
+        let Slot::Open(engine) = &mut self.sets[usize::from(set.0)] else { return Err(Stop::UNAVAILABLE) };
+        engine.commit_request(&mut self.clients, change)
     }
 
     /// Turns the log of a set that is full; the results that clients may still ask for go with it.
@@ -242,19 +254,6 @@ impl State {
             self.world.run_blocking(flush);
         }
         inheritance::log_untold(self, set);
-    }
-
-    /// An operation that waited while another member led may have been asked again there, and have run: it does not run a
-    /// second time (R6). Who asks again gets that result.
-    pub(super) fn check_reign(&mut self, set: SetId, asker: Option<Asker>) -> Result<(), Stop> {
-        let Some(asker) = asker.filter(|_| self.is_replicated(set)) else { return Ok(()) };
-        let epoch = self.set(set)?.next_stamp(Timestamp::default()).position.epoch;
-        // Or the client has seen its result, which was dropped then.
-        let is_over = self.clients.has_seen(&asker.client, asker.request);
-        match is_over || self.clients.ran_before(set, asker.client, asker.request, epoch) {
-            true => Err(Stop::UNAVAILABLE),
-            false => Ok(()),
-        }
     }
 
     /// Whether a set is led here that was not by the epochs that a client knows.
@@ -291,5 +290,15 @@ impl State {
             _ => attr.kind == Kind::Directory && attr.home != object.home,
         };
         if is_copy { Err(Errno::ESTALE.into()) } else { Ok(attr) }
+    }
+}
+
+impl Results for Clients {
+    fn has_ended(&self, set: SetId, Asker { client, request }: Asker, epoch: u32) -> bool {
+        self.has_seen(&client, request) || self.ran_before(set, client, request, epoch)
+    }
+
+    fn store(&mut self, set: SetId, effect: &Effect) {
+        self.remember(set, effect);
     }
 }

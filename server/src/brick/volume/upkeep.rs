@@ -32,6 +32,7 @@ pub fn tick_clients(volume: &Volume) {
 pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
     replication::driver::tick_members(volume);
+    volume.lock().bricks().for_each(|engine| engine.tick_parked());
     disks::watch_disks(volume);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
         volume.lock().bricks().for_each(|engine| engine.store.finish_upgrade());

@@ -8,9 +8,9 @@
 //! destination:  receiving ──▶ (held) ──▶ awaiting its holders ──▶ (in use)
 //! ```
 
-use crate::brick::records::effect::{Effect, Item, Place, Step};
+use crate::brick::records::effect::{Item, Place, Step};
 use crate::brick::set::Stop;
-use crate::brick::set::replication::keys::keys_of;
+use crate::brick::set::commit::Change;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::slots::compute_slot;
@@ -87,16 +87,12 @@ impl Leaving {
         Leaving { tx, is_sealed, keeps_names: false, dirty: Dirty::default(), allowance: None }
     }
 
-    fn note(&mut self, start: u64, end: u64) -> Result<(), Stop> {
+    fn note(&mut self, start: u64, end: u64) {
         if let Some(allowance) = &mut self.allowance {
-            if *allowance == 0 {
-                return Err(Stop::UNAVAILABLE);
-            }
             *allowance =
                 allowance.saturating_sub((end.div_ceil(BLOCK_BYTES) - start / BLOCK_BYTES).saturating_mul(BLOCK_BYTES));
         }
         self.dirty.note(start, end);
-        Ok(())
     }
 }
 
@@ -172,33 +168,19 @@ impl Transit {
         if map.layout.set_of_slot(slot) == set { Ok(()) } else { Err(Stop::UNAVAILABLE) }
     }
 
-    /// Sees every effect of `set` before it is logged. Refuses a change of a sealed object with `Retry`, and notes
-    /// the data that it changes in watched files.
-    pub fn admit(&mut self, set: SetId, effect: &Effect) -> Result<(), Stop> {
-        if self.map.is_none() || effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
-            return Ok(());
-        }
-        let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } if *gfid == Gfid::ROOT.0);
-        if effect.steps.iter().any(changes_root) && self.is_root_closed(set) {
-            return Err(Stop::UNAVAILABLE);
-        }
-        if self.leaving.is_empty() && self.awaited.is_empty() && self.followed.is_empty() {
-            return Ok(());
-        }
-        for key in keys_of(effect) {
-            let (Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. }) = key else { continue };
-            if self.is_sealed(&gfid) {
-                return Err(Stop::UNAVAILABLE);
-            }
-            if let (Key::Data { start, end, .. }, Some(leaving)) = (key, self.leaving.get_mut(&gfid)) {
-                leaving.note(start, end)?;
+    /// Notes what a change does to departing files and followed objects.
+    pub(super) fn note(&mut self, change: &Change) {
+        for key in change.keys() {
+            if let Key::Data { gfid, start, end } = *key
+                && let Some(leaving) = self.leaving.get_mut(&gfid)
+            {
+                leaving.note(start, end);
             }
         }
         if self.map.as_ref().is_some_and(|map| !map.is_moving()) {
             self.followed.clear();
         }
-        effect.steps.iter().for_each(|step| self.follow(step));
-        Ok(())
+        change.steps().iter().for_each(|step| self.follow(step));
     }
 
     /// Notes what a step does to the names of followed objects. The step may still fail, so the mover checks each name.
@@ -229,15 +211,8 @@ impl Transit {
         }
     }
 
-    /// A client has announced a file here, or its lease has ended.
-    pub fn stop_awaiting(&mut self, gfid: &Gfid, client: &ClientId) {
-        if self.awaited.get_mut(gfid).is_some_and(|clients| clients.remove(client) && clients.is_empty()) {
-            self.awaited.remove(gfid);
-        }
-    }
-
     /// The holders of a file that has arrived have to announce it before it is used.
-    pub fn await_holders(&mut self, gfid: Gfid, holders: &[ClientId]) {
+    pub(super) fn await_holders(&mut self, gfid: Gfid, holders: &[ClientId]) {
         if !holders.is_empty() {
             self.awaited.insert(gfid, holders.iter().copied().collect());
             self.has_news = true;

@@ -9,7 +9,6 @@
 //!
 //! `payload` is what travels, `keys` what an effect touches, `journal` what the log says after a restart.
 
-pub mod blocked;
 pub mod capacity;
 pub mod compare;
 pub mod differing;
@@ -25,16 +24,15 @@ pub mod older;
 pub mod overwrites;
 pub mod past;
 pub mod payload;
+pub mod rules;
 #[cfg(test)]
 mod tests;
 pub mod torn;
-mod turns;
 pub mod written;
 
 use crate::brick::lifecycle::notes::BrickNote;
 use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
-use blocked::Blocked;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
@@ -59,8 +57,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use torn::Torn;
-use turns::Turns;
-pub use turns::Waiting;
 use written::Written;
 
 /// The reply of what nobody waits for by itself: every reply waits for all that is in doubt when it leaves.
@@ -107,14 +103,8 @@ pub struct Replica {
     stored: Arc<Mutex<StoredIndex>>,
     /// Given a place, in the log and not applied yet.
     ordered: Option<Ordered>,
-    /// Calls that wait for what is healed.
-    pub blocked: Blocked,
-    /// Some of them may go on.
-    pub is_unlocked: bool,
     /// Messages that wait for a newer map.
     pub early: early::Early,
-    /// Calls that wait for their turn.
-    pub turns: Turns,
     /// The objects that this replica has asked for during a heal.
     pub object_requests: ObjectRequests,
     /// Effects above the mark, for who lacks them.
@@ -248,10 +238,7 @@ impl Replica {
             stuck_since_ms: None,
             stored: Arc::new(Mutex::new(found.stored)),
             ordered: None,
-            blocked: Blocked::default(),
-            is_unlocked: false,
             early: Default::default(),
-            turns: Turns::default(),
             object_requests: ObjectRequests::default(),
             recent,
             queue: VecDeque::new(),
@@ -352,63 +339,21 @@ impl Replica {
             self.drop_replies();
         }
         self.replies.retain(|_, waiting| !waiting.is_closed());
-        self.turns.tick(now_ms);
-        self.is_unlocked = true;
     }
 
     fn is_long(&self, since_ms: Option<u64>) -> bool {
         since_ms.is_some_and(|since_ms| self.now_ms().saturating_sub(since_ms) >= FLUSH_LONG_MS)
     }
 
-    /// Lets calls go on whose keys are free.
-    pub fn wake_blocked(&mut self) {
-        if !std::mem::take(&mut self.is_unlocked) || self.blocked.is_empty() {
-            return;
-        }
-        let (member, now_ms, is_for_long) = (&self.member, self.around.now_ms(), self.is_read_only_for_long());
-        let mut still = Vec::new();
-        let overwrites = &self.overwrites;
-        self.blocked.wake(|request, keys| match member.admit(now_ms, keys, true) {
-            Admission::Go if overwrites.keeps_waiting(keys) => false,
-            Admission::Go | Admission::NotPrimary => true,
-            Admission::ReadOnly => is_for_long,
-            Admission::Wait => {
-                still.push((*request, keys.to_vec()));
-                false
-            }
-        });
-        still.iter().for_each(|(request, keys)| self.member.want(now_ms, *request, keys));
-    }
-
-    /// A call that was blocked is decided.
-    pub fn end_blocked(&mut self, request: Request) {
-        self.blocked.end(request);
-        self.is_unlocked = true;
-        self.wake_blocked();
-    }
-
     /// Gives an effect its place.
     pub fn order(&mut self, effect: &mut Effect) -> Result<(), Stop> {
         let keys = keys::keys_of(effect);
-        if let Err(errno) = self.admit(&keys, true) {
-            if errno.is_retry() {
-                self.refuse(effect, keys);
-            }
-            return Err(errno);
-        }
+        self.admit(&keys, true)?;
         let request = request_of(effect);
         let ordered = self.member.order(keys, &keys::stands_on(effect), request, Bytes::new());
         effect.position = ordered.position;
         self.ordered = Some(ordered);
         Ok(())
-    }
-
-    /// An effect cannot be given its place yet; its call waits for these keys.
-    pub fn refuse(&mut self, effect: &Effect, keys: Vec<Key>) {
-        if let Some(request) = request_of(effect) {
-            self.member.want(self.around.now_ms(), request, &keys);
-            self.blocked.refuse(request, keys);
-        }
     }
 
     /// An effect that has its place is in the log and applied. What cannot be encoded is nobody's but ours. EIO: it has no
@@ -552,8 +497,7 @@ impl Replica {
                 Action::Reply(reply) => self.reply(reply, true),
                 Action::DropReply(reply) => self.reply(reply, false),
                 // Maps come by themselves; what waits tries again by itself.
-                Action::LookForMap => {}
-                Action::Unlocked => self.is_unlocked = true,
+                Action::LookForMap | Action::Unlocked => {}
                 action @ (Action::Heal { .. } | Action::CopyResults { .. }) => self.aside.push_back(action),
                 // Whoever is alone in sync raises the mark with each effect: what waits for that effect goes at once, and not
                 // when the volume looks here the next time.

@@ -2,3 +2,4 @@
 
 mod disks;
 mod failover;
+mod parking;

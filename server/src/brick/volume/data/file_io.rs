@@ -2,6 +2,7 @@
 
 use super::writeback;
 use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::set::commit::Change;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::files::DataFile;
@@ -13,6 +14,7 @@ use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::ids::ClientId;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ pub fn open_file(
 pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: bool) -> FopReply {
     let file = found.attr.as_ref().filter(|attr| attr.kind == Kind::File);
     let Some(object) = file.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }) else { return found };
-    if state.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+    if state.set(object.home).is_ok_and(|engine| engine.transit().is_sealed(&object.gfid)) {
         return found;
     }
     // A small file's bytes may go by a ring, which a descriptor cannot.
@@ -59,6 +61,14 @@ pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: 
     }
     state.clients.count_open(ask.asker.client, object.gfid, object.home, 1);
     FopReply { descriptor, opened: true, ..found }
+}
+
+/// A reply about a file of this node, with `FopReply::others`.
+pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopReply {
+    let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
+    let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
+    let Some(engine) = state.brick(attr.home) else { return reply };
+    FopReply { others: engine.change_stamp(client, &attr.gfid, epoch), ..reply }
 }
 
 /// Whether all of a file may be the answer to its open.
@@ -194,22 +204,17 @@ fn store_write(
         true => file.size()?,
         false => offset,
     };
-    super::full_writes::check(state, object, offset, data.len() as u64)?;
     if flags.kill_priv {
         kill_priv(state, object, asker)?;
     }
     if offset.saturating_add(data.len() as u64) > FILE_SIZE_MAX {
         return Err(Errno::EFBIG.into());
     }
-    // Also where it fails: a part may stay.
-    state.clients.changers.note(asker.client, &object.gfid);
     let length = data.len() as u32;
     let write = Write { gfid: object.gfid, offset, data, is_append: flags.append };
     let outcome = Outcome { written: Some((length, offset)), ..of(object) };
     let time = state.now();
-    state.check_reign(object.home, Some(asker))?;
-    let effect = state.set(object.home)?.commit_write(Some(asker), time, write, outcome)?;
-    state.clients.remember(object.home, &effect);
+    let effect = state.commit_change(object.home, Change::write(Some(asker), time, write, outcome))?;
     writeback::follow_stream(state, object.home, &effect);
     let answer = Answer::Written { count: length, offset };
     let attr = if flags.append { state.set(object.home)?.store.attr(&object.gfid).ok() } else { None };
@@ -218,16 +223,6 @@ fn store_write(
 
 /// Drops setuid, setgid and capabilities before a write of somebody who may not keep them.
 pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(), Stop> {
-    drop_privileges(state, object).inspect_err(|error| {
-        if error.is_retry()
-            && let Ok(engine) = state.set(object.home)
-        {
-            engine.refuse_call(asker, object.gfid);
-        }
-    })
-}
-
-pub fn drop_privileges(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
     let attr = state.attr_at_home(object)?;
     let time = state.now();
     let mut steps = Vec::new();
@@ -246,7 +241,7 @@ pub fn drop_privileges(state: &mut State, object: ObjectRef) -> Result<(), Stop>
         steps.push(Step::Xattr { gfid: object.gfid.0, name: b"security.capability".to_vec(), value: None });
     }
     if !steps.is_empty() {
-        state.commit(object.home, None, time, steps, Outcome::default())?;
+        state.commit_change(object.home, Change::preparing(asker, time, steps))?;
     }
     Ok(())
 }

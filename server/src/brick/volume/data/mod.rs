@@ -6,11 +6,9 @@
 //! | `ranges`, `truncation` | fallocate, copy, seek, and truncation in steps |
 //! | `fsync`, `remote_flush` | what an fsync flushes on this node and on others |
 //! | `periodic_flush`, `writeback` | flushes that no client has asked for |
-//! | `space`, `full_writes`, `gaps`, `disks` | free space: ENOSPC, statfs and reports between replicas |
+//! | `full_writes`, `gaps`, `disks` | free space: ENOSPC, statfs and reports between replicas |
 //! | `syncfs` | flushes a whole set for a mount |
-//! | `change_counters` | tell a client whether others have changed a file |
 
-pub mod change_counters;
 pub mod disks;
 pub mod file_io;
 pub mod fsync;
@@ -19,7 +17,6 @@ pub mod gaps;
 pub mod periodic_flush;
 pub mod ranges;
 pub mod remote_flush;
-pub mod space;
 pub mod syncfs;
 pub mod truncation;
 pub mod writeback;

@@ -7,6 +7,7 @@ use super::file_io;
 use super::file_io::FILE_SIZE_MAX;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::Stop;
+use crate::brick::set::commit::{Change, Content};
 use crate::brick::store::files::{Allocation, OpenFile};
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -52,12 +53,9 @@ pub fn fallocate(
         return Err(Errno::EFBIG.into());
     }
     state.set(object.home)?.store.open_file(&object.gfid)?;
-    // All of it, also where it is done in pieces: who is refused has changed nothing.
-    match allocation {
-        Allocation::Reserve { .. } => super::full_writes::check_reservation(state, object, offset, length)?,
-        Allocation::Zero { .. } => super::full_writes::check(state, object, offset, length)?,
-        Allocation::Punch => {}
-    }
+    // The whole range is checked first, so that a refused request has changed nothing.
+    let (time, whole) = (state.now(), Step::Fallocate { gfid: object.gfid.0, mode, offset, length });
+    state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, vec![whole]))?;
     if ask.uid != 0 {
         file_io::kill_priv(state, object, ask.asker)?;
     }
@@ -92,7 +90,6 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     if length == 0 {
         return copied(state, ask, target, 0);
     }
-    super::full_writes::check(state, target.object, target.offset, length)?;
     if ask.uid != 0 {
         file_io::kill_priv(state, target.object, ask.asker)?;
     }
@@ -128,26 +125,11 @@ fn copied(state: &mut State, ask: &Ask, target: Span, count: u32) -> Result<FopR
 
 fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length: u32) -> Result<u32, Stop> {
     let (object, asker, time) = (target.object, Some(ask.asker), state.now());
-    let write = |length| Step::Write { gfid: object.gfid.0, offset: target.offset, length, append: false };
-    let outcome = |count| Outcome { written: Some((count, target.offset)), ..of(object) };
-    let touched = touch(object, time);
-    let engine = state.set(object.home)?;
-    let mut effect = engine.log(asker, time, vec![write(length), touched.clone()], outcome(length))?;
-    let (from, to) = ((&source.object.gfid, source.offset), (&object.gfid, target.offset));
-    let copied = engine.store.copy_range(from, to, u64::from(length)).map_err(Stop::from).and_then(|count| {
-        let count = count as u32;
-        if count < length {
-            // A disk that is full or fails in the middle: what a retry is answered with has to say so.
-            effect = engine.log(asker, time, vec![write(count), touched.clone()], outcome(count))?;
-        }
-        engine.store.apply(&touched, &effect.stamp())?;
-        Ok(count)
-    });
-    match copied {
-        Ok(_) => state.clients.remember(object.home, &effect),
-        Err(_) => engine.log_aborted(asker, time),
-    }
-    copied
+    let write = Step::Write { gfid: object.gfid.0, offset: target.offset, length, append: false };
+    let outcome = Outcome { written: Some((length, target.offset)), ..of(object) };
+    let change = Change::new(asker, time, vec![write, touch(object, time)], outcome);
+    let effect = state.commit_change(object.home, change.with(Content::CopyOf(source.object.gfid, source.offset)))?;
+    Ok(effect.outcome.written.map_or(length, |(count, _)| count))
 }
 
 pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whence: i32) -> Result<FopReply, Stop> {

@@ -7,8 +7,9 @@
 //! The cost is that the truncation is not atomic: other mounts may see the sizes in between, and a crash may leave one of
 //! them until the client repeats its request. The bytes below the current size are intact at all times.
 
-use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
+use crate::brick::set::commit::Change;
 use crate::brick::volume::namespace::attrs::check_owner;
 use crate::brick::volume::{Ask, State, Volume, replication};
 use brickfs_common::attr::{Kind, without_suidgid};
@@ -91,12 +92,10 @@ fn shrink_for_a_turn(state: &mut State, ask: &Ask, truncation: Truncation) -> Re
 /// Commits one step. Returns false if none was needed.
 fn shrink_once(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Stop> {
     let object = truncation.object;
-    // After a failover, the request may have finished on another primary.
-    state.check_reign(object.home, Some(ask.asker))?;
     let Some(size) = next_size(state, truncation)? else { return Ok(false) };
     let perm = without_suidgid(state.attr_at_home(object)?.perm).filter(|_| truncation.drops_suidgid);
     let (gfid, time) = (object.gfid.0, state.now());
     let step = Step::SetAttr { gfid, perm, uid: None, gid: None, size: Some(size), atime: None, mtime: Some(time) };
-    state.commit(object.home, None, time, vec![step], Outcome::default())?;
+    state.commit_change(object.home, Change::preparing(ask.asker, time, vec![step]))?;
     Ok(true)
 }

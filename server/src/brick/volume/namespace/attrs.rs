@@ -100,9 +100,6 @@ pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr
         if size > FILE_SIZE_MAX {
             return Err(Errno::EFBIG.into());
         }
-        if size > before.size {
-            state.check_space(object.home, 0)?;
-        }
         if set.kill_suidgid && perm.is_none() {
             perm = without_suidgid(before.perm);
         }
@@ -168,7 +165,6 @@ pub fn set_xattr(
         _ => {}
     }
     if let Some(value) = value {
-        state.check_space(object.home, 0)?;
         let engine = state.set(object.home)?;
         check_xattr_total(&mut *engine.store, &object.gfid, (name, value))?;
         if let Some(replica) = &engine.replica {

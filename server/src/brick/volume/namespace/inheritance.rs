@@ -132,7 +132,7 @@ pub fn inherit(engine: &mut SetEngine, time: Timestamp, copy: &CopyOf) -> Result
         engine.closings += 1;
         return Ok(PeerReply::Done);
     }
-    if gfid == Gfid::ROOT && engine.transit.has_moves() && engine.store.meta(&gfid)?.home != copy.home {
+    if gfid == Gfid::ROOT && engine.transit().has_moves() && engine.store.meta(&gfid)?.home != copy.home {
         // The position of this copy is that of an earlier home of the root.
         let redirect = Step::Handover(HandoverStep::Redirect { gfid, home: copy.home });
         engine.commit(None, time, vec![redirect], Default::default())?;

@@ -3,7 +3,7 @@
 
 use super::lookup;
 use crate::brick::records::effect::Place;
-use crate::brick::set::{SetEngine, Stop};
+use crate::brick::set::Stop;
 use crate::brick::store::NameReader;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
@@ -203,7 +203,7 @@ async fn sorted_names(volume: &Volume, set: SetId, directory: Gfid, after: u64) 
 
 /// Drops the cached listings that lack an object which has arrived from another set.
 pub fn forget_grown(state: &mut State, set: SetId) {
-    let grown = state.set(set).map(|engine| std::mem::take(&mut engine.transit.grown)).unwrap_or_default();
+    let grown = state.set(set).map(|engine| engine.take_grown()).unwrap_or_default();
     grown.into_iter().for_each(|dir| state.snapshots.outdate(&(set, dir), next_read()));
 }
 
@@ -250,8 +250,8 @@ fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) ->
 /// store has reported).
 fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Stop> {
     let Page { set, directory: parent, plus, .. } = *page;
-    let SetEngine { store, transit, held, .. } = state.set(set)?;
-    let meta = match store.entry(&parent, name) {
+    let engine = state.set(set)?;
+    let meta = match engine.store.entry(&parent, name) {
         Err(Errno::EIO) => {
             page.has_gaps = true;
             None
@@ -261,8 +261,8 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
     let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
     // While the names of a file are moving, neither set has its link count.
-    let is_moving = transit.may_have_left(&meta.gfid) || held.brings(&meta.gfid);
-    let attr = if plus && !is_moving { store.attr(&meta.gfid).ok() } else { None };
+    let is_moving = engine.transit().may_have_left(&meta.gfid) || engine.held.brings(&meta.gfid);
+    let attr = if plus && !is_moving { engine.store.attr(&meta.gfid).ok() } else { None };
     if state.is_without_lease && is_replaced(state, meta.gfid, &name, parent) {
         return Ok(None);
     }

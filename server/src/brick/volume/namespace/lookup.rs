@@ -83,8 +83,8 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
         let (look, name_changes) = {
             let mut state = volume.lock();
             let engine = outbox::settled(&mut state, set)?;
-            if engine.transit.map.is_some() {
-                engine.transit.check_owner(set, &Place::new(parent, name))?;
+            if engine.transit().map.is_some() {
+                engine.transit().check_owner(set, &Place::new(parent, name))?;
             }
             let look = match below {
                 true => engine.look_below(&parent, name.as_bytes())?,

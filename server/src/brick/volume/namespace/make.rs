@@ -6,7 +6,6 @@ use super::transaction::ATTEMPTS_MAX;
 use super::{directories, lookup, unnamed};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::{Look, Retry, Stop};
-use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::recovery::outbox;
@@ -150,8 +149,8 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
     let (parent, name) = (order.parent.gfid, order.name);
     let mut steps = Vec::with_capacity(3);
     let engine = outbox::settled(state, set)?;
-    if engine.transit.map.is_some() {
-        engine.transit.check_owner(set, &Place::new(parent, name))?;
+    if engine.transit().map.is_some() {
+        engine.transit().check_owner(set, &Place::new(parent, name))?;
     }
     if engine.takes_entries(&parent)? != Ok(true) {
         // It was closed while the set's word that it is there waited for other members (PROTOCOL 9).
@@ -164,8 +163,6 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
         }
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(Attempt::InTheWay),
     }
-    let is_record = matches!(order.making, Making::Record(..));
-    state.check_object_space(set, if is_record { 0 } else { OBJECT_BYTES })?;
     let object = choose_object(state, set, order)?;
     let made = ObjectRef { gfid: Gfid(object.gfid), home: set };
     let subdirs_delta = i32::from(object.kind == Kind::Directory);
@@ -218,7 +215,7 @@ pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result
 /// Opens a file for the client; with `truncate` cuts it to nothing first.
 pub fn open_existing(state: &mut State, ask: &Ask, object: ObjectRef, truncate: bool) -> Result<FopReply, Stop> {
     let asker = ask.asker;
-    if state.set(object.home)?.transit.is_sealed(&object.gfid) {
+    if state.set(object.home)?.transit().is_sealed(&object.gfid) {
         return Err(Stop::UNAVAILABLE);
     }
     if truncate {

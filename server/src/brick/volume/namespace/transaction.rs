@@ -14,7 +14,6 @@
 use super::directories;
 use crate::brick::records::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
 use crate::brick::set::{Committed, SetEngine, Stage, Stop};
-use crate::brick::volume::data::space;
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::rebalance::arrival;
 use crate::brick::volume::recovery::{outbox, transactions};
@@ -138,7 +137,6 @@ pub fn commit_tx(
     let commitment = Commitment { participants: others, change };
     let is_shared = !commitment.participants.is_empty();
     if is_shared {
-        space::wait_for_inodes(engine)?;
         steps.insert(0, Step::Commit { tx: tx.id, commitment: commitment.clone() });
     }
     let effect = state.commit(tx.set, Some(asker), time, steps, outcome)?;
@@ -183,7 +181,7 @@ pub async fn abort_and_wait(volume: &Volume, tx: Tx, why: NotPrepared) -> Result
 /// out over what came later.
 fn begin_to_finish(volume: &Volume, set: SetId, tx: TxId) -> Option<Vec<Participant>> {
     let mut state = volume.lock();
-    let engine = state.set(set).ok().filter(|engine| !engine.transit.withheld.contains_key(&tx))?;
+    let engine = state.set(set).ok().filter(|engine| !engine.transit().withheld.contains_key(&tx))?;
     let committed = engine.committed.get_mut(&tx)?;
     let is_due = committed.stage == Stage::Finishing && !std::mem::replace(&mut committed.is_busy, true);
     is_due.then(|| committed.commitment.participants.clone())
@@ -367,7 +365,7 @@ impl SetEngine {
     fn is_final(&self, tx: &TxId) -> bool {
         self.held.get(tx).filter(|holding| holding.is_finished).is_some_and(|holding| {
             holding.items.iter().any(|item| matches!(item, Item::Handover { .. }))
-                || self.transit.map.as_ref().is_some_and(|map| map.is_retired(holding.coordinator))
+                || self.transit().map.as_ref().is_some_and(|map| map.is_retired(holding.coordinator))
         })
     }
 
@@ -389,7 +387,7 @@ impl SetEngine {
         };
         if !is_committed && parts == 0 {
             self.held.release(tx);
-            arrival::note_decided(self, &items, false);
+            self.note_arrivals(&items, false);
             return Ok(());
         }
         if self.in_doubt && parts == 0 {
@@ -421,7 +419,7 @@ impl SetEngine {
         self.name_changes += 1;
         let effect = self.commit(None, context.now, steps, Default::default())?;
         self.note_touches(&effect, false);
-        arrival::note_decided(self, &handovers, is_committed);
+        self.note_arrivals(&handovers, is_committed);
         match coordinator {
             Some(_) if is_parked => self.held.finish(tx),
             _ => drop(self.held.release(tx)),

@@ -6,7 +6,6 @@ use super::{attrs, directories};
 use crate::brick::records::effect::{Place, Rest, Step};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::set::{Retry, Stop};
-use crate::brick::volume::data::space::OBJECT_BYTES;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::recovery::scan::NOWHERE;
@@ -48,7 +47,6 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
         return Err(Retry::Unavailable.into());
     }
     outbox::settled(&mut state, home)?;
-    state.check_object_space(home, OBJECT_BYTES)?;
     let object = choose_object(&mut state, home, order)?;
     let (made, time) = (ObjectRef { gfid: Gfid(object.gfid), home }, state.now());
     // A step is redone only if its directory exists, and the file does not keep its own from being removed.

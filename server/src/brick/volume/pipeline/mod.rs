@@ -8,8 +8,8 @@
 //! reply      A typed `Stop` becomes what the protocol has for it.
 //! ```
 //!
-//! A request that cannot be admitted yet is parked, and starts again at `admit`. Parked requests keep their order,
-//! because one that overtook an earlier request of its client could undo a later change.
+//! If a rule of the set delays a request or its change, the request is parked in the set's queue (`set::admission`). It
+//! starts again at `admit` when it has its turn.
 
 pub mod admission;
 mod operations;
@@ -21,13 +21,14 @@ use super::data::{disks, fsync};
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
+use crate::brick::set::admission::{Denied, Ticket};
 use crate::brick::set::{Retry, Stop};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::replication::flush;
-use crate::brick::volume::stripes::gate::{self, Verdict};
+use crate::brick::volume::stripes::route::{self, Verdict};
 use crate::brick::volume::{Volume, replication};
-use admission::{Admission, Parked, Queue, Standing};
+use admission::{Admission, Standing};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
@@ -37,6 +38,7 @@ pub use operations::run_names;
 pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply};
 pub use request::{Ask, Request};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Runs a request as far as it can go without waiting.
 pub fn call(request: Request) -> Outcome {
@@ -60,51 +62,75 @@ pub fn refuse(request: Request, refusal: Stop) -> Outcome {
 
 /// All stages except `reply`.
 pub fn run(request: &Request) -> Progress {
-    attempt(request, None).unwrap_or_else(|parked| Outcome::Waiting(Box::pin(resume(request.clone(), parked))))
+    match attempt(request, None) {
+        Ok(progress) if !may_still_change(request, &progress) => progress,
+        attempted => Outcome::Waiting(Box::pin(resume(request.clone(), attempted))),
+    }
 }
 
-/// One pass through the stages. `woken` is the queue in which the request has waited.
-fn attempt(request: &Request, woken: Option<Queue>) -> Result<Progress, Parked> {
-    let progress = match admission::admit(request, woken) {
-        Admission::Unreplicated(standing) => {
-            return Ok(with_loss(request, watch_disk(request, route(request, request.fop.clone(), standing))));
+/// Whether the operation may not have reached its commit, because it waits for another set.
+fn may_still_change(request: &Request, progress: &Progress) -> bool {
+    matches!(progress, Outcome::Waiting(_))
+        && request.fop.is_mutation()
+        && request.volume.lock().running.contains(request.client, request.number())
+}
+
+/// One pass through the stages, with the `turn` of a request that has been woken. Returns a ticket if it is parked.
+fn attempt(request: &Request, mut turn: Option<Ticket>) -> Result<Progress, Ticket> {
+    let progress = match admission::admit(request, &mut turn) {
+        Ok(Admission::Unreplicated(standing)) => {
+            with_loss(request, watch_disk(request, route(request, request.fop.clone(), standing)))
         }
-        Admission::Replicated(standing) => {
+        Ok(Admission::Replicated(standing)) => {
             let (fop, flushes) = without_flush(request.fop.clone());
             replicate(request, flushes, route(request, fop, standing))
         }
-        Admission::CompareFirst(part) => Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part))),
-        Admission::Refused(stop) => Outcome::Reply(Err(stop)),
-        Admission::Parked(parked) => return Err(parked),
+        Ok(Admission::CompareFirst(part)) => {
+            Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part)))
+        }
+        Err(Denied::Refused(stop)) => Outcome::Reply(Err(stop)),
+        Err(Denied::Parked(ticket)) => return Err(ticket),
     };
-    // If the operation needs a key that is being healed, it waits here instead of going back to the client.
-    let must_retry = matches!(progress, Outcome::Reply(Err(Stop::Retry(_))));
-    let is_concerned = must_retry || woken == Some(Queue::Keys);
-    is_concerned.then(|| admission::park_if_blocked(request, must_retry)).flatten().map_or(Ok(progress), Err)
+    if matches!(progress, Outcome::Reply(Err(Stop::Retry(_))))
+        && let Some(ticket) = admission::park_delayed(request, &mut turn, Instant::now())
+    {
+        return Err(ticket);
+    }
+    if let Some(turn) = turn
+        && let Some(engine) = request.volume.lock().brick(request.set())
+    {
+        engine.end_attempt(turn);
+    }
+    Ok(progress)
 }
 
-/// Attempts a parked request each time it is woken.
-async fn resume(request: Request, mut parked: Parked) -> Ran {
+/// Takes a request to its end, through any number of waits.
+async fn resume(request: Request, mut attempted: Result<Progress, Ticket>) -> Ran {
+    let since = Instant::now();
     loop {
-        let turn = parked.waiting.await.map_err(|_| Retry::NotPrimary)?;
-        let attempted = attempt(&request, Some(parked.queue));
-        if parked.queue == Queue::Set && !matches!(attempted, Err(Parked { queue: Queue::Set, .. })) {
-            admission::wake_next(&request);
-        }
-        drop(turn);
-        match attempted {
-            Ok(progress) => return finish(&request.volume, progress).await,
-            Err(again) => parked = again,
-        }
+        let ticket = match attempted {
+            Err(ticket) => ticket,
+            Ok(progress) => match finish(&request.volume, progress).await {
+                // The operation has ended, so it holds no names.
+                Err(stop) if stop.is_retry() => admission::park_delayed(&request, &mut None, since).ok_or(stop)?,
+                ran => return ran,
+            },
+        };
+        let turn = tokio::select! {
+            biased;
+            turn = ticket.turn() => turn,
+            never = route::keep_completing(&request.volume, &request.fop) => never,
+        };
+        attempted = attempt(&request, Some(turn.ok_or(Retry::Unavailable)?));
     }
 }
 
 /// Hands an admitted request to the code that serves it.
 fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     let (volume, ask) = (&request.volume, request.ask());
-    gate::note_sync(volume, &request.fop);
+    route::note_sync(volume, &request.fop);
     match standing {
-        Standing::New => match gate::sort(volume, ask, &fop) {
+        Standing::New => match route::sort(volume, ask, &fop) {
             Verdict::Run(None) => operations::execute(volume, ask, fop),
             // An error carries the attributes too: the end of the head is not the end of a striped file.
             Verdict::Run(attr) => operations::execute(volume, ask, fop).map(move |ran| match ran {
@@ -114,7 +140,7 @@ fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
             }),
             Verdict::Taken(progress) => progress,
         },
-        Standing::Repeated(result) => gate::repeat(volume, ask, &fop, &result).unwrap_or_else(|| match fop {
+        Standing::Repeated(result) => route::repeat(volume, ask, &fop, &result).unwrap_or_else(|| match fop {
             Fop::Write { object, flags, .. } if flags.sync => {
                 fsync::write_through_again(volume, ask.asker.request, object, result)
             }

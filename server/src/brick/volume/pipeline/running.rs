@@ -13,6 +13,11 @@ use tokio::sync::oneshot;
 pub struct RunningRequests(HashMap<(ClientId, u64), Vec<oneshot::Sender<Ran>>>);
 
 impl RunningRequests {
+    /// Whether a request is running.
+    pub fn contains(&self, client: ClientId, request: u64) -> bool {
+        self.0.contains_key(&(client, request))
+    }
+
     /// The future result of a request, if it is running.
     pub fn join(&mut self, client: ClientId, request: u64) -> Option<oneshot::Receiver<Ran>> {
         let duplicates = self.0.get_mut(&(client, request))?;

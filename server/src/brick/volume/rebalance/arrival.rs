@@ -6,6 +6,7 @@ use super::{Site, steps};
 use crate::brick::records::effect::{Item, Outcome, Place, Step};
 use crate::brick::records::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::records::meta::Position;
+use crate::brick::set::commit::Change;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{SetEngine, Stage, Stop, Touch};
 use crate::brick::volume::recovery::outbox;
@@ -36,7 +37,7 @@ pub(super) fn stage(
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = outbox::settled(&mut state, site.set)?;
-    if engine.in_doubt || engine.transit.map.is_none() {
+    if engine.in_doubt || engine.transit().map.is_none() {
         return Err(Stop::UNAVAILABLE);
     }
     if engine.held.object_holder(&gfid) == Some(tx) {
@@ -50,11 +51,10 @@ pub(super) fn stage(
         Ok(_) | Err(Errno::ESTALE) => {}
         Err(error) => return Err(error.into()),
     }
-    state.check_object_space(site.set, bytes)?;
-    let engine = state.set(site.set)?;
+    engine.expect_object(bytes)?;
     steps::apply(engine, now, [HandoverStep::Stage { gfid, kind, from, target: target.to_vec() }])?;
     engine.held.hold(tx, from, vec![Item::Handover { gfid: gfid.0, role: Role::Receiving }], 0);
-    engine.transit.receiving.insert(gfid, 0);
+    engine.receive_round(gfid, 0);
     Ok(Reply::Done)
 }
 
@@ -63,8 +63,8 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
     let now = state.now();
     let engine = state.set(site.set)?;
     let is_own = engine.held.object_holder(&gfid) == Some(tx);
-    let latest = engine.transit.receiving.get_mut(&gfid).filter(|latest| is_own && **latest <= round);
-    *latest.ok_or(Stop::UNAVAILABLE)? = round;
+    engine.transit().receiving.get(&gfid).filter(|latest| is_own && **latest <= round).ok_or(Stop::UNAVAILABLE)?;
+    engine.receive_round(gfid, round);
     match edit {
         Edit::Truncate(size) => {
             let (gfid, size) = (gfid.0, Some(*size));
@@ -89,11 +89,6 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
 
 fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Range<u64>) -> Result<(), Stop> {
     let length = range.end.saturating_sub(range.start);
-    if let Err(full) = state.check_space(set, length) {
-        // An earlier round may have reserved it.
-        let reserved = state.set(set)?.store.open_file(&gfid)?.reserved(range.clone())?;
-        return if reserved.bytes() == length { Ok(()) } else { Err(full) };
-    }
     let (now, mode) = (state.now(), if range.end > size { libc::FALLOC_FL_KEEP_SIZE } else { 0 });
     let step = Step::Fallocate { gfid: gfid.0, mode, offset: range.start, length };
     match state.set(set)?.commit(None, now, vec![step], Outcome::default()) {
@@ -105,10 +100,10 @@ fn reserve(state: &mut State, set: SetId, (gfid, size): (Gfid, u64), range: &Ran
 
 fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), Stop> {
     for (offset, data) in &piece.extents {
-        state.check_space(set, data.len() as u64)?;
         let now = state.now();
         let engine = state.set(set)?;
-        engine.commit_write(None, now, Write { gfid, offset: *offset, data, is_append: false }, Outcome::default())?;
+        let write = Write { gfid, offset: *offset, data, is_append: false };
+        engine.commit_change(Change::write(None, now, write, Outcome::default()))?;
         engine.applied += 1;
     }
     Ok(())
@@ -130,7 +125,7 @@ pub(super) fn hold(
     let engine = outbox::settled(&mut state, site.set)?;
     let is_receiving = |item: &Item| matches!(item, Item::Handover { role: Role::Receiving, .. });
     let is_repeated = engine.held.get(&tx).is_some_and(|holding| !holding.items.iter().all(is_receiving));
-    if engine.in_doubt || engine.transit.map.is_none() || is_repeated {
+    if engine.in_doubt || engine.transit().map.is_none() || is_repeated {
         return Err(Stop::UNAVAILABLE);
     }
     if let Some((gfid, arrival)) = arrival {
@@ -156,8 +151,7 @@ fn make_way(engine: &mut SetEngine, now: Timestamp, (tx, gfid): (TxId, Gfid), ar
     }
     if arrival.kind != Kind::Directory {
         // A restart or a failover since staging has lost the hold, and perhaps data.
-        let is_staged =
-            engine.held.object_holder(&gfid) == Some(tx) && engine.transit.receiving.remove(&gfid).is_some();
+        let is_staged = engine.held.object_holder(&gfid) == Some(tx) && engine.end_receiving(gfid);
         return if is_staged { Ok(true) } else { Err(Stop::UNAVAILABLE) };
     }
     let [place] = &arrival.places[..] else { return Err(Errno::EPROTO.into()) };
@@ -260,30 +254,16 @@ pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
     })
 }
 
-/// A transaction with these items has been finished or aborted here.
-pub fn note_decided(engine: &mut SetEngine, items: &[Item], is_committed: bool) {
-    for item in items {
-        let Item::Handover { gfid, role } = item else { continue };
-        engine.transit.receiving.remove(&Gfid(*gfid));
-        engine.transit.has_garbage |= !is_committed;
-        if let (Role::Arrive(arrival), true) = (role, is_committed) {
-            engine.transit.grown.extend(arrival.places.iter().map(Place::parent));
-            engine.transit.await_holders(Gfid(*gfid), &arrival.holders);
-        }
-    }
-}
-
 /// Deletes the staged files of handovers that were aborted.
 pub fn collect_garbage(site: Site<'_>) -> Result<(), Stop> {
-    let orphans =
-        site.with(|engine, _| match engine.is_settled() && std::mem::take(&mut engine.transit.has_garbage) {
-            true => Ok(engine.store.orphans()?),
-            false => Ok(Vec::new()),
-        })?;
+    let orphans = site.with(|engine, _| match engine.is_settled() && engine.note_garbage(false) {
+        true => Ok(engine.store.orphans()?),
+        false => Ok(Vec::new()),
+    })?;
     orphans.iter().try_for_each(|gfid| {
         site.with(|engine, now| match engine.store.meta(gfid) {
             Ok(meta) if meta.home != engine.id => {
-                engine.delete_orphan(now, gfid).inspect_err(|_| engine.transit.has_garbage = true)
+                engine.delete_orphan(now, gfid).inspect_err(|_| _ = engine.note_garbage(true))
             }
             _ => Ok(()),
         })

@@ -6,7 +6,7 @@ use crate::brick::records::effect::{Item, Old, Place};
 use crate::brick::records::handover::{Image, Piece, Xattrs};
 use crate::brick::records::meta::Position;
 use crate::brick::set::Stop;
-use crate::brick::volume::data::space::Capacity;
+use crate::brick::set::admission::space::Capacity;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};

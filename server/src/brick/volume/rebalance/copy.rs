@@ -37,12 +37,7 @@ struct WriterThrottle<'a> {
 impl WriterThrottle<'_> {
     /// False if the file is not leaving any more.
     fn allow(&self, change: impl FnOnce(u64) -> Option<u64>) -> bool {
-        let changed = self.site.with(|engine, _| {
-            let leaving = engine.transit.leaving.get_mut(&self.gfid).ok_or(Stop::UNAVAILABLE)?;
-            leaving.allowance = change(leaving.allowance.unwrap_or(0));
-            Ok(())
-        });
-        changed.is_ok()
+        self.site.with(|engine, _| engine.throttle_writers(self.gfid, change)).is_ok()
     }
 }
 
@@ -110,7 +105,7 @@ impl DataCopy {
     fn left(&self, site: Site<'_>) -> Result<u64, Stop> {
         site.with(|engine, _| {
             let attr = engine.store.attr(&self.gfid)?;
-            let changed = engine.transit.leaving.get(&self.gfid).ok_or(Stop::UNAVAILABLE)?.dirty.bytes(attr.size);
+            let changed = engine.transit().leaving.get(&self.gfid).ok_or(Stop::UNAVAILABLE)?.dirty.bytes(attr.size);
             Ok(changed.min(attr.blocks.saturating_mul(512)))
         })
     }
@@ -124,8 +119,7 @@ impl DataCopy {
     pub async fn catch_up(&mut self, site: Site<'_>, pace: Option<&dyn Pace>) -> Result<(), Refused> {
         let (dirty, size) = site.with(|engine, _| {
             let size = engine.store.attr(&self.gfid)?.size;
-            let leaving = engine.transit.leaving.get_mut(&self.gfid).filter(|leaving| leaving.tx == self.tx);
-            Ok((std::mem::take(&mut leaving.ok_or(Stop::UNAVAILABLE)?.dirty), size))
+            Ok((engine.take_dirty(self.tx, self.gfid)?, size))
         })?;
         if let Some(from) = dirty.from.map(|from| from.min(size)) {
             self.round += 1;

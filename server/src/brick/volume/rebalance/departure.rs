@@ -5,37 +5,19 @@ use super::calls::{Call, Reply};
 use super::{Site, arrival, ask, flush, relink, steps};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
-use crate::brick::set::admission::transit::{Leaving, Transit, Withheld};
-use crate::brick::set::{SetEngine, Stage, Stop};
+use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{SetId, TxId};
-
-/// Rebuilds what is in transit from the transactions on the brick.
-pub fn restore(engine: &mut SetEngine) {
-    let mut transit = Transit { map: engine.transit.map.take(), has_garbage: true, ..Transit::default() };
-    for (tx, committed) in engine.committed.iter().filter(|(_, it)| it.stage == Stage::Finishing) {
-        if let Some((_, gfid, _)) = committed.commitment.handover() {
-            transit.leaving.insert(gfid, Leaving::new(*tx, true));
-            transit.withheld.insert(*tx, Withheld::Recovered);
-        }
-    }
-    for (tx, _) in engine.held.decided_elsewhere(engine.id) {
-        let finished = engine.held.get(&tx).filter(|holding| holding.is_finished);
-        for (gfid, arrival) in finished.iter().flat_map(|holding| &holding.items).filter_map(|item| item.arrival()) {
-            transit.await_holders(gfid, &arrival.holders);
-        }
-    }
-    engine.transit = transit;
-}
 
 /// Removes the object of a commit that is on the disk, and lets the others learn of the commit. A file with very many
 /// names is left to `relink` first.
 pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Stop> {
-    let committed = engine.committed.get(tx).filter(|_| engine.transit.withheld.contains_key(tx));
+    let committed = engine.committed.get(tx).filter(|_| engine.transit().withheld.contains_key(tx));
     let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
     let arrival = arrival.clone();
     if relink::is_due(engine, &gfid, &arrival)? {
-        engine.transit.withheld.insert(*tx, Withheld::Relinking { is_running: false });
+        engine.withhold(*tx, Withheld::Relinking { is_running: false });
         return Ok(());
     }
     let step = match arrival.kind {
@@ -49,21 +31,20 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         let restored = arrival::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
         steps::apply(engine, now, std::iter::once(step).chain(restored))?;
     }
-    engine.transit.leaving.remove(&gfid);
-    engine.transit.withheld.remove(tx);
+    engine.end_departure(*tx, gfid);
     Ok(())
 }
 
 /// Ends the departures that a restart, a failover or a failed flush has interrupted.
 pub async fn resume(site: Site<'_>) -> Result<(), Stop> {
-    let withheld = site.with(|engine, _| Ok(engine.transit.withheld.clone()))?;
+    let withheld = site.with(|engine, _| Ok(engine.transit().withheld.clone()))?;
     for (tx, _) in withheld.into_iter().filter(|(_, why)| *why == Withheld::Relinking { is_running: false }) {
         let (volume, set) = (site.volume.for_background(), site.set);
         let task = async move { relink::run(Site { volume: &volume, set }, tx, None).await };
         site.volume.world().run_apart("brick-relink", Box::pin(task));
     }
     let interrupted: Vec<(TxId, SetId)> = site.with(|engine, _| {
-        let recovered = engine.transit.withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
+        let recovered = engine.transit().withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
         Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.committed.get(tx)?.commitment.handover()?.0))).collect())
     })?;
     if interrupted.is_empty() {
@@ -87,7 +68,7 @@ pub(super) async fn is_lost(site: Site<'_>, tx: TxId, to: SetId) -> Result<bool,
 pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Stop> {
     let is_lost = is_lost(site, tx, to).await?;
     site.with(|engine, now| {
-        let committed = engine.committed.get(&tx).filter(|_| engine.transit.withheld.contains_key(&tx));
+        let committed = engine.committed.get(&tx).filter(|_| engine.transit().withheld.contains_key(&tx));
         let Some((_, gfid, _)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
         if !is_lost || !engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) {
             return depart(engine, now, &tx);
@@ -95,8 +76,7 @@ pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<()
         tracing::warn!(set = %engine.id, %gfid, %to, "a move is cancelled, because its destination has lost the object");
         engine.commit(None, now, vec![Step::Forget { tx }], Outcome::default())?;
         engine.committed.remove(&tx);
-        engine.transit.leaving.remove(&gfid);
-        engine.transit.withheld.remove(&tx);
+        engine.end_departure(tx, gfid);
         Ok(())
     })
 }

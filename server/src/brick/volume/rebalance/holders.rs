@@ -5,6 +5,7 @@
 use crate::brick::volume::State;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::ClientId;
+use std::collections::HashSet;
 
 /// Most files that one message tells of. The next handshake brings the others.
 const ARRIVALS_MAX: usize = 4096;
@@ -13,7 +14,7 @@ const ARRIVALS_MAX: usize = 4096;
 pub fn arrivals_for(state: &mut State, client: ClientId) -> Vec<ObjectRef> {
     let mut arrivals = Vec::new();
     for engine in state.open_sets() {
-        let awaited = engine.transit.awaited.iter().filter(|(_, clients)| clients.contains(&client));
+        let awaited = engine.transit().awaited.iter().filter(|(_, clients)| clients.contains(&client));
         arrivals.extend(awaited.map(|(gfid, _)| ObjectRef { gfid: *gfid, home: engine.id }));
     }
     arrivals.truncate(ARRIVALS_MAX);
@@ -23,11 +24,11 @@ pub fn arrivals_for(state: &mut State, client: ClientId) -> Vec<ObjectRef> {
 /// A client has announced these objects, with a count of 0 for those that it has closed meanwhile.
 pub fn note_announced(state: &mut State, client: ClientId, objects: &[(ObjectRef, u32)]) {
     let mut has_waited = false;
-    for engine in state.open_sets().filter(|engine| !engine.transit.awaited.is_empty()) {
+    for engine in state.open_sets().filter(|engine| !engine.transit().awaited.is_empty()) {
         has_waited = true;
-        for (object, _) in objects.iter().filter(|(object, _)| object.home == engine.id) {
-            engine.transit.stop_awaiting(&object.gfid, &client);
-        }
+        let here = objects.iter().filter(|(object, _)| object.home == engine.id);
+        let announced: HashSet<_> = here.map(|(object, _)| object.gfid).collect();
+        engine.stop_awaiting(|gfid, holder| *holder == client && announced.contains(gfid));
     }
     // An unlinked file that has arrived may have been closed.
     state.are_orphans_swept &= !has_waited;
@@ -35,14 +36,13 @@ pub fn note_announced(state: &mut State, client: ClientId, objects: &[(ObjectRef
 
 /// Stops waiting for clients whose lease has ended. Returns whether there are arrivals to tell clients of.
 pub fn tick(state: &mut State) -> bool {
-    if state.open_sets().all(|engine| engine.transit.awaited.is_empty()) {
+    if state.open_sets().all(|engine| engine.transit().awaited.is_empty()) {
         return false;
     }
     let (alive, mut has_news) = (state.clients.with_lease(), false);
     for engine in state.open_sets() {
-        engine.transit.awaited.values_mut().for_each(|clients| clients.retain(|client| alive.contains(client)));
-        engine.transit.awaited.retain(|_, clients| !clients.is_empty());
-        has_news |= std::mem::take(&mut engine.transit.has_news);
+        engine.stop_awaiting(|_, client| !alive.contains(client));
+        has_news |= engine.take_arrival_news();
     }
     state.are_orphans_swept = false;
     has_news

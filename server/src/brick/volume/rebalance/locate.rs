@@ -30,7 +30,7 @@ impl Address {
     }
 }
 
-/// Refuses a call that has not run yet: with `Retry` while its object is in transit, and with ESTALE if its object or
+/// Refuses a call that has not run yet: with `Retry` if it was routed by another map, and with ESTALE if its object or
 /// the set that it was sent to has gone.
 pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), Stop> {
     let Some(first) = fop.objects()[0].filter(|_| state.map.elastic.is_some()) else { return Ok(()) };
@@ -59,9 +59,6 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), St
     let second = fop.objects()[1].filter(|object| matches!(fop, Fop::CopyRange { .. }) && object.home == first.home);
     let Ok(engine) = state.set(first.home) else { return Ok(()) };
     for object in std::iter::once(first).chain(second) {
-        if engine.transit.is_sealed(&object.gfid) {
-            return Err(Stop::UNAVAILABLE);
-        }
         match engine.store.meta(&object.gfid) {
             Ok(meta) if meta.home != object.home => return Err(Errno::ESTALE.into()),
             Err(Errno::ESTALE) => return Err(Errno::ESTALE.into()),
@@ -135,8 +132,9 @@ pub async fn find(volume: &Volume, gfid: Gfid, client: Option<ClientId>) -> Resu
 
 pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> Result<Presence, Stop> {
     site.with(|engine, _| {
-        let is_awaited = client.is_some_and(|id| engine.transit.awaited.get(gfid).is_some_and(|all| all.contains(&id)));
-        if is_awaited || engine.transit.may_have_left(gfid) {
+        let is_awaited =
+            client.is_some_and(|id| engine.transit().awaited.get(gfid).is_some_and(|all| all.contains(&id)));
+        if is_awaited || engine.transit().may_have_left(gfid) {
             return Ok(Presence::InTransit);
         }
         match engine.store.meta(gfid) {

@@ -12,7 +12,6 @@
 //! | `relink`, `xattrs` | move the names and extended attributes that do not fit into one record |
 //! | `arrival` | the side of the destination and the other participants |
 //! | `locate`, `holders` | tell clients where an object has gone |
-//! | `gate` | refuses calls from other sets that are premature or out of date |
 //! | `inquiry` | answers `plan` and the checks of the commands |
 //! | `retired` | answers in place of a set that was removed |
 //! | `overflow` | makes new files elsewhere when their set is nearly full |
@@ -24,11 +23,10 @@
 
 mod agreement;
 pub(super) mod arrival;
-pub(super) mod calls;
+pub mod calls;
 mod copy;
 pub(super) mod departure;
 pub mod driver;
-pub(super) mod gate;
 pub mod holders;
 pub mod inquiry;
 mod links;

@@ -15,7 +15,7 @@ use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owne
 use crate::brick::records::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
 use crate::brick::records::handover::{Arrival, Image, Role};
 use crate::brick::records::stripe_record::IS_RESIZING;
-use crate::brick::set::admission::transit::{Leaving, Withheld};
+use crate::brick::set::admission::transit::Withheld;
 use crate::brick::set::{Committed, SetEngine, Stage, Stop};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
@@ -184,7 +184,7 @@ fn source(state: &mut State, set: SetId) -> Result<&mut SetEngine, Refused> {
 
 /// Brings the names of a followed object up to date.
 fn refresh_names(engine: &mut SetEngine, what: &mut Candidate) -> Result<(), Refused> {
-    let Some(mut names) = engine.transit.followed.get(&what.gfid).cloned() else { return Ok(()) };
+    let Some(mut names) = engine.transit().followed.get(&what.gfid).cloned() else { return Ok(()) };
     names.extend(what.places.drain(..));
     for place in names {
         if engine.store.bears(&what.gfid, &place.parent(), &place.name)? {
@@ -220,14 +220,14 @@ impl Handover {
             match check_names(engine, &what) {
                 // The seal checks again.
                 Err(Refused::Busy)
-                    if engine.transit.followed.contains_key(&what.gfid) && engine.held.concerns(&what.gfid) => {}
+                    if engine.transit().followed.contains_key(&what.gfid) && engine.held.concerns(&what.gfid) => {}
                 checked => checked?,
             }
-            if engine.transit.leaving.contains_key(&what.gfid) || engine.transit.is_sealed(&what.gfid) {
+            if engine.transit().leaving.contains_key(&what.gfid) || engine.transit().is_sealed(&what.gfid) {
                 return Err(Refused::Busy);
             }
             let reader = (what.kind == Kind::File).then(|| engine.store.reader(&what.gfid)).transpose()?;
-            engine.transit.leaving.insert(what.gfid, Leaving::new(tx.id, false));
+            engine.begin_departure(tx.id, what.gfid);
             Ok(reader.map(|reader| DataCopy::new(tx.id, what.gfid, what.to, reader)))
         };
         let (copy, outcome) = watch().map_or_else(|why| (None, Err(why)), |copy| (copy, Ok(())));
@@ -294,8 +294,10 @@ impl Handover {
     fn awaits_transactions(&self, site: Site<'_>) -> bool {
         let gfid = self.what.gfid;
         let awaits = site.with(|engine, _| {
-            let awaits = engine.transit.followed.contains_key(&gfid) && engine.held.concerns(&gfid);
-            engine.transit.leaving.entry(gfid).and_modify(|leaving| leaving.keeps_names |= awaits);
+            let awaits = engine.transit().followed.contains_key(&gfid) && engine.held.concerns(&gfid);
+            if awaits {
+                engine.keep_names(gfid);
+            }
             Ok(awaits)
         });
         awaits == Ok(true)
@@ -318,8 +320,7 @@ impl Handover {
             return Err(Refused::Busy);
         }
         let image = steps::image_of(engine, &gfid)?;
-        let leaving = engine.transit.leaving.get_mut(&gfid).filter(|leaving| leaving.tx == self.tx.id);
-        leaving.ok_or(Refused::Unavailable)?.is_sealed = true;
+        engine.seal(self.tx.id, gfid).map_err(|_| Refused::Unavailable)?;
         self.holders = state.clients.holders_of(&gfid);
         // A lock that is granted here from now on would not be known at the destination.
         state.locks.with(|locks| locks.turn_away(gfid));
@@ -342,7 +343,7 @@ impl Handover {
         }
         agreement::check_object(site, self.what.gfid, &self.what.places).await?;
         let parts = self.parts(site, &image)?;
-        if site.with(|engine, _| Ok(engine.transit.followed.contains_key(&self.what.gfid)))? {
+        if site.with(|engine, _| Ok(engine.transit().followed.contains_key(&self.what.gfid)))? {
             self.ensure_dirs(site).await?;
             // The last rename before the seal may still hold a name.
             for (set, items) in &parts {
@@ -418,7 +419,7 @@ impl Handover {
         engine.check_undecided(&tx)?;
         check_names(engine, &self.what)?;
         for place in relink::split(&self.what.places).0 {
-            if engine.transit.check_owner(site.set, place).is_ok() {
+            if engine.transit().check_owner(site.set, place).is_ok() {
                 relink::redirect(engine, now, place, Claim { gfid: self.what.gfid.0, home: self.what.to })
                     .map_err(blame)?;
             }
@@ -429,7 +430,7 @@ impl Handover {
             .commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())
             .map_err(blame)?;
         engine.undecided.remove(&tx);
-        engine.transit.withheld.insert(tx, Withheld::Flushing);
+        engine.withhold(tx, Withheld::Flushing);
         let committed = Committed { commitment, stage: Stage::Finishing, is_busy: false, lives: BTreeMap::new() };
         engine.committed.insert(tx, committed);
         Ok(())
@@ -439,14 +440,12 @@ impl Handover {
     fn depart(&self, site: Site<'_>, flushed: Result<(), Stop>) {
         let tx = self.tx.id;
         let departed = site.with(|engine, now| {
-            let departed = flushed.and_then(|()| match engine.transit.withheld.get(&tx) {
+            let departed = flushed.and_then(|()| match engine.transit().withheld.get(&tx) {
                 Some(Withheld::Flushing) => departure::depart(engine, now, &tx),
                 // This member has lost and regained the lead since the commit.
                 Some(Withheld::Recovered | Withheld::Relinking { .. }) | None => Ok(()),
             });
-            if let Some(why @ Withheld::Flushing) = engine.transit.withheld.get_mut(&tx) {
-                *why = Withheld::Recovered;
-            }
+            engine.switch_withheld(tx, Withheld::Flushing, Withheld::Recovered);
             departed
         });
         if let Err(error) = departed {
@@ -461,9 +460,8 @@ impl Handover {
         }
         // A set that is not led here any more has forgotten both.
         site.with(|engine, _| {
-            if engine.undecided.remove(&tx).is_some() && engine.transit.leaving.get(&gfid).is_some_and(|it| it.tx == tx)
-            {
-                engine.transit.leaving.remove(&gfid);
+            if engine.undecided.remove(&tx).is_some() {
+                engine.end_departure(tx, gfid);
             }
             Ok(())
         })

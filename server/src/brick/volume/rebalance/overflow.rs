@@ -5,7 +5,7 @@ use super::calls::{Call, Reply};
 use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
 use crate::brick::set::Stop;
-use crate::brick::volume::data::space::{Capacity, Level, OBJECT_BYTES};
+use crate::brick::set::admission::space::{Capacity, Level};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::make::Order;
 use crate::brick::volume::namespace::rename::name_item;
@@ -56,7 +56,7 @@ fn note_full(state: &mut State, site: Site<'_>, full: Option<SetId>) {
 pub(super) fn answer_capacity(site: Site<'_>, full: Option<SetId>) -> Result<Capacity, Stop> {
     let mut state = site.volume.lock();
     note_full(&mut state, site, full);
-    state.measure_capacity(site.set)
+    state.set(site.set)?.measure_capacity()
 }
 
 pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Stop> {
@@ -100,7 +100,7 @@ pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Stop
     let level = {
         let mut state = volume.lock();
         let least = volume_spec::min_free_percent(&state.map.options);
-        let level = if state.map.sets.len() == 1 { Level::Ample } else { state.capacity(owner)?.level(least) };
+        let level = if state.map.sets.len() == 1 { Level::Ample } else { state.set(owner)?.capacity()?.level(least) };
         if level == Level::Ample {
             return Ok(None);
         }
@@ -175,7 +175,6 @@ async fn prepare_and_commit(
     }
     engine.check_way(&place, &[])?;
     let touches = engine.touch_steps(&[(parent, i32::from(matches!(order.making, Making::Directory)))])?;
-    state.check_object_space(home, OBJECT_BYTES)?;
     let object = NewObject { gfid: gfid.0, ..make::choose_object(&mut state, home, order)? };
     let made = ObjectRef { gfid: Gfid(object.gfid), home };
     let steps = std::iter::once(Step::Make { place, object }).chain(touches).collect();

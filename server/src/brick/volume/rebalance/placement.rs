@@ -4,9 +4,9 @@ use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
+use crate::brick::set::admission::space::{Capacity, OBJECT_BYTES};
 use crate::brick::set::replication::capacity::can_store;
 use crate::brick::volume::State;
-use crate::brick::volume::data::space::{Capacity, OBJECT_BYTES};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
@@ -36,12 +36,12 @@ pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, 
 /// commit, when running out of space would leave the file unusable.
 pub fn check_source(state: &mut State, set: SetId, what: &Candidate) -> Result<(), Refused> {
     let engine = state.set(set)?;
-    let owned = what.places.iter().filter(|place| engine.transit.check_owner(set, place).is_ok());
+    let owned = what.places.iter().filter(|place| engine.transit().check_owner(set, place).is_ok());
     let parents: Vec<Gfid> = owned.map(Place::parent).collect();
     let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store.has_claims(dir) != Ok(true));
     let (names, dirs) = (parents.len() as u64, new_dirs.count() as u64);
     let growth = Growth { bytes: names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + dirs };
-    if names == 0 || state.can_afford(set, growth)? { Ok(()) } else { Err(Refused::SourceFull) }
+    if names == 0 || state.set(set)?.can_afford(growth)? { Ok(()) } else { Err(Refused::SourceFull) }
 }
 
 /// The room that the sets have for one batch.

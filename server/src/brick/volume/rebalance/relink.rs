@@ -77,10 +77,7 @@ pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<
 /// `known` are found by a walk over the brick. After an error, `departure::resume` tries again.
 pub async fn run(site: Site<'_>, tx: TxId, known: Option<&[Place]>) {
     let [waiting, running] = [false, true].map(|is_running| Withheld::Relinking { is_running });
-    let switch = |from: Withheld, to: Withheld| {
-        site.with(|engine, _| Ok(engine.transit.withheld.get_mut(&tx).filter(|why| **why == from).map(|why| *why = to)))
-            .is_ok_and(|switched| switched.is_some())
-    };
+    let switch = |from, to| site.with(|engine, _| Ok(engine.switch_withheld(tx, from, to))) == Ok(true);
     if !switch(waiting, running) {
         return;
     }
@@ -161,10 +158,10 @@ pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Stop> {
             Action::Claim => return change_claims(engine, now, order),
             Action::Link if engine.held.object_holder(gfid) == Some(*tx) => {
                 places.iter().try_for_each(|place| engine.check_way(place, &[*gfid]))?;
-                engine.transit.grown.extend(places.iter().map(Place::parent));
+                engine.note_arrived_names(&places);
                 HandoverStep::AddNames { gfid: *gfid, places }
             }
-            Action::Unlink if engine.transit.withheld.contains_key(tx) => {
+            Action::Unlink if engine.transit().withheld.contains_key(tx) => {
                 HandoverStep::DropNames { gfid: *gfid, places }
             }
             Action::Link | Action::Unlink => return Err(Stop::UNAVAILABLE),

@@ -84,7 +84,7 @@ async fn send_root(site: Site<'_>, step: u64, to: SetId, mut image: Image) -> Re
 
 /// Whether the set's map is at this step.
 pub(super) fn is_at(engine: &SetEngine, step: u64) -> bool {
-    engine.transit.map.as_ref().and_then(|map| map.elastic.as_ref()).is_some_and(|elastic| elastic.step == step)
+    engine.transit().map.as_ref().and_then(|map| map.elastic.as_ref()).is_some_and(|elastic| elastic.step == step)
 }
 
 /// The image of an object as its next home needs it.
@@ -123,7 +123,7 @@ pub(super) fn apply(
 /// Whether objects that left this set may not have reached their destinations.
 pub(super) fn has_handovers(engine: &SetEngine) -> bool {
     let is_open = |stage| matches!(stage, Stage::Finishing | Stage::Finished);
-    !engine.transit.leaving.is_empty()
+    !engine.transit().leaving.is_empty()
         || engine.committed.values().any(|it| is_open(it.stage) && it.commitment.handover().is_some())
 }
 

@@ -11,7 +11,7 @@ use super::walk::{Cursor, Walk, amount_of, path_of};
 use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
-use crate::brick::volume::data::space::RECORD_INODES;
+use crate::brick::set::admission::space::RECORD_INODES;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};
 use brickfs_common::cluster::map::VolumeMap;
@@ -206,7 +206,7 @@ impl Worker {
 impl Pass {
     fn new(site: Site<'_>, followed: BTreeSet<Gfid>) -> Result<Pass, Stop> {
         let name_changes = site.with(|engine, _| {
-            engine.transit.followed = followed.iter().map(|gfid| (*gfid, BTreeSet::new())).collect();
+            engine.follow_names(&followed);
             Ok(engine.name_changes)
         })?;
         Ok(Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, followed, ..Pass::default() })

@@ -203,7 +203,7 @@ pub fn may_pass(error: Stop) -> bool {
 pub fn settled(state: &mut State, set: SetId) -> Result<&mut SetEngine, Stop> {
     let engine = state.set(set)?;
     match engine.doubt.stage {
-        Certainty::Settled if !engine.transit.is_frozen() => Ok(engine),
+        Certainty::Settled if !engine.transit().is_frozen() => Ok(engine),
         Certainty::Settled | Certainty::Naming | Certainty::Asking => Err(Stop::UNAVAILABLE),
     }
 }
@@ -295,7 +295,7 @@ impl SetEngine {
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Certainty::Asking,
         };
         let is_reached = match self.doubt.stage {
-            Certainty::Settled => needed != Certainty::Settled || !self.transit.is_frozen(),
+            Certainty::Settled => needed != Certainty::Settled || !self.transit().is_frozen(),
             Certainty::Naming => needed != Certainty::Settled,
             Certainty::Asking => needed == Certainty::Asking,
         };
@@ -329,7 +329,7 @@ impl SetEngine {
         let mut told = BTreeMap::new();
         // Its record of what is flushed is on its disk, or it has been let go.
         let open = self.committed.range(after..).filter(|(_, c)| matches!(c.stage, Stage::Finishing | Stage::Finished));
-        for (tx, committed) in open.filter(|(tx, _)| **tx != after && !self.transit.withheld.contains_key(tx)) {
+        for (tx, committed) in open.filter(|(tx, _)| **tx != after && !self.transit().withheld.contains_key(tx)) {
             let part = committed.commitment.participants.iter().find(|(set, _)| *set == by);
             if let Some((_, items)) = part {
                 told.insert(*tx, Some(items.clone()));

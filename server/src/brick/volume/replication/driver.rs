@@ -245,9 +245,6 @@ pub fn drive(volume: &Volume, state: &mut State, set: SetId) {
     let Some(replica) = &mut engine.replica else { return };
     let can_lead = replica.is_primary() && replica.admit(&[], false).is_ok();
     if !replica.is_primary() {
-        // They ask where the map says; in their order, for this member may be about to hear that it leads.
-        replica.blocked.wake_all();
-        replica.turns.give();
         if std::mem::take(&mut replica.leads) {
             tracing::info!(%set, "this brick is no longer the primary of its set");
             // Operations that wait for a transaction are asked again elsewhere: they must not go on here.
@@ -255,12 +252,11 @@ pub fn drive(volume: &Volume, state: &mut State, set: SetId) {
             engine.forget_waiters();
         }
     } else if replica.leads && can_lead {
-        replica.wake_blocked();
-        replica.turns.give();
         actions::tell_cut_write(state, set);
     } else if can_lead {
         begin_to_lead(volume, state, set);
     }
+    state.brick(set).into_iter().for_each(|engine| engine.wake_parked());
 }
 
 /// From now on operations are decided here.
@@ -305,9 +301,6 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
         state.scans.schedule_soon(Instant::now());
     }
     state.snapshots = Snapshots::new();
-    if let Some(replica) = state.replica(set) {
-        replica.turns.give();
-    }
     // Others may not have heard what the former primary was about to tell them.
     let Some(engine) = state.replicated(set) else { return };
     let mut records = engine.store.log_records();

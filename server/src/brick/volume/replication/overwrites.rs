@@ -50,8 +50,5 @@ fn end_naming(volume: &Volume, set: SetId, process: Option<(BrickId, u64, u64)>,
             tracing::error!(%set, "a replica cannot continue: {error}");
         }
     }
-    if let Some(replica) = state.replica(set) {
-        replica.is_unlocked = true;
-    }
     driver::drive(volume, &mut state, set);
 }

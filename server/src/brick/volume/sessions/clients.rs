@@ -4,7 +4,6 @@
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
 use crate::brick::session::visitors::{self, MOUNTS_MAX};
-use crate::brick::volume::data::change_counters::Changers;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::membership::set::FIRST_EPOCH;
 use brickfs_host::client_lease::client_lease;
@@ -81,8 +80,6 @@ pub struct Clients {
     pub by_id: BTreeMap<ClientId, Client>,
     /// Clients whose lease has ended since somebody looked: their records on the bricks go.
     pub ended: Vec<ClientId>,
-    /// Who has changed files last.
-    pub changers: Changers,
     open_counts: Arc<HashMap<Gfid, u64>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
     compared: HashSet<Gfid>,
@@ -116,7 +113,6 @@ impl Clients {
     /// No clients.
     pub fn new() -> Clients {
         Clients {
-            changers: Changers::default(),
             by_id: BTreeMap::new(),
             ended: Vec::new(),
             expected: HashSet::new(),
@@ -386,7 +382,6 @@ impl Clients {
     /// Keeps the result of an effect for retries of its request.
     pub fn remember(&mut self, set: SetId, effect: &Effect) {
         let Some(id) = effect.client() else { return };
-        effect.outcome.object.iter().for_each(|(gfid, _)| self.changers.note(id, &Gfid(*gfid)));
         let client = self.by_id.entry(id).or_default();
         client.is_hearsay = effect.steps.is_empty() && (client.is_hearsay || client.is_silent(Instant::now()));
         if client.session == 0 || client.last_seen.is_none() {

@@ -3,7 +3,7 @@
 use super::lock_table::{Asked, LockOwner, Wanted};
 use super::reclaims;
 use crate::brick::set::Stop;
-use crate::brick::volume::data::change_counters;
+use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::Outcome;
 use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::errno::Errno;
@@ -68,7 +68,7 @@ fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
 
 fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
     let Asking { object, owner, range, kind, pid, waits } = asking;
-    if state.map.has_moves() && state.set(object.home).is_ok_and(|engine| engine.transit.is_sealed(&object.gfid)) {
+    if state.map.has_moves() && state.set(object.home).is_ok_and(|engine| engine.transit().is_sealed(&object.gfid)) {
         return Asked::Now(Err(Stop::UNAVAILABLE));
     }
     state.clients.note_lock_request(owner.client, object.home);
@@ -86,7 +86,7 @@ fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), St
             let proof = kind.and_then(|_| reclaims::prove(state, object, owner, range));
             let result = Ok(proof.map_or(Answer::Done, |proof| Answer::Data(proof.encode())));
             let attr = state.attr_at_home(object).ok();
-            change_counters::with_others(state, owner.client, FopReply { result, attr, ..done(request) })
+            file_io::with_others(state, owner.client, FopReply { result, attr, ..done(request) })
         }
         Err(errno) => errno.reply(request),
     }

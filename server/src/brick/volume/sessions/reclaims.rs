@@ -132,7 +132,7 @@ fn needs_no_proof(state: &State, features: u64, claim: &OwnedLock) -> bool {
 fn expects_reclaims(state: &mut State, object: ObjectRef) -> bool {
     let Some(Slot::Open(engine)) = state.sets.get_mut(usize::from(object.home.0)) else { return false };
     state.clients.is_lock_grace()
-        || engine.transit.awaited.contains_key(&object.gfid)
+        || engine.transit().awaited.contains_key(&object.gfid)
         || !engine.leads() && engine.store.meta(&object.gfid).is_ok()
 }
 

@@ -37,7 +37,7 @@ impl Home {
         let outcome =
             Outcome { written: Some((data.len() as u32, offset)), parent: keep(record.number), ..of(self.file) };
         if kill_priv {
-            self.with(|state| file_io::drop_privileges(state, self.file))?;
+            self.with(|state| file_io::kill_priv(state, self.file, ask.asker))?;
         }
         self.replace_record(ask, (before, record), outcome)?;
         if !replication::driver::settle_reply(&self.volume, self.file.home).await {

@@ -4,7 +4,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `gate` | sorts the calls of clients: run as usual, refuse, or hand to one of the next two |
+//! | `route` | sorts the calls of clients: run as usual, refuse, or hand to one of the next two |
 //! | `resize` | widens and truncates files, and completes that after a crash |
 //! | `append` | appends to striped files |
 //! | `unsynced` | knows which truncations need no flush |
@@ -16,11 +16,11 @@
 
 mod append;
 mod discard;
-pub(super) mod gate;
 pub mod inquiry;
 pub mod pieces;
 pub mod reaper;
 mod resize;
+pub(super) mod route;
 mod space;
 mod unsynced;
 

@@ -241,13 +241,13 @@ fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Stop> {
         (Some(replica), None) => replica.admit(&[], true)?,
         (None, None) => {}
     }
-    if creates { state.check_object_space(set, 0) } else { Ok(()) }
+    if creates { engine.expect_object(0) } else { Ok(()) }
 }
 
 /// A piece that is homed on a set of this node. `Retry` while it is being handed over.
 pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Stop> {
     let engine = state.set(piece.home)?;
-    if engine.transit.is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
+    if engine.transit().is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
         return Err(Stop::UNAVAILABLE);
     }
     let attr = engine.store.attr(&piece.gfid)?;
@@ -299,7 +299,6 @@ pub(super) fn truncate(
     let atime = (found.record.number == 0 && piece_of(piece.gfid) != 0).then(Timestamp::default);
     let (gfid, size, mtime) = (piece.gfid.0, (!grows || size != found.attr.size).then_some(size), Some(mtime));
     commit(state, piece.home, Step::SetAttr { gfid, perm: None, uid: None, gid: None, size, atime, mtime })?;
-    state.clients.changers.note(NO_CLIENT.client, &piece.gfid);
     Ok(())
 }
 

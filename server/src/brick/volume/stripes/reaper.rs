@@ -82,7 +82,7 @@ fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
     // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
     files.retain(|gfid| !opens.is_open(gfid) && engine.store.meta(gfid).is_ok_and(|meta| meta.home == set));
     // One that has just arrived has openers that have not announced themselves here yet.
-    files.retain(|gfid| !engine.transit.is_sealed(gfid) && !engine.held.hands_over(gfid));
+    files.retain(|gfid| !engine.transit().is_sealed(gfid) && !engine.held.hands_over(gfid));
     files
 }
 

@@ -1,14 +1,13 @@
-//! Checks for free space, so that ENOSPC is decided before anything is applied (PROTOCOL 22, 40). The figures are cached
-//! for each file system, which several bricks may share, and reduced by the bytes and inodes taken since.
+//! The free space of a set. The figures are cached for each file system, which several bricks may share, and reduced by
+//! the bytes and inodes taken since.
 
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
-use crate::brick::volume::State;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
 use brickfs_common::replicate::space::{FsLimits, Growth};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -124,7 +123,7 @@ fn frees_records(engine: &SetEngine) -> bool {
 }
 
 /// `Retry` while the records of earlier transactions take up the last inodes, so that the next one waits for them.
-pub fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
+pub(super) fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
     let has_records = !engine.held.is_empty() || !engine.committed.is_empty();
     let is_short = has_records && Capacity::of(engine, &engine.store.space()?, 0).free_inodes < RECORD_INODES / 2;
     if is_short && frees_records(engine) { Err(Stop::UNAVAILABLE) } else { Ok(()) }
@@ -132,7 +131,7 @@ pub fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
 
 /// Checks that a set has room for claims or directory copies, which may use the reserve. The caller has to wait
 /// (`Retry`) if records of earlier transactions take up that room.
-pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Stop> {
+pub(super) fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Stop> {
     let space = engine.store.space()?;
     let lacks_inodes = Capacity::of(engine, &space, 0).free_inodes < RECORD_INODES / 2 + inodes;
     let lacks_bytes = space.total_bytes > 0 && space.free_bytes.min(engine.least_free_of_others()) < RECORD_BYTES;
@@ -144,6 +143,7 @@ pub fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Stop> {
 }
 
 /// What is known of one file system.
+#[derive(Clone, Copy)]
 struct Figures {
     at: Instant,
     written: u64,
@@ -152,9 +152,15 @@ struct Figures {
     space: Space,
 }
 
-/// Free space of the file systems of this node's bricks, by device.
-#[derive(Default)]
-pub struct Room(HashMap<u64, Figures>);
+/// Free space of the file systems of this node's bricks, by device. It is locked only under the volume's lock.
+#[derive(Clone, Default)]
+pub struct Room(Arc<Mutex<HashMap<u64, Figures>>>);
+
+impl Room {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Figures>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Figures {
     fn is_fresh(&self) -> bool {
@@ -173,74 +179,71 @@ fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
     (u128::from(available_bytes) * 100).checked_div(u128::from(total_bytes)).map_or(100, |percent| percent as u64)
 }
 
-impl State {
-    fn figures(&mut self, set: SetId) -> Result<&mut Figures, Stop> {
-        let engine = self.set(set)?;
-        let device = engine.store.device();
-        let is_fresh = self.room.0.get(&device).is_some_and(Figures::is_fresh);
-        if !is_fresh {
-            let space = self.set(set)?.store.space()?;
-            let free = space.free(self.options.reserve_percent, false);
-            let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
-            self.room.0.insert(device, Figures { at: Instant::now(), written: 0, inodes_left, space });
-        }
-        self.room.0.get_mut(&device).ok_or(Errno::EIO.into())
+impl SetEngine {
+    fn figures(&self) -> Result<Figures, Stop> {
+        let cached = self.admission.room.lock().get(&self.store.device()).copied();
+        cached.filter(Figures::is_fresh).map_or_else(|| self.measure(), Ok)
     }
 
-    fn forget_figures(&mut self, set: SetId) -> Result<(), Stop> {
-        let device = self.set(set)?.store.device();
-        self.room.0.remove(&device);
-        Ok(())
+    fn measure(&self) -> Result<Figures, Stop> {
+        let space = self.store.space()?;
+        let free = space.free(self.admission.reserve_percent, false);
+        let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
+        let figures = Figures { at: Instant::now(), written: 0, inodes_left, space };
+        self.admission.room.lock().insert(self.store.device(), figures);
+        Ok(figures)
     }
 
-    /// The room of a set, from the cached figures.
-    pub fn capacity(&mut self, set: SetId) -> Result<Capacity, Stop> {
-        let Figures { space, written, .. } = *self.figures(set)?;
+    /// The room of the set, from the cached figures.
+    pub fn capacity(&self) -> Result<Capacity, Stop> {
+        let Figures { space, written, .. } = self.figures()?;
         let space = Space { available_bytes: space.available_bytes.saturating_sub(written), ..space };
-        let reserve_percent = self.options.reserve_percent;
-        Ok(Capacity::of(self.set(set)?, &space, reserve_percent))
+        Ok(Capacity::of(self, &space, self.admission.reserve_percent))
     }
 
     /// The same from new figures.
-    pub fn measure_capacity(&mut self, set: SetId) -> Result<Capacity, Stop> {
-        self.forget_figures(set)?;
-        self.capacity(set)
+    pub fn measure_capacity(&self) -> Result<Capacity, Stop> {
+        self.measure().and_then(|_| self.capacity())
     }
 
-    /// Whether records that a set could do without would leave half of its reserve on every replica.
-    pub fn can_afford(&mut self, set: SetId, growth: Growth) -> Result<bool, Stop> {
-        let (capacity, percent) = (self.measure_capacity(set)?, self.options.reserve_percent);
-        let own = self.figures(set)?.space.free(percent, true);
+    /// Whether records that the set could do without would leave half of its reserve on every replica.
+    pub fn can_afford(&self, growth: Growth) -> Result<bool, Stop> {
+        let (own, capacity) = (self.measure()?.space.free(self.admission.reserve_percent, true), self.capacity()?);
         Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
             && (capacity.available_bytes >= growth.bytes + own.reserve_bytes / 2 || capacity.total_bytes == 0))
     }
 
-    /// Refuses a new object that would leave less than the reserve of bytes or inodes on any replica.
-    pub fn check_object_space(&mut self, set: SetId, bytes: u64) -> Result<(), Stop> {
-        if self.figures(set)?.inodes_left == 0 {
-            self.forget_figures(set)?;
-        }
-        let others = self.set(set)?.replica.as_ref().map(|replica| &replica.member);
-        let others_have_room = others.is_none_or(|member| member.others_have_room(Growth { bytes: 0, inodes: 1 }));
-        let figures = self.figures(set)?;
-        if !others_have_room || figures.inodes_left == 0 {
-            let will_have_room = self.capacity(set)?.spare_inodes > 0 && frees_records(self.set(set)?);
-            return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
-        }
-        figures.inodes_left = figures.inodes_left.saturating_sub(OBJECT_INODES);
-        self.check_space(set, bytes)
+    /// Checks and counts the space for an object that another set is about to put here in several steps.
+    pub fn expect_object(&self, bytes: u64) -> Result<(), Stop> {
+        let growth = Growth { bytes, inodes: 1 };
+        self.check_space(growth).map(|()| self.count_growth(growth))
     }
 
-    /// Refuses a change that would leave less than the reserve of bytes on any replica.
-    pub fn check_space(&mut self, set: SetId, bytes: u64) -> Result<(), Stop> {
-        let (reserve_percent, growth) = (self.options.reserve_percent, Growth { bytes: bytes.max(1), inodes: 0 });
-        let others_have_room = self.set(set)?.replica.as_ref().map(|replica| replica.member.others_have_room(growth));
-        let figures = self.figures(set)?;
-        if others_have_room == Some(false) || !figures.takes(bytes, reserve_percent, others_have_room.is_some()) {
-            return Err(Errno::ENOSPC.into());
+    /// Refuses growth that would leave less than the reserve on any replica.
+    pub(super) fn check_space(&self, Growth { bytes, inodes }: Growth) -> Result<(), Stop> {
+        let others_take = |growth| self.replica.as_ref().is_none_or(|replica| replica.member.others_have_room(growth));
+        let mut figures = self.figures()?;
+        if inodes > 0 && figures.inodes_left == 0 {
+            figures = self.measure()?;
         }
-        figures.written += bytes;
-        Ok(())
+        if inodes > 0 && (figures.inodes_left == 0 || !others_take(Growth { bytes: 0, inodes })) {
+            let will_have_room = self.capacity()?.spare_inodes > 0 && frees_records(self);
+            return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
+        }
+        let fits = others_take(Growth { bytes: bytes.max(1), inodes: 0 })
+            && figures.takes(bytes, self.admission.reserve_percent, self.replica.is_some());
+        if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
+    }
+
+    /// Reduces the cached figures.
+    pub(super) fn count_growth(&self, Growth { bytes, inodes }: Growth) {
+        if let Some(figures) = self.admission.room.lock().get_mut(&self.store.device()) {
+            // What does not fit was allowed because it takes no space.
+            if figures.takes(bytes, self.admission.reserve_percent, self.replica.is_some()) {
+                figures.written += bytes;
+            }
+            figures.inodes_left = figures.inodes_left.saturating_sub(inodes * OBJECT_INODES);
+        }
     }
 }
 

@@ -5,9 +5,11 @@
 //! file can cause a false alarm for them. Changes are numbered across all counters, so none is missed when a file gets or
 //! loses its own.
 
-use crate::brick::volume::State;
-use brickfs_common::attr::Kind;
-use brickfs_common::fop::FopReply;
+use super::Rule;
+use crate::brick::records::effect::{Effect, Step};
+use crate::brick::records::handover::HandoverStep;
+use crate::brick::set::SetEngine;
+use crate::brick::set::commit::Change;
 use brickfs_common::ids::{ClientId, Gfid};
 use lru::LruCache;
 use std::collections::HashMap;
@@ -46,7 +48,7 @@ impl Default for Changers {
 
 impl Changers {
     /// A client has changed an object.
-    pub fn note(&mut self, client: ClientId, gfid: &Gfid) {
+    fn note(&mut self, client: ClientId, gfid: &Gfid) {
         self.changes += 1;
         let shared = self.shared.entry(gfid.ino() % SHARED_COUNTS).or_default();
         for count in self.own.peek_mut(gfid).into_iter().chain([shared]) {
@@ -68,11 +70,34 @@ impl Changers {
     }
 }
 
-/// A reply about a file of this node, with `FopReply::others`.
-pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopReply {
-    let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
-    let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
-    FopReply { others: state.clients.changers.stamp(client, &attr.gfid, epoch), ..reply }
+pub(super) struct ChangeCounters;
+
+impl Rule for ChangeCounters {
+    fn note_change(&self, set: &mut SetEngine, change: &Change) {
+        set.count_change(change.author().map(|author| author.client), &change.effect);
+    }
+}
+
+impl SetEngine {
+    /// Counts an effect, even if it fails: a part of it may stay. Without a client, it is foreign to all.
+    pub(in crate::brick::set) fn count_change(&mut self, client: Option<ClientId>, effect: &Effect) {
+        let files = effect.steps.iter().filter_map(|step| match *step {
+            Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(gfid),
+            Step::SetAttr { gfid, size, mtime, .. } if size.is_some() || mtime.is_some() => Some(gfid),
+            // A file that returns may have been changed on another set.
+            Step::Handover(HandoverStep::Stage { gfid, .. }) => Some(gfid.0),
+            _ => None,
+        });
+        let object = effect.outcome.object.map(|(gfid, _)| gfid);
+        for gfid in files.filter(|gfid| Some(*gfid) != object).chain(object) {
+            self.admission.changers.note(client.unwrap_or(ClientId([0; 16])), &Gfid(gfid));
+        }
+    }
+
+    /// The value of `FopReply::others` for a file of this set.
+    pub fn change_stamp(&mut self, client: ClientId, gfid: &Gfid, epoch: Option<u64>) -> u64 {
+        self.admission.changers.stamp(client, gfid, epoch)
+    }
 }
 
 #[cfg(test)]

@@ -6,18 +6,21 @@
 
 use super::{Home, append, discard, space};
 use crate::brick::records::effect::Outcome as Kept;
-use crate::brick::records::stripe_record::marker_of;
 use crate::brick::set::Stop;
 use crate::brick::store::files::Allocation;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::{Outcome, Progress, running};
-use crate::brick::volume::{Ask, State, Volume, done};
+use crate::brick::volume::{Ask, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Marker, Stripes, is_partial, piece_of};
+use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Stripes, is_partial, piece_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::future::Future;
+use std::time::Duration;
+
+/// The pauses between attempts to complete an intent for which a request waits. They double from the first to the second.
+const COMPLETION_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
 /// What becomes of a call that has been admitted.
 #[allow(clippy::large_enum_variant)] // made and taken apart once a call
@@ -33,20 +36,18 @@ fn home_of(volume: &Volume, fop: &Fop) -> Option<Home> {
     Some(Home { volume: volume.clone(), stripes: volume.stripes()?, file })
 }
 
-/// Whether a call has to be sent again later, because its file is being widened or truncated. This comes before the look
-/// at kept results: a truncation has its result as soon as its intent is stored.
-pub fn holds_back(volume: &Volume, state: &mut State, fop: &Fop) -> bool {
-    let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
-        || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
-    let Some(home) = volume.stripes().filter(|_| !needs_no_data).and_then(|_| home_of(volume, fop)) else {
-        return false;
-    };
-    let meta = state.set(home.file.home).and_then(|engine| Ok(engine.store.meta(&home.file.gfid)?));
-    let is_resizing = meta.is_ok_and(|meta| meta.home == home.file.home && marker_of(meta.flags) == Marker::Resizing);
-    if is_resizing {
-        home.complete_later();
+/// Runs beside a parked request, and never ends. If the request's file has an intent, its completion may have failed
+/// because another set refused a call, so this restarts it sooner than the reaper would.
+pub async fn keep_completing<T>(volume: &Volume, fop: &Fop) -> T {
+    let Some(home) = home_of(volume, fop) else { return std::future::pending().await };
+    let mut pause = COMPLETION_PAUSES.0;
+    loop {
+        if home.with(|state| Ok(state.set(home.file.home)?.is_resizing(&home.file.gfid))) == Ok(true) {
+            home.clone().complete_later();
+        }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(COMPLETION_PAUSES.1);
     }
-    is_resizing
 }
 
 /// Notes a call that makes a piece durable.

@@ -1,0 +1,34 @@
+//! Holds requests for the data and attributes of a striped file while it is being widened or truncated. Retries wait too:
+//! a truncation has its result as soon as its intent is stored.
+
+use super::{Call, Obstacle, Rule, Verdict};
+use crate::brick::records::stripe_record::marker_of;
+use crate::brick::set::SetEngine;
+use brickfs_common::fop::Fop;
+use brickfs_common::ids::Gfid;
+use brickfs_common::stripes::Marker;
+
+pub struct Resizes;
+
+impl Rule for Resizes {
+    fn check_request(&self, set: &mut SetEngine, &Call { fop, .. }: &Call<'_>) -> Verdict {
+        let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
+            || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
+        match fop.objects()[0] {
+            Some(file) if fop.goes_to_home() && !needs_no_data && set.is_resizing(&file.gfid) => {
+                // After a restart, this is how the reaper learns of the intent.
+                set.store.note_if_resizing(file.gfid);
+                Err(Obstacle::Wait)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl SetEngine {
+    /// Whether a file of this set has an intent that is not yet applied to all its pieces.
+    pub fn is_resizing(&mut self, gfid: &Gfid) -> bool {
+        self.admission.is_striped
+            && self.store.meta(gfid).is_ok_and(|meta| meta.home == self.id && marker_of(meta.flags) == Marker::Resizing)
+    }
+}
