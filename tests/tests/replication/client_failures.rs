@@ -131,6 +131,15 @@ fn a_failover_waits_for_a_silent_client_with_a_lock() {
 
 #[test]
 fn a_lock_that_the_new_primary_never_heard_of_does_not_get_two_owners() {
+    lose_lock_in_a_failover(false);
+}
+
+#[test]
+fn a_lock_that_was_lost_in_a_failover_stays_lost_when_the_new_primary_restarts() {
+    lose_lock_in_a_failover(true);
+}
+
+fn lose_lock_in_a_failover(restarts: bool) {
     case(CUTS, |case| {
         let (net, mut safe) = start_in_net(case, 2)?;
         let primary = primary_and_other(&safe)?.0;
@@ -143,6 +152,10 @@ fn a_lock_that_the_new_primary_never_heard_of_does_not_get_two_owners() {
         locks::set(&held, Lock::Exclusive, WHOLE_FILE)?;
         safe.nodes.kill(primary)?;
         locks::wait(&rivals, Lock::Exclusive, WHOLE_FILE)?;
+        if restarts {
+            locks::set(&rivals, Lock::None, WHOLE_FILE)?;
+            safe.nodes.kill(backup).and_then(|()| safe.nodes.start(backup))?;
+        }
         net.heal()?;
         let written = held.write_all_at(b"holder", 0).and_then(|()| held.sync_all());
         ensure!(written.is_err(), "both mounts hold the lock");

@@ -165,3 +165,29 @@ fn a_client_that_has_lost_its_lock_cannot_write_to_the_parts() {
         former.unmount().and(next.unmount())
     });
 }
+
+#[test]
+fn a_lock_holder_repeats_a_write_that_a_part_refuses_for_its_token() {
+    case(MOUNT, |case| {
+        let mut volume = Striped::start(case, 3, 1)?;
+        let mount = volume.mount("m")?;
+        let name = volume.create_on(mount.path(), 0, &pattern(1, 4 * BLOCK))?;
+        // Node 2 has part 1.
+        volume
+            .nodes
+            .place_mut(2)
+            .args
+            .extend(["--log", "info,brickfs_server::brick::volume::stripes=debug"].map(Into::into));
+        volume.nodes.kill(2).and_then(|()| volume.nodes.start(2))?;
+        let file = File::options().write(true).open(mount.path().join(&name))?;
+        locks::set(&file, Lock::Exclusive, (0, 0))?;
+        file.write_all_at(b"first", B).and_then(|()| file.sync_all())?;
+        // The home draws a new token.
+        volume.nodes.kill(1).and_then(|()| volume.nodes.start(1))?;
+        file.write_all_at(b"again", B).and_then(|()| file.sync_all())?;
+        ensure!(volume.nodes.log(2).contains("another fencing token"), "the write had no token");
+        ensure!(fs::read(file_of(&volume.pieces(&name)?[1])?)?.starts_with(b"again"));
+        drop(file);
+        mount.unmount()
+    });
+}

@@ -4,5 +4,6 @@ pub mod effect;
 pub mod findings;
 pub mod format;
 pub mod handover;
+pub mod lock_term;
 pub mod meta;
 pub mod stripe_record;

@@ -64,6 +64,8 @@ pub struct Client {
     unanswered: RefCell<BTreeMap<u64, (SetId, Fop)>>,
     /// Lets a script announce open files and locks.
     pub edit_hello: RefCell<EditHello>,
+    /// Lets a script set `CallHeader::fence`.
+    pub fence: Cell<u64>,
 }
 
 impl Client {
@@ -77,6 +79,7 @@ impl Client {
             handshakes: cluster.nodes.iter().map(|_| Default::default()).collect(),
             last_number: Cell::new(0),
             unanswered: RefCell::default(),
+            fence: Cell::new(0),
             edit_hello: RefCell::new(Box::new(|_| {})),
         }
     }
@@ -213,6 +216,7 @@ impl Client {
             set: set.0,
             generation: map.layout.generation,
             epoch: map.sets[usize::from(set.0)].epoch,
+            fence: self.fence.get(),
             ..CallHeader::default()
         };
         let (cluster, session, host, fop) =
@@ -240,16 +244,12 @@ impl Client {
         }
     }
 
-    /// The session with a node, after a handshake if there is none.
-    async fn connect(&self, node: usize) -> Option<Rc<Connection>> {
-        let _turn = self.handshakes[node].lock().await;
-        let known = self.connections.borrow()[node].clone();
-        // In a script, a call to a restarted node must not lose time on the old session.
-        let is_known_dead = |it: &Connection| self.cluster.scenario.is_scripted && !it.process.is_alive();
-        if let Some(connection) = known.filter(|it| !it.is_closed.get() && !is_known_dead(it)) {
-            return Some(connection);
-        }
-        let epochs = || self.map.borrow().1.sets.iter().map(|set| set.epoch).collect::<Vec<u64>>();
+    fn epochs(&self) -> Vec<u64> {
+        self.map.borrow().1.sets.iter().map(|set| set.epoch).collect()
+    }
+
+    /// The handshake of a new session.
+    pub fn hello(&self) -> Hello {
         let mut hello = Hello {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
@@ -262,16 +262,29 @@ impl Client {
             open_objects: Vec::new(),
             lowest_unanswered: self.lowest_unanswered(),
             locks: Vec::new(),
-            epochs: epochs(),
+            epochs: self.epochs(),
             reclaimed_in: Vec::new(),
             origin: Default::default(),
         };
         self.edit_hello.borrow()(&mut hello);
+        hello
+    }
+
+    /// The session with a node, after a handshake if there is none.
+    async fn connect(&self, node: usize) -> Option<Rc<Connection>> {
+        let _turn = self.handshakes[node].lock().await;
+        let known = self.connections.borrow()[node].clone();
+        // In a script, a call to a restarted node must not lose time on the old session.
+        let is_known_dead = |it: &Connection| self.cluster.scenario.is_scripted && !it.process.is_alive();
+        if let Some(connection) = known.filter(|it| !it.is_closed.get() && !is_known_dead(it)) {
+            return Some(connection);
+        }
+        let hello = self.hello();
         let (process, announced) = (self.cluster.nodes[node].process()?, hello.epochs.clone());
         let handshake = network::ask(self.host(), &process, Session::begin(process.clone(), hello));
         let session = timeout(Duration::from_secs(2), handshake).await.ok()???;
         self.update_map();
-        let connection = Rc::new(Connection { process, session, is_closed: Cell::new(announced != epochs()) });
+        let connection = Rc::new(Connection { process, session, is_closed: Cell::new(announced != self.epochs()) });
         self.connections.borrow_mut()[node] = Some(connection.clone());
         (!connection.is_closed.get()).then_some(connection)
     }

@@ -81,7 +81,8 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
-            PeerCall::Elastic(_) | PeerCall::Stripe(_) => false,
+            PeerCall::Elastic(_) => false,
+            PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
             PeerCall::AccessAcl { .. } => false,
         }
     }
@@ -148,6 +149,8 @@ pub enum PeerReply {
     AccessAcl(Option<Vec<u8>>),
     /// To `Stripe`: the file systems of the set's replicas.
     Disks(SetDisks),
+    /// To `Stripe`: the file's fencing token.
+    Token(u64),
 }
 
 impl PeerCall {

@@ -99,7 +99,9 @@ fn forget_ended(state: &mut State) {
             }
         }
         // After its record: were it the other way round, a restart in between would believe its greeting.
-        state.locks.with(|locks| locks.end_client(id));
+        if state.locks.with(|locks| locks.end_client(id)) {
+            state.clients.lock_terms.note_expiry();
+        }
     }
     state.clients.ended.clear();
     locks::look_at_grace(state);

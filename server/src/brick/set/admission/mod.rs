@@ -21,6 +21,7 @@ use brickfs_common::volume_spec;
 pub use queue::Ticket;
 use queue::{Queue, Reach};
 use rules::change_counters::Changers;
+use rules::part_permits::Permits;
 use rules::{Call, Obstacle, PeerAccess, Rule, Verdict};
 use space::Room;
 use std::collections::VecDeque;
@@ -36,6 +37,7 @@ pub(super) struct Admission {
     queue: Queue<Option<Delayed>>,
     unwinding: VecDeque<Delayed>,
     changers: Changers,
+    permits: Permits,
     room: Room,
     reserve_percent: u8,
     is_striped: bool,
@@ -64,6 +66,7 @@ impl Default for Admission {
             unwinding,
             changers,
             room,
+            permits: Permits::default(),
             reserve_percent: 0,
             is_striped: false,
         }

@@ -60,3 +60,15 @@ impl Rule for Overwrites {
         )
     }
 }
+
+impl SetEngine {
+    /// The epoch since which this replica has been the primary. `None` on a backup, and without replicas.
+    pub fn primary_since(&self) -> Option<u64> {
+        self.replica.as_ref().filter(|replica| replica.is_primary()).map(|replica| replica.since_epoch)
+    }
+
+    /// Whether changes fail with EROFS because too few replicas are in sync.
+    pub fn is_read_only_for_long(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.is_read_only_for_long())
+    }
+}

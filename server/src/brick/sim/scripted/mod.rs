@@ -2,4 +2,5 @@
 
 mod disks;
 mod failover;
+mod fencing;
 mod parking;

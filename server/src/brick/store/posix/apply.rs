@@ -9,6 +9,7 @@ use super::freeing::unlink_last;
 use super::records::dir_handle_text;
 use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path, unnamed};
 use crate::brick::records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step};
+use crate::brick::records::lock_term::LOCK_TERM_XATTR;
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
 use crate::brick::records::stripe_record::{IS_STRIPED, flags_after};
 use crate::brick::store::files::FileStore as _;
@@ -505,6 +506,9 @@ impl PosixStore {
         match value {
             Some(value) => fs::lsetxattr(path, name, value).map_err(errno)?,
             None => unless(fs::lremovexattr(path, name), Sys::NODATA)?,
+        }
+        if name == LOCK_TERM_XATTR {
+            return Ok(());
         }
         let bit = match name {
             b"security.capability" => HAS_CAPABILITY,

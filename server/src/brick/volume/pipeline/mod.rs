@@ -130,7 +130,7 @@ fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     let (volume, ask) = (&request.volume, request.ask());
     route::note_sync(volume, &request.fop);
     match standing {
-        Standing::New => match route::sort(volume, ask, &fop) {
+        Standing::New => match route::sort(volume, ask, &fop, request.header.fence) {
             Verdict::Run(None) => operations::execute(volume, ask, fop),
             // An error carries the attributes too: the end of the head is not the end of a striped file.
             Verdict::Run(attr) => operations::execute(volume, ask, fop).map(move |ran| match ran {

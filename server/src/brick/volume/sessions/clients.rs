@@ -1,10 +1,12 @@
 //! The clients of a volume on this node: their sessions, leases and open files, and the results of the requests that they
 //! have not acknowledged (R6; PROTOCOL 13, 16).
 
+use super::lock_terms::LockTerms;
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
 use crate::brick::session::visitors::{self, MOUNTS_MAX};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
 use brickfs_common::membership::set::FIRST_EPOCH;
 use brickfs_host::client_lease::client_lease;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -80,6 +82,8 @@ pub struct Clients {
     pub by_id: BTreeMap<ClientId, Client>,
     /// Clients whose lease has ended since somebody looked: their records on the bricks go.
     pub ended: Vec<ClientId>,
+    /// Which losses of locks are on the disks.
+    pub lock_terms: LockTerms,
     open_counts: Arc<HashMap<Gfid, u64>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
     compared: HashSet<Gfid>,
@@ -115,6 +119,7 @@ impl Clients {
         Clients {
             by_id: BTreeMap::new(),
             ended: Vec::new(),
+            lock_terms: LockTerms::default(),
             expected: HashSet::new(),
             awaited: HashSet::new(),
             served_since: Instant::now(),
@@ -138,7 +143,7 @@ impl Clients {
     /// those that may hold some.
     pub fn expect_at_failover(&mut self, set: SetId, since_epoch: u64) {
         let behind = self.behind(set, since_epoch).into_iter();
-        let (lockless, others): (Vec<_>, Vec<_>) = behind.partition(|id| self.by_id[id].has_no_locks);
+        let (lockless, others): (Vec<_>, Vec<_>) = behind.partition(|id| self.by_id[id].needs_no_grace());
         for id in lockless {
             self.client(id).unawaited.insert(set, since_epoch);
             self.expected.insert(id);
@@ -150,7 +155,7 @@ impl Clients {
     pub fn expect_again(&mut self, id: ClientId) {
         if Instant::now() < self.grace_until {
             self.expected.insert(id);
-            if !self.client(id).has_no_locks {
+            if !self.client(id).needs_no_grace() {
                 self.awaited.insert(id);
             }
         }
@@ -423,6 +428,11 @@ impl Clients {
 }
 
 impl Client {
+    /// Release 0.2 always gets its grace period, because it cannot report that it has missed a primary (`lock_terms`).
+    fn needs_no_grace(&self) -> bool {
+        self.has_no_locks && self.features & FEATURE_LOCK_PROOFS != 0
+    }
+
     fn is_silent(&self, now: Instant) -> bool {
         self.last_seen.is_none_or(|at| now.saturating_duration_since(at) > client_lease())
     }

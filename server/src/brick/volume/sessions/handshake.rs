@@ -2,7 +2,7 @@
 
 use super::clients::epoch_of;
 use super::reclaims::{self, Reclaim};
-use super::{locks, orphans};
+use super::{lock_terms, locks, orphans};
 use crate::brick::lifecycle::slots;
 use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{State, Volume, stripes};
@@ -71,7 +71,7 @@ fn check(state: &mut State, hello: &Hello, owner: Option<NodeId>) -> Result<(), 
     if state.clients.by_id.get(&hello.client).is_some_and(|client| client.is_evicted) {
         return Err("an administrator has evicted this mount: it can reconnect when its lease has expired".to_owned());
     }
-    if has_taken_files_to_successor(state, hello) {
+    if has_taken_files_to_successor(state, hello) || lock_terms::is_too_early(state, hello) {
         return Err("this node has not heard yet that one of its sets has a new primary".to_owned());
     }
     Ok(())

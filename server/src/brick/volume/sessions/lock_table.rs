@@ -4,6 +4,7 @@
 //! As on Linux, a lock is granted if no granted lock conflicts, whatever else waits. After an unlock, the waiting requests
 //! are checked in the order of their arrival.
 
+use super::tokens::Tokens;
 use crate::brick::set::Stop;
 use brickfs_common::activity::LockReport;
 use brickfs_common::errno::Errno;
@@ -75,9 +76,15 @@ pub struct LockTable {
     of_client: HashMap<ClientId, usize>,
     /// After a start nobody gets a lock until all who may have had one have said so.
     is_grace: bool,
+    tokens: Tokens,
 }
 
 impl LockTable {
+    /// The fencing tokens. A file's token ends whenever one of its locks goes without an unlock.
+    pub fn tokens(&mut self) -> &mut Tokens {
+        &mut self.tokens
+    }
+
     /// Asks for a lock. With `waits` the answer comes when it is granted, which may be never.
     pub fn ask(&mut self, gfid: Gfid, request: u64, wanted: Wanted, waits: bool) -> Asked {
         let file = self.files.entry(gfid).or_default();
@@ -134,6 +141,7 @@ impl LockTable {
 
     /// The file is about to get another home. Clients that wait for its locks have to ask again.
     pub fn turn_away(&mut self, gfid: Gfid) {
+        self.tokens.retire(&gfid);
         self.end_waiting(gfid, |_| Some(Stop::UNAVAILABLE));
         self.look_again(gfid);
     }
@@ -187,10 +195,12 @@ impl LockTable {
         rivals
     }
 
-    /// A client is gone.
-    pub fn end_client(&mut self, client: ClientId) {
+    /// A client is gone. Returns whether it may have held locks.
+    pub fn end_client(&mut self, client: ClientId) -> bool {
+        let may_hold = self.is_grace || self.of_client.contains_key(&client);
         let touched = self.take_of(client, |_| true);
         touched.into_iter().for_each(|gfid| self.look_again(gfid));
+        may_hold
     }
 
     /// A client has closed a file.
@@ -238,6 +248,9 @@ impl LockTable {
             let dropped = file.held.drop_owners(|owner| owner.client == client);
             file.proofs.drop_owners(|owner| owner.client == client);
             count(&mut self.of_client, client, -(dropped as isize));
+            if dropped > 0 {
+                self.tokens.retire(&gfid);
+            }
             if dropped > 0 || has_ended {
                 touched.push(gfid);
             }

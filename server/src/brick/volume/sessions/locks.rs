@@ -1,10 +1,11 @@
 //! The lock operations. A client can lock only files that it has open, and its locks end with its lease.
 
 use super::lock_table::{Asked, LockOwner, Wanted};
-use super::reclaims;
+use super::{lock_terms, reclaims};
 use crate::brick::set::Stop;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::stripes::fencing;
 use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
@@ -52,18 +53,45 @@ pub fn run_locks(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Outcome> {
 }
 
 fn lock_file(volume: &Volume, request: u64, asking: Asking) -> Outcome {
-    let asked = ask_for_lock(&mut volume.lock(), request, asking);
-    match asked {
-        Asked::Now(result) => Outcome::Reply(locked(&mut volume.lock(), request, asking, result)),
-        Asked::Later(answer) => {
-            let me = volume.clone();
-            Outcome::Waiting(Box::pin(async move {
-                // Without an answer the volume is stopped.
-                let result = answer.await.unwrap_or(Err(Errno::EIO.into()));
-                locked(&mut me.lock(), request, asking, result)
-            }))
+    let state = &mut *volume.lock();
+    let asked = match ask_for_lock(state, request, asking) {
+        Asked::Now(result) if result.is_err() || are_former_holders_fenced(state, asking) => {
+            return Outcome::Reply(locked(state, request, asking, result));
         }
+        asked => asked,
+    };
+    let volume = volume.clone();
+    Outcome::Waiting(Box::pin(async move {
+        let mut result = match asked {
+            Asked::Now(result) => result,
+            // Without an answer the volume is stopped.
+            Asked::Later(answer) => answer.await.unwrap_or(Err(Errno::EIO.into())),
+        };
+        if let (Ok(()), Some(kind)) = (result, asking.kind) {
+            // The lock stays in the table. Only after `Retry` does a client count on that, and unlock if it gives up.
+            result = fence_former_holders(&volume, asking, kind).await.map_err(|error| {
+                tracing::debug!(gfid = %asking.object.gfid, "a lock cannot be granted yet: {error}");
+                Stop::UNAVAILABLE
+            });
+        }
+        locked(&mut volume.lock(), request, asking, result)
+    }))
+}
+
+/// Whether clients that have lost this lock can neither reclaim it nor complete a change under it.
+fn are_former_holders_fenced(state: &mut State, Asking { object, kind, .. }: Asking) -> bool {
+    kind.is_none_or(|kind| lock_terms::is_synced(state, object.home, kind) && fencing::is_fenced(state, object))
+}
+
+async fn fence_former_holders(volume: &Volume, asking: Asking, kind: LockKind) -> Result<(), Stop> {
+    let Asking { object, owner, range, .. } = asking;
+    if !are_former_holders_fenced(&mut volume.lock(), asking) {
+        lock_terms::sync(volume, object.home, kind).await?;
+        Box::pin(fencing::fence(volume, object)).await?;
     }
+    // The owner's later unlock may have been answered meanwhile.
+    let is_held = volume.lock().locks.with(|table| table.holds(&object.gfid, owner, range, kind));
+    if is_held { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
 fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {

@@ -7,6 +7,8 @@
 //! | `contacts` | when each mount was last heard |
 //! | `locks`, `lock_table`, `node_locks`, `lock_grace` | file locks, and their reclaim after a failover |
 //! | `reclaims` | proves granted locks and verifies reclaimed ones |
+//! | `lock_terms` | keeps lost locks from being reclaimed |
+//! | `tokens` | the fencing tokens of striped files |
 //! | `orphans` | deletes unlinked files once no client has them open |
 
 pub mod clients;
@@ -14,7 +16,9 @@ pub mod contacts;
 pub mod handshake;
 pub mod lock_grace;
 pub mod lock_table;
+mod lock_terms;
 pub mod locks;
 pub mod node_locks;
 pub mod orphans;
 mod reclaims;
+pub mod tokens;

@@ -1,10 +1,13 @@
 //! Issues proofs of locks, and verifies the locks that a handshake reclaims (PROTOCOL 16).
 //!
 //! A proof is authenticated with a key in the cluster state, so every node can verify it and none has to store it. It shows
-//! that a lock was held once, not that it still is. Conflicts decide the rest: if two clients claim the same bytes, the earlier
-//! grant must have ended before the later one was made. An outdated proof therefore gets only a lock that nobody else claims.
+//! that a lock was held once, not that it still is. `lock_terms` refuses a client that has missed the loss of its locks.
+//! Conflicts decide about clients that misreport: if two claim the same bytes, the earlier grant must have ended before the
+//! later one was made.
 
+use super::clients::epoch_of;
 use super::lock_table::LockOwner;
+use super::lock_terms;
 use crate::brick::volume::{Slot, State};
 use brickfs_common::fop::{Hello, ObjectRef, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid, SetId, VolumeId};
@@ -23,6 +26,8 @@ pub enum Refusal {
     Unproven(Gfid),
     #[error("another client has got its lock on {0}")]
     Taken(Gfid),
+    #[error("it has missed a primary that may have granted its lock on {0} to another client")]
+    Missed(Gfid),
 }
 
 /// The locks of a handshake that has passed.
@@ -81,6 +86,7 @@ pub fn prove(state: &mut State, object: ObjectRef, owner: LockOwner, range: Lock
 pub fn verify(state: &mut State, hello: &Hello) -> Result<Reclaim, Refusal> {
     let homes: HashMap<Gfid, SetId> = hello.open_objects.iter().map(|(object, _)| (object.gfid, object.home)).collect();
     let (signer, mut reclaim) = (Signer::of(state), Reclaim::default());
+    let mut missed_terms = HashMap::new();
     for claim in &hello.locks {
         let (gfid, owner) = (claim.gfid, LockOwner { client: hello.client, number: claim.owner });
         let Some(&home) = homes.get(&gfid) else { continue };
@@ -89,11 +95,18 @@ pub fn verify(state: &mut State, hello: &Hello) -> Result<Reclaim, Refusal> {
         }
         let is_signed = |proof| signer.as_ref().is_some_and(|signer| signer.has_signed(gfid, owner, proof));
         let proof = claim.proof.filter(|proof| proof.covers(&claim.lock) && is_signed(*proof));
-        let is_believed = proof.is_some()
-            || needs_no_proof(state, hello.features, claim)
-            || state.locks.with(|table| table.holds(&gfid, owner, claim.lock.range, claim.lock.kind));
-        if !is_believed {
+        let is_held = state.locks.with(|table| table.holds(&gfid, owner, claim.lock.range, claim.lock.kind));
+        if proof.is_none() && !is_held && !needs_no_proof(state, hello.features, claim) {
             return Err(Refusal::Unproven(gfid));
+        }
+        if let Some(term) = *missed_terms.entry(home).or_insert_with(|| lock_terms::missed_term(state, hello, home)) {
+            // The answer to an accepted handshake may have been lost.
+            let known = state.clients.by_id.get(&hello.client);
+            let was_accepted = is_held && known.is_some_and(|client| epoch_of(&client.epochs, home) >= term);
+            let awaited = state.brick(home).and_then(|engine| engine.transit().awaited.get(&gfid));
+            if !was_accepted && !awaited.is_some_and(|holders| holders.contains(&hello.client)) {
+                return Err(Refusal::Missed(gfid));
+            }
         }
         for (rival, granted) in state.locks.with(|table| table.rivals(hello.client, claim)) {
             let wins = match (proof, granted) {
@@ -138,7 +151,7 @@ fn expects_reclaims(state: &mut State, object: ObjectRef) -> bool {
 
 /// Fails a client's calls until it has made a handshake without the lock.
 pub fn refuse(state: &mut State, id: ClientId, refusal: Refusal) {
-    let (Refusal::Unproven(gfid) | Refusal::Taken(gfid)) = refusal;
+    let (Refusal::Unproven(gfid) | Refusal::Taken(gfid) | Refusal::Missed(gfid)) = refusal;
     tracing::warn!(client = %id, "a client loses its locks: {refusal}");
     // A client can name any number of files, but one is enough to refuse a repetition of this handshake.
     if let Some(client) = state.clients.by_id.get_mut(&id).filter(|client| client.lost_files.is_empty()) {

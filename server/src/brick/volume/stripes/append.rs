@@ -10,10 +10,11 @@ use crate::brick::records::stripe_record::{Intent, Record};
 use crate::brick::set::Stop;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
+use crate::brick::volume::sessions::clients::Client;
 use crate::brick::volume::{Ask, done, replication};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply};
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{ClientId, SetId};
 use brickfs_common::stripes::{FILE_BYTES_MAX, piece_of};
 use bytes::Bytes;
 
@@ -69,14 +70,25 @@ impl Home {
 
     /// Whether another client has yet to acknowledge the result of the last append.
     fn is_awaited(&self, ask: &Ask, record: Record) -> bool {
+        self.has_appender(record, |id, _| *id != ask.asker.client)
+    }
+
+    /// Whether a client that still has its locks is going to repeat the last append.
+    pub(super) fn has_live_appender(&self, record: Record) -> bool {
+        self.has_appender(record, |_, client| {
+            client.opens.contains_key(&self.file.gfid) && client.lost_files.is_empty()
+        })
+    }
+
+    fn has_appender(&self, record: Record, counts: impl Fn(&ClientId, &Client) -> bool) -> bool {
         let is_last = |result: &Outcome| {
             result.object.is_some_and(|(gfid, _)| gfid == self.file.gfid.0)
                 && result.parent == keep(record.number)
                 && result.written.is_some_and(|(count, offset)| offset + u64::from(count) == record.append_end)
         };
         let state = self.volume.lock();
-        let others = state.clients.by_id.iter().filter(|(id, _)| **id != ask.asker.client);
-        others.flat_map(|(_, client)| client.results.values()).any(|kept| is_last(&kept.outcome))
+        let clients = state.clients.by_id.iter().filter(|(id, client)| counts(id, client));
+        clients.flat_map(|(_, client)| client.results.values()).any(|kept| is_last(&kept.outcome))
     }
 
     /// Answers an append that has a result, which says where its data goes and not that it has arrived.
@@ -137,14 +149,21 @@ impl Home {
         let all = self.all_pieces(head).await.unwrap_or_default();
         let size = all.iter().map(|piece| self.size_by(piece)).max().unwrap_or(0);
         let mut after = Record { append_end: offset, ..record };
-        let parts = all.iter().skip(1).cloned().map(Some).collect();
         // A larger size comes from another client's write, which has to stay.
-        if (offset + 1..record.append_end).contains(&size) && self.check_sets(&parts, Some(offset)).await.is_ok() {
+        if (offset + 1..record.append_end).contains(&size) && self.may_cut(&all, offset).await == Ok(true) {
             let intent = Some(Intent { size: offset, mtime: self.volume.world().now() });
             after = Record { number: newest_number(record, &all) + 1, append_end: 0, intent, ..record };
         }
         self.replace_record(ask, (record, after), Outcome { aborted: true, ..Outcome::default() })?;
         self.complete().await.map(drop)
+    }
+
+    /// Suspends the permits of the parts. Returns whether no piece has grown since it was found.
+    async fn may_cut(&self, all: &[Found], size: u64) -> Result<bool, Stop> {
+        let (term, parts) = (self.term()?, all.iter().skip(1).cloned().map(Some).collect());
+        self.check_sets(&parts, Some(size)).await?;
+        let now = self.all_pieces(self.with(|state| pieces::read(state, self.file))?).await?;
+        Ok(self.term()? == term && now.iter().zip(all).all(|(now, before)| now.attr.size == before.attr.size))
     }
 
     /// Stores the head's record with the request's result, if the record is still `before`.

@@ -14,11 +14,20 @@ use std::ops::Range;
 const READS_MAX: usize = 8;
 const READ_BYTES: usize = 64 << 10;
 
-/// Cuts a piece at the start of `range`. EBUSY if that would remove more than the client may have put there.
-pub fn run(state: &mut State, ask: &Ask, piece: ObjectRef, range: Range<u64>, mode: i32) -> Result<FopReply, Stop> {
+/// Cuts a piece at the start of `range`. EBUSY if that would remove more than the client may have put there, or if
+/// another client has changed the piece since this one got `stamp`.
+pub fn run(
+    state: &mut State,
+    ask: &Ask,
+    piece: ObjectRef,
+    range: Range<u64>,
+    (mode, stamp): (i32, u64),
+) -> Result<FopReply, Stop> {
     let size = state.set(piece.home)?.store.open_file(&piece.gfid)?.size()?;
     if size > range.start {
-        if size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
+        let epoch = state.map.sets.get(usize::from(piece.home.0)).map(|set| set.epoch);
+        let is_changed = state.set(piece.home)?.change_stamp(ask.asker.client, &piece.gfid, epoch) != stamp;
+        if is_changed || size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
             return Err(Errno::EBUSY.into());
         }
         if ask.uid != 0 {

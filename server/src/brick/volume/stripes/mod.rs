@@ -8,6 +8,7 @@
 //! | `resize` | widens and truncates files, and completes that after a crash |
 //! | `append` | appends to striped files |
 //! | `unsynced` | knows which truncations need no flush |
+//! | `fencing` | keeps writes to the parts in order with truncations and with the loss of locks |
 //! | `discard` | removes what a client's failed write has left in a piece |
 //! | `space` | answers statfs |
 //! | `reaper` | frees the parts of deleted files |
@@ -16,6 +17,7 @@
 
 mod append;
 mod discard;
+pub(super) mod fencing;
 pub mod inquiry;
 pub mod pieces;
 pub mod reaper;
@@ -32,7 +34,7 @@ use brickfs_common::stripes::Stripes;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::OwnedMutexGuard;
-pub use unsynced::UnsyncedTails;
+pub use unsynced::{Term, UnsyncedTails};
 
 /// A file of a striped volume, at its home.
 #[derive(Clone)]

@@ -1,10 +1,12 @@
 //! What the home of a striped file asks the sets that hold its pieces. The calls travel as postcard, so the order of
 //! variants and fields is the format. Each can be repeated, and one of an earlier intent changes nothing.
 
+use super::fencing;
 use super::unsynced::Term;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
+use crate::brick::set::admission::rules::part_permits;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::volume::data::{disks, file_io};
 use crate::brick::volume::rebalance::locate;
@@ -47,7 +49,7 @@ pub enum Action {
     Resize { number: u64, share: Intent, create_in: Option<u64> },
     /// Writes appended data, unless the piece has seen a later intent than `number`.
     Write { number: u64, offset: u64, data: Bytes },
-    /// Whether the set takes changes now, and has room for a new part if it `creates` one.
+    /// Whether the set takes changes now, and has room for a new part if it `creates` one. Suspends the part's permit.
     Check { creates: bool },
     /// Deletes a part.
     Delete,
@@ -57,6 +59,10 @@ pub enum Action {
     ResizeUnsynced { number: u64, share: Intent, grows: bool },
     /// The file systems of the set's replicas. The piece does not matter.
     Disks,
+    /// From a part to the head: whether clients may change the part, and with which fencing token.
+    Permit,
+    /// Makes a part forget its fencing token, and ignore the appends up to the number `abandoned`.
+    Fence { abandoned: u64 },
 }
 
 impl Action {
@@ -65,6 +71,7 @@ impl Action {
         match self {
             Action::Look | Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } | Action::Delete => 2,
             Action::CheckCut { .. } | Action::ResizeUnsynced { .. } | Action::Disks => 3,
+            Action::Permit | Action::Fence { .. } => 3,
         }
     }
 }
@@ -136,7 +143,10 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
             tokio::time::sleep(SHORTEN_PAUSE).await;
         }
     }
-    let answer = act(volume, piece, &call.action);
+    let answer = match call.action {
+        Action::Permit => fencing::grant_permit(volume, piece).await,
+        _ => act(volume, piece, &call.action),
+    };
     if matches!(call.action, Action::Disks) {
         return answer;
     }
@@ -162,12 +172,19 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     if usize::from(piece.home.0) >= state.map.sets.len() || !state.is_here(piece.home) {
         return Err(Stop::UNAVAILABLE);
     }
-    if matches!(action, Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Delete)
+    if matches!(action, Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Delete | Action::Fence { .. })
         && !state.map.is_part(piece.gfid)
     {
         return Err(Errno::EPROTO.into());
     }
+    if matches!(action, Action::Check { .. } | Action::CheckCut { .. }) {
+        part_permits::suspend(state.set(piece.home)?, piece.gfid);
+    }
     if let Action::Check { creates } = action {
+        if !creates {
+            // A part that has moved has its permit on another set.
+            read(state, piece)?;
+        }
         return check(state, piece.home, *creates).map(|()| PeerReply::Done);
     }
     if matches!(action, Action::Disks) {
@@ -195,6 +212,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
             // The record comes last, so a crash in between repeats the truncation.
             truncate(volume, state, &found, *share, matches!(action, Action::ResizeUnsynced { grows: true, .. }))?;
             store(state, piece, Record { number: *number, ..Record::default() })?;
+            part_permits::resume(state.set(piece.home)?, piece.gfid);
             if matches!(action, Action::Resize { .. }) {
                 note_synced_cut(volume, state, piece, share.size)?;
             }
@@ -204,7 +222,13 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
             file_io::write(state, NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
         }
         Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Write { .. } => {}
-        Action::Check { .. } | Action::Disks => {}
+        Action::Check { .. } | Action::Disks | Action::Permit => {}
+        Action::Fence { abandoned } => {
+            part_permits::revoke_token(state.set(piece.home)?, piece.gfid);
+            if (1..=*abandoned).contains(&found.record.number) {
+                store(state, piece, Record { number: abandoned.saturating_add(1), ..Record::default() })?;
+            }
+        }
         Action::Delete => {
             let now = state.now();
             let engine = state.set(piece.home)?;
@@ -217,7 +241,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     Ok(PeerReply::Done)
 }
 
-fn term_of(state: &mut State, set: SetId) -> Result<Term, Stop> {
+pub(super) fn term_of(state: &mut State, set: SetId) -> Result<Term, Stop> {
     let engine = state.set(set)?;
     Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life))
 }
@@ -312,7 +336,7 @@ fn check_overwrite(volume: &Volume, state: &mut State, piece: ObjectRef, (start,
 }
 
 /// Makes one piece durable on all replicas of a set that is led here.
-pub(super) async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Stop> {
+pub async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Stop> {
     tracing::trace!(gfid = %piece.gfid, "syncing a piece");
     let waiting = {
         let mut state = volume.lock();

@@ -12,9 +12,9 @@
 //!                         └────────────────────────────────────────────┘
 //! ```
 
-use super::Home;
 use super::append::{closed, newest_number};
 use super::pieces::{self, Action, Found};
+use super::{Home, Term};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR, unsynced_in};
 use crate::brick::set::Stop;
@@ -60,6 +60,7 @@ impl Home {
     pub(super) async fn truncate(&self, ask: &Ask, set: SetAttr, size: u64, opens: bool) -> Result<FopReply, Stop> {
         let _turn = self.turn().await;
         let before = self.complete().await?;
+        let term = self.term()?;
         let parts = match is_partial(&before.attr) {
             true => pieces::find_parts(&self.volume, self.stripes, self.file).await?,
             false => vec![None; self.stripes.count.into()],
@@ -74,6 +75,10 @@ impl Home {
         };
         let size_before =
             if is_complete { self.size_after_appends(ask, &before, parts.iter().flatten())? } else { u64::MAX };
+        if self.term()? != term {
+            // Another primary may have given the parts new permits since the check.
+            return Err(Stop::UNAVAILABLE);
+        }
         let mode = self.with(|state| {
             let head = self.resizable(state, before.record.number)?;
             let needs_sync = parts_need_sync
@@ -122,6 +127,10 @@ impl Home {
             self.apply(pieces::find_parts(&self.volume, self.stripes, self.file).await?, Mode::Synced).await?;
         }
         self.with(|state| pieces::read(state, self.file))
+    }
+
+    pub(super) fn term(&self) -> Result<Term, Stop> {
+        self.with(|state| pieces::term_of(state, self.file.home))
     }
 
     /// Clears an unsynced intent from before a power loss. Returns whether there was one.
@@ -258,7 +267,7 @@ impl Home {
     }
 
     /// The head, unless another primary has changed its record in the meantime.
-    fn unchanged(&self, state: &mut State, record: Record) -> Result<Found, Stop> {
+    pub(super) fn unchanged(&self, state: &mut State, record: Record) -> Result<Found, Stop> {
         Some(pieces::read(state, self.file)?).filter(|head| head.record == record).ok_or(Stop::UNAVAILABLE)
     }
 }

@@ -4,7 +4,7 @@
 //! Calls are decided, and intents stored, on the thread that serves clients. So a file does not become striped between a
 //! decision here and the operation that it lets through.
 
-use super::{Home, append, discard, space};
+use super::{Home, append, discard, fencing, space};
 use crate::brick::records::effect::Outcome as Kept;
 use crate::brick::set::Stop;
 use crate::brick::store::files::Allocation;
@@ -14,7 +14,7 @@ use crate::brick::volume::{Ask, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, Stripes, is_partial, piece_of};
+use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, is_partial, piece_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::future::Future;
 use std::time::Duration;
@@ -37,7 +37,7 @@ fn home_of(volume: &Volume, fop: &Fop) -> Option<Home> {
 }
 
 /// Runs beside a parked request, and never ends. If the request's file has an intent, its completion may have failed
-/// because another set refused a call, so this restarts it sooner than the reaper would.
+/// because another set refused a call, so this restarts it sooner than the reaper would. For a part, it fetches the permit.
 pub async fn keep_completing<T>(volume: &Volume, fop: &Fop) -> T {
     let Some(home) = home_of(volume, fop) else { return std::future::pending().await };
     let mut pause = COMPLETION_PAUSES.0;
@@ -45,6 +45,7 @@ pub async fn keep_completing<T>(volume: &Volume, fop: &Fop) -> T {
         if home.with(|state| Ok(state.set(home.file.home)?.is_resizing(&home.file.gfid))) == Ok(true) {
             home.clone().complete_later();
         }
+        fencing::fetch_permit(volume, home.stripes, home.file);
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(COMPLETION_PAUSES.1);
     }
@@ -71,8 +72,8 @@ pub fn is_striped(volume: &Volume, fop: &Fop) -> bool {
     home_of(volume, fop).and_then(|home| attr_of(volume, home.file)).is_some_and(|head| is_partial(&head))
 }
 
-/// Decides a call that has not run before.
-pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
+/// Decides a call that has not run before. `fence` is from its header.
+pub fn sort(volume: &Volume, ask: Ask, fop: &Fop, fence: u64) -> Verdict {
     let Some(stripes) = volume.stripes() else { return Verdict::Run(None) };
     let refuse = |stop: Stop| Verdict::Taken(Outcome::Reply(Err(stop)));
     match *fop {
@@ -83,9 +84,12 @@ pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
         }
         Fop::Fallocate { object, mode: mode @ (DISCARD_TAIL | DISCARD_ZERO_TAIL), offset, length } => {
             let range = offset..offset.saturating_add(length);
-            return Verdict::Taken(discard::run(&mut volume.lock(), &ask, object, range, mode).into());
+            return Verdict::Taken(discard::run(&mut volume.lock(), &ask, object, range, (mode, fence)).into());
         }
         _ => {}
+    }
+    if let Err(stop) = fencing::check_token(volume, fop, fence) {
+        return refuse(stop);
     }
     if fop.objects().iter().flatten().any(|object| piece_of(object.gfid) != 0) {
         return if is_for_parts(fop) { Verdict::Run(None) } else { refuse(Errno::EPERM.into()) };
@@ -93,7 +97,7 @@ pub fn sort(volume: &Volume, ask: Ask, fop: &Fop) -> Verdict {
     let Some(home) = home_of(volume, fop) else { return Verdict::Run(None) };
     // An error is the usual path's to report.
     let Some(head) = attr_of(volume, home.file) else { return Verdict::Run(None) };
-    sort_for_file(home, ask, fop, (stripes, head)).unwrap_or_else(refuse)
+    sort_for_file(home, ask, fop, fence, head).unwrap_or_else(refuse)
 }
 
 /// A part has data and times, and nothing else that a client may see or change.
@@ -110,8 +114,8 @@ fn attr_of(volume: &Volume, file: ObjectRef) -> Option<Attr> {
     volume.lock().attr_at_home(file).ok().filter(|attr| attr.kind == Kind::File)
 }
 
-fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Attr)) -> Result<Verdict, Stop> {
-    let (volume, is_striped) = (home.volume.clone(), is_partial(&head));
+fn sort_for_file(home: Home, ask: Ask, fop: &Fop, fence: u64, head: Attr) -> Result<Verdict, Stop> {
+    let (volume, stripes, is_striped) = (home.volume.clone(), home.stripes, is_partial(&head));
     let is_deleted = is_striped && head.nlink == 0 && !volume.lock().clients.opens().is_open(&head.gfid);
     if is_deleted && !matches!(fop, Fop::Release { .. }) {
         // Its parts may be gone already.
@@ -132,6 +136,7 @@ fn sort_for_file(home: Home, ask: Ask, fop: &Fop, (stripes, head): (Stripes, Att
             if flags.kill_priv {
                 home.with(|state| file_io::kill_priv(state, home.file, ask.asker))?;
             }
+            let offset = home.with(|state| fencing::token_for_client(state, home.file, fence))?.unwrap_or(offset);
             Outcome::Reply(Ok(FopReply { result: Ok(Answer::Written { count: 0, offset }), ..done(ask.asker.request) }))
         }
         Fop::Write { ref data, offset, flags, .. } if !flags.append && is_beyond(offset, data.len() as u64) => {

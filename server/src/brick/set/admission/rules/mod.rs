@@ -2,6 +2,7 @@
 
 pub mod change_counters;
 mod moves;
+pub mod part_permits;
 mod space;
 mod stripes;
 
@@ -21,6 +22,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(Primary),
         Arc::new(moves::Moves),
         Arc::new(stripes::Resizes),
+        Arc::new(part_permits::PartPermits),
         Arc::new(space::FreeSpace),
         Arc::new(Overwrites),
         Arc::new(change_counters::ChangeCounters),
