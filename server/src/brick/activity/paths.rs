@@ -41,7 +41,7 @@ pub enum Hint {
 /// The paths, from the volume's root, of those files that a primary on this node stores and can find.
 pub fn find(volume: &Volume, activity: &Activity, files: &[Gfid]) -> Vec<(Gfid, String)> {
     let bricks: Vec<(SetId, PathBuf)> =
-        volume.lock().open_sets().map(|set| (set.id, set.store.path().to_owned())).collect();
+        volume.lock().open_sets().map(|set| (set.id, set.disk().path().to_owned())).collect();
     let (deadline, mut found) = (Instant::now() + SEARCH_TIME, Vec::new());
     for (set, brick) in bricks {
         let mut wanted = HashMap::new();
@@ -76,7 +76,7 @@ fn follow(volume: &Volume, set: SetId, hint: Hint) -> Option<PathBuf> {
         Hint::Name { parent, name } => (parent, PathBuf::from(OsStr::from_bytes(&name))),
     };
     while directory != Gfid::ROOT && path.as_os_str().len() <= PATH_MAX_BYTES {
-        let (parent, name) = volume.lock().set(set).ok()?.store.dir_place(&directory).ok()??;
+        let (parent, name) = volume.lock().set(set).ok()?.disk().dir_place(&directory).ok()??;
         (directory, path) = (parent, Path::new(OsStr::from_bytes(&name)).join(path));
     }
     (directory == Gfid::ROOT).then_some(path)

@@ -37,7 +37,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot, reserve_perc
 }
 
 fn open_status(named: BrickStatus, engine: &SetEngine, reserve_percent: u8) -> BrickStatus {
-    let (space, replica) = (engine.store.space().unwrap_or_default(), engine.replica.as_ref());
+    let (space, replica) = (engine.disk().space().unwrap_or_default(), engine.replica.as_ref());
     let older = replica.and_then(|replica| replica.describe_older());
     let read_error =
         engine.read_error.0.get().map(|error| Fault::new(Cause::ReadErrors, format!("a read failed ({error})")));
@@ -56,8 +56,8 @@ fn open_status(named: BrickStatus, engine: &SetEngine, reserve_percent: u8) -> B
         free_bytes: space.available_bytes,
         is_full: space.is_full(reserve_percent, replica.is_some()),
         reserve_bytes: space.free(reserve_percent, replica.is_some()).reserve_bytes,
-        damage: engine.store.damage().to_vec(),
-        is_mending: engine.store.lost_power() || pending_scan::is_to_be_looked_through(engine),
+        damage: engine.disk().damage().to_vec(),
+        is_mending: engine.disk().lost_power() || pending_scan::is_to_be_looked_through(engine),
         heal_sent_bytes: replica.map_or(0, |replica| replica.compares.healed_bytes),
         cause: older.is_some().then_some(Cause::OlderCopy),
         error: older,

@@ -26,12 +26,12 @@ use crate::brick::set::replication::journal::{LogReading, last_run};
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::past;
 use crate::brick::set::replication::torn::Torn;
-use crate::brick::store::BrickStore;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::{EffectLog, SEGMENT_BYTES};
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
+use crate::brick::store::{BrickStore as _, WritableStore};
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};
@@ -227,7 +227,7 @@ pub fn open_complete(
     set: &SetMap,
     member: &MemberMap,
     notes: &Path,
-) -> anyhow::Result<Box<dyn BrickStore>> {
+) -> anyhow::Result<Box<dyn WritableStore>> {
     let path = Path::new(&member.path);
     let dot_dir = path.join(DOT_DIR);
     find_brick(map, set, member, now())?;
@@ -252,5 +252,5 @@ pub fn open_complete(
     let engine =
         SetEngine::new(set.id, Box::new(store), Position::default()).map_err(|error| cannot_open(path, error))?;
     ensure!(!lost_power && !pending_scan::is_unseen(&engine), "it has not recovered from a power loss");
-    Ok(engine.store)
+    Ok(engine.into_store())
 }

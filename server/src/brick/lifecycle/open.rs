@@ -21,11 +21,11 @@ use crate::brick::set::replication::past;
 use crate::brick::set::replication::payload::encode_payload;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
-use crate::brick::store::BrickStore;
 use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::store::posix::disk_error::DiskError;
+use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay;
@@ -64,7 +64,7 @@ pub trait Machine: Send + Sync {
         map: &VolumeMap,
         set: &SetMap,
         member: &MemberMap,
-    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)>;
+    ) -> anyhow::Result<(Box<dyn WritableStore>, Vec<Effect>)>;
     /// Opens the change index of this node's replica of a set.
     fn open_index(&self, set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex>;
 }
@@ -90,7 +90,7 @@ impl Machine for LocalMachine {
         map: &VolumeMap,
         set: &SetMap,
         member: &MemberMap,
-    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
+    ) -> anyhow::Result<(Box<dyn WritableStore>, Vec<Effect>)> {
         let (store, effects) = open_store(map, set, member, &self.notes, now())?;
         Ok((Box::new(store), effects))
     }
@@ -158,7 +158,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
         Ok((mut engine, mut effects)) => {
             if engine.replica.is_none() {
-                lost.push((set.id, void_lost(&mut *engine.store, &mut effects)));
+                lost.push((set.id, void_lost(engine.store(), &mut effects)));
                 last.extend(untold(&effects).map(|effect| (set.id, effect.clone())));
             }
             results.extend(effects.into_iter().map(|effect| (set.id, effect)));
@@ -189,7 +189,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
         }
         let mut noted = Vec::new();
         for engine in state.bricks() {
-            match engine.store.noted_clients() {
+            match engine.disk().noted_clients() {
                 Ok(ids) => noted.extend(ids),
                 Err(error) => tracing::error!(set = %engine.id, "cannot list the brick's clients: {error}"),
             }
@@ -228,9 +228,9 @@ pub(super) fn open_set(
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     if lost_power {
         engine.note_lost_power();
-        engine.store.note_loss(Position::default());
+        engine.store().note_loss(Position::default());
     }
-    engine.loss = engine.store.loss().map_err(open_error)?;
+    engine.loss = engine.disk().loss().map_err(open_error)?;
     Ok((engine, effects))
 }
 
@@ -269,7 +269,7 @@ pub(super) struct Ending {
 }
 
 /// Finds that out, and finishes the last effect where that can be done.
-pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) -> Ending {
+pub(super) fn find_ending(store: &mut dyn WritableStore, reading: &mut LogReading) -> Ending {
     let (mut notes, mut cut_write) = (Vec::new(), None);
     if store.lost_power() {
         // Each time: what was written over is in doubt anew.
@@ -294,12 +294,12 @@ pub(super) fn find_ending(store: &mut dyn BrickStore, reading: &mut LogReading) 
 
 /// Completes the last effect of a replica. False if it did not happen.
 ///
-/// `BrickStore::redo` skips the steps that a lone brick may lose, because the transaction or the operation is repeated. But a
+/// `WritableStore::redo` skips the steps that a lone brick may lose, because the transaction or the operation is repeated. But a
 /// replica reports the effect as applied, so nobody repeats it there. All these steps are idempotent.
 ///
 /// A handover step is never voided: the replica may have acknowledged it. A later primary would then send it again after
 /// its successors, and staging a file again empties it.
-fn redo_on_replica(store: &mut dyn BrickStore, effect: &Effect) -> Result<bool, Errno> {
+fn redo_on_replica(store: &mut dyn WritableStore, effect: &Effect) -> Result<bool, Errno> {
     let needs_judging =
         |step: &Step| matches!(step, Step::Make { .. } | Step::Write { .. }) || step.changed_object().is_some();
     let is_skipped = |step: &Step| match step {
@@ -321,7 +321,7 @@ fn open_member(
     map: &VolumeMap,
     set: &SetMap,
     member: &MemberMap,
-    mut store: Box<dyn BrickStore>,
+    mut store: Box<dyn WritableStore>,
     log: Vec<Effect>,
     ways: &Ways,
 ) -> anyhow::Result<(SetEngine, Vec<Effect>)> {
@@ -348,7 +348,7 @@ fn open_member(
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
     let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !pending_scan::is_unseen(&engine);
-    if is_whole && has_no_name && engine.store.has_nameless_file() == Ok(true) {
+    if is_whole && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }
     engine.in_doubt = reading.lost_at.is_some() || older.is_some();
@@ -357,7 +357,7 @@ fn open_member(
         engine.note_at(time, position, note).map_err(open_error)?;
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
-    let mut scanned = find_doubtful(&mut *engine.store, &reading, older.is_some()).map_err(open_error)?;
+    let mut scanned = find_doubtful(engine.store(), &reading, older.is_some()).map_err(open_error)?;
     if reading.lost_at.is_some() {
         let key = pending_scan::record_before_heal(&mut engine, now);
         scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));

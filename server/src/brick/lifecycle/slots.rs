@@ -45,7 +45,7 @@ fn is_wiped(engine: &mut SetEngine) -> bool {
     let Some(replica) = &engine.replica else { return false };
     let is_in_sync = replica.member.map().standing(replica.me) == Some(Standing::InSync);
     let is_whole = is_in_sync && !replica.is_to_be_made_good() && !pending_scan::is_unseen(engine);
-    engine.store.is_wiped() || is_whole && engine.store.was_emptied()
+    engine.disk().is_wiped() || is_whole && engine.store().was_emptied()
 }
 
 /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.
@@ -132,7 +132,7 @@ fn open_again(volume: &Volume, applied: u64, map: &VolumeMap, set: &SetMap, node
     match result {
         Ok((engine, effects)) => {
             // They were noted on the bricks that were open when they greeted (PROTOCOL 16).
-            if let Err(error) = leased.iter().try_for_each(|client| engine.store.note_client(client)) {
+            if let Err(error) = leased.iter().try_for_each(|client| engine.disk().note_client(client)) {
                 tracing::warn!(set = %set.id, "a restart may not wait for this brick's clients to reclaim their locks: {error}");
             }
             state.put_brick(engine);

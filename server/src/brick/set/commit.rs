@@ -143,6 +143,17 @@ impl SetEngine {
         committed
     }
 
+    /// Commits a step that recovery repeats if it is lost. It needs a log record only to reach the backups.
+    pub fn commit_repeatable(&mut self, time: Timestamp, step: Step) -> Result<(), Stop> {
+        let change = Change::new(None, time, vec![step], Outcome::default());
+        if self.replica.is_some() {
+            return self.commit_change(change).map(drop);
+        }
+        self.check_change(&change)?;
+        self.note_change(&change);
+        Ok(self.store.apply(&change.steps()[0], &self.next_stamp(time))?)
+    }
+
     /// Logs a record of what has happened already, so no rule can refuse it.
     pub fn log(
         &mut self,

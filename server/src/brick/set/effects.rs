@@ -10,6 +10,7 @@ use super::commit::Change;
 use super::{Asker, SetEngine};
 use crate::brick::records::effect::{Effect, Note, Outcome, Step};
 use crate::brick::set::Stop;
+use crate::brick::set::admission::rules::change_counters::count_change;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
@@ -69,7 +70,7 @@ impl SetEngine {
                 } else {
                     data
                 };
-                let file = self.store.open_file(&Gfid(gfid)).map_err(failure)?;
+                let file = self.store.open_writable(&Gfid(gfid)).map_err(failure)?;
                 file.write(offset, data).map_err(|ShortWrite { written, error }| Failure { step, error, written })?;
                 if let (Origin::Primary(Some(mtime)), Some(replica)) = (origin, &mut self.replica) {
                     let latest = replica.written.mtime_after(Gfid(gfid), effect.position, mtime);
@@ -113,7 +114,7 @@ impl SetEngine {
     /// Logs, applies and replicates a write. It does not count in `applied`, which tracks unflushed names.
     pub(super) fn perform_write(&mut self, change: Change, write: Write<'_>) -> Result<Effect, Stop> {
         let (asker, time) = (change.asker(), change.effect.time);
-        let file = self.store.open_file(&write.gfid)?;
+        let file = self.store.open_writable(&write.gfid)?;
         let effect = self.log_change(change)?;
         if let Err(Failure { error, written, .. }) = self.apply(&effect, write.data, Origin::Here) {
             // If the truncation fails too, part of the appended data stays, as on a local disk.
@@ -139,13 +140,10 @@ impl SetEngine {
         if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {
             return Ok(());
         }
-        if self.replica.is_none() {
-            return Ok(self.store.delete_orphan(gfid)?);
-        }
         if !self.store.is_orphan(gfid) {
             return Ok(());
         }
-        self.commit(None, now, vec![Step::DeleteOrphan { gfid: gfid.0 }], Outcome::default()).map(drop)
+        self.commit_repeatable(now, Step::DeleteOrphan { gfid: gfid.0 })
     }
 
     /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
@@ -174,7 +172,7 @@ impl SetEngine {
             self.store.append(&effect)?;
         }
         self.note_position(effect.position);
-        self.count_change(effect.client(), &effect);
+        count_change(self, effect.client(), &effect);
         if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");

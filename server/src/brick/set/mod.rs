@@ -7,6 +7,7 @@ pub mod commit;
 pub mod effects;
 pub mod replication;
 mod stop;
+mod store;
 pub mod transactions;
 
 use crate::brick::host::status::ReadError;
@@ -16,7 +17,7 @@ use crate::brick::set::admission::transit::Transit;
 use crate::brick::set::replication::Replica;
 use crate::brick::set::replication::overwrites::{Overwriting, overwritten};
 use crate::brick::set::transactions::held::Held;
-use crate::brick::store::BrickStore;
+use crate::brick::store::WritableStore;
 use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -25,6 +26,7 @@ use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 pub use stop::{Retry, Stop};
+pub use store::Repair;
 
 /// Who asked for an effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +95,7 @@ pub struct SetEngine {
     /// The set.
     pub id: SetId,
     /// The brick.
-    pub store: Box<dyn BrickStore>,
+    store: Box<dyn WritableStore>,
     /// What transactions hold here.
     pub held: Held,
     /// Transactions of this set that are being decided in this process.
@@ -149,7 +151,7 @@ pub struct SetEngine {
 
 impl SetEngine {
     /// The engine of a set whose log ends at `position`, with what transactions left on the brick.
-    pub fn new(id: SetId, store: Box<dyn BrickStore>, position: Position) -> Result<SetEngine, Errno> {
+    pub fn new(id: SetId, store: Box<dyn WritableStore>, position: Position) -> Result<SetEngine, Errno> {
         let mut engine = SetEngine {
             id,
             store,

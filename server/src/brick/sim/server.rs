@@ -14,7 +14,7 @@ use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
-use crate::brick::store::BrickStore;
+use crate::brick::store::WritableStore;
 use crate::brick::volume::pipeline::{self, Outcome, Request};
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::sessions::handshake;
@@ -169,7 +169,7 @@ impl Machine for Simulated {
         map: &VolumeMap,
         set: &SetMap,
         member: &MemberMap,
-    ) -> anyhow::Result<(Box<dyn BrickStore>, Vec<Effect>)> {
+    ) -> anyhow::Result<(Box<dyn WritableStore>, Vec<Effect>)> {
         let cluster = &self.0.cluster;
         let (mut store, log) = open_store(map, set, member, &notes_path(self.0.node), cluster.clock.now())?;
         store.shrink(cluster.scenario.segment_records, cluster.is_one_in(2));

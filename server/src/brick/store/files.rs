@@ -108,8 +108,6 @@ pub trait DataFile: Send + Sync {
     fn reserved(&self, range: Range<u64>) -> Result<Reserved, Errno> {
         Ok(Reserved::nothing(range.end))
     }
-    /// Sets the modification time.
-    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno>;
     /// Updates the access time after a read, if `policy` asks for that. `ctime` is the one in the file's metadata.
     fn note_read(&self, policy: Atime, ctime: Timestamp);
     /// Reads without waiting for the disk. `None` if the data is not in memory.
@@ -122,10 +120,6 @@ pub trait DataFile: Send + Sync {
     }
     /// Reads `size` bytes, or fewer at the end of the file. May wait for the disk.
     fn read(&self, offset: u64, size: usize) -> Result<Bytes, Errno>;
-    /// Writes the data of a logged `Step::Write`, and sets the modification time to the present.
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite>;
-    /// Removes what a failed append has left beyond `size`.
-    fn truncate(&self, size: u64) -> Result<(), Errno>;
     /// Starts writing dirty data to the disk, without waiting for it to arrive.
     fn start_writeback(&self);
 }
@@ -142,8 +136,6 @@ pub trait FileStore {
 
     /// lseek(2) with `SEEK_SET`, `SEEK_DATA` or `SEEK_HOLE`.
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno>;
-    /// Copies up to `length` bytes between two positions in files, and returns how many it copied.
-    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno>;
     /// How many bytes from `offset` on one effect may allocate or punch without delaying other requests.
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno>;
     /// The next size on the way to truncating a large file to `target`. `None` if one step suffices.

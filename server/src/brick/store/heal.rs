@@ -29,10 +29,6 @@ pub struct Scan {
 pub trait HealStore {
     /// The state of a key. Of data it reads at most `max_bytes`, and returns the key of the range that it covered.
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
-    /// Makes a key equal to the state that another replica has read. Idempotent.
-    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno>;
-    /// Removes names before others are put in their place. The objects stay.
-    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
     /// Whether a state says that the object does not exist.
     fn says_gone(&self, content: &[u8]) -> bool;
     /// Whether a state says that a transaction has removed the object and keeps it for an undo.

@@ -10,13 +10,14 @@ pub mod fs;
 pub mod heal;
 pub mod log;
 pub mod posix;
+mod write;
 pub mod xattrs;
 
-use crate::brick::records::effect::{Claim, Commitment, Effect, Item, Stamp, Step};
+use crate::brick::records::effect::{Claim, Commitment, Effect, Item};
 use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::replication::overwrites::Overwriting;
-use brickfs_common::attr::{Attr, Kind, Timestamp};
+use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::replicate::space::{FreeSpace, Growth};
@@ -24,6 +25,7 @@ use condition::BrickCondition;
 use files::FileStore;
 use heal::HealStore;
 use serde::{Deserialize, Serialize};
+pub use write::{WritableFile, WritableStore};
 
 /// Directories that a way up may lead through; a bound for damaged handles, not for users.
 const DEPTH_MAX: usize = 100_000;
@@ -110,7 +112,8 @@ impl TouchedAt {
     }
 }
 
-/// The store of one brick.
+/// The store of one brick without the means to change its contents, which are in `WritableStore`. Lookups take
+/// `&mut self` because they fill caches.
 pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     /// The device of the brick's file system: bricks of one device share journal and power loss.
     fn device(&self) -> u64;
@@ -132,24 +135,13 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
 
     /// Whether the effect log has no room for another record before it is turned.
     fn log_is_full(&self) -> bool;
-    /// Turns the effect log; `kept` are written first into the part that is used now.
-    fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno>;
     /// Work that flushes what the log begins with since it was turned, for sets of which that has to outlive a loss of power;
     /// may sleep. The next turn waits for it.
     fn log_head_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
         None
     }
-    /// Writes the record of an effect. It survives the death of this process from here on.
-    fn append(&mut self, effect: &Effect) -> Result<(), Errno>;
     /// The records of the log, oldest first.
     fn log_records(&self) -> Vec<Effect>;
-    /// Applies one step of a logged effect. A step that is done already changes nothing.
-    fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno>;
-    /// Finishes the last effect before a restart, where the brick shows that it was cut. `false`: it
-    /// cannot be redone and did not happen, so its result must not be kept.
-    fn redo(&mut self, effect: &Effect) -> Result<bool, Errno>;
-    /// Removes what a make that failed has left; it has no name yet.
-    fn undo_make(&mut self, gfid: &Gfid, kind: Kind);
 
     /// A gfid for a new object.
     fn choose_gfid(&mut self) -> Gfid;
@@ -185,9 +177,6 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
         self.names(gfid)
     }
-    /// What another set says of a directory that is homed here: when its entries there changed last,
-    /// and how many subdirectories of it are homed there now (PROTOCOL 28). Says nothing new: no change.
-    fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno>;
 
     /// Everything about an object except its names and its data.
     fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno>;
@@ -208,14 +197,6 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
 
     /// The directories that claims of names in them are kept for.
     fn claim_parents(&self) -> Result<Vec<Gfid>, Errno>;
-    /// Gives a file that has a name and no handle its handle back.
-    fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno>;
-    /// Removes the handle of a directory that is not where it leads to. Claims of names in it stay: they need no copy.
-    fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno>;
-
-    /// Removes the handle of a file that a loss of power cut short while it was made: without a record, a name
-    /// or data. False if it is none.
-    fn drop_unfinished(&mut self, gfid: &Gfid) -> Result<bool, Errno>;
 
     /// Objects without a name that open handles keep.
     fn orphans(&self) -> Result<Vec<Gfid>, Errno>;
@@ -223,8 +204,6 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     fn is_orphan(&self, gfid: &Gfid) -> bool;
     /// An orphan is a striped file, whose parts have to be freed. A store without stripes ignores it.
     fn note_striped_orphan(&mut self, _gfid: Gfid) {}
-    /// Deletes an orphan.
-    fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno>;
     /// A name as a person finds it, for messages.
     fn shown_path(&mut self, parent: &Gfid, name: &[u8]) -> String {
         format!("'{}' of directory {parent}", name.escape_ascii())

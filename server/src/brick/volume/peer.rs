@@ -273,7 +273,7 @@ fn rename_lock() -> Item {
 fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<PeerReply, Stop> {
     match call {
         PeerCall::MakeCopies { closings, copies } => make_copies(set, context, *closings, copies),
-        PeerCall::GetAttr { gfid } => match set.store.attr(gfid) {
+        PeerCall::GetAttr { gfid } => match set.store().attr(gfid) {
             Ok(attr) => Ok(PeerReply::Attr(Some(Box::new(attr)))),
             Err(Errno::ESTALE | Errno::ENOENT) => Ok(PeerReply::Attr(None)),
             Err(error) => Err(error.into()),
@@ -292,18 +292,13 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
             _ => TxState::Unknown,
         })),
         PeerCall::Touch { dir, set: from, touch, subdirs } => {
-            match set.replica.is_some() {
-                true => {
-                    let step = Step::TouchFrom { gfid: dir.0, set: *from, touch: *touch, subdirs: *subdirs };
-                    set.commit(None, context.now, vec![step], Default::default())?;
-                }
-                false => set.store.touch_from(dir, *from, *touch, *subdirs)?,
-            }
+            let step = Step::TouchFrom { gfid: dir.0, set: *from, touch: *touch, subdirs: *subdirs };
+            set.commit_repeatable(context.now, step)?;
             serve_now(set, context, &PeerCall::GetAttr { gfid: *dir })
         }
         PeerCall::DropClaim { place, gfid, name_changes } => {
             let is_it = set.name_changes == *name_changes
-                && set.store.claim(&place.parent(), &place.name)?.is_some_and(|claim| claim.gfid == gfid.0);
+                && set.store().claim(&place.parent(), &place.name)?.is_some_and(|claim| claim.gfid == gfid.0);
             if is_it && set.held.name_holder(place).is_none() {
                 let step = Step::DropClaim { place: place.clone(), gfid: gfid.0 };
                 set.commit(None, context.now, vec![step], Default::default())?;
@@ -322,7 +317,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
             set.commit(None, context.now, vec![step], Default::default())?;
             Ok(PeerReply::Done)
         }
-        PeerCall::AccessAcl { gfid } => super::namespace::acl_rights::read(&mut *set.store, gfid).map_err(Stop::from),
+        PeerCall::AccessAcl { gfid } => super::namespace::acl_rights::read(set.store(), gfid).map_err(Stop::from),
         PeerCall::Inherit { copy } => inheritance::inherit(set, context.now, copy),
         PeerCall::Follow { dir, to, position } => {
             set.follow(context.now, dir, to, *position)?;
@@ -342,7 +337,7 @@ impl SetEngine {
     pub(super) fn follow(&mut self, now: Timestamp, dir: &Gfid, to: &Place, position: Position) -> Result<(), Stop> {
         // What has lost the name and does not know yet is in the way: then the copy stays.
         let is_free = self.native(&to.parent(), &to.name)?.is_none();
-        if is_free && self.store.has_dir(dir)? && self.store.has_dir(&to.parent())? {
+        if is_free && self.store().has_dir(dir)? && self.store().has_dir(&to.parent())? {
             let step = Step::Follow { gfid: dir.0, to: to.clone(), position };
             self.commit(None, now, vec![step], Default::default())?;
         }
@@ -415,10 +410,10 @@ fn make_copies(
             Err(_) => return Ok(PeerReply::Busy),
         }
         // What a home said of a place may be old: then another object can be there by now.
-        if !set.store.has_dir(&place.parent())? || set.native(&place.parent(), &place.name)?.is_some() {
+        if !set.store().has_dir(&place.parent())? || set.native(&place.parent(), &place.name)?.is_some() {
             return Ok(PeerReply::Busy);
         }
-        if set.store.has_dir(&Gfid(copy.gfid))? {
+        if set.store().has_dir(&Gfid(copy.gfid))? {
             // It lies there, and the look at its name has given it back the handle that a loss of power had left behind.
             continue;
         }
@@ -432,14 +427,14 @@ fn make_copies(
 /// Whether an object of this set bears a name. An exchange or a replacement that is under way has not
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
 fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Stop> {
-    if !set.store.bears(gfid, &place.parent(), &place.name)? {
+    if !set.store().bears(gfid, &place.parent(), &place.name)? {
         return Ok(if set.held.may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
-    match set.store.attr(gfid) {
+    match set.store().attr(gfid) {
         // The object is named and its home has lost it: damage, which is not the same as absence.
         Err(Errno::ESTALE) => {
-            let path = set.store.shown_path(&place.parent(), &place.name);
-            set.store.report_damage(format!("{path}: object {gfid} has no handle"));
+            let path = set.store().shown_path(&place.parent(), &place.name);
+            set.store().report_damage(format!("{path}: object {gfid} has no handle"));
             Err(Errno::EIO.into())
         }
         // The copy of a directory that has another home by now.
@@ -449,11 +444,11 @@ fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply,
 }
 
 fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerReply, Stop> {
-    let meta = set.store.meta(dir)?;
+    let meta = set.store().meta(dir)?;
     if meta.kind != Kind::Directory || meta.home != set.id {
         return Err(Errno::ENOENT.into());
     }
-    let (parent, name) = set.store.dir_place(dir)?.ok_or(Errno::ENOENT)?;
+    let (parent, name) = set.disk().dir_place(dir)?.ok_or(Errno::ENOENT)?;
     let parent = ObjectRef { gfid: parent, home: home_of_dir(set, context, &parent)? };
     let copy = describe_copy(set, dir, &meta)?;
     Ok(PeerReply::Described(Box::new(Described { parent, name, copy })))
@@ -461,12 +456,12 @@ fn describe(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<PeerRe
 
 /// The home of a directory that this set has, as home or as a copy.
 fn home_of_dir(set: &mut SetEngine, context: &Context, dir: &Gfid) -> Result<SetId, Stop> {
-    if *dir == Gfid::ROOT { Ok(context.root_home) } else { Ok(set.store.meta(dir)?.home) }
+    if *dir == Gfid::ROOT { Ok(context.root_home) } else { Ok(set.store().meta(dir)?.home) }
 }
 
 /// What copies of a directory have of it.
 pub(super) fn describe_copy(set: &mut SetEngine, dir: &Gfid, meta: &Meta) -> Result<CopyOf, Stop> {
-    let attr = set.store.attr(dir)?;
+    let attr = set.store().attr(dir)?;
     Ok(CopyOf {
         gfid: dir.0,
         home: set.id,
@@ -475,7 +470,7 @@ pub(super) fn describe_copy(set: &mut SetEngine, dir: &Gfid, meta: &Meta) -> Res
         uid: attr.uid,
         gid: attr.gid,
         project: attr.project,
-        default_acl: set.store.default_acl(dir)?,
+        default_acl: set.store().default_acl(dir)?,
     })
 }
 
@@ -505,9 +500,9 @@ pub(super) fn prepare(
             Item::Close { gfid } => {
                 let dir = Gfid(*gfid);
                 set.closings += 1;
-                if !set.store.has_dir(&dir)? {
+                if !set.store().has_dir(&dir)? {
                     // Claims that were denied and left go with the directory.
-                    if set.store.has_claims(&dir)? {
+                    if set.store().has_claims(&dir)? {
                         held.push(item.clone());
                     }
                     continue;
@@ -521,7 +516,7 @@ pub(super) fn prepare(
                 let own: Vec<Gfid> = set.leaving(to).map(|(gfid, _)| Gfid(gfid)).into_iter().collect();
                 set.check_way(to, &own)?;
                 // It may have been unlinked since its coordinator asked.
-                if !set.store.bears(&Gfid(*gfid), &from.parent(), &from.name)? {
+                if !set.store().bears(&Gfid(*gfid), &from.parent(), &from.name)? {
                     return Ok(PeerReply::Busy);
                 }
                 // Its coordinator has seen to it that the directory is here.
@@ -534,7 +529,7 @@ pub(super) fn prepare(
             Item::Handover { gfid, role: Role::Redirect(_) } => {
                 // A copy that is on its way here names the old home.
                 set.closings += 1;
-                held.extend(set.store.has_dir(&Gfid(*gfid))?.then(|| item.clone()));
+                held.extend(set.store().has_dir(&Gfid(*gfid))?.then(|| item.clone()));
             }
             Item::Drop { .. } | Item::Handover { .. } => held.push(item.clone()),
         }

@@ -78,7 +78,7 @@ impl State {
     pub fn new(map: VolumeMap, mut sets: Vec<Slot>, world: Arc<dyn World>) -> State {
         let device = |slot: &Slot| match slot {
             // Who leads a set of several members may change: no two sets end together.
-            Slot::Open(set) if set.replica.is_none() => Some(set.store.device()),
+            Slot::Open(set) if set.replica.is_none() => Some(set.disk().device()),
             Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => None,
         };
         let devices = sets.iter().map(device).collect();
@@ -124,7 +124,7 @@ impl State {
     pub fn put_brick(&mut self, engine: SetEngine) {
         let (at, mut devices) = (usize::from(engine.id.0), self.devices.to_vec());
         devices.resize(self.sets.len(), None);
-        devices[at] = engine.replica.is_none().then(|| engine.store.device());
+        devices[at] = engine.replica.is_none().then(|| engine.disk().device());
         self.devices = devices.into();
         self.sets[at] = Slot::Open(Box::new(engine));
         self.show_map();
@@ -236,20 +236,18 @@ impl State {
     /// Turns the log of a set that is full; the results that clients may still ask for go with it.
     pub fn make_log_room(&mut self, set: SetId) {
         let Some(Slot::Open(engine)) = self.sets.get_mut(usize::from(set.0)) else { return };
-        if !engine.store.log_is_full() {
+        if !engine.store().log_is_full() {
             return;
         }
-        let mut kept = engine.kept_records();
-        kept.extend(self.clients.kept_results(set));
-        if let Err(error) = engine.store.turn_log(&kept) {
+        if let Err(error) = engine.rotate_log(self.clients.kept_results(set)) {
             tracing::error!(%set, "cannot rotate the effect log: {error}");
         }
-        if engine.store.log_is_full() {
+        if engine.store().log_is_full() {
             // Logging anything now would only try to rotate it again, without end.
             return;
         }
         if engine.replica.is_some()
-            && let Some(flush) = engine.store.log_head_flusher()
+            && let Some(flush) = engine.store().log_head_flusher()
         {
             self.world.run_blocking(flush);
         }
@@ -284,7 +282,7 @@ impl State {
 
     /// An object's attributes at its home: ESTALE if it is another set's by now.
     pub(super) fn attr_at_home(&mut self, object: ObjectRef) -> Result<Attr, Stop> {
-        let attr = self.set(object.home)?.store.attr(&object.gfid)?;
+        let attr = self.set(object.home)?.store().attr(&object.gfid)?;
         let is_copy = match object.gfid {
             Gfid::ROOT => self.map.has_moves() && object.home != self.map.root_home,
             _ => attr.kind == Kind::Directory && attr.home != object.home,

@@ -169,7 +169,7 @@ fn a_write_that_the_only_member_lost_with_the_power_runs_again_after_any_number_
         drop(volume);
         std::fs::write(&path, "").unwrap();
         std::fs::write(dir.path().join("b").join(DOT_DIR).join("mounted"), "another 7\n").unwrap();
-        start().lock().set(SetId(0)).unwrap().store.note_mended();
+        start().lock().set(SetId(0)).unwrap().store().note_mended();
         drop(start());
         ask(&start(), request, write.clone());
         assert_eq!(std::fs::read(&path).unwrap(), b"data", "append: {append}, request {request}");
@@ -200,5 +200,5 @@ fn a_rename_that_the_disk_refuses_leaves_the_claim_of_its_new_name() {
     std::fs::remove_dir(dir.path().join("b").join(DOT_DIR).join("tmp")).unwrap();
     let moves = Step::Move { gfid: gfid.0, from, to: to.clone(), replaced: None };
     assert!(engine.commit(None, now, vec![claims(None, Old::Claim(claim)), moves], Default::default()).is_err());
-    assert_eq!(engine.store.claim(&Gfid::ROOT, new.as_bytes()), Ok(Some(claim)));
+    assert_eq!(engine.store().claim(&Gfid::ROOT, new.as_bytes()), Ok(Some(claim)));
 }

@@ -35,7 +35,7 @@ pub fn tick_replicas(volume: &Volume) {
     volume.lock().bricks().for_each(|engine| engine.tick_parked());
     disks::watch_disks(volume);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
-        volume.lock().bricks().for_each(|engine| engine.store.finish_upgrade());
+        volume.lock().bricks().for_each(|engine| engine.store().finish_upgrade());
     }
 }
 
@@ -73,7 +73,7 @@ pub fn stop(volume: &Volume) {
     state.clients.by_id.clear();
     state.locks.with(|locks| locks.clear());
     for engine in state.bricks().filter(|engine| engine.failed.is_none()) {
-        engine.store.note_clean();
+        engine.store().note_clean();
     }
     for slot in &mut state.sets {
         *slot = Slot::Failed("the volume is stopped".into());
@@ -82,7 +82,7 @@ pub fn stop(volume: &Volume) {
 
 /// Marks the open bricks before they act on a map. May wait for their disks.
 fn note_layouts(volume: &Volume, map: &VolumeMap) {
-    let paths: Vec<_> = volume.lock().bricks().map(|engine| engine.store.path().to_owned()).collect();
+    let paths: Vec<_> = volume.lock().bricks().map(|engine| engine.disk().path().to_owned()).collect();
     for path in paths {
         if let Err(error) = note_layout(&path, map) {
             tracing::warn!(brick = %path.display(), "cannot note the layout, so an outdated backup would go unnoticed: {error:#}");
@@ -94,7 +94,7 @@ fn note_layouts(volume: &Volume, map: &VolumeMap) {
 fn forget_ended(state: &mut State) {
     for id in state.clients.ended.clone() {
         for engine in state.bricks() {
-            if let Err(error) = engine.store.forget_client(&id) {
+            if let Err(error) = engine.disk().forget_client(&id) {
                 tracing::warn!(client = %id, set = %engine.id, "cannot remove the client's record: {error}");
             }
         }

@@ -138,7 +138,7 @@ fn the_record_of_a_term_is_healed_and_leaves_the_root_alone() {
             stage.rest();
             let volume = stage.process(former).server().unwrap().volume;
             let name = crate::brick::records::lock_term::LOCK_TERM_XATTR;
-            assert!(volume.lock().brick(set).unwrap().store.xattr(&ROOT.gfid, name).is_ok());
+            assert!(volume.lock().brick(set).unwrap().store().xattr(&ROOT.gfid, name).is_ok());
         }
         assert_eq!(ctime(), before);
     });

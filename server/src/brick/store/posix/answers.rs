@@ -2,12 +2,12 @@
 
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
-use super::copies::handover;
+use super::copies::{self, handover};
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
 use super::{
-    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
-    redo,
+    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, ranges, read_meta,
+    records, redo,
 };
 use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::records::handover::{Image, PieceReader};
@@ -15,11 +15,13 @@ use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::set::replication::overwrites::Overwriting;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, Stat};
-use crate::brick::store::{BrickStore, PendingPart, Space, TouchedAt};
+use crate::brick::store::{BrickStore, PendingPart, Space, WritableFile, WritableStore};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::ids::{Gfid, TxId};
+use brickfs_common::replicate::key::Key;
 use rustix::fs::{Mode, OFlags};
+use std::sync::Arc;
 
 /// Lines about damage that are kept for `volume status`.
 const DAMAGE_LINES_MAX: usize = 100;
@@ -27,6 +29,79 @@ const DAMAGE_LINES_MAX: usize = 100;
 const SHOWN_DEPTH_MAX: usize = 64;
 /// Objects that get the same two first gfid bytes before the next handle directory is used.
 const BUCKET_OBJECTS: u32 = 512;
+
+impl WritableStore for PosixStore {
+    fn open_writable(&mut self, gfid: &Gfid) -> Result<Arc<dyn WritableFile>, Errno> {
+        Ok(self.file(gfid)?)
+    }
+
+    fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
+        let turned = self.log.turn(kept);
+        if self.log.has_failed() { self.syncing.record(turned) } else { turned }
+    }
+
+    fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
+        self.log.append(effect)
+    }
+
+    fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
+        match self.apply_step(step, at) {
+            // Steps are idempotent.
+            Err(Errno::ENOSPC) if self.ballast.makes_room_for(step) => self.apply_step(step, at),
+            applied => applied,
+        }
+    }
+
+    fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {
+        redo::redo_effect(self, effect)
+    }
+
+    fn undo_make(&mut self, gfid: &Gfid, kind: Kind) {
+        self.undo_make_object(gfid, kind);
+    }
+
+    fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
+        let dir = self.dir(parent)?;
+        self.make_bucket(gfid)?;
+        match fs::linkat(&dir, name, &self.handles, handle_path(gfid)) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
+            Err(error) => Err(errno(error)),
+        }
+    }
+
+    fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.forget_dir(gfid)
+    }
+
+    fn drop_unfinished(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        self.drop_unfinished_file(gfid)
+    }
+
+    fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        if !self.orphaned.contains(gfid) {
+            return Ok(());
+        }
+        self.files.pop(gfid);
+        self.metas.pop(gfid);
+        apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
+        self.orphaned.remove(gfid);
+        self.striped_orphans.remove(gfid);
+        Ok(())
+    }
+
+    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
+        let (from, to) = (self.file(source.0)?, self.file(target.0)?);
+        ranges::copy_range((&from, source.1), (&to, target.1), length)
+    }
+
+    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
+        copies::take_over(self, key, content)
+    }
+
+    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
+        copies::take_out(self, keys)
+    }
+}
 
 impl BrickStore for PosixStore {
     fn device(&self) -> u64 {
@@ -90,33 +165,8 @@ impl BrickStore for PosixStore {
         self.log.is_full()
     }
 
-    fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
-        let turned = self.log.turn(kept);
-        if self.log.has_failed() { self.syncing.record(turned) } else { turned }
-    }
-
-    fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
-        self.log.append(effect)
-    }
-
     fn log_records(&self) -> Vec<Effect> {
         self.log.records()
-    }
-
-    fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
-        match self.apply_step(step, at) {
-            // Steps are idempotent.
-            Err(Errno::ENOSPC) if self.ballast.makes_room_for(step) => self.apply_step(step, at),
-            applied => applied,
-        }
-    }
-
-    fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {
-        redo::redo_effect(self, effect)
-    }
-
-    fn undo_make(&mut self, gfid: &Gfid, kind: Kind) {
-        self.undo_make_object(gfid, kind);
     }
 
     /// Objects of one brick share the first two bytes by the hundred, so that handles do not each need a
@@ -243,10 +293,6 @@ impl BrickStore for PosixStore {
         self.dir_names(gfid, OFlags::NOATIME, usize::MAX)
     }
 
-    fn touch_from(&mut self, gfid: &Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32>) -> Result<(), Errno> {
-        self.take_touch(gfid, set, touch, subdirs)
-    }
-
     fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
         handover::read_image(self, gfid)
     }
@@ -295,23 +341,6 @@ impl BrickStore for PosixStore {
         self.claims.parents()
     }
 
-    fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
-        let dir = self.dir(parent)?;
-        self.make_bucket(gfid)?;
-        match fs::linkat(&dir, name, &self.handles, handle_path(gfid)) {
-            Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
-            Err(error) => Err(errno(error)),
-        }
-    }
-
-    fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        self.forget_dir(gfid)
-    }
-
-    fn drop_unfinished(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
-        self.drop_unfinished_file(gfid)
-    }
-
     fn orphans(&self) -> Result<Vec<Gfid>, Errno> {
         let names = own_names(&self.orphans)?;
         Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
@@ -323,18 +352,6 @@ impl BrickStore for PosixStore {
 
     fn note_striped_orphan(&mut self, gfid: Gfid) {
         self.striped_orphans.insert(gfid);
-    }
-
-    fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        if !self.orphaned.contains(gfid) {
-            return Ok(());
-        }
-        self.files.pop(gfid);
-        self.metas.pop(gfid);
-        apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
-        self.orphaned.remove(gfid);
-        self.striped_orphans.remove(gfid);
-        Ok(())
     }
 
     fn shown_path(&mut self, parent: &Gfid, name: &[u8]) -> String {

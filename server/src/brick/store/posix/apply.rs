@@ -12,6 +12,7 @@ use crate::brick::records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step}
 use crate::brick::records::lock_term::LOCK_TERM_XATTR;
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
 use crate::brick::records::stripe_record::{IS_STRIPED, flags_after};
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::{BrickStore as _, TouchedAt};

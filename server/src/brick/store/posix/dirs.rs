@@ -5,6 +5,7 @@ use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;

@@ -1,11 +1,11 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
-use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, ranges, syncing};
+use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, syncing};
 use crate::brick::records::stripe_record::IS_RESIZING;
-use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::xattrs;
+use crate::brick::store::{BrickStore as _, WritableFile};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -29,13 +29,6 @@ impl DataFile for File {
 
     fn reserved(&self, range: std::ops::Range<u64>) -> Result<Reserved, Errno> {
         super::extents::reserved(self, range)
-    }
-
-    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {
-        let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
-        let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
-        let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
-        fs::futimens(self, &times).map_err(errno)
     }
 
     fn note_read(&self, policy: Atime, ctime: Timestamp) {
@@ -102,6 +95,12 @@ impl DataFile for File {
         Ok(Bytes::from(data))
     }
 
+    fn start_writeback(&self) {
+        fs::start_writeback(self);
+    }
+}
+
+impl WritableFile for File {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite> {
         let mut written = 0;
         while written < data.len() {
@@ -119,8 +118,11 @@ impl DataFile for File {
         fs::ftruncate(self, size).map_err(errno)
     }
 
-    fn start_writeback(&self) {
-        fs::start_writeback(self);
+    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {
+        let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
+        let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
+        let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
+        fs::futimens(self, &times).map_err(errno)
     }
 }
 
@@ -151,11 +153,6 @@ impl FileStore for PosixStore {
         };
         let file = self.file(gfid)?;
         self.disk.seek(&file, to)
-    }
-
-    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
-        let (from, to) = (self.file(source.0)?, self.file(target.0)?);
-        ranges::copy_range((&from, source.1), (&to, target.1), length)
     }
 
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {

@@ -20,14 +20,6 @@ impl HealStore for PosixStore {
         copies::read_key(self, key, max_bytes)
     }
 
-    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
-        copies::take_over(self, key, content)
-    }
-
-    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
-        copies::take_out(self, keys)
-    }
-
     fn says_gone(&self, content: &[u8]) -> bool {
         copies::is_gone(content)
     }

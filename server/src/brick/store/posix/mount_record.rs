@@ -179,10 +179,10 @@ impl MountRecord {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::brick::store::BrickStore as _;
     use crate::brick::store::condition::BrickCondition as _;
     use crate::brick::store::log::EffectLog;
     use crate::brick::store::posix::PosixStore;
+    use crate::brick::store::{BrickStore as _, WritableStore as _};
     use brickfs_common::ids::{Gfid, SetId};
 
     /// A new brick for one test.

@@ -33,25 +33,25 @@ pub struct DiskWatch {
 
 fn report_of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> DiskReport {
     DiskReport {
-        device: engine.store.device(),
+        device: engine.disk().device(),
         total_bytes: space.total_bytes,
         privileged_bytes: space.free_bytes.saturating_sub(space.available_bytes),
         total_inodes: space.total_inodes,
         free: space.free(reserve_percent, engine.replica.is_some()),
-        limits: engine.store.limits(),
+        limits: engine.disk().limits(),
     }
 }
 
 impl DiskWatch {
     fn watch(&mut self, engine: &mut SetEngine, reserve_percent: u8) {
-        engine.store.refill_ballast();
-        let Ok(space) = engine.store.space() else { return };
+        engine.store().refill_ballast();
+        let Ok(space) = engine.disk().space() else { return };
         if space.is_full(reserve_percent, engine.replica.is_some())
             && self.warned_at.get(&engine.id).is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
             self.warned_at.insert(engine.id, Instant::now());
             tracing::warn!(
-                brick = %engine.store.path().display(),
+                brick = %engine.disk().path().display(),
                 free_bytes = space.available_bytes,
                 free_inodes = space.free_inodes,
                 "the brick is full, so writes to its set fail with ENOSPC: delete files, grow its file system or add bricks"
@@ -104,7 +104,7 @@ pub fn report_disk_at_start(state: &mut State, set: SetId, from: BrickId, messag
     }
     let reserve_percent = state.options.reserve_percent;
     if let Some(engine) = state.replicated(set)
-        && let (Some(replica), Ok(space)) = (&engine.replica, engine.store.space())
+        && let (Some(replica), Ok(space)) = (&engine.replica, engine.disk().space())
     {
         replica.tell(from, Message::Disk(report_of(engine, &space, reserve_percent)));
     }
@@ -124,7 +124,7 @@ pub type SetDisks = Vec<(Option<NodeId>, DiskReport)>;
 
 /// The disks of a set that is led on the node `here`.
 pub fn disks_of(engine: &SetEngine, here: Option<NodeId>, reserve_percent: u8) -> Result<SetDisks, Stop> {
-    let mut disks = vec![(here, report_of(engine, &engine.store.space()?, reserve_percent))];
+    let mut disks = vec![(here, report_of(engine, &engine.disk().space()?, reserve_percent))];
     if let Some(member) = engine.replica.as_ref().map(|replica| &replica.member) {
         let node_of = |brick| member.map().member(brick).map(|other| other.node);
         disks.extend(member.disks_of_others().map(|(brick, disk)| (node_of(brick), disk)));

@@ -2,6 +2,7 @@
 
 use super::writeback;
 use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::set::admission::rules::change_counters::change_stamp;
 use crate::brick::set::commit::Change;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{Asker, Stop};
@@ -30,7 +31,7 @@ pub fn open_file(
     wants_descriptor: bool,
 ) -> Result<FopReply, Stop> {
     let engine = state.set(object.home)?;
-    match engine.store.meta(&object.gfid)?.kind {
+    match engine.store().meta(&object.gfid)?.kind {
         Kind::File => {}
         Kind::Directory => return Err(Errno::EISDIR.into()),
         Kind::Symlink => return Err(Errno::ELOOP.into()),
@@ -38,7 +39,7 @@ pub fn open_file(
     }
     let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
     if descriptor.is_none() {
-        state.set(object.home)?.store.open_file(&object.gfid)?;
+        state.set(object.home)?.store().open_file(&object.gfid)?;
     }
     Ok(FopReply { descriptor, ..make::open_existing(state, ask, object, truncate)? })
 }
@@ -54,8 +55,8 @@ pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: 
     let is_sent_whole = wants_content && file.is_some_and(|attr| may_send_whole(state, ask, attr));
     let descriptor = if is_sent_whole { None } else { descriptor(state, object) };
     // Without it the client reads through this node, which keeps the file open for that.
-    let can_open =
-        descriptor.is_some() || state.set(object.home).is_ok_and(|engine| engine.store.open_file(&object.gfid).is_ok());
+    let can_open = descriptor.is_some()
+        || state.set(object.home).is_ok_and(|engine| engine.store().open_file(&object.gfid).is_ok());
     if !can_open {
         return found;
     }
@@ -68,7 +69,7 @@ pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopR
     let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
     let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
     let Some(engine) = state.brick(attr.home) else { return reply };
-    FopReply { others: engine.change_stamp(client, &attr.gfid, epoch), ..reply }
+    FopReply { others: change_stamp(engine, client, &attr.gfid, epoch), ..reply }
 }
 
 /// Whether all of a file may be the answer to its open.
@@ -83,7 +84,7 @@ fn may_send_whole(state: &State, ask: &Ask, attr: &Attr) -> bool {
 pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
     let is_fit = |attr: &&Attr| reply.descriptor.is_none() && may_send_whole(state, ask, attr);
     let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
-        let file = state.set(attr.home).ok()?.store.open_file(&attr.gfid).ok()?;
+        let file = state.set(attr.home).ok()?.store().open_file(&attr.gfid).ok()?;
         // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
         let data = file.read_cached(0, attr.size as usize + 1).ok()??;
         (data.len() as u64 == attr.size).then_some(data)
@@ -97,7 +98,7 @@ fn descriptor(state: &mut State, object: ObjectRef) -> Option<Descriptor> {
     let policy = state.options.atime;
     // Of several members, only who holds the lease may answer (R5).
     let engine = state.set(object.home).ok().filter(|engine| engine.replica.is_none())?;
-    let file = engine.store.file_to_read(&object.gfid, policy).ok()??;
+    let file = engine.store().file_to_read(&object.gfid, policy).ok()??;
     Some(Descriptor(Arc::new(file)))
 }
 
@@ -123,8 +124,8 @@ pub fn read(
     wants_descriptor: bool,
 ) -> Progress {
     let opened = state.set(object.home).and_then(|engine| {
-        let ctime = engine.store.meta(&object.gfid)?.ctime;
-        Ok((engine.store.open_file(&object.gfid).inspect_err(|error| engine.read_error.note(*error))?, ctime))
+        let ctime = engine.store().meta(&object.gfid)?.ctime;
+        Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error.note(*error))?, ctime))
     });
     let (file, ctime) = match opened {
         Ok(opened) => opened,
@@ -188,7 +189,7 @@ pub fn write(
 }
 
 fn stored_size(state: &mut State, object: ObjectRef) -> Result<u64, Stop> {
-    Ok(state.set(object.home)?.store.open_file(&object.gfid)?.size()?)
+    Ok(state.set(object.home)?.store().open_file(&object.gfid)?.size()?)
 }
 
 fn store_write(
@@ -199,7 +200,7 @@ fn store_write(
     data: &Bytes,
     flags: WriteFlags,
 ) -> Result<FopReply, Stop> {
-    let file = state.set(object.home)?.store.open_file(&object.gfid)?;
+    let file = state.set(object.home)?.store().open_file(&object.gfid)?;
     let offset = match flags.append {
         true => file.size()?,
         false => offset,
@@ -217,7 +218,7 @@ fn store_write(
     let effect = state.commit_change(object.home, Change::write(Some(asker), time, write, outcome))?;
     writeback::follow_stream(state, object.home, &effect);
     let answer = Answer::Written { count: length, offset };
-    let attr = if flags.append { state.set(object.home)?.store.attr(&object.gfid).ok() } else { None };
+    let attr = if flags.append { state.set(object.home)?.store().attr(&object.gfid).ok() } else { None };
     Ok(FopReply { result: Ok(answer), attr, ..done(asker.request) })
 }
 

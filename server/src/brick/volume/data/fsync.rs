@@ -112,21 +112,21 @@ fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<F
     if engine.failed.is_some() {
         return Err(Errno::EIO.into());
     }
-    let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
-    let kind = engine.store.meta(&object.gfid)?.kind;
-    let own = engine.store.fsyncer(&object.gfid, data_only)?;
+    let (own_device, commits_all) = (engine.disk().device(), engine.disk().fsync_commits_all_names());
+    let kind = engine.store().meta(&object.gfid)?.kind;
+    let own = engine.store().fsyncer(&object.gfid, data_only)?;
     let mut others: Vec<DeviceFlush> = Vec::new();
     for engine in state.open_sets().filter(|engine| engine.applied != engine.flushed) {
         // A name above the file may be among what its disk has lost.
         if engine.failed.is_some() {
             return Err(Errno::EIO.into());
         }
-        let (device, covered) = (engine.store.device(), (engine.id, engine.applied));
+        let (device, covered) = (engine.disk().device(), (engine.id, engine.applied));
         match others.iter_mut().find(|other| other.device == device) {
             Some(other) => other.covered.push(covered),
             None if device == own_device && (commits_all || engine.id == object.home) => {}
             None => {
-                let flush = engine.store.flusher();
+                let flush = engine.disk().flusher();
                 others.push(DeviceFlush { device, covered: vec![covered], flush });
             }
         }

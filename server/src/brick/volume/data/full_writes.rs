@@ -11,7 +11,7 @@ use brickfs_common::replicate::space::FreeSpace;
 pub fn report_copy(engine: &mut SetEngine, primary: BrickId, effect: &Effect, free: FreeSpace) {
     if free.bytes < free.reserve_bytes
         && let Some(&Step::Write { gfid, offset, length, .. }) = effect.steps.first()
-        && let Ok(file) = engine.store.open_file(&Gfid(gfid))
+        && let Ok(file) = engine.store().open_file(&Gfid(gfid))
         && file.blocks(offset..offset + u64::from(length)) == Ok(Blocks::CopyOnWrite)
         && let Some(replica) = &engine.replica
     {

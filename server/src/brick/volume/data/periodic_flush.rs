@@ -40,10 +40,10 @@ pub fn flush_unreplicated(volume: &Volume) {
 fn begin_flushes(state: &mut State) -> BTreeMap<u64, Flush> {
     let (mut flushes, mut due) = (std::mem::take(&mut state.periodic_flushes), BTreeMap::new());
     for engine in state.bricks().filter(|engine| engine.replica.is_none() && engine.failed.is_none()) {
-        let (device, end) = (engine.store.device(), engine.next_stamp(Timestamp::default()).position);
+        let (device, end) = (engine.disk().device(), engine.next_stamp(Timestamp::default()).position);
         if !flushes.busy.contains(&device) && flushes.ends.insert(engine.id, end) != Some(end) {
             let flush =
-                due.entry(device).or_insert_with(|| Flush { work: engine.store.flusher(), covered: Vec::new() });
+                due.entry(device).or_insert_with(|| Flush { work: engine.disk().flusher(), covered: Vec::new() });
             flush.covered.push((engine.id, engine.life, engine.applied));
         }
     }

@@ -52,14 +52,14 @@ pub fn fallocate(
     if offset.saturating_add(length) > FILE_SIZE_MAX {
         return Err(Errno::EFBIG.into());
     }
-    state.set(object.home)?.store.open_file(&object.gfid)?;
+    state.set(object.home)?.store().open_file(&object.gfid)?;
     // The whole range is checked first, so that a refused request has changed nothing.
     let (time, whole) = (state.now(), Step::Fallocate { gfid: object.gfid.0, mode, offset, length });
     state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, vec![whole]))?;
     if ask.uid != 0 {
         file_io::kill_priv(state, object, ask.asker)?;
     }
-    let piece = length.min(state.set(object.home)?.store.allocation_step(&object.gfid, allocation, offset)?);
+    let piece = length.min(state.set(object.home)?.store().allocation_step(&object.gfid, allocation, offset)?);
     // What is all done says no more than that.
     let written = u32::try_from(piece).ok().filter(|_| piece < length).map(|count| (count, offset));
     let time = state.now();
@@ -104,14 +104,14 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
         }
         false => copy_logged(state, ask, target, source, length as u32)?,
     };
-    let ctime = state.set(source.object.home)?.store.meta(&source.object.gfid)?.ctime;
+    let ctime = state.set(source.object.home)?.store().meta(&source.object.gfid)?.ctime;
     from.note_read(state.options.atime, ctime);
     copied(state, ask, target, count)
 }
 
 fn file_to_copy(state: &mut State, object: ObjectRef) -> Result<OpenFile, Stop> {
     match state.attr_at_home(object)?.kind {
-        Kind::File => state.set(object.home)?.store.open_file(&object.gfid).map_err(Stop::from),
+        Kind::File => state.set(object.home)?.store().open_file(&object.gfid).map_err(Stop::from),
         Kind::Directory => Err(Errno::EISDIR.into()),
         _ => Err(Errno::EINVAL.into()),
     }
@@ -137,6 +137,6 @@ pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whe
     if i64::try_from(offset).is_err() {
         return Err(Errno::ENXIO.into());
     }
-    let found = state.set(object.home)?.store.seek_in(&object.gfid, offset, whence)?;
+    let found = state.set(object.home)?.store().seek_in(&object.gfid, offset, whence)?;
     Ok(FopReply { result: Ok(Answer::Offset(found)), ..done(request) })
 }

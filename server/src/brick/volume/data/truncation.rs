@@ -72,7 +72,7 @@ pub async fn shrink(volume: &Volume, ask: &Ask, truncation: Truncation) -> Resul
 }
 
 fn next_size(state: &mut State, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Stop> {
-    Ok(state.set(object.home)?.store.next_truncation(&object.gfid, size)?)
+    Ok(state.set(object.home)?.store().next_truncation(&object.gfid, size)?)
 }
 
 /// Commits some steps. Returns false if no more are needed.

@@ -21,7 +21,7 @@ pub fn follow_stream(state: &mut State, set: SetId, effect: &Effect) {
         return;
     }
     let Some(Slot::Open(engine)) = state.sets.get_mut(usize::from(set.0)) else { return };
-    let Ok(file) = engine.store.open_file(&Gfid(gfid)) else { return };
+    let Ok(file) = engine.store().open_file(&Gfid(gfid)) else { return };
     // What is written over may be so again before the kernel would have begun.
     if file.size() == Ok(end) {
         let working = state.writeback.0.clone();

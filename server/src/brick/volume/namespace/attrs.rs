@@ -128,7 +128,7 @@ pub fn get_attr(state: &mut State, request: u64, object: ObjectRef) -> Result<Fo
 }
 
 pub fn read_link(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
-    let target = state.set(object.home)?.store.read_link(&object.gfid)?;
+    let target = state.set(object.home)?.store().read_link(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(target))), ..done(request) })
 }
 
@@ -152,7 +152,7 @@ pub fn set_xattr(
             None => Err(Errno::ENODATA.into()),
         };
     }
-    let exists = match state.set(object.home)?.store.xattr(&object.gfid, name) {
+    let exists = match state.set(object.home)?.store().xattr(&object.gfid, name) {
         Ok(_) => true,
         Err(Errno::ENODATA) => false,
         Err(error) => return Err(error.into()),
@@ -166,9 +166,10 @@ pub fn set_xattr(
     }
     if let Some(value) = value {
         let engine = state.set(object.home)?;
-        check_xattr_total(&mut *engine.store, &object.gfid, (name, value))?;
+        check_xattr_total(engine.store(), &object.gfid, (name, value))?;
         if let Some(replica) = &engine.replica {
-            check_xattr(&mut *engine.store, replica.member.limits_of_others(), &object.gfid, (name, value))?;
+            let limits = replica.member.limits_of_others();
+            check_xattr(engine.store(), limits, &object.gfid, (name, value))?;
         }
     }
     let time = state.now();
@@ -184,12 +185,12 @@ pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Byte
     if xattrs::is_private(name) {
         return Err(Errno::EOPNOTSUPP.into());
     }
-    let value = state.set(object.home)?.store.xattr(&object.gfid, name)?;
+    let value = state.set(object.home)?.store().xattr(&object.gfid, name)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(value))), ..done(request) })
 }
 
 pub fn list_xattr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
-    let names = state.set(object.home)?.store.xattr_names(&object.gfid)?;
+    let names = state.set(object.home)?.store().xattr_names(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(names))), ..done(request) })
 }
 

@@ -171,7 +171,7 @@ type Told = (SetId, Touch, Option<u32>);
 
 /// The home of a directory of which `set` has a copy.
 fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
-    let home = if dir == Gfid::ROOT { state.map.root_home } else { state.set(set).ok()?.store.meta(&dir).ok()?.home };
+    let home = if dir == Gfid::ROOT { state.map.root_home } else { state.set(set).ok()?.store().meta(&dir).ok()?.home };
     (home != set).then_some(home)
 }
 
@@ -179,8 +179,9 @@ fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
 fn begin_touch(state: &mut State, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Told> {
     let root_home = state.map.root_home;
     let engine = state.set(set).ok()?;
-    let touch = engine.touches.get_mut(&dir).filter(|touch| !touch.is_sent)?;
-    let meta = engine.store.meta(&dir).ok();
+    engine.touches.get(&dir).filter(|touch| !touch.is_sent)?;
+    let meta = engine.store().meta(&dir).ok();
+    let touch = engine.touches.get_mut(&dir)?;
     let home = if dir == Gfid::ROOT { Some(root_home) } else { meta.as_ref().map(|meta| meta.home) };
     let Some(home) = home.filter(|home| *home != set) else {
         // It is homed here, or gone.
@@ -223,7 +224,7 @@ impl SetEngine {
         let mut steps = Vec::new();
         for step in self.touch_steps(changes)? {
             let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };
-            let touch = TouchedAt { time: Some(self.store.attr(&Gfid(gfid))?.mtime), is_late: false };
+            let touch = TouchedAt { time: Some(self.store().attr(&Gfid(gfid))?.mtime), is_late: false };
             steps.extend([step, Step::TouchFrom { gfid, set: self.id, touch, subdirs: None }]);
         }
         Ok(steps)

@@ -127,17 +127,17 @@ pub async fn ask_what_is_inherited(volume: &Volume, set: SetId, dir: ObjectRef) 
 /// This set's copy of a directory, if it has one, takes over what children inherit.
 pub fn inherit(engine: &mut SetEngine, time: Timestamp, copy: &CopyOf) -> Result<PeerReply, Stop> {
     let gfid = Gfid(copy.gfid);
-    if !engine.store.has_dir(&gfid)? {
+    if !engine.store().has_dir(&gfid)? {
         // One that is on its way here may have been described before the change.
         engine.closings += 1;
         return Ok(PeerReply::Done);
     }
-    if gfid == Gfid::ROOT && engine.transit().has_moves() && engine.store.meta(&gfid)?.home != copy.home {
+    if gfid == Gfid::ROOT && engine.transit().has_moves() && engine.store().meta(&gfid)?.home != copy.home {
         // The position of this copy is that of an earlier home of the root.
         let redirect = Step::Handover(HandoverStep::Redirect { gfid, home: copy.home });
         engine.commit(None, time, vec![redirect], Default::default())?;
     }
-    let meta = engine.store.meta(&gfid)?;
+    let meta = engine.store().meta(&gfid)?;
     // A message that was late: what it says may have changed since.
     if meta.position > copy.position {
         return Ok(PeerReply::Busy);
@@ -156,7 +156,7 @@ pub fn note_untold_of(engine: &mut SetEngine, effect: &Effect) {
             Step::Xattr { gfid, name, .. } if name == DEFAULT_ACL => Gfid(*gfid),
             _ => continue,
         };
-        if engine.store.meta(&gfid).is_ok_and(|meta| meta.kind == Kind::Directory) {
+        if engine.store().meta(&gfid).is_ok_and(|meta| meta.kind == Kind::Directory) {
             engine.untold.insert(gfid);
         }
     }
@@ -179,7 +179,7 @@ pub fn log_untold(state: &mut State, set: SetId) {
     let time = state.now();
     let Ok(engine) = state.set(set) else { return };
     for gfid in engine.untold.clone() {
-        let Ok(attr) = engine.store.attr(&gfid) else { continue };
+        let Ok(attr) = engine.store().attr(&gfid) else { continue };
         let step = perm_of(gfid, Some(attr.perm));
         if let Err(error) = engine.commit(None, time, vec![step], Default::default()) {
             tracing::error!(%set, %gfid, "cannot log a pending change of inherited attributes, so a restart would lose it: {error}");
@@ -190,7 +190,7 @@ pub fn log_untold(state: &mut State, set: SetId) {
 /// All sets know what was so at a position of the directory. Unless it has changed since: then they hear of that.
 fn note_told(state: &mut State, object: ObjectRef, position: Position) -> Result<(), Stop> {
     let engine = state.set(object.home)?;
-    if engine.store.meta(&object.gfid).is_ok_and(|meta| meta.position == position) {
+    if engine.store().meta(&object.gfid).is_ok_and(|meta| meta.position == position) {
         engine.untold.remove(&object.gfid);
     }
     Ok(())
@@ -216,14 +216,14 @@ fn describe(state: &mut State, object: ObjectRef) -> Result<Option<CopyOf>, Stop
         engine.untold.remove(&object.gfid);
         return Ok(None);
     }
-    let meta = engine.store.meta(&object.gfid)?;
+    let meta = engine.store().meta(&object.gfid)?;
     describe_copy(engine, &object.gfid, &meta).map(Some)
 }
 
 /// The same, when a copy knows of more than there was at `position`. If nothing has come since, a loss of power has
 /// taken what it knows: an effect that changes nothing is newer than that.
 fn describe_after(state: &mut State, object: ObjectRef, position: Position) -> Result<Option<CopyOf>, Stop> {
-    let is_same = state.set(object.home)?.store.meta(&object.gfid).is_ok_and(|meta| meta.position == position);
+    let is_same = state.set(object.home)?.store().meta(&object.gfid).is_ok_and(|meta| meta.position == position);
     if is_same {
         let time = state.now();
         state.set(object.home)?.commit(None, time, vec![perm_of(object.gfid, None)], Default::default())?;

@@ -91,10 +91,10 @@ fn commit_link(
     let mut state = volume.lock();
     let time = state.now();
     let engine = state.set(object.home)?;
-    if engine.store.meta(&object.gfid)?.kind == Kind::Directory {
+    if engine.store().meta(&object.gfid)?.kind == Kind::Directory {
         return Err(Errno::EPERM.into());
     }
-    match engine.store.link_count(&object.gfid)? {
+    match engine.store().link_count(&object.gfid)? {
         0 => unnamed::check_link(&mut state, object)?,
         LINK_MAX.. => return Err(Errno::EMLINK.into()),
         _ => {}

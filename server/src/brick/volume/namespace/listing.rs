@@ -178,7 +178,7 @@ pub async fn read_dir(
     }
     if listing.has_gaps {
         // Damage of single names is reported; a disk that has failed ends the listing, which is never short (PROTOCOL 34).
-        volume.lock().set(set)?.store.check_disk()?;
+        volume.lock().set(set)?.store().check_disk()?;
     }
     let end = listing.next == listing.names.len();
     if end {
@@ -218,7 +218,7 @@ fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Res
         return Ok(Names::Ready(kept.names.clone()));
     }
     let read = next_read();
-    let store = &mut state.set(set)?.store;
+    let store = state.set(set)?.store();
     if let Some(reader) = store.large_dir_reader(&directory)? {
         state.snapshots.oldest_valid.get_or_insert(key, || read);
         return Ok(Names::ToRead(read, reader));
@@ -251,7 +251,7 @@ fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) ->
 fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Stop> {
     let Page { set, directory: parent, plus, .. } = *page;
     let engine = state.set(set)?;
-    let meta = match engine.store.entry(&parent, name) {
+    let meta = match engine.store().entry(&parent, name) {
         Err(Errno::EIO) => {
             page.has_gaps = true;
             None
@@ -262,7 +262,7 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
     // While the names of a file are moving, neither set has its link count.
     let is_moving = engine.transit().may_have_left(&meta.gfid) || engine.held.brings(&meta.gfid);
-    let attr = if plus && !is_moving { engine.store.attr(&meta.gfid).ok() } else { None };
+    let attr = if plus && !is_moving { engine.store().attr(&meta.gfid).ok() } else { None };
     if state.is_without_lease && is_replaced(state, meta.gfid, &name, parent) {
         return Ok(None);
     }

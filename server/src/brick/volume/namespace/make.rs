@@ -129,7 +129,7 @@ async fn make_existing(volume: &Volume, ask: &Ask, parent: ObjectRef, found: &Fo
         }
     }
     lookup::check_asked(volume, ask, found.object.home)?;
-    let attr = volume.lock().set(found.object.home)?.store.attr(&found.object.gfid)?;
+    let attr = volume.lock().set(found.object.home)?.store().attr(&found.object.gfid)?;
     if ask.uid != 0 && (ask.uid != attr.uid || attr.perm & 0o600 != 0o600) {
         return Err(Errno::EEXIST.into());
     }
@@ -181,8 +181,8 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
 /// never by the client (PROTOCOL 27).
 pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result<NewObject, Stop> {
     let engine = state.set(set)?;
-    let parent_attr = engine.store.attr(&order.parent.gfid)?;
-    let default_acl = engine.store.default_acl(&order.parent.gfid)?;
+    let parent_attr = engine.store().attr(&order.parent.gfid)?;
+    let default_acl = engine.store().default_acl(&order.parent.gfid)?;
     let (kind, target, rdev) = match order.making {
         Making::File { .. } | Making::UnnamedFile => (Kind::File, Vec::new(), 0),
         Making::Directory => (Kind::Directory, Vec::new(), 0),
@@ -199,7 +199,7 @@ pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result
         inherited.perm |= SETGID;
     }
     Ok(NewObject {
-        gfid: engine.store.choose_gfid().0,
+        gfid: engine.store().choose_gfid().0,
         kind,
         perm: inherited.perm,
         uid: order.ask.uid,
@@ -220,7 +220,7 @@ pub fn open_existing(state: &mut State, ask: &Ask, object: ObjectRef, truncate: 
     }
     if truncate {
         let time = state.now();
-        let before = state.set(object.home)?.store.attr(&object.gfid)?;
+        let before = state.set(object.home)?.store().attr(&object.gfid)?;
         let step = Step::SetAttr {
             gfid: object.gfid.0,
             perm: without_suidgid(before.perm).filter(|_| ask.uid != 0),
@@ -234,5 +234,5 @@ pub fn open_existing(state: &mut State, ask: &Ask, object: ObjectRef, truncate: 
         state.commit(object.home, Some(asker), time, vec![step], outcome)?;
     }
     state.clients.count_open(asker.client, object.gfid, object.home, 1);
-    Ok(FopReply { attr: Some(state.set(object.home)?.store.attr(&object.gfid)?), ..done(asker.request) })
+    Ok(FopReply { attr: Some(state.set(object.home)?.store().attr(&object.gfid)?), ..done(asker.request) })
 }

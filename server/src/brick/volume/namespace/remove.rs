@@ -51,7 +51,7 @@ fn try_unlink(
     let engine = outbox::settled(&mut state, home)?;
     let gfid = found.object.gfid;
     let is_moved = engine.held.mover(&gfid, &Place::new(parent.gfid, name)).is_some();
-    if is_moved || !engine.store.bears(&gfid, &parent.gfid, name.as_bytes())? {
+    if is_moved || !engine.store().bears(&gfid, &parent.gfid, name.as_bytes())? {
         return Ok(None);
     }
     let rest = engine.rest_without(&context, &gfid)?;
@@ -140,7 +140,7 @@ fn commit_rmdir(
     let mut state = volume.lock();
     let time = state.now();
     let engine = state.set(dir.home)?;
-    if !engine.store.bears(&dir.gfid, &parent.gfid, name.as_bytes())? {
+    if !engine.store().bears(&dir.gfid, &parent.gfid, name.as_bytes())? {
         return Err(Errno::ENOENT.into());
     }
     let mut steps = vec![Step::RemoveDir { gfid: dir.gfid.0 }];

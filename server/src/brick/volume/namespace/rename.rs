@@ -215,7 +215,7 @@ async fn follow_dir(volume: &Volume, dir: ObjectRef) -> Result<(), Stop> {
     let (to, at_parent, position) = (&to, at.parent, at.copy.position);
     let follow = |set: SetId| async move {
         let has_copy = match volume.lock().set(set) {
-            Ok(engine) => engine.store.has_dir(&dir.gfid)?,
+            Ok(engine) => engine.store().has_dir(&dir.gfid)?,
             Err(_) => false,
         };
         if has_copy {
@@ -423,7 +423,7 @@ fn commit_rename(volume: &Volume, it: &Move<'_>, tx: &Tx) -> Result<Option<Effec
     for place in [&it.new.place, &it.old.place] {
         engine.check_way(place, &own)?;
     }
-    if !bear_their_names(&mut *engine.store, it, tx.set)? {
+    if !bear_their_names(engine.store(), it, tx.set)? {
         return Ok(None);
     }
     // Before the change of the object, by whose record a restart knows whether any of this is missing.
@@ -519,12 +519,12 @@ fn choose_whiteout(volume: &Volume, it: &Move<'_>, set: SetId) -> Result<NewObje
     let mut state = volume.lock();
     let engine = state.set(set)?;
     Ok(NewObject {
-        gfid: engine.store.choose_gfid().0,
+        gfid: engine.store().choose_gfid().0,
         kind: Kind::CharDevice,
         perm: 0,
         uid: it.ask.uid,
         gid: it.ask.gid,
-        project: engine.store.meta(&it.old.parent.gfid)?.project,
+        project: engine.store().meta(&it.old.parent.gfid)?.project,
         rdev: 0,
         target: Vec::new(),
         access_acl: None,

@@ -13,7 +13,7 @@
 
 use super::directories;
 use crate::brick::records::effect::{Commitment, Effect, Item, Old, Participant, Place, Rest, Step};
-use crate::brick::set::{Committed, SetEngine, Stage, Stop};
+use crate::brick::set::{Committed, Repair, SetEngine, Stage, Stop};
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::rebalance::arrival;
 use crate::brick::volume::recovery::{outbox, transactions};
@@ -434,14 +434,14 @@ impl SetEngine {
             let gfid = Gfid(*gfid);
             let mut borne = None;
             for place in [from, to] {
-                if self.store.bears(&gfid, &place.parent(), &place.name)? {
+                if self.store().bears(&gfid, &place.parent(), &place.name)? {
                     borne = Some(place);
                 }
             }
-            let has_way = self.store.has_dir(&to.parent())?;
+            let has_way = self.store().has_dir(&to.parent())?;
             if let Some(place) = borne.filter(|_| has_way) {
-                if matches!(self.store.meta(&gfid), Err(Errno::ESTALE)) {
-                    self.store.heal_file_handle(&gfid, &place.parent(), &place.name)?;
+                if matches!(self.store().meta(&gfid), Err(Errno::ESTALE)) {
+                    self.repair(Repair::FileHandle(&gfid, &place.parent(), &place.name))?;
                 }
                 break;
             }
@@ -458,9 +458,9 @@ impl SetEngine {
             Item::Drop { gfid, place } => (gfid, place),
             _ => return Ok(None),
         };
-        if !self.store.bears(&Gfid(*gfid), &place.parent(), &place.name)? {
+        if !self.store().bears(&Gfid(*gfid), &place.parent(), &place.name)? {
             // Taken before a crash: what follows it may be missing.
-            let rest = match self.store.link_count(&Gfid(*gfid)) {
+            let rest = match self.store().link_count(&Gfid(*gfid)) {
                 Ok(0) if context.opens.is_open(&Gfid(*gfid)) => Rest::Orphan,
                 Ok(0) => Rest::Gone,
                 Ok(_) | Err(Errno::ESTALE) => Rest::Linked,
@@ -471,7 +471,7 @@ impl SetEngine {
         match self.rest_without(context, &Gfid(*gfid)) {
             // A power loss has kept the name alone.
             Err(Stop::Failed(Errno::ESTALE)) => {
-                self.store.heal_file_handle(&Gfid(*gfid), &place.parent(), &place.name)?
+                self.repair(Repair::FileHandle(&Gfid(*gfid), &place.parent(), &place.name))?
             }
             rest => return rest.map(Some),
         }
@@ -480,7 +480,7 @@ impl SetEngine {
 
     /// What becomes of a file of this set that loses one name.
     pub fn rest_without(&mut self, context: &Context, gfid: &Gfid) -> Result<Rest, Stop> {
-        Ok(match self.store.link_count(gfid)? {
+        Ok(match self.store().link_count(gfid)? {
             0 | 1 if context.opens.is_open(gfid) => Rest::Orphan,
             0 | 1 => Rest::Gone,
             _ => Rest::Linked,
@@ -496,15 +496,15 @@ impl SetEngine {
             Item::Name { .. } => {}
             Item::Drop { place, .. } => changes.push((place.parent(), 0)),
             // Else it is done already.
-            Item::Move { gfid, from, to } if self.store.bears(&Gfid(*gfid), &from.parent(), &from.name)? => {
-                let is_dir = i32::from(self.store.meta(&Gfid(*gfid))?.kind == Kind::Directory);
+            Item::Move { gfid, from, to } if self.store().bears(&Gfid(*gfid), &from.parent(), &from.name)? => {
+                let is_dir = i32::from(self.store().meta(&Gfid(*gfid))?.kind == Kind::Directory);
                 changes.extend([(from.parent(), -is_dir), (to.parent(), is_dir)]);
             }
             Item::Move { .. } | Item::Handover { .. } => {}
             Item::Close { gfid } => {
                 let gfid = Gfid(*gfid);
-                let is_home = self.store.has_dir(&gfid)? && self.store.meta(&gfid)?.home == self.id;
-                if is_home && let Some((parent, _)) = self.store.dir_place(&gfid)? {
+                let is_home = self.store().has_dir(&gfid)? && self.store().meta(&gfid)?.home == self.id;
+                if is_home && let Some((parent, _)) = self.disk().dir_place(&gfid)? {
                     changes.push((parent, -1));
                 }
             }
@@ -522,7 +522,7 @@ impl SetEngine {
             }
             late.extend(self.parked_by(context, index, item)?);
             if let Item::Move { gfid, to, .. } = &*item
-                && self.store.bears(&Gfid(*gfid), &to.parent(), &to.name)?
+                && self.store().bears(&Gfid(*gfid), &to.parent(), &to.name)?
             {
                 // It stays, at a name that is another's by now.
                 self.strays.insert(to.clone());
@@ -543,14 +543,14 @@ impl SetEngine {
                 let own = if let Old::Native(gfid, _) = old { Some(*gfid) } else { None };
                 let is_later = |claim| Some(claim) != *new && *old != Old::Claim(claim);
                 let has_no_way = own.is_some() && self.has_no_way(place)?;
-                if has_no_way || self.store.claim(&place.parent(), &place.name)?.is_some_and(is_later) {
+                if has_no_way || self.store().claim(&place.parent(), &place.name)?.is_some_and(is_later) {
                     return Ok(true);
                 }
                 (own, place.clone())
             }
             Item::Drop { place, .. } | Item::Move { from: place, .. } if self.has_no_way(place)? => return Ok(true),
             Item::Drop { place, gfid } | Item::Move { gfid, from: place, .. } => (Some(*gfid), place.clone()),
-            Item::Close { gfid } => match self.store.dir_place(&Gfid(*gfid))? {
+            Item::Close { gfid } => match self.disk().dir_place(&Gfid(*gfid))? {
                 Some((parent, name)) => (Some(*gfid), Place { parent: parent.0, name }),
                 None => return Ok(false),
             },
@@ -562,7 +562,7 @@ impl SetEngine {
 
     /// Whether the directory of a place is not here, and no transaction may give it back.
     fn has_no_way(&mut self, place: &Place) -> Result<bool, Stop> {
-        Ok(!self.store.has_dir(&place.parent())? && !self.held.concerns(&place.parent()))
+        Ok(!self.store().has_dir(&place.parent())? && !self.held.concerns(&place.parent()))
     }
 
     /// What an item of a finished transaction has parked here, with what becomes of it when it goes.
@@ -574,7 +574,7 @@ impl SetEngine {
             _ => return Ok(None),
         };
         let rest = match is_file {
-            true => match self.store.link_count(&Gfid(*gfid)) {
+            true => match self.store().link_count(&Gfid(*gfid)) {
                 Ok(0) if context.opens.is_open(&Gfid(*gfid)) => Some(Rest::Orphan),
                 Ok(0) => Some(Rest::Gone),
                 Ok(_) => Some(Rest::Linked),

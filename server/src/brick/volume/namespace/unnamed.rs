@@ -68,7 +68,7 @@ pub fn check_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
 /// Makes sure that an orphan never gets a name, before its parts are deleted. An opener whose lease has expired could
 /// otherwise come back and publish a file with missing parts. EBUSY if it has a name by now.
 pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
-    if !state.set(file.home)?.store.is_orphan(&file.gfid) {
+    if !state.set(file.home)?.disk().is_orphan(&file.gfid) {
         return Err(Errno::EBUSY.into());
     }
     if is_unnamed(state, file)? {
@@ -79,5 +79,5 @@ pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
 }
 
 fn is_unnamed(state: &mut State, file: ObjectRef) -> Result<bool, Stop> {
-    Ok(state.set(file.home)?.store.meta(&file.gfid)?.flags & IS_UNNAMED != 0)
+    Ok(state.set(file.home)?.store().meta(&file.gfid)?.flags & IS_UNNAMED != 0)
 }

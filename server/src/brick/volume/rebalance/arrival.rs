@@ -46,7 +46,7 @@ pub(super) fn stage(
     if is_in_use(engine, &gfid) {
         return Ok(Reply::Busy);
     }
-    match engine.store.meta(&gfid) {
+    match engine.store().meta(&gfid) {
         Ok(meta) if meta.home == site.set || meta.kind == Kind::Directory => return Err(Errno::EEXIST.into()),
         Ok(_) | Err(Errno::ESTALE) => {}
         Err(error) => return Err(error.into()),
@@ -155,16 +155,16 @@ fn make_way(engine: &mut SetEngine, now: Timestamp, (tx, gfid): (TxId, Gfid), ar
         return if is_staged { Ok(true) } else { Err(Stop::UNAVAILABLE) };
     }
     let [place] = &arrival.places[..] else { return Err(Errno::EPROTO.into()) };
-    if is_in_use(engine, &gfid) || !engine.store.has_dir(&gfid)? {
+    if is_in_use(engine, &gfid) || !engine.store().has_dir(&gfid)? {
         return Ok(false);
     }
-    if !engine.store.bears(&gfid, &place.parent(), &place.name)? {
-        let known = engine.store.meta(&gfid)?.position;
+    if !engine.store().bears(&gfid, &place.parent(), &place.name)? {
+        let known = engine.store().meta(&gfid)?.position;
         let follow =
             Step::Follow { gfid: gfid.0, to: place.clone(), position: Position { seq: known.seq + 1, ..known } };
         engine.commit(None, now, vec![follow], Outcome::default())?;
     }
-    Ok(engine.store.bears(&gfid, &place.parent(), &place.name)?)
+    Ok(engine.store().bears(&gfid, &place.parent(), &place.name)?)
 }
 
 pub(super) fn follow(
@@ -176,7 +176,7 @@ pub(super) fn follow(
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = outbox::settled(&mut state, site.set)?;
-    if !engine.held.hands_over(&dir) && engine.store.meta(&dir).is_ok_and(|meta| meta.home == home) {
+    if !engine.held.hands_over(&dir) && engine.store().meta(&dir).is_ok_and(|meta| meta.home == home) {
         engine.follow(now, &dir, to, position)?;
     }
     Ok(Reply::Done)
@@ -187,7 +187,8 @@ pub(super) fn follow(
 pub fn has_names(engine: &mut SetEngine, tx: &TxId) -> bool {
     let holding = engine.held.get(tx).filter(|holding| !holding.is_finished);
     let arrival = holding.and_then(|holding| holding.items.iter().find_map(Item::arrival));
-    arrival.is_some_and(|(gfid, it)| it.kind != Kind::Directory && engine.store.link_count(&gfid).is_ok_and(|n| n > 0))
+    let file = arrival.filter(|(_, it)| it.kind != Kind::Directory).map(|(gfid, _)| gfid);
+    file.is_some_and(|gfid| engine.store().link_count(&gfid).is_ok_and(|n| n > 0))
 }
 
 /// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
@@ -196,7 +197,7 @@ pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Ste
     for item in items {
         let Item::Handover { gfid, role } = item else { continue };
         let gfid = Gfid(*gfid);
-        let home = match engine.store.meta(&gfid) {
+        let home = match engine.store().meta(&gfid) {
             Ok(meta) => meta.home,
             Err(Errno::ESTALE) => continue,
             Err(error) => return Err(error.into()),
@@ -230,15 +231,15 @@ pub(super) fn restore_parents(
 ) -> Result<Vec<HandoverStep>, Stop> {
     let mut steps = Vec::new();
     for gfid in places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
-        if !engine.store.has_dir(&gfid)? {
+        if !engine.store().has_dir(&gfid)? {
             continue;
         }
-        let meta = engine.store.meta(&gfid)?;
+        let meta = engine.store().meta(&gfid)?;
         if kind == Kind::Directory {
             let subdirs = Some(meta.subdirs.saturating_add_signed(change));
             steps.push(HandoverStep::Restore { gfid, mtime: None, subdirs });
         } else if meta.home == engine.id {
-            steps.push(HandoverStep::Restore { gfid, mtime: Some(engine.store.attr(&gfid)?.mtime), subdirs: None });
+            steps.push(HandoverStep::Restore { gfid, mtime: Some(engine.store().attr(&gfid)?.mtime), subdirs: None });
         }
     }
     Ok(steps)
@@ -247,7 +248,7 @@ pub(super) fn restore_parents(
 /// Queues a new report of this set's subdirectory count, which the directory's home may have lost with the power.
 pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
     site.with(|engine, _| {
-        if engine.store.has_dir(dir)? {
+        if engine.store().has_dir(dir)? {
             engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
         }
         Ok(Reply::Done)
@@ -257,11 +258,11 @@ pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
 /// Deletes the staged files of handovers that were aborted.
 pub fn collect_garbage(site: Site<'_>) -> Result<(), Stop> {
     let orphans = site.with(|engine, _| match engine.is_settled() && engine.note_garbage(false) {
-        true => Ok(engine.store.orphans()?),
+        true => Ok(engine.store().orphans()?),
         false => Ok(Vec::new()),
     })?;
     orphans.iter().try_for_each(|gfid| {
-        site.with(|engine, now| match engine.store.meta(gfid) {
+        site.with(|engine, now| match engine.store().meta(gfid) {
             Ok(meta) if meta.home != engine.id => {
                 engine.delete_orphan(now, gfid).inspect_err(|_| _ = engine.note_garbage(true))
             }

@@ -73,7 +73,7 @@ impl DataCopy {
 
     /// Copies until little is left, or until it is clear that the writers are faster.
     pub async fn converge(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<(), Refused> {
-        let size = site.with(|engine, _| Ok(engine.store.attr(&self.gfid)?.size))?;
+        let size = site.with(|engine, _| Ok(engine.store().attr(&self.gfid)?.size))?;
         self.send(site, vec![(0, size)], false, Some(pace)).await?;
         self.reserve(site, size, vec![(0, u64::MAX)], Some(pace)).await?;
         let mut before = u64::MAX;
@@ -104,7 +104,7 @@ impl DataCopy {
     /// Bytes that have changed since they were copied. Holes do not count.
     fn left(&self, site: Site<'_>) -> Result<u64, Stop> {
         site.with(|engine, _| {
-            let attr = engine.store.attr(&self.gfid)?;
+            let attr = engine.store().attr(&self.gfid)?;
             let changed = engine.transit().leaving.get(&self.gfid).ok_or(Stop::UNAVAILABLE)?.dirty.bytes(attr.size);
             Ok(changed.min(attr.blocks.saturating_mul(512)))
         })
@@ -118,7 +118,7 @@ impl DataCopy {
     /// Copies what has changed. Without a `pace` it runs at full speed, because the file is sealed.
     pub async fn catch_up(&mut self, site: Site<'_>, pace: Option<&dyn Pace>) -> Result<(), Refused> {
         let (dirty, size) = site.with(|engine, _| {
-            let size = engine.store.attr(&self.gfid)?.size;
+            let size = engine.store().attr(&self.gfid)?.size;
             Ok((engine.take_dirty(self.tx, self.gfid)?, size))
         })?;
         if let Some(from) = dirty.from.map(|from| from.min(size)) {
@@ -146,7 +146,7 @@ impl DataCopy {
             return Ok(());
         }
         self.round += 1;
-        let file = site.with(|engine, _| Ok(engine.store.open_file(&self.gfid)?))?;
+        let file = site.with(|engine, _| Ok(engine.store().open_file(&self.gfid)?))?;
         for (mut start, end) in ranges {
             while start < end {
                 let found = file.reserved(start..end)?;

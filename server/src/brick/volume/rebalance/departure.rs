@@ -21,7 +21,7 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         return Ok(());
     }
     let step = match arrival.kind {
-        Kind::Directory if engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) => {
+        Kind::Directory if engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id) => {
             Some(HandoverStep::Redirect { gfid, home })
         }
         Kind::Directory => None,
@@ -70,7 +70,7 @@ pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<()
     site.with(|engine, now| {
         let committed = engine.committed.get(&tx).filter(|_| engine.transit().withheld.contains_key(&tx));
         let Some((_, gfid, _)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
-        if !is_lost || !engine.store.meta(&gfid).is_ok_and(|meta| meta.home == engine.id) {
+        if !is_lost || !engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id) {
             return depart(engine, now, &tx);
         }
         tracing::warn!(set = %engine.id, %gfid, %to, "a move is cancelled, because its destination has lost the object");

@@ -130,20 +130,20 @@ pub async fn names_on(volume: &Volume, lost: &BTreeSet<SetId>) -> Answered<(u64,
 }
 
 pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<SetId>) -> Result<Reply, Stop> {
-    let mut dirs = site.with(|engine, _| Ok(engine.store.claim_parents()?))?;
+    let mut dirs = site.with(|engine, _| Ok(engine.store().claim_parents()?))?;
     dirs.retain(|dir| Some(*dir) > after);
     dirs.sort_unstable();
     let next = (dirs.len() > PAGE_DIRS).then(|| dirs[PAGE_DIRS - 1]);
     let (layout, mut count, mut paths) = (site.map().layout.clone(), 0, Vec::new());
     for dir in dirs.into_iter().take(PAGE_DIRS) {
-        for name in site.with(|engine, _| Ok(engine.store.claimed_names(&dir)?))? {
+        for name in site.with(|engine, _| Ok(engine.store().claimed_names(&dir)?))? {
             // A claim in a slot that has moved away may be out of date.
             let is_own = layout.dentry_set(&dir, &Name::new(name.clone())?) == site.set;
             site.with(|engine, _| {
-                if is_own && engine.store.claim(&dir, &name)?.is_some_and(|claim| sets.contains(&claim.home)) {
+                if is_own && engine.store().claim(&dir, &name)?.is_some_and(|claim| sets.contains(&claim.home)) {
                     count += 1;
                     let place = Place { parent: dir.0, name };
-                    paths.extend((paths.len() < LISTED_MAX).then(|| path_of(&*engine.store, &place)));
+                    paths.extend((paths.len() < LISTED_MAX).then(|| path_of(engine.disk(), &place)));
                 }
                 Ok(())
             })?;

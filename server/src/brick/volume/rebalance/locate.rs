@@ -59,7 +59,7 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), St
     let second = fop.objects()[1].filter(|object| matches!(fop, Fop::CopyRange { .. }) && object.home == first.home);
     let Ok(engine) = state.set(first.home) else { return Ok(()) };
     for object in std::iter::once(first).chain(second) {
-        match engine.store.meta(&object.gfid) {
+        match engine.store().meta(&object.gfid) {
             Ok(meta) if meta.home != object.home => return Err(Errno::ESTALE.into()),
             Err(Errno::ESTALE) => return Err(Errno::ESTALE.into()),
             Ok(_) | Err(_) => {}
@@ -137,7 +137,7 @@ pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> R
         if is_awaited || engine.transit().may_have_left(gfid) {
             return Ok(Presence::InTransit);
         }
-        match engine.store.meta(gfid) {
+        match engine.store().meta(gfid) {
             Ok(meta) if meta.home == engine.id => Ok(Presence::Home),
             Ok(_) if engine.held.brings(gfid) => Ok(Presence::InTransit),
             Ok(_) | Err(Errno::ESTALE) => Ok(Presence::Absent),

@@ -187,22 +187,22 @@ fn refresh_names(engine: &mut SetEngine, what: &mut Candidate) -> Result<(), Ref
     let Some(mut names) = engine.transit().followed.get(&what.gfid).cloned() else { return Ok(()) };
     names.extend(what.places.drain(..));
     for place in names {
-        if engine.store.bears(&what.gfid, &place.parent(), &place.name)? {
+        if engine.store().bears(&what.gfid, &place.parent(), &place.name)? {
             what.places.push(place);
         }
     }
-    if what.places.is_empty() && !engine.store.is_orphan(&what.gfid) { Err(Refused::Busy) } else { Ok(()) }
+    if what.places.is_empty() && !engine.disk().is_orphan(&what.gfid) { Err(Refused::Busy) } else { Ok(()) }
 }
 
 /// Checks that the object has exactly the candidate's names, and that no transaction can change them.
 fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
-    if engine.store.meta(&what.gfid)?.home != engine.id {
+    if engine.store().meta(&what.gfid)?.home != engine.id {
         return Err(Refused::Gone);
     }
     let mut is_same =
-        what.kind == Kind::Directory || engine.store.link_count(&what.gfid)? as usize == what.places.len();
+        what.kind == Kind::Directory || engine.store().link_count(&what.gfid)? as usize == what.places.len();
     for place in &what.places {
-        is_same &= engine.store.bears(&what.gfid, &place.parent(), &place.name)?;
+        is_same &= engine.store().bears(&what.gfid, &place.parent(), &place.name)?;
     }
     let is_used = engine.held.concerns(&what.gfid) || engine.untold.contains(&what.gfid);
     if is_same && !is_used { Ok(()) } else { Err(Refused::Busy) }
@@ -226,7 +226,7 @@ impl Handover {
             if engine.transit().leaving.contains_key(&what.gfid) || engine.transit().is_sealed(&what.gfid) {
                 return Err(Refused::Busy);
             }
-            let reader = (what.kind == Kind::File).then(|| engine.store.reader(&what.gfid)).transpose()?;
+            let reader = (what.kind == Kind::File).then(|| engine.store().reader(&what.gfid)).transpose()?;
             engine.begin_departure(tx.id, what.gfid);
             Ok(reader.map(|reader| DataCopy::new(tx.id, what.gfid, what.to, reader)))
         };
@@ -260,7 +260,7 @@ impl Handover {
         let mut dirs: BTreeSet<Gfid> = self.what.places.iter().map(Place::parent).collect();
         dirs.extend((kind == Kind::Directory).then_some(gfid));
         for dir in dirs.into_iter().filter(|dir| *dir != Gfid::ROOT) {
-            let home = site.with(|engine, _| Ok(engine.store.meta(&dir)?.home))?;
+            let home = site.with(|engine, _| Ok(engine.store().meta(&dir)?.home))?;
             // The directory may be on its way to another home itself.
             let ensured = directories::ensure_dir(site.volume, to, ObjectRef { gfid: dir, home }).await;
             ensured.map_err(|error| if error == Errno::ESTALE { Refused::Busy } else { error.into() })?;
@@ -276,7 +276,7 @@ impl Handover {
             return Ok(());
         }
         let target = match kind {
-            Kind::Symlink => site.with(|engine, _| Ok(engine.store.image(&gfid)?))?.target,
+            Kind::Symlink => site.with(|engine, _| Ok(engine.store().image(&gfid)?))?.target,
             _ => Vec::new(),
         };
         self.note_asked(site, to);
@@ -314,9 +314,9 @@ impl Handover {
         let engine = source(&mut state, site.set)?;
         refresh_names(engine, &mut self.what)?;
         check_names(engine, &self.what)?;
-        if engine.store.meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0) {
+        if engine.store().meta(&gfid).is_ok_and(|meta| meta.flags & IS_RESIZING != 0) {
             // The truncation's result stays on this set, which would answer its retry before all parts are truncated.
-            engine.store.note_if_resizing(gfid);
+            engine.store().note_if_resizing(gfid);
             return Err(Refused::Busy);
         }
         let image = steps::image_of(engine, &gfid)?;

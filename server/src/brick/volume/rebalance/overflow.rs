@@ -64,7 +64,7 @@ pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFac
     note_full(&mut state, site, full);
     let old_mounts = state.clients.by_id.values().filter(|client| client.session > 0 && client.is_too_old).count();
     let engine = state.set(site.set)?;
-    let (space, device) = (engine.store.space()?, engine.store.device());
+    let (space, device) = (engine.disk().space()?, engine.disk().device());
     let available_bytes = space.available_bytes.min(engine.least_free_of_others());
     Ok(SetFacts { total_bytes: space.total_bytes, available_bytes, old_mounts: old_mounts as u64, device })
 }
@@ -158,7 +158,7 @@ async fn prepare_and_commit(
     tx: &mut Tx,
 ) -> Result<(Effect, ObjectRef), NotPrepared> {
     let (home, parent, place) = (tx.set, order.parent.gfid, Place::new(order.parent.gfid, order.name));
-    let gfid = volume.lock().set(home)?.store.choose_gfid();
+    let gfid = volume.lock().set(home)?.store().choose_gfid();
     let item = name_item(place.clone(), Some(Claim { gfid: gfid.0, home }));
     let is_free = match transaction::hold_names(volume, tx, vec![(owner, item)]).await?[0] {
         Old::Absent => true,

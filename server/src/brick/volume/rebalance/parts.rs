@@ -105,7 +105,7 @@ pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Stop> {
         let Some(found) = walk.next(site)? else { return Ok(Reply::StripedFiles(files, None)) };
         for found in found {
             let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
-            files.push((attr.gfid, site.with(|engine, _| Ok(path_of(&*engine.store, &found.place)))?));
+            files.push((attr.gfid, site.with(|engine, _| Ok(path_of(engine.disk(), &found.place)))?));
         }
     }
     Ok(Reply::StripedFiles(files, Some(walk.cursor())))
@@ -120,11 +120,11 @@ pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Resu
 }
 
 pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Stop> {
-    let (map, mut parts) = (site.map(), site.with(|engine, _| Ok(engine.store.orphans()?))?);
+    let (map, mut parts) = (site.map(), site.with(|engine, _| Ok(engine.store().orphans()?))?);
     parts.retain(|gfid| map.is_part(*gfid) && Some(*gfid) > after);
     parts.sort_unstable();
     parts.truncate(PAGE_PARTS);
     let with_bytes =
-        |gfid| site.with(|engine, _| Ok((gfid, engine.store.attr(&gfid).map_or(0, |it| amount_of(&it).bytes))));
+        |gfid| site.with(|engine, _| Ok((gfid, engine.store().attr(&gfid).map_or(0, |it| amount_of(&it).bytes))));
     parts.into_iter().map(with_bytes).collect::<Result<_, _>>().map(Reply::Parts)
 }

@@ -38,7 +38,7 @@ pub fn check_source(state: &mut State, set: SetId, what: &Candidate) -> Result<(
     let engine = state.set(set)?;
     let owned = what.places.iter().filter(|place| engine.transit().check_owner(set, place).is_ok());
     let parents: Vec<Gfid> = owned.map(Place::parent).collect();
-    let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store.has_claims(dir) != Ok(true));
+    let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store().has_claims(dir) != Ok(true));
     let (names, dirs) = (parents.len() as u64, new_dirs.count() as u64);
     let growth = Growth { bytes: names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + dirs };
     if names == 0 || state.set(set)?.can_afford(growth)? { Ok(()) } else { Err(Refused::SourceFull) }
@@ -85,7 +85,7 @@ impl Destinations {
         let is_like_source = |it: &Capacity| it.limits.shared_with(self.own.limits) == self.own.limits;
         let image = match self.others.values().all(is_like_source) {
             true => None,
-            false => Some(site.with(|engine, _| Ok(engine.store.image(&what.gfid)?))?),
+            false => Some(site.with(|engine, _| Ok(engine.store().image(&what.gfid)?))?),
         };
         let supports = |it: &Capacity| {
             is_like_source(it) || image.iter().all(|image| can_store(it.limits, image, what.places.len()))

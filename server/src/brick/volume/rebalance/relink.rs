@@ -67,7 +67,7 @@ pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<
     if arrival.kind == Kind::Directory || listed + record_bytes(NAME_MAX) <= NAMES_BYTES_MAX {
         return Ok(false);
     }
-    match engine.store.link_count(gfid) {
+    match engine.store().link_count(gfid) {
         Err(Errno::ESTALE) => Ok(false),
         count => Ok(count? as usize > arrival.places.len()),
     }
@@ -138,7 +138,7 @@ async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Stop> {
 }
 
 fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>, Stop> {
-    let count = (site.with(|engine, _| Ok(engine.store.link_count(&gfid)?))? as usize).saturating_sub(listed.len());
+    let count = (site.with(|engine, _| Ok(engine.store().link_count(&gfid)?))? as usize).saturating_sub(listed.len());
     let (listed, mut walk, mut places) = (BTreeSet::from_iter(listed), Walk::from(Cursor::START), Vec::new());
     while places.len() < count {
         let found = walk.next(site)?.ok_or(Errno::ENOENT)?.into_iter();
@@ -175,8 +175,8 @@ fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Resul
     let Order { gfid, from, to, .. } = *order;
     for place in &order.places {
         let leads_to_source = match engine.id == from {
-            true => engine.store.bears(&gfid, &place.parent(), &place.name)?,
-            false => engine.store.claim(&place.parent(), &place.name)? == Some(Claim { gfid: gfid.0, home: from }),
+            true => engine.store().bears(&gfid, &place.parent(), &place.name)?,
+            false => engine.store().claim(&place.parent(), &place.name)? == Some(Claim { gfid: gfid.0, home: from }),
         };
         if leads_to_source {
             redirect(engine, now, place, Claim { gfid: gfid.0, home: to })?;

@@ -61,7 +61,7 @@ async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(),
     if map.root_home == site.set && root_home != site.set {
         hand_over_root(site, step, root_home).await?;
     } else if map.is_retired(map.root_home) && root_home == site.set {
-        let image = site.with(|engine, _| Ok(engine.store.image(&Gfid::ROOT)?))?;
+        let image = site.with(|engine, _| Ok(engine.store().image(&Gfid::ROOT)?))?;
         send_root(site, step, site.set, image).await?;
     }
     if flush(site.volume, site.set).await? == life { Ok(()) } else { Err(Stop::UNAVAILABLE) }
@@ -89,10 +89,10 @@ pub(super) fn is_at(engine: &SetEngine, step: u64) -> bool {
 
 /// The image of an object as its next home needs it.
 pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Stop> {
-    let mut image = engine.store.image(gfid)?;
+    let mut image = engine.store().image(gfid)?;
     let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
     // The ctime that programs see also depends on the local file's, which does not move with it.
-    meta.ctime = engine.store.attr(gfid)?.ctime;
+    meta.ctime = engine.store().attr(gfid)?.ctime;
     meta.set_spread(engine.id, meta.subdirs);
     image.record = meta.encode();
     Ok(image)

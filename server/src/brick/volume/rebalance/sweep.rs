@@ -61,7 +61,7 @@ async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Stop> {
         let reclaim = PeerCall::Reclaim { place: Place::new(parent, &name), old: Old::Absent, claim };
         if let PeerReply::Done = site.volume.peer(owner, reclaim).await? {
             let has_name = site.with(|engine, _| {
-                engine.store.bears(&Gfid(claim.gfid), &parent, name.as_bytes()).map_err(Stop::from)
+                engine.store().bears(&Gfid(claim.gfid), &parent, name.as_bytes()).map_err(Stop::from)
             })?;
             return if has_name { Ok(()) } else { owner::withdraw(site.volume, owner, (parent, &name), claim).await };
         }
@@ -74,7 +74,7 @@ async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     let mut result = Ok(());
     for bucket in 0..=u8::MAX {
         for dir in dirs_in(site, bucket)?.into_iter().filter(|dir| *dir != Gfid::ROOT) {
-            if site.with(|engine, _| Ok(engine.store.meta(&dir).is_ok_and(|meta| map.is_retired(meta.home))))? {
+            if site.with(|engine, _| Ok(engine.store().meta(&dir).is_ok_and(|meta| map.is_retired(meta.home))))? {
                 // Goes on after an error, because other sets wait for the directories that this one takes.
                 result = result.and(find_new_home(site, dir).await);
             }
@@ -108,10 +108,10 @@ async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Stop> {
 
 pub(super) fn answer_remains(site: Site<'_>, dir: &Gfid) -> Result<Presence, Stop> {
     site.with(|engine, _| {
-        let Some((parent, name)) = engine.store.dir_place(dir)? else { return Ok(Presence::Absent) };
-        Ok(match engine.store.entry(&parent, &name)?.filter(|meta| meta.gfid == *dir) {
+        let Some((parent, name)) = engine.disk().dir_place(dir)? else { return Ok(Presence::Absent) };
+        Ok(match engine.store().entry(&parent, &name)?.filter(|meta| meta.gfid == *dir) {
             Some(meta) if meta.home == engine.id => Presence::Home,
-            Some(_) if parent == Gfid::ROOT || engine.store.dir_place(&parent)?.is_some() => Presence::Copy,
+            Some(_) if parent == Gfid::ROOT || engine.disk().dir_place(&parent)?.is_some() => Presence::Copy,
             _ => Presence::Absent,
         })
     })

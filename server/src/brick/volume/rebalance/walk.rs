@@ -61,7 +61,7 @@ impl Walk {
         let found = site.with(|engine, _| {
             let look = |name: &Vec<u8>| {
                 let attr =
-                    engine.native(&parent, name).transpose()?.and_then(|meta| Ok(engine.store.attr(&meta.gfid)?));
+                    engine.native(&parent, name).transpose()?.and_then(|meta| Ok(engine.store().attr(&meta.gfid)?));
                 Some(Found { place: Place { parent: parent.0, name: name.clone() }, attr })
             };
             Ok(self.names.iter().take(count).filter_map(look).collect())
@@ -79,7 +79,7 @@ impl Walk {
             (self.dirs, self.bucket) = (dirs.into(), bucket.checked_add(1));
         }
         let dir = self.dirs[0];
-        let mut names = site.with(|engine, _| Ok(engine.store.scan_names(&dir)?))?;
+        let mut names = site.with(|engine, _| Ok(engine.store().scan_names(&dir)?))?;
         self.dirs.pop_front();
         names.sort_unstable();
         let passed = if dir == self.cursor.dir { self.cursor.passed } else { 0 };
@@ -90,7 +90,7 @@ impl Walk {
 
 /// The directories and copies of directories whose gfids start with a byte, in ascending order.
 pub fn dirs_in(site: Site<'_>, bucket: u8) -> Result<Vec<Gfid>, Stop> {
-    let handles = site.with(|engine, _| Ok(engine.store.handles(bucket)?))?;
+    let handles = site.with(|engine, _| Ok(engine.store().handles(bucket)?))?;
     let mut dirs: Vec<Gfid> = handles.into_iter().filter_map(|(gfid, is_dir)| is_dir.then_some(gfid)).collect();
     dirs.extend((bucket == Gfid::ROOT.0[0]).then_some(Gfid::ROOT));
     dirs.sort_unstable();

@@ -152,7 +152,7 @@ impl Worker {
                 // What was missing may have been a directory, and a leaving set must not overlook the object.
                 Err(Refused::Gone)
                     if site
-                        .with(|engine, _| Ok(engine.store.meta(&what.gfid)?))
+                        .with(|engine, _| Ok(engine.store().meta(&what.gfid)?))
                         .is_ok_and(|it| it.home == site.set) =>
                 {
                     pass.skip(site, what, Refused::Busy)
@@ -244,13 +244,13 @@ impl Pass {
             }
             Scan::Handles(bucket) => {
                 let bucket = *bucket;
-                for (gfid, _) in site.with(|engine, _| Ok(engine.store.handles(bucket)?))? {
+                for (gfid, _) in site.with(|engine, _| Ok(engine.store().handles(bucket)?))? {
                     self.see_handle(site, map, gfid)?;
                 }
                 self.scan = bucket.checked_add(1).map_or(Scan::Orphans, Scan::Handles);
             }
             Scan::Orphans if self.queue.is_empty() => {
-                for gfid in site.with(|engine, _| Ok(engine.store.orphans()?))? {
+                for gfid in site.with(|engine, _| Ok(engine.store().orphans()?))? {
                     self.see_orphan(site, map, gfid, is_leaving)?;
                 }
                 self.scan = Scan::End;
@@ -281,7 +281,7 @@ impl Pass {
     }
 
     fn see_handle(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<(), Stop> {
-        let (attr, place) = site.with(|engine, _| Ok((engine.store.attr(&gfid), engine.store.dir_place(&gfid)?)))?;
+        let (attr, place) = site.with(|engine, _| Ok((engine.store().attr(&gfid), engine.disk().dir_place(&gfid)?)))?;
         match (attr, place) {
             (Ok(attr), _) if attr.home != site.set || gfid == Gfid::ROOT => {}
             (Ok(attr), Some((parent, name))) => {
@@ -308,7 +308,7 @@ impl Pass {
 
     fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Stop> {
         let is_open = site.volume.lock().clients.opens().is_open(&gfid);
-        let attr = match site.with(|engine, _| Ok(engine.store.attr(&gfid)))? {
+        let attr = match site.with(|engine, _| Ok(engine.store().attr(&gfid)))? {
             Ok(attr) if attr.home == site.set => attr,
             Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error.into()),
             Ok(_) | Err(_) => return Ok(()),
@@ -390,8 +390,7 @@ impl Pass {
         if !is_lasting && self.skipped.len() >= LISTED_MAX {
             return;
         }
-        let named =
-            what.places.first().and_then(|place| site.with(|engine, _| Ok(path_of(&*engine.store, place))).ok());
+        let named = what.places.first().and_then(|place| site.with(|engine, _| Ok(path_of(engine.disk(), place))).ok());
         let path = named.unwrap_or_else(|| format!("<{}>", what.gfid));
         if is_lasting {
             tracing::info!(set = %site.set, "{path} is not moved: {why}");

@@ -30,7 +30,7 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
-        if engine.held.concerns(&meta.gfid) || !engine.store.bears(&meta.gfid, &from.parent(), &from.name)? {
+        if engine.held.concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &from.parent(), &from.name)? {
             return Ok(None);
         }
         // Somebody may be removing it, or have given the name to something.
@@ -38,7 +38,7 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         if !is_free || !matches!(engine.takes_entries(&dir.gfid)?, Ok(true)) {
             return Ok(None);
         }
-        let path = engine.store.shown_path(&from.parent(), &from.name);
+        let path = engine.store().shown_path(&from.parent(), &from.name);
         let gfid = meta.gfid;
         tracing::warn!(%set, %gfid, "a power loss left {path} without a parent directory: it was moved to {LOST_AND_FOUND}");
         let subdirs = i32::from(meta.kind == Kind::Directory);
@@ -72,7 +72,7 @@ pub async fn break_circle(volume: &Volume, set: SetId, dir: Gfid) -> Result<Opti
     let locked = async {
         rename::lock_renames(volume, &tx).await?;
         let Some(place) = place_in_circle(volume, set, dir).await? else { return Ok(None) };
-        let meta = volume.lock().set(set)?.store.meta(&dir)?;
+        let meta = volume.lock().set(set)?.store().meta(&dir)?;
         rescue(volume, set, place, &meta).await
     };
     let rescued = locked.await;
@@ -124,7 +124,7 @@ pub fn make_lost_and_found(
         }
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(PeerReply::Busy),
     }
-    let gfid = engine.store.choose_gfid();
+    let gfid = engine.store().choose_gfid();
     let object = NewObject {
         gfid: gfid.0,
         kind: Kind::Directory,

@@ -375,7 +375,7 @@ impl SetEngine {
                 Item::Close { .. } if !self.can_be_done(item)? => return Ok(false),
                 Item::Name { .. } | Item::Close { .. } | Item::Handover { .. } => continue,
             };
-            if !self.store.bears(&Gfid(*gfid), &place.parent(), &place.name)? {
+            if !self.store().bears(&Gfid(*gfid), &place.parent(), &place.name)? {
                 return Ok(false);
             }
         }
@@ -401,7 +401,7 @@ impl SetEngine {
             Err(Stop::Retry(_)) => Err(Stop::UNAVAILABLE),
             Err(error) => {
                 let line = format!("cannot replay transaction {tx} of set {coordinator} after a power loss: {error}");
-                self.store.report_damage(line);
+                self.store().report_damage(line);
                 Ok(())
             }
         }
@@ -411,10 +411,10 @@ impl SetEngine {
     /// an object is taken or gone. Looking through the brick puts that right.
     pub fn can_be_done(&mut self, item: &Item) -> Result<bool, Stop> {
         match item {
-            Item::Close { gfid } => Ok(!self.store.has_dir(&Gfid(*gfid))? || !self.has_entries(&Gfid(*gfid))?),
+            Item::Close { gfid } => Ok(!self.store().has_dir(&Gfid(*gfid))? || !self.has_entries(&Gfid(*gfid))?),
             Item::Move { gfid, to, .. } => {
                 let there = self.native(&to.parent(), &to.name)?;
-                Ok(self.store.has_dir(&to.parent())? && there.is_none_or(|meta| meta.gfid.0 == *gfid))
+                Ok(self.store().has_dir(&to.parent())? && there.is_none_or(|meta| meta.gfid.0 == *gfid))
             }
             Item::Name { .. } | Item::Drop { .. } | Item::Handover { .. } => Ok(true),
         }
@@ -436,7 +436,7 @@ impl SetEngine {
         }
         let mut contested = Vec::new();
         for ((parent, name), known) in claims {
-            if known.len() > 1 || self.store.claim(&parent, &name)? != known.first().copied() {
+            if known.len() > 1 || self.store().claim(&parent, &name)? != known.first().copied() {
                 contested.push((Place { parent: parent.0, name }, known));
             }
         }
@@ -456,7 +456,7 @@ impl SetEngine {
     }
 
     fn put_claim(&mut self, now: brickfs_common::attr::Timestamp, place: Place, claim: Claim) -> Result<(), Stop> {
-        if self.store.claim(&place.parent(), &place.name)? == Some(claim) {
+        if self.store().claim(&place.parent(), &place.name)? == Some(claim) {
             return Ok(());
         }
         let items = vec![Item::Name { place, new: Some(claim), old: Old::Absent }];

@@ -6,7 +6,7 @@
 use super::scan;
 use super::scan::Mended;
 use crate::brick::records::effect::Step;
-use crate::brick::set::{SetEngine, Stop};
+use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::volume::peer::Context;
 use crate::brick::volume::{Volume, replication};
 use brickfs_common::attr::Timestamp;
@@ -21,7 +21,7 @@ const UNSEEN: TxId = TxId([0xfe; 16]);
 
 /// Whether all members have lost power, and nobody has looked through the set since.
 pub fn is_unseen(engine: &SetEngine) -> bool {
-    engine.store.is_unseen() || has_record(engine)
+    engine.disk().is_unseen() || has_record(engine)
 }
 
 fn has_record(engine: &SetEngine) -> bool {
@@ -32,7 +32,7 @@ fn has_record(engine: &SetEngine) -> bool {
 /// members are made equal to that one.
 pub fn is_to_be_looked_through(engine: &SetEngine) -> bool {
     match &engine.replica {
-        None => engine.store.lost_power(),
+        None => engine.disk().lost_power(),
         // Also one that will lead once it has a lease: `volume status` shows it.
         Some(replica) => replica.is_primary() && is_unseen(engine),
     }
@@ -47,7 +47,7 @@ pub fn record_before_heal(engine: &mut SetEngine, now: Timestamp) -> Key {
     let step = Step::Prepare { tx: UNSEEN, part: 0, coordinator: engine.id, items: Vec::new() };
     let stamp = engine.next_stamp(now);
     // A full brick must still open. `record_unseen` tries again if this replica becomes the primary.
-    if let Err(error) = engine.store.apply(&step, &stamp) {
+    if let Err(error) = engine.repair(Repair::Record(&step, &stamp)) {
         tracing::warn!(set = %engine.id, "cannot record that a recovery scan is pending: {error}");
     }
     Key::Object { gfid: Gfid(UNSEEN.0) }
@@ -67,7 +67,7 @@ pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), St
 /// The set has been looked through.
 pub fn note_seen(engine: &mut SetEngine, context: &Context) -> Result<(), Stop> {
     engine.finish_part(context, &UNSEEN, false, &[])?;
-    engine.store.note_unseen(false);
+    engine.store().note_unseen(false);
     Ok(())
 }
 
@@ -80,7 +80,7 @@ pub fn note_resets(volume: &Volume, map: &VolumeMap) {
     }
     for engine in state.bricks() {
         if engine.replica.as_ref().is_some_and(|replica| map.sets.iter().any(|set| set.primary == replica.me)) {
-            engine.store.note_unseen(true);
+            engine.store().note_unseen(true);
         }
     }
     state.scans.schedule_soon(Instant::now());
@@ -118,7 +118,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
             && let Some(engine) = volume.lock().replicated(*set)
             && has_record(engine)
         {
-            engine.store.note_unseen(false);
+            engine.store().note_unseen(false);
         }
     }
     let Mended { total, is_done } = scan::mend(&volume).await;
@@ -134,7 +134,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
     for engine in state.bricks() {
         let Some(since) = concerned.get(&engine.id) else { continue };
         match &engine.replica {
-            None => engine.store.note_mended(),
+            None => engine.store().note_mended(),
             // It was led by another one meanwhile, and not looked at here.
             Some(replica) if !replica.leads || Some(replica.since_epoch) != *since => continue,
             Some(_) => is_noted &= note_seen(engine, &context).is_ok(),

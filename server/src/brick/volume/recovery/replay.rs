@@ -4,7 +4,7 @@
 use crate::brick::records::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::Position;
 use crate::brick::set::Stop;
-use crate::brick::store::BrickStore;
+use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::State;
 use crate::brick::volume::namespace::directories::touched;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -23,7 +23,7 @@ pub fn log_void(state: &mut State, set: SetId, positions: &[Position]) -> Result
         let (time, note) = (state.now(), Step::Note(Note::Void(Some(some.to_vec()))));
         let engine = state.set(set)?;
         engine.log(None, time, vec![note], Outcome::default())?;
-        engine.store.log_flusher()()?;
+        engine.disk().log_flusher()()?;
     }
     Ok(())
 }
@@ -64,7 +64,7 @@ pub fn first_seq(effects: &[Effect], now: Timestamp) -> u64 {
 /// Makes a brick whole before it is used: what its log says of the end of the last process, and what a power loss has left
 /// of transactions.
 pub fn make_whole(
-    store: &mut dyn BrickStore,
+    store: &mut dyn WritableStore,
     set: SetId,
     effects: &mut Vec<Effect>,
     lost_power: bool,
@@ -80,7 +80,7 @@ pub fn make_whole(
 
 /// Takes back commitments whose change here a power loss has lost: nobody has let go anything for them, because that
 /// takes a barrier of this set. What `redo_last` does again gets its record again.
-fn drop_unchanged(store: &mut dyn BrickStore, set: SetId) -> Result<(), Errno> {
+fn drop_unchanged(store: &mut dyn WritableStore, set: SetId) -> Result<(), Errno> {
     for (tx, commitment, is_flushed) in store.commits()? {
         let Some(change) = commitment.change.as_ref().filter(|_| !is_flushed) else { continue };
         let (gfid, position) = (Gfid(change.gfid), change.position);
@@ -128,7 +128,7 @@ fn changed_claims(store: &mut dyn BrickStore, set: SetId, commitment: &Commitmen
 /// Finishes the effect of a set's log that was cut and says what of the log still counts. After the death of a
 /// process that is the last one; a power loss may leave a log that is newer than the brick, and then it is the
 /// first that the brick has not seen. What comes behind it is lost.
-fn redo_last(store: &mut dyn BrickStore, effects: &mut Vec<Effect>, lost_power: bool) {
+fn redo_last(store: &mut dyn WritableStore, effects: &mut Vec<Effect>, lost_power: bool) {
     let Some(cut) = find_cut(store, effects) else { return };
     let mut lost: Vec<Effect> = effects.extract_if(.., |effect| effect.position > cut.position).collect();
     let is_out_of_turn = lost_power && (has_moved(store, &cut) || would_lose_name(store, effects, &cut));
@@ -188,7 +188,7 @@ fn would_lose_name(store: &mut dyn BrickStore, before: &[Effect], effect: &Effec
 
 /// What did not happen must not be found in the log again: each of it gets a record that says so, in its
 /// order, with a gap before each, so that nothing behind is taken for a part of what comes.
-fn write_off(store: &mut dyn BrickStore, effects: &mut Vec<Effect>, mut lost: Vec<Effect>) {
+fn write_off(store: &mut dyn WritableStore, effects: &mut Vec<Effect>, mut lost: Vec<Effect>) {
     lost.sort_unstable_by_key(|effect| effect.position);
     let Some(mut position) = lost.last().map(|effect| effect.position) else { return };
     for effect in lost {

@@ -9,7 +9,7 @@ use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
 use crate::brick::records::effect::{Claim, Old, Place, Step};
 use crate::brick::records::meta::Meta;
-use crate::brick::set::{SetEngine, Stop};
+use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{inheritance, lookup};
@@ -132,13 +132,13 @@ async fn mend_left(volume: &Volume, mut left: Vec<(SetId, Thing)>) -> bool {
 async fn mend_set(volume: &Volume, set: SetId, pass: &Pass, left: &mut Vec<(SetId, Thing)>) -> Result<usize, Stop> {
     let mut mended = mend_thing(volume, set, Thing::Dir(Gfid::ROOT), pass, left).await;
     for first in 0..=u8::MAX {
-        let handles = volume.lock().set(set)?.store.handles(first)?;
+        let handles = volume.lock().set(set)?.store().handles(first)?;
         for (gfid, is_dir) in handles {
             let thing = if is_dir { Thing::Dir(gfid) } else { Thing::File(gfid) };
             mended += mend_thing(volume, set, thing, pass, left).await;
         }
     }
-    let claimed = volume.lock().set(set)?.store.claim_parents()?;
+    let claimed = volume.lock().set(set)?.store().claim_parents()?;
     for dir in claimed {
         mended += mend_thing(volume, set, Thing::Claims(dir), pass, left).await;
     }
@@ -160,7 +160,7 @@ async fn mend_thing(volume: &Volume, set: SetId, thing: Thing, pass: &Pass, left
 
 /// Claims in a directory that no set knows go.
 async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
-    if dir == Gfid::ROOT || volume.lock().set(set)?.store.has_dir(&dir)? {
+    if dir == Gfid::ROOT || volume.lock().set(set)?.store().has_dir(&dir)? {
         return Ok(0);
     }
     let all: Vec<SetId> = volume.lock().set_ids().collect();
@@ -177,7 +177,7 @@ async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Res
     if !engine.held.holders_in(&dir).is_empty() || engine.held.concerns(&dir) {
         return Ok(pass.leave());
     }
-    if engine.store.has_dir(&dir)? || !engine.store.has_claims(&dir)? {
+    if engine.store().has_dir(&dir)? || !engine.store().has_claims(&dir)? {
         return Ok(0);
     }
     engine.commit(None, now, vec![Step::RemoveDir { gfid: dir.0 }], Default::default())?;
@@ -192,14 +192,14 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     if engine.held.concerns(&gfid) {
         return Ok(pass.leave());
     }
-    if engine.store.is_orphan(&gfid) {
+    if engine.disk().is_orphan(&gfid) {
         return Ok(0);
     }
-    if engine.store.drop_unfinished(&gfid)? {
+    if engine.drop_unfinished(&gfid)? {
         tracing::info!(%set, %gfid, "removing a file whose creation was interrupted by a power loss");
         return Ok(1);
     }
-    match engine.store.link_count(&gfid) {
+    match engine.store().link_count(&gfid) {
         Ok(0) => {}
         Ok(_) | Err(Errno::ESTALE) => return Ok(0),
         Err(error) => return Err(error.into()),
@@ -209,7 +209,7 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     tracing::info!(%set, %gfid, "removing a file that a power loss left without a name");
     state.commit(set, None, context.now, vec![unlink], Default::default())?;
     // Where a parked link has lost its record the file stays, and is no more looked at for that.
-    Ok(usize::from(state.set(set)?.store.meta(&gfid).is_err()))
+    Ok(usize::from(state.set(set)?.store().meta(&gfid).is_err()))
 }
 
 async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
@@ -219,15 +219,15 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
         if engine.held.concerns(&dir) {
             return Ok(pass.leave());
         }
-        if !engine.store.has_dir(&dir)? {
-            if !pass.again || engine.store.dir_place(&dir)?.is_none() {
+        if !engine.store().has_dir(&dir)? {
+            if !pass.again || engine.disk().dir_place(&dir)?.is_none() {
                 return Ok(0);
             }
             // A copy that was cut short while it was made. Whether names in it are still claimed the homes know.
-            engine.store.drop_dir_handle(&dir)?;
+            engine.repair(Repair::DanglingHandle(&dir))?;
             return Ok(1);
         }
-        if dir == Gfid::ROOT { state.map.root_home } else { engine.store.meta(&dir)?.home }
+        if dir == Gfid::ROOT { state.map.root_home } else { engine.store().meta(&dir)?.home }
     };
     if home != set && dir != Gfid::ROOT {
         match volume.peer(home, PeerCall::GetAttr { gfid: dir }).await? {
@@ -247,7 +247,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
         inheritance::pass_on(volume, ObjectRef { gfid: dir, home }).await?;
     }
     let mut mended = 0;
-    let names = volume.lock().set(set)?.store.names(&dir)?;
+    let names = volume.lock().set(set)?.store().names(&dir)?;
     for name in names {
         mended += pass.count(set, &dir, mend_name(volume, set, dir, name, pass).await);
     }
@@ -265,7 +265,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
 /// The home does not know the directory: removed, then it was empty and what is in it here had been removed
 /// or moved away before; or it has lost that the directory was made. What holds data has lost its place.
 async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
-    let names = volume.lock().set(set)?.store.names(&dir)?;
+    let names = volume.lock().set(set)?.store().names(&dir)?;
     let mut mended = 0;
     for name in names {
         let found = volume.lock().set(set)?.native(&dir, &name)?;
@@ -276,7 +276,7 @@ async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> 
     let mut state = volume.lock();
     let now = state.now();
     let engine = state.set(set)?;
-    if !engine.store.has_dir(&dir)? {
+    if !engine.store().has_dir(&dir)? {
         return Ok(mended);
     }
     if engine.has_entries(&dir)? || engine.held.concerns(&dir) {
@@ -307,7 +307,7 @@ async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: 
         Err(error) if may_pass(error) => Err(error),
         Err(error) => {
             let mut state = volume.lock();
-            let store = &mut state.set(set)?.store;
+            let store = state.set(set)?.store();
             let path = store.shown_path(&place.parent(), &place.name);
             let goal = if is_worth_it { " to lost+found" } else { "" };
             store.report_damage(format!(
@@ -336,10 +336,11 @@ async fn may_have_entries(volume: &Volume, set: SetId, dir: &Gfid) -> Result<boo
 /// Whether a file's data go with this name.
 fn has_last_data(volume: &Volume, set: SetId, place: &Place, meta: &Meta) -> Result<bool, Stop> {
     let mut state = volume.lock();
-    let store = &mut state.set(set)?.store;
-    if matches!(store.link_count(&meta.gfid), Err(Errno::ESTALE)) {
-        store.heal_file_handle(&meta.gfid, &place.parent(), &place.name)?;
+    let engine = state.set(set)?;
+    if matches!(engine.store().link_count(&meta.gfid), Err(Errno::ESTALE)) {
+        engine.repair(Repair::FileHandle(&meta.gfid, &place.parent(), &place.name))?;
     }
+    let store = engine.store();
     Ok(store.link_count(&meta.gfid)? < 2 && store.attr(&meta.gfid)?.size > 0)
 }
 
@@ -373,9 +374,9 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
         let mut state = volume.lock();
         let engine = state.set(set)?;
         let Some(meta) = engine.native(&dir, &text)? else { return Ok(0) };
-        if meta.kind != Kind::Directory && matches!(engine.store.link_count(&meta.gfid), Err(Errno::ESTALE)) {
+        if meta.kind != Kind::Directory && matches!(engine.store().link_count(&meta.gfid), Err(Errno::ESTALE)) {
             tracing::info!(%set, gfid = %meta.gfid, "restoring a file's handle");
-            engine.store.heal_file_handle(&meta.gfid, &dir, &text)?;
+            engine.repair(Repair::FileHandle(&meta.gfid, &dir, &text))?;
         }
         meta
     };
@@ -401,7 +402,7 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
         if engine.held.concerns(&meta.gfid) {
             return Ok(pass.leave());
         }
-        if !engine.store.bears(&meta.gfid, &dir, name.as_bytes())? {
+        if !engine.store().bears(&meta.gfid, &dir, name.as_bytes())? {
             return Ok(0);
         }
     }
@@ -418,18 +419,18 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
 /// A name of this set's own object that another one claims here: it is that one's if its home says so.
 async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, pass: &Pass) -> Result<usize, Stop> {
     let set = volume.lock().dentry_set(&place.parent(), name);
-    let Some(claim) = volume.lock().set(set)?.store.claim(&place.parent(), &place.name)? else { return Ok(0) };
+    let Some(claim) = volume.lock().set(set)?.store().claim(&place.parent(), &place.name)? else { return Ok(0) };
     let is_hidden = matches!(lookup::confirm(volume, place.parent(), name, claim, 0).await?, Seen::Found(_));
     {
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
-        let is_it = engine.store.claim(&place.parent(), &place.name)? == Some(claim);
+        let is_it = engine.store().claim(&place.parent(), &place.name)? == Some(claim);
         let is_held = engine.held.concerns(&meta.gfid) || engine.held.name_holder(&place).is_some();
         if is_held {
             return Ok(pass.leave());
         }
-        if !is_it || !engine.store.bears(&meta.gfid, &place.parent(), &place.name)? {
+        if !is_it || !engine.store().bears(&meta.gfid, &place.parent(), &place.name)? {
             return Ok(0);
         }
         if !is_hidden {
@@ -448,14 +449,14 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
-        if !engine.store.has_dir(&dir.gfid)? {
+        if !engine.store().has_dir(&dir.gfid)? {
             return Ok(0);
         }
         let mut count = 0;
-        for name in engine.store.names(&dir.gfid)? {
+        for name in engine.store().names(&dir.gfid)? {
             count += u32::from(engine.native(&dir.gfid, &name)?.is_some_and(|meta| meta.kind == Kind::Directory));
         }
-        let meta = engine.store.meta(&dir.gfid)?;
+        let meta = engine.store().meta(&dir.gfid)?;
         let is_wrong = meta.subdirs != count;
         if is_wrong {
             let touch = Step::TouchDir { gfid: dir.gfid.0, subdirs: Some(count) };
@@ -503,7 +504,7 @@ fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Resu
     let context = state.peer_context();
     let engine = state.set(set)?;
     // It may have been renamed since it was looked at.
-    if engine.held.concerns(&meta.gfid) || !engine.store.bears(&meta.gfid, &place.parent(), &place.name)? {
+    if engine.held.concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &place.parent(), &place.name)? {
         return Ok(None);
     }
     let (step, delta) = if meta.kind == Kind::Directory {
@@ -515,7 +516,7 @@ fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Resu
         let rest = engine.rest_without(&context, &meta.gfid)?;
         (Step::Unlink { gfid: meta.gfid.0, place: place.clone(), rest }, 0)
     };
-    let path = engine.store.shown_path(&place.parent(), &place.name);
+    let path = engine.store().shown_path(&place.parent(), &place.name);
     tracing::info!(%set, gfid = %meta.gfid, "removing a stale name that a power loss brought back: {path}");
     let mut steps = vec![step];
     steps.extend(engine.touch_steps(&[(place.parent(), delta)])?);

@@ -2,14 +2,13 @@
 //! Barriers then release and forget the transactions that are durable on all their sets (PROTOCOL 5, 8).
 
 use super::{outbox, scan};
-use crate::brick::records::effect::{Effect, Item, Outcome, Step};
-use crate::brick::set::Stage;
+use crate::brick::records::effect::{Effect, Item, Step};
+use crate::brick::set::{Repair, Stage};
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::{directories, inheritance, transaction};
 use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::{Site, departure};
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
-use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 use futures::future::join_all;
@@ -132,7 +131,7 @@ pub fn note_finished_by(volume: &Volume, set: SetId, tx: TxId, by: SetId) {
     rest.participants.retain(|(other, _)| *other != by);
     let at = engine.next_stamp(context.now);
     let written = match rest.participants.iter().any(|(other, _)| outlives(other)) {
-        true => engine.store.apply(&Step::Commit { tx, commitment: rest.clone() }, &at),
+        true => engine.repair(Repair::Record(&Step::Commit { tx, commitment: rest.clone() }, &at)),
         false => Ok(()),
     };
     match written {
@@ -266,7 +265,7 @@ pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     let (flusher, applied) = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
-        (engine.store.flusher(), engine.applied)
+        (engine.disk().flusher(), engine.applied)
     };
     let flushed = flusher();
     let mut state = volume.lock();
@@ -357,17 +356,9 @@ fn waiting_for_barriers(state: &mut State) -> Vec<Waiting> {
     waiting
 }
 
-/// A step that is no effect where nobody else has to hear of it.
-fn apply_beside(engine: &mut SetEngine, step: Step, now: Timestamp) -> Result<(), Stop> {
-    match engine.replica.is_some() {
-        true => engine.commit(None, now, vec![step], Outcome::default()).map(drop),
-        false => engine.store.apply(&step, &engine.next_stamp(now)).map_err(Stop::from),
-    }
-}
-
 /// Writes that a transaction is on the disks everywhere.
 fn note_flushed(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
-    let written = apply_beside(engine, Step::Flushed { tx: *tx }, context.now);
+    let written = engine.commit_repeatable(context.now, Step::Flushed { tx: *tx });
     match (written, engine.committed.get_mut(tx)) {
         (Ok(()), Some(committed)) => committed.stage = Stage::Flushed,
         (Ok(()), None) => {}
@@ -377,7 +368,7 @@ fn note_flushed(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volum
 
 /// Forgets a transaction that is on the disks everywhere. Not an effect: nothing depends on it.
 fn forget(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
-    match apply_beside(engine, Step::Forget { tx: *tx }, context.now) {
+    match engine.commit_repeatable(context.now, Step::Forget { tx: *tx }) {
         Ok(()) => drop(engine.committed.remove(tx)),
         Err(error) => tracing::warn!(set = %engine.id, %tx, "cannot delete a transaction's record: {error}"),
     }

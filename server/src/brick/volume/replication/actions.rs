@@ -55,7 +55,7 @@ fn keep_results(state: &mut State, set: SetId, content: &Bytes) -> Result<(), Er
         let is_known = state.clients.has_result(&result);
         state.make_log_room(set);
         let Some(engine) = state.replicated(set) else { return Ok(()) };
-        engine.store.append(&Effect { steps: Vec::new(), ..result.clone() })?;
+        engine.log_result(&result)?;
         if !is_known {
             state.clients.remember(set, &result);
         }
@@ -106,7 +106,7 @@ fn perform_on_effects(state: &mut State, set: SetId, action: Action) -> Result<(
                 Ok(done) => (MemberOutcome::Done, Some(done)),
                 Err(error) => (MemberOutcome::Refused(error), None),
             };
-            let free = engine.store.space().map_or(FreeSpace::UNKNOWN, |space| space.free(percent, true));
+            let free = engine.disk().space().map_or(FreeSpace::UNKNOWN, |space| space.free(percent, true));
             if let Some(replica) = &mut engine.replica {
                 replica.note_recent(&effect);
                 replica.member.applied((stream, from), &effect, is_dropped, outcome, free);
@@ -214,9 +214,9 @@ fn perform_on_marks(state: &mut State, set: SetId, action: Action) -> Result<(),
                 engine.note(mark, Note::MadeGood(mark))?;
                 let leads = engine.replica.as_ref().is_some_and(|replica| replica.is_primary());
                 if leads {
-                    engine.store.note_unseen(true);
+                    engine.store().note_unseen(true);
                 }
-                engine.store.note_mended();
+                engine.store().note_mended();
                 // Of a set of which all had lost it: until it is looked through.
                 engine.in_doubt = leads;
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.made_good());
@@ -249,7 +249,7 @@ impl SetEngine {
     /// effect that nobody asked for. Who asked asks again, and writes all.
     pub fn tell_cut_write(&mut self, time: Timestamp) -> Result<(), Stop> {
         let Some((gfid, offset, length)) = self.cut_write else { return Ok(()) };
-        if let Ok(data) = self.store.open_file(&gfid).and_then(|file| file.read(offset, length as usize))
+        if let Ok(data) = self.store().open_file(&gfid).and_then(|file| file.read(offset, length as usize))
             && !data.is_empty()
         {
             self.replicate_written(time, Write { gfid, offset, data: &data, is_append: false })?;
@@ -274,7 +274,7 @@ impl SetEngine {
             let named = some.iter().map(|gfid| gfid.0).collect();
             self.note(self.mark(), Note::Overwritten { files: named, is_all: false })?;
         }
-        self.store.log_flusher()()?;
+        self.disk().log_flusher()()?;
         self.replica.as_mut().into_iter().for_each(|replica| replica.overwrites.named_at_once(&files));
         Ok(())
     }
@@ -316,7 +316,7 @@ impl SetEngine {
             _ => None,
         });
         let Some((gfid, offset, length)) = write.filter(|(_, _, length)| data.len() < *length) else { return Ok(None) };
-        let file = match self.store.open_file(&Gfid(gfid)) {
+        let file = match self.store().open_file(&Gfid(gfid)) {
             Ok(file) => file,
             // It was removed since, which is in doubt as well and comes behind: what it held does not matter.
             Err(Errno::ESTALE | Errno::ENOENT) => {

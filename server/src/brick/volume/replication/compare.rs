@@ -192,10 +192,10 @@ fn with_brick<R>(
 ) -> Result<R, Stop> {
     let mut state = volume.lock();
     let is_meant = |engine: &&mut crate::brick::set::SetEngine| {
-        engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.store.is_wiped()
+        engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.disk().is_wiped()
     };
     let engine = state.replicated(set).filter(is_meant).ok_or(Stop::UNAVAILABLE)?;
-    Ok(look(&mut *engine.store))
+    Ok(look(engine.store()))
 }
 
 pub fn scanner(volume: &Volume, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Stop> {
@@ -309,9 +309,9 @@ fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>
 pub fn undecided(volume: &Volume, set: SetId) -> Vec<(Gfid, Aspect)> {
     let mut state = volume.lock();
     let Some(engine) = state.replicated(set).filter(|engine| engine.leads()) else { return Vec::new() };
-    let Some(replica) = &mut engine.replica else { return Vec::new() };
+    let (store, Some(replica)) = engine.store_and_replica() else { return Vec::new() };
     // What was removed since needs no decision.
-    replica.compares.differing.undecided(|gfid| engine.store.meta(gfid).err() != Some(Errno::ESTALE))
+    replica.compares.differing.undecided(|gfid| store.meta(gfid).err() != Some(Errno::ESTALE))
 }
 
 fn health(volume: &Volume, set: SetId) -> Health {
@@ -325,7 +325,7 @@ fn health(volume: &Volume, set: SetId) -> Health {
     let leads = replica.leads;
     let others = progress.into_iter().map(|(brick, progress)| {
         let tails = progress.left.iter().flat_map(|left| &left.tails);
-        let tail_bytes = tails.map(|(gfid, start)| engine.store.size_of(gfid).saturating_sub(*start)).sum();
+        let tail_bytes = tails.map(|(gfid, start)| engine.disk().size_of(gfid).saturating_sub(*start)).sum();
         (brick, MemberHealth::of(&progress, tail_bytes))
     });
     Health { last_failure, others: others.collect(), leads }

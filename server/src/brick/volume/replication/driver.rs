@@ -118,7 +118,7 @@ pub fn note_map(volume: &Volume, map: &VolumeMap) {
     let in_sync = state.bricks().filter_map(|engine| {
         let me = engine.replica.as_ref()?.me;
         let set = map.sets.get(usize::from(engine.id.0)).filter(|set| set.in_sync.contains(&me))?;
-        Some((set, me, engine.store.path().join(DOT_DIR)))
+        Some((set, me, engine.disk().path().join(DOT_DIR)))
     });
     let in_sync: Vec<(&SetMap, BrickId, PathBuf)> = in_sync.collect();
     drop(state);
@@ -268,7 +268,7 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     if Mistake::SkipsTransactions.is_planted() {
         engine.committed.clear();
     }
-    match read.and_then(|()| engine.store.loss()) {
+    match read.and_then(|()| engine.disk().loss()) {
         Ok(loss) => engine.loss = loss,
         Err(error) => {
             tracing::error!(%set, "cannot read the brick's transaction and recovery records: {error}");
@@ -303,7 +303,7 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     state.snapshots = Snapshots::new();
     // Others may not have heard what the former primary was about to tell them.
     let Some(engine) = state.replicated(set) else { return };
-    let mut records = engine.store.log_records();
+    let mut records = engine.store().log_records();
     healed_directories(&records).for_each(|dir| engine.note_recount(dir));
     records.retain(|record| !matches!(record.steps.first(), Some(Step::Note(_))));
     records.iter().for_each(|effect| inheritance::note_untold_of(engine, effect));
@@ -316,7 +316,7 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
 fn close_as_older_copy(state: &mut State, set: SetId) -> Option<Slot> {
     let engine = state.replicated(set)?;
     let epoch = engine.replica.as_ref()?.member.map().epoch;
-    let reason = match OlderCopy::look(&engine.store.path().join(DOT_DIR), Some(epoch)) {
+    let reason = match OlderCopy::look(&engine.disk().path().join(DOT_DIR), Some(epoch)) {
         Ok(_) => TO_OPEN.to_owned(),
         Err(error) => {
             tracing::error!(%set, "the brick lacks acknowledged changes and is not served: {error:#}");

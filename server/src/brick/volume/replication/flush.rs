@@ -56,7 +56,7 @@ fn is_of_directory(reply: &FopReply) -> bool {
 pub fn begin_flush(volume: &Volume, state: &mut State, set: SetId, asked: Option<Vec<Flusher>>) {
     let (at, Some(asked)) = (state.now(), asked) else { return };
     let Some(engine) = state.replicated(set) else { return };
-    let (flusher, applied) = (engine.store.flusher(), engine.applied);
+    let (flusher, applied) = (engine.disk().flusher(), engine.applied);
     let Some(replica) = &mut engine.replica else { return };
     let (process, mark, sure) = (replica.process(), replica.member.journal().mark(), replica.flushed_for_sure());
     let barrier = asked.contains(&Flusher::Clock).then(|| replica.overwrites.begin_barrier());
@@ -121,7 +121,7 @@ pub fn begin_sync(volume: &Volume, state: &mut State, set: SetId, begun: Option<
     let noted = mark.map_or(Ok(()), |mark| engine.note(mark, Note::Mark(mark)));
     #[cfg(test)]
     let objects = if Mistake::SkipsSync.is_planted() { Vec::new() } else { objects };
-    let (syncer, me) = (engine.store.syncer(&objects), volume.clone());
+    let (syncer, me) = (engine.store().syncer(&objects), volume.clone());
     state.world.run_blocking(Box::new(move || end_sync(&me, set, process, &asked, noted.and_then(|()| syncer()))));
 }
 

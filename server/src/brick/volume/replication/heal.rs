@@ -2,7 +2,7 @@
 //! `common::replicate::lost_removals` explains the additional keys that they exchange after a power loss.
 
 use crate::brick::records::effect::Note;
-use crate::brick::set::SetEngine;
+use crate::brick::set::{Repair, SetEngine};
 use crate::brick::store::BrickStore;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -78,10 +78,10 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
 
 /// The key and the state to send. It also tells the plan what the state implies.
 fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
-    let read = engine.store.read_key(key, HEAL_BYTES_MAX);
-    let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
+    let read = engine.store().read_key(key, HEAL_BYTES_MAX);
+    let (key, content) = if engine.disk().is_wiped() { Err(Errno::EIO) } else { read }?;
     match &key {
-        Key::Entry { parent, name } => match engine.store.object_in(&content) {
+        Key::Entry { parent, name } => match engine.store().object_in(&content) {
             Some((directory, Kind::Directory)) => {
                 let healing = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position));
                 healing.into_iter().for_each(|healing| healing.lock_directory(directory));
@@ -89,14 +89,14 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
             // The replica may ask for the file, and the recovery scan restores lost handles only after the heal.
             Some((file, _)) => {
                 let is_after_loss = stream_of(engine, heal).is_some_and(|it| it.plan.lost_removals.are_possible());
-                if is_after_loss && engine.store.lacks_object(&file) {
-                    engine.store.heal_file_handle(&file, parent, name)?;
+                if is_after_loss && engine.store().lacks_object(&file) {
+                    engine.repair(Repair::FileHandle(&file, parent, name))?;
                 }
             }
             None => {}
         },
         &Key::Object { gfid } => {
-            let kind = engine.store.object_in(&content).map(|(_, kind)| kind);
+            let kind = engine.store().object_in(&content).map(|(_, kind)| kind);
             if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
                 return Ok((Key::Touch { gfid }, content));
             }
@@ -109,11 +109,11 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
 
 /// Makes the primary's names in a directory dirty, if the replica may lack some. A file has no names in it.
 fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<(), Errno> {
-    let SetEngine { store, replica: Some(replica), .. } = engine else { return Ok(()) };
+    let (store, Some(replica)) = engine.store_and_replica() else { return Ok(()) };
     let stream = replica.member.stream_to(heal.peer, heal.stream).filter(|stream| stream.plan.needs_own_names());
     let Some(MemberStream { plan, heals, .. }) = stream else { return Ok(()) };
     let Some(healing) = heals.get_mut(&heal.position).filter(|healing| !healing.has_listed) else { return Ok(()) };
-    let mut names = names_in(&mut **store, directory)?;
+    let mut names = names_in(store, directory)?;
     // A file that another program has put on the brick cannot be healed, and an attempt would count as a disk failure.
     let mut is_foreign =
         |key: &Key| matches!(key, Key::Entry { parent, name } if store.peek_name(parent, name) == Err(Errno::EPROTO));
@@ -128,8 +128,8 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
     let Heal { peer, stream, position } = heal;
     if matches!(key, Key::Entry { .. })
         && has_lost_power(engine)
-        && let Some((gfid, _)) = engine.store.object_in(content)
-        && engine.store.lacks_object(&gfid)
+        && let Some((gfid, _)) = engine.store().object_in(content)
+        && engine.store().lacks_object(&gfid)
         && engine.replica.as_mut().is_some_and(|replica| replica.object_requests.may_ask(gfid))
     {
         // Nothing is logged, so a repeated message gets the same answer and the name does not count as healed.
@@ -139,9 +139,9 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
     let (changed, mut answered) = keys_of_heal(engine, key, content);
     engine.note(position, Note::Healed(changed))?;
     engine.note_position(position);
-    let taken = requested_names(&mut *engine.store, key, content).and_then(|names| {
+    let taken = requested_names(engine.store(), key, content).and_then(|names| {
         answered.extend(names);
-        engine.store.take_over(key, content)
+        engine.repair(Repair::TakeOver(key, content))
     });
     if let Err(error) = taken {
         refuse(engine, heal, error, format!("cannot apply healed data on this replica: {error} ({key:?})"));
@@ -158,12 +158,12 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
 fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
     let (mut changed, mut answered) = (vec![key.clone()], vec![key.clone()]);
     let (&Key::Object { gfid } | &Key::Touch { gfid }) = key else { return (changed, answered) };
-    let is_directory = matches!(engine.store.object_in(content), Some((_, Kind::Directory)));
+    let is_directory = matches!(engine.store().object_in(content), Some((_, Kind::Directory)));
     let lacks_contents = match is_directory {
-        true => has_lost_power(engine) && engine.store.lacks_object(&gfid),
-        false => engine.store.lacks_data(&gfid, content),
+        true => has_lost_power(engine) && engine.store().lacks_object(&gfid),
+        false => engine.store().lacks_data(&gfid, content),
     };
-    changed.extend((lacks_contents || engine.store.says_gone(content)).then(|| all_data(gfid)));
+    changed.extend((lacks_contents || engine.store().says_gone(content)).then(|| all_data(gfid)));
     answered.extend(lacks_contents.then(|| all_data(gfid)));
     // It marks the record as that of a directory, for `replay::healed_directories`.
     for keys in [&mut changed, &mut answered] {
@@ -188,16 +188,16 @@ fn requested_names(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> Res
 /// On the replica: removes names before others are put in their place.
 pub fn take_out(engine: &mut SetEngine, heal: Heal, names: &[Key]) -> Result<(), Errno> {
     let Heal { peer, stream, position } = heal;
-    let objects = if has_lost_power(engine) { objects_at(&mut *engine.store, names) } else { Vec::new() };
+    let objects = if has_lost_power(engine) { objects_at(engine.store(), names) } else { Vec::new() };
     let keys = [names, &objects].concat();
     engine.note(position, Note::Healed(keys.clone()))?;
     engine.note_position(position);
     if has_lost_power(engine) {
         // Some of these names are dirty only because the scan after a power loss has found them. After another
         // power loss the scan would not find them, so the record has to be on the disk before they go.
-        engine.store.log_flusher()()?;
+        engine.disk().log_flusher()()?;
     }
-    if let Err(error) = engine.store.take_out(names) {
+    if let Err(error) = engine.repair(Repair::TakeOut(names)) {
         refuse(engine, heal, error, format!("cannot remove stale names during a heal: {error}"));
         return Ok(());
     }

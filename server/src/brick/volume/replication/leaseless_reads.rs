@@ -55,7 +55,7 @@ fn can_stand_in(state: &mut State) -> bool {
 fn begin_to_stand_in(state: &mut State) -> Result<(), Stop> {
     state.snapshots = Snapshots::new();
     Ok(state.bricks().filter(|engine| !engine.leads()).try_for_each(|engine| {
-        engine.loss = engine.store.loss()?;
+        engine.loss = engine.disk().loss()?;
         engine.read_transactions()
     })?)
 }

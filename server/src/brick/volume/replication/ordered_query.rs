@@ -55,7 +55,7 @@ impl Query {
             return None;
         };
         // Read before the next effect is decided.
-        let own = (replica.me, describe(&mut *engine.store, keys));
+        let own = (replica.me, describe(engine.store(), keys));
         driver::drive(volume, &mut state, set);
         Some(Query { number, missing: asked.into_iter().collect(), answers: vec![own] })
     }
@@ -140,7 +140,7 @@ pub fn answer(state: &mut State, set: SetId, (stream, from): (Stream, BrickId), 
     let reply = move |content| Message::ToPrimary(stream, ToPrimary::Compared { number, content });
     if let [key @ Key::Data { gfid, start, end }] = keys
         && let (start, size) = (*start, end.saturating_sub(*start).min(PIECE_BYTES as u64) as usize)
-        && let Ok(Some((_, file))) = engine.store.inspect_file(gfid)
+        && let Ok(Some((_, file))) = engine.store().inspect_file(gfid)
         && file.read_cached(start, size) == Ok(None)
         && let Some(replica) = &mut engine.replica
         && replica.compares.begin_prefetch(key)
@@ -152,6 +152,6 @@ pub fn answer(state: &mut State, set: SetId, (stream, from): (Stream, BrickId), 
             tell(reply(None));
         }));
     }
-    let states = describe(&mut *engine.store, keys);
+    let states = describe(engine.store(), keys);
     engine.tell(from, reply(postcard::to_allocvec(&states).ok().map(Bytes::from)));
 }

@@ -17,7 +17,7 @@ pub fn name_overwritten(volume: &Volume, state: &mut State, set: SetId) {
     let Some(engine) = state.replicated(set) else { return };
     let mark = engine.replica.as_ref().map(|replica| replica.member.journal().mark()).unwrap_or_default();
     let noted = engine.note(mark, note);
-    let (flusher, me) = (engine.store.log_flusher(), volume.clone());
+    let (flusher, me) = (engine.disk().log_flusher(), volume.clone());
     state.world.run_blocking(Box::new(move || {
         let named = noted.and_then(|()| flusher());
         end_naming(&me, set, process, named);

@@ -198,7 +198,7 @@ pub fn to_compare(state: &State, request: &Request) -> Option<Part> {
 
 fn see(state: &mut State, set: SetId, part: Part) -> Here {
     let Some(engine) = state.replicated(set) else { return Here::Failed(Stop::UNAVAILABLE) };
-    let (file, open) = match engine.store.inspect_file(&part.gfid) {
+    let (file, open) = match engine.store().inspect_file(&part.gfid) {
         Ok(Some(found)) => found,
         Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
         Err(error) => return Here::failed(error),

@@ -91,8 +91,8 @@ fn has_taken_files_to_successor(state: &State, hello: &Hello) -> bool {
 /// Notes a new client on the bricks.
 fn note_client(state: &mut State, hello: &Hello) {
     for engine in state.bricks() {
-        if let Err(error) = engine.store.note_client(&hello.client) {
-            let brick = engine.store.path().display();
+        if let Err(error) = engine.disk().note_client(&hello.client) {
+            let brick = engine.disk().path().display();
             tracing::warn!(client = %hello.client, %brick, "cannot record this client, so a restart will not wait for it to reclaim its locks: {error}");
         }
     }

@@ -87,7 +87,7 @@ pub async fn sync(volume: &Volume, set: SetId, kind: LockKind) -> Result<(), Sto
 /// The term in the record of this node's brick, or 0. `None` if it cannot be read.
 fn stored_term(state: &mut State, set: SetId) -> Option<u64> {
     let epoch = state.map.sets.get(usize::from(set.0))?.epoch;
-    let term = match state.brick(set)?.store.xattr(&Gfid::ROOT, LOCK_TERM_XATTR) {
+    let term = match state.brick(set)?.store().xattr(&Gfid::ROOT, LOCK_TERM_XATTR) {
         Err(Errno::ENODATA) => 0,
         value => u64::from_le_bytes(value.ok()?.try_into().ok()?),
     };

@@ -50,7 +50,7 @@ fn sweep(volume: &Volume, orphans: &[ObjectRef]) {
 fn orphans_to_delete(state: &mut State) -> Vec<ObjectRef> {
     let (mut orphans, opens) = (Vec::new(), state.clients.opens());
     for home in state.set_ids().collect::<Vec<_>>() {
-        let found = state.set(home).and_then(|engine| Ok(engine.store.orphans()?)).unwrap_or_default();
+        let found = state.set(home).and_then(|engine| Ok(engine.store().orphans()?)).unwrap_or_default();
         let left = found.into_iter().filter(|gfid| !opens.is_open(gfid));
         let left = left.map(|gfid| ObjectRef { gfid, home });
         orphans.extend(left.filter(|orphan| !reaper::keeps(state, *orphan)));

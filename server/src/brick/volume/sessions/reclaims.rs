@@ -146,7 +146,7 @@ fn expects_reclaims(state: &mut State, object: ObjectRef) -> bool {
     let Some(Slot::Open(engine)) = state.sets.get_mut(usize::from(object.home.0)) else { return false };
     state.clients.is_lock_grace()
         || engine.transit().awaited.contains_key(&object.gfid)
-        || !engine.leads() && engine.store.meta(&object.gfid).is_ok()
+        || !engine.leads() && engine.store().meta(&object.gfid).is_ok()
 }
 
 /// Fails a client's calls until it has made a handshake without the lock.

@@ -2,6 +2,7 @@
 
 use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
+use crate::brick::set::admission::rules::change_counters::change_stamp;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -23,10 +24,10 @@ pub fn run(
     range: Range<u64>,
     (mode, stamp): (i32, u64),
 ) -> Result<FopReply, Stop> {
-    let size = state.set(piece.home)?.store.open_file(&piece.gfid)?.size()?;
+    let size = state.set(piece.home)?.store().open_file(&piece.gfid)?.size()?;
     if size > range.start {
         let epoch = state.map.sets.get(usize::from(piece.home.0)).map(|set| set.epoch);
-        let is_changed = state.set(piece.home)?.change_stamp(ask.asker.client, &piece.gfid, epoch) != stamp;
+        let is_changed = change_stamp(state.set(piece.home)?, ask.asker.client, &piece.gfid, epoch) != stamp;
         if is_changed || size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
             return Err(Errno::EBUSY.into());
         }
@@ -41,7 +42,7 @@ pub fn run(
 }
 
 fn is_zero_from(state: &mut State, piece: ObjectRef, mut offset: u64) -> Result<bool, Stop> {
-    let store = &mut state.set(piece.home)?.store;
+    let store = state.set(piece.home)?.store();
     for _ in 0..READS_MAX {
         offset = match store.seek_in(&piece.gfid, offset, libc::SEEK_DATA) {
             Err(Errno::ENXIO) => return Ok(true),

@@ -162,7 +162,7 @@ fn shorten(volume: &Volume, part: ObjectRef, number: u64, share: Intent) -> Resu
     let state = &mut *volume.lock();
     let found = read(state, part)?;
     let is_due = state.map.is_part(part.gfid) && found.record.number < number;
-    let next = state.set(part.home)?.store.next_truncation(&part.gfid, share.size)?;
+    let next = state.set(part.home)?.store().next_truncation(&part.gfid, share.size)?;
     let Some(size) = next.filter(|_| is_due) else { return Ok(false) };
     truncate(volume, state, &found, Intent { size, ..share }, false).map(|()| true)
 }
@@ -233,7 +233,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
             let now = state.now();
             let engine = state.set(piece.home)?;
             engine.delete_orphan(now, &piece.gfid)?;
-            if engine.store.is_orphan(&piece.gfid) {
+            if engine.disk().is_orphan(&piece.gfid) {
                 return Err(Stop::UNAVAILABLE);
             }
         }
@@ -274,13 +274,13 @@ pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Stop> {
     if engine.transit().is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
         return Err(Stop::UNAVAILABLE);
     }
-    let attr = engine.store.attr(&piece.gfid)?;
+    let attr = engine.store().attr(&piece.gfid)?;
     if attr.home != piece.home {
         return Err(Errno::ESTALE.into());
     }
     // The flags are written after the record, so they say whether it counts.
     let record = match is_partial(&attr) {
-        true => Record::decode(&engine.store.xattr(&piece.gfid, STRIPE_XATTR)?)?,
+        true => Record::decode(&engine.store().xattr(&piece.gfid, STRIPE_XATTR)?)?,
         false => Record::default(),
     };
     let intent = record.intent.filter(|_| Marker::of(&attr) == Marker::Resizing);
@@ -350,7 +350,7 @@ pub async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Stop> {
             waiting
         } else {
             let (syncer, me, (sender, waiting)) =
-                (engine.store.syncer(&[piece.gfid]), volume.clone(), oneshot::channel());
+                (engine.store().syncer(&[piece.gfid]), volume.clone(), oneshot::channel());
             volume.world().run_blocking(Box::new(move || {
                 let synced = syncer();
                 if let (Err(error), Ok(engine)) = (synced, me.lock().set(piece.home)) {

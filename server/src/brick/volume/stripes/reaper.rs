@@ -30,12 +30,12 @@ pub(in crate::brick::volume) fn keeps(state: &mut State, orphan: ObjectRef) -> b
         return state.map.stripes.is_some();
     }
     let Ok(engine) = state.set(orphan.home) else { return true };
-    if !engine.store.is_orphan(&orphan.gfid) {
+    if !engine.disk().is_orphan(&orphan.gfid) {
         return false;
     }
-    let is_plain = engine.store.meta(&orphan.gfid).is_ok_and(|meta| meta.flags & IS_STRIPED == 0);
+    let is_plain = engine.store().meta(&orphan.gfid).is_ok_and(|meta| meta.flags & IS_STRIPED == 0);
     if !is_plain {
-        engine.store.note_striped_orphan(orphan.gfid);
+        engine.store().note_striped_orphan(orphan.gfid);
     }
     !is_plain
 }
@@ -46,7 +46,7 @@ pub async fn run(volume: &Volume) {
     let Some(stripes) = volume.stripes() else { return };
     let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
     for set in led {
-        let resizing = volume.lock().set(set).map(|engine| engine.store.resizing()).unwrap_or_default();
+        let resizing = volume.lock().set(set).map(|engine| engine.store().resizing()).unwrap_or_default();
         for gfid in resizing {
             Home { volume: volume.clone(), stripes, file: ObjectRef { gfid, home: set } }.complete_later();
         }
@@ -67,7 +67,7 @@ pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
             let set = engine.id;
             open.iter()
                 .filter(|(file, _)| file.home == set)
-                .for_each(|(file, _)| engine.store.note_if_resizing(file.gfid));
+                .for_each(|(file, _)| engine.store().note_if_resizing(file.gfid));
         }
     }
 }
@@ -78,9 +78,9 @@ fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
     let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.in_doubt) else {
         return Vec::new();
     };
-    let mut files = engine.store.striped_orphans();
+    let mut files = engine.store().striped_orphans();
     // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
-    files.retain(|gfid| !opens.is_open(gfid) && engine.store.meta(gfid).is_ok_and(|meta| meta.home == set));
+    files.retain(|gfid| !opens.is_open(gfid) && engine.store().meta(gfid).is_ok_and(|meta| meta.home == set));
     // One that has just arrived has openers that have not announced themselves here yet.
     files.retain(|gfid| !engine.transit().is_sealed(gfid) && !engine.held.hands_over(gfid));
     files

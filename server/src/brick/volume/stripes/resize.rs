@@ -136,7 +136,7 @@ impl Home {
     /// Clears an unsynced intent from before a power loss. Returns whether there was one.
     fn drop_outdated_intent(&self, state: &mut State) -> Result<bool, Stop> {
         let (record, engine) = (pieces::read(state, self.file)?.record, state.set(self.file.home)?);
-        let stored = engine.store.xattr(&self.file.gfid, STRIPE_XATTR)?;
+        let stored = engine.store().xattr(&self.file.gfid, STRIPE_XATTR)?;
         if unsynced_in(&stored).is_none_or(|loss| loss == engine.told_loss()) {
             return Ok(false);
         }
@@ -226,7 +226,7 @@ impl Home {
                 let head = self.unchanged(state, record)?;
                 pieces::truncate(&self.volume, state, &head, share(0), grows || record.number == 1)?;
                 // The head is not synced again, so its new size is durable only through a synced intent.
-                match unsynced_in(&state.set(self.file.home)?.store.xattr(&self.file.gfid, STRIPE_XATTR)?) {
+                match unsynced_in(&state.set(self.file.home)?.store().xattr(&self.file.gfid, STRIPE_XATTR)?) {
                     None => pieces::note_synced_cut(&self.volume, state, self.file, share(0).size),
                     Some(_) => Ok(()),
                 }

@@ -7,6 +7,7 @@
 use super::{Home, append, discard, fencing, space};
 use crate::brick::records::effect::Outcome as Kept;
 use crate::brick::set::Stop;
+use crate::brick::set::admission::rules::stripes::is_resizing;
 use crate::brick::store::files::Allocation;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::pipeline::{Outcome, Progress, running};
@@ -42,7 +43,7 @@ pub async fn keep_completing<T>(volume: &Volume, fop: &Fop) -> T {
     let Some(home) = home_of(volume, fop) else { return std::future::pending().await };
     let mut pause = COMPLETION_PAUSES.0;
     loop {
-        if home.with(|state| Ok(state.set(home.file.home)?.is_resizing(&home.file.gfid))) == Ok(true) {
+        if home.with(|state| Ok(is_resizing(state.set(home.file.home)?, &home.file.gfid))) == Ok(true) {
             home.clone().complete_later();
         }
         fencing::fetch_permit(volume, home.stripes, home.file);

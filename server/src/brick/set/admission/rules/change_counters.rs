@@ -74,30 +74,28 @@ pub(super) struct ChangeCounters;
 
 impl Rule for ChangeCounters {
     fn note_change(&self, set: &mut SetEngine, change: &Change) {
-        set.count_change(change.author().map(|author| author.client), &change.effect);
+        count_change(set, change.author().map(|author| author.client), &change.effect);
     }
 }
 
-impl SetEngine {
-    /// Counts an effect, even if it fails: a part of it may stay. Without a client, it is foreign to all.
-    pub(in crate::brick::set) fn count_change(&mut self, client: Option<ClientId>, effect: &Effect) {
-        let files = effect.steps.iter().filter_map(|step| match *step {
-            Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(gfid),
-            Step::SetAttr { gfid, size, mtime, .. } if size.is_some() || mtime.is_some() => Some(gfid),
-            // A file that returns may have been changed on another set.
-            Step::Handover(HandoverStep::Stage { gfid, .. }) => Some(gfid.0),
-            _ => None,
-        });
-        let object = effect.outcome.object.map(|(gfid, _)| gfid);
-        for gfid in files.filter(|gfid| Some(*gfid) != object).chain(object) {
-            self.admission.changers.note(client.unwrap_or(ClientId([0; 16])), &Gfid(gfid));
-        }
+/// Counts an effect, even if it fails: a part of it may stay. Without a client, it is foreign to all.
+pub(in crate::brick::set) fn count_change(set: &mut SetEngine, client: Option<ClientId>, effect: &Effect) {
+    let files = effect.steps.iter().filter_map(|step| match *step {
+        Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(gfid),
+        Step::SetAttr { gfid, size, mtime, .. } if size.is_some() || mtime.is_some() => Some(gfid),
+        // A file that returns may have been changed on another set.
+        Step::Handover(HandoverStep::Stage { gfid, .. }) => Some(gfid.0),
+        _ => None,
+    });
+    let object = effect.outcome.object.map(|(gfid, _)| gfid);
+    for gfid in files.filter(|gfid| Some(*gfid) != object).chain(object) {
+        set.admission.changers.note(client.unwrap_or(ClientId([0; 16])), &Gfid(gfid));
     }
+}
 
-    /// The value of `FopReply::others` for a file of this set.
-    pub fn change_stamp(&mut self, client: ClientId, gfid: &Gfid, epoch: Option<u64>) -> u64 {
-        self.admission.changers.stamp(client, gfid, epoch)
-    }
+/// The value of `FopReply::others` for a file of this set.
+pub fn change_stamp(set: &mut SetEngine, client: ClientId, gfid: &Gfid, epoch: Option<u64>) -> u64 {
+    set.admission.changers.stamp(client, gfid, epoch)
 }
 
 #[cfg(test)]

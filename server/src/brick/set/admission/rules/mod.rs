@@ -4,7 +4,7 @@ pub mod change_counters;
 mod moves;
 pub mod part_permits;
 mod space;
-mod stripes;
+pub mod stripes;
 
 use crate::brick::records::effect::{CopyOf, Item, Place};
 use crate::brick::set::commit::Change;

@@ -8,14 +8,14 @@ use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
 use brickfs_common::stripes::Marker;
 
-pub struct Resizes;
+pub(super) struct Resizes;
 
 impl Rule for Resizes {
     fn check_request(&self, set: &mut SetEngine, &Call { fop, .. }: &Call<'_>) -> Verdict {
         let needs_no_data = matches!(fop, Fop::Release { .. } | Fop::Link { .. })
             || matches!(fop, Fop::Lock { .. } | Fop::TestLock { .. } | Fop::CancelLock { .. });
         match fop.objects()[0] {
-            Some(file) if fop.goes_to_home() && !needs_no_data && set.is_resizing(&file.gfid) => {
+            Some(file) if fop.goes_to_home() && !needs_no_data && is_resizing(set, &file.gfid) => {
                 // After a restart, this is how the reaper learns of the intent.
                 set.store.note_if_resizing(file.gfid);
                 Err(Obstacle::Wait)
@@ -25,10 +25,8 @@ impl Rule for Resizes {
     }
 }
 
-impl SetEngine {
-    /// Whether a file of this set has an intent that is not yet applied to all its pieces.
-    pub fn is_resizing(&mut self, gfid: &Gfid) -> bool {
-        self.admission.is_striped
-            && self.store.meta(gfid).is_ok_and(|meta| meta.home == self.id && marker_of(meta.flags) == Marker::Resizing)
-    }
+/// Whether a file of this set has an intent that is not yet applied to all its pieces.
+pub fn is_resizing(set: &mut SetEngine, gfid: &Gfid) -> bool {
+    set.admission.is_striped
+        && set.store.meta(gfid).is_ok_and(|meta| meta.home == set.id && marker_of(meta.flags) == Marker::Resizing)
 }

@@ -8,6 +8,7 @@ use crate::brick::records::handover::{HandoverStep, Image, Piece, PieceReader};
 use crate::brick::records::meta::{META_XATTR, Meta, Position};
 use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::fs;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};

@@ -6,6 +6,7 @@ use super::history::History;
 use super::units::{D, F, brick, entry, file, object};
 use super::{all_keys, run};
 use crate::brick::sim::rng::Rng;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::copies::digest;
 use crate::brick::store::posix::copies::look;

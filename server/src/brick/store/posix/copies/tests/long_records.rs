@@ -4,6 +4,7 @@ use super::brick::Brick;
 use super::units::{object, place};
 use crate::brick::records::effect::{Commitment, Item, Stamp, Step};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::heal::HealStore as _;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{Gfid, SetId, TxId};

@@ -17,6 +17,7 @@ use crate::brick::records::effect::Effect;
 use crate::brick::records::meta::Position;
 use crate::brick::set::replication::keys::keys_of;
 use crate::brick::sim::rng::Rng;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::copies::PIECE_MAX_BYTES;
 use brick::Brick;

@@ -9,6 +9,7 @@ use super::read;
 use crate::brick::records::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Stamp, Step};
 use crate::brick::records::meta::Position;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::heal::HealStore as _;
