@@ -41,7 +41,7 @@ pub enum Hint {
 /// The paths, from the volume's root, of those files that a primary on this node stores and can find.
 pub fn find(volume: &Volume, activity: &Activity, files: &[Gfid]) -> Vec<(Gfid, String)> {
     let bricks: Vec<(SetId, PathBuf)> =
-        volume.lock().open_sets().map(|set| (set.id, set.disk().path().to_owned())).collect();
+        volume.lock().open_sets().map(|set| (set.id(), set.disk().path().to_owned())).collect();
     let (deadline, mut found) = (Instant::now() + SEARCH_TIME, Vec::new());
     for (set, brick) in bricks {
         let mut wanted = HashMap::new();

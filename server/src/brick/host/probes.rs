@@ -31,13 +31,13 @@ impl Probes {
     /// Probes the open bricks that are due. Call it every second; it waits for their disks.
     pub(super) fn run(&self, volume: &Volume, round: u64) {
         // A replica that was emptied is closed and healed instead.
-        for engine in volume.lock().bricks().filter(|engine| engine.replica.is_none() && !engine.in_doubt) {
+        for engine in volume.lock().bricks().filter(|engine| engine.replica.is_none() && !engine.is_in_doubt()) {
             if !engine.disk().lost_power() && engine.store().was_emptied() {
                 engine.store().report_damage("the brick directory was emptied from outside BrickFS".to_owned());
             }
         }
         let open: BTreeMap<SetId, PathBuf> =
-            volume.lock().bricks().map(|engine| (engine.id, engine.disk().path().to_owned())).collect();
+            volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect();
         lock(&self.faults).retain(|set, _| open.contains_key(set));
         for (set, path) in open {
             if round.is_multiple_of(ROUNDS) || lock(&self.faults).contains_key(&set) {

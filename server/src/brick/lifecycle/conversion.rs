@@ -26,13 +26,13 @@ use crate::brick::set::replication::journal::{LogReading, last_run};
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::past;
 use crate::brick::set::replication::torn::Torn;
+use crate::brick::set::transactions::scan_record;
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::{EffectLog, SEGMENT_BYTES};
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::store::{BrickStore as _, WritableStore};
-use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};
 use brickfs_common::attr::Kind;
@@ -251,6 +251,6 @@ pub fn open_complete(
     let lost_power = store.lost_power() || reading.lost_at.is_some() || Torn::open(&dot_dir)?.is_torn();
     let engine =
         SetEngine::new(set.id, Box::new(store), Position::default()).map_err(|error| cannot_open(path, error))?;
-    ensure!(!lost_power && !pending_scan::is_unseen(&engine), "it has not recovered from a power loss");
+    ensure!(!lost_power && !scan_record::is_pending(&engine), "it has not recovered from a power loss");
     Ok(engine.into_store())
 }

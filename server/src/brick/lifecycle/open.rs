@@ -11,6 +11,7 @@ use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::records::format::DOT_DIR;
 use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
+use crate::brick::set::directories::inherited;
 use crate::brick::set::replication::granted::Granted;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::set::replication::journal::{LogReading, begin_run, find_lost, last_run};
@@ -21,13 +22,12 @@ use crate::brick::set::replication::past;
 use crate::brick::set::replication::payload::encode_payload;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
+use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::store::{BrickStore, WritableStore};
-use crate::brick::volume::namespace::inheritance;
-use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::recovery::replay;
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::recovery::transactions;
@@ -179,7 +179,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
         for (set, effect) in &results {
             state.clients.remember(*set, effect);
             if let Ok(engine) = state.set(*set) {
-                inheritance::note_untold_of(engine, effect);
+                inherited::note_effect(engine, effect);
             }
         }
         for (set, positions) in lost {
@@ -191,7 +191,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
         for engine in state.bricks() {
             match engine.disk().noted_clients() {
                 Ok(ids) => noted.extend(ids),
-                Err(error) => tracing::error!(set = %engine.id, "cannot list the brick's clients: {error}"),
+                Err(error) => tracing::error!(set = %engine.id(), "cannot list the brick's clients: {error}"),
             }
         }
         state.clients.expect(noted);
@@ -227,7 +227,7 @@ pub(super) fn open_set(
     let position = Position { epoch: u32::try_from(set.epoch).context("the epoch is out of range")?, seq };
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     if lost_power {
-        engine.note_lost_power();
+        power_loss::begin(&mut engine);
         engine.store().note_loss(Position::default());
     }
     engine.loss = engine.disk().loss().map_err(open_error)?;
@@ -347,11 +347,13 @@ fn open_member(
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
-    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !pending_scan::is_unseen(&engine);
+    let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !scan_record::is_pending(&engine);
     if is_whole && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }
-    engine.in_doubt = reading.lost_at.is_some() || older.is_some();
+    if reading.lost_at.is_some() || older.is_some() {
+        power_loss::expect_scan(&mut engine);
+    }
     engine.cut_write = cut_write;
     for (time, position, note) in notes {
         engine.note_at(time, position, note).map_err(open_error)?;
@@ -359,7 +361,7 @@ fn open_member(
     let recent = in_doubt(&reading).map_err(open_error)?;
     let mut scanned = find_doubtful(engine.store(), &reading, older.is_some()).map_err(open_error)?;
     if reading.lost_at.is_some() {
-        let key = pending_scan::record_before_heal(&mut engine, now);
+        let key = scan_record::write_before_heal(&mut engine, now);
         scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
     }
     let stored = ways.machine.open_index(set.id, &dot_dir)?;

@@ -14,7 +14,7 @@ use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::open::open_set;
 use crate::brick::set::SetEngine;
 use crate::brick::set::replication::SetAsk;
-use crate::brick::volume::recovery::pending_scan;
+use crate::brick::set::transactions::scan_record;
 use crate::brick::volume::replication;
 use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
@@ -44,7 +44,7 @@ fn opened(slot: &Slot) -> Option<(BrickId, u64)> {
 fn is_wiped(engine: &mut SetEngine) -> bool {
     let Some(replica) = &engine.replica else { return false };
     let is_in_sync = replica.member.map().standing(replica.me) == Some(Standing::InSync);
-    let is_whole = is_in_sync && !replica.is_to_be_made_good() && !pending_scan::is_unseen(engine);
+    let is_whole = is_in_sync && !replica.is_to_be_made_good() && !scan_record::is_pending(engine);
     engine.disk().is_wiped() || is_whole && engine.store().was_emptied()
 }
 
@@ -85,7 +85,7 @@ pub fn close_former(volume: &Volume, map: &VolumeMap, node: NodeId) {
 /// or an older copy (R7).
 pub fn close_wiped(volume: &Volume) {
     let mut state = volume.lock();
-    let wiped: Vec<SetId> = state.bricks().filter_map(|engine| is_wiped(engine).then_some(engine.id)).collect();
+    let wiped: Vec<SetId> = state.bricks().filter_map(|engine| is_wiped(engine).then_some(engine.id())).collect();
     let mut closed = Vec::new();
     for set in wiped {
         tracing::error!(volume = %state.map.name, %set, "brick is not served: {WIPED}");

@@ -149,7 +149,7 @@ fn add_lapsed(volume: &Volume, part: &mut Hello, other_locks: Vec<OwnedLock>) {
     let mut state = volume.lock();
     if state.map.has_moves() && !state.clients.has_lease(&part.client) {
         let is_here = |owned: &OwnedLock| {
-            state.bricks().any(|engine| engine.store().meta(&owned.gfid).is_ok_and(|meta| meta.home == engine.id))
+            state.bricks().any(|engine| engine.store().meta(&owned.gfid).is_ok_and(|meta| meta.home == engine.id()))
         };
         part.locks.extend(other_locks.into_iter().find(is_here));
     }

@@ -137,7 +137,7 @@ impl SetEngine {
 
     /// Deletes an object without a name.
     pub fn delete_orphan(&mut self, now: Timestamp, gfid: &Gfid) -> Result<(), Stop> {
-        if self.held.hands_over(gfid) || self.transit.is_sealed(gfid) {
+        if self.held().hands_over(gfid) || self.transit.is_sealed(gfid) {
             return Ok(());
         }
         if !self.store.is_orphan(gfid) {

@@ -4,6 +4,7 @@
 
 pub mod admission;
 pub mod commit;
+pub mod directories;
 pub mod effects;
 pub mod replication;
 mod stop;
@@ -11,20 +12,20 @@ mod store;
 pub mod transactions;
 
 use crate::brick::host::status::ReadError;
-use crate::brick::records::effect::{Claim, Commitment, Effect, Note, Outcome, Place, Stamp, Step};
+use crate::brick::records::effect::{Claim, Effect, Note, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::admission::transit::Transit;
+use crate::brick::set::directories::Directories;
 use crate::brick::set::replication::Replica;
 use crate::brick::set::replication::overwrites::{Overwriting, overwritten};
-use crate::brick::set::transactions::held::Held;
+use crate::brick::set::transactions::Transactions;
 use crate::brick::store::WritableStore;
-use crate::brick::volume::recovery::outbox::{Doubt, Undecided};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::BTreeMap;
 pub use stop::{Retry, Stop};
 pub use store::Repair;
 
@@ -35,47 +36,6 @@ pub struct Asker {
     pub client: ClientId,
     /// Its request number.
     pub request: u64,
-}
-
-/// A transaction that this set has committed and others may not have finished on their disks.
-pub struct Committed {
-    /// The others, with what they have to do, and the change here.
-    pub commitment: Commitment,
-    /// How far it has come.
-    pub stage: Stage,
-    /// The others are being told to finish.
-    pub is_busy: bool,
-    /// In which life (`SetEngine::life`) each of the others did what it was told last.
-    pub lives: BTreeMap<SetId, u64>,
-}
-
-/// ```text
-/// Finishing --all finished--> Finished --barrier--> Flushed --barrier, release--> Released --barrier--> (forgotten)
-/// ```
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
-    /// Some participant has not answered.
-    Finishing,
-    /// All have finished, not all of it is on the disks.
-    Finished,
-    /// All is on the disks, and this set has written so: nobody is told to finish again, not even after a
-    /// restart, because who has let go what it parked would do it over what came later.
-    Flushed,
-    /// All have let go what they had parked, not all of that is on the disks.
-    Released,
-}
-
-/// What a directory's home is to be told: at once one thing only, for what is told later to arrive later.
-#[derive(Clone, Copy, Default)]
-pub struct Touch {
-    /// When entries changed last.
-    pub time: Timestamp,
-    /// Counts the changes.
-    pub changes: u64,
-    /// The home is being told.
-    pub is_sent: bool,
-    /// It may have been told before, or others may have told it of later changes.
-    pub is_late: bool,
 }
 
 /// What a dentry set knows of a name by itself.
@@ -92,39 +52,14 @@ pub enum Look {
 
 /// The engine of one set.
 pub struct SetEngine {
-    /// The set.
-    pub id: SetId,
+    id: SetId,
+    transactions: Transactions,
+    directories: Directories,
     /// The brick.
     store: Box<dyn WritableStore>,
-    /// What transactions hold here.
-    pub held: Held,
-    /// Transactions of this set that are being decided in this process.
-    pub undecided: BTreeMap<TxId, Undecided>,
-    /// Transactions of this set that are decided and not yet forgotten.
-    pub committed: BTreeMap<TxId, Committed>,
-    /// Counts closings of directories, and changes of what their children inherit, over restarts too:
-    /// what a materialise asked before is void.
-    pub closings: u64,
-    /// Which process over this brick this is: what was done in another one a power loss may have undone.
-    pub life: u64,
-    /// Counts what transactions did to names here, over restarts too: a claim that was denied before is
-    /// not the claim that was made since, even if it reads the same.
-    pub name_changes: u64,
-    /// Directories of which the homes have not been told yet that entries changed here.
-    pub touches: BTreeMap<Gfid, Touch>,
-    /// Directories homed here of which other sets may not know yet what children inherit.
-    pub untold: BTreeSet<Gfid>,
     /// Sets that are the homes of directories of which copies were made here, with how many, since these sets were flushed
     /// last: what is synced here would be without its directory if they lost power (PROTOCOL 35).
     pub unflushed_homes: BTreeMap<SetId, u64>,
-    /// Power may have been lost, and not all has been looked through: a directory that was removed may be here again, so
-    /// that its home is asked whether it lives.
-    pub in_doubt: bool,
-    /// What other sets decided before a loss of power may be missing here (PROTOCOL 8).
-    pub doubt: Doubt,
-    /// Places where this set has something that their dentry sets may know nothing of, because those lost power: to be
-    /// looked at.
-    pub strays: BTreeSet<Place>,
     /// Effects applied in this process, and how many of them a barrier has passed.
     pub applied: u64,
     /// See `applied`.
@@ -154,19 +89,10 @@ impl SetEngine {
     pub fn new(id: SetId, store: Box<dyn WritableStore>, position: Position) -> Result<SetEngine, Errno> {
         let mut engine = SetEngine {
             id,
+            transactions: Transactions::default(),
+            directories: Directories::default(),
             store,
-            held: Held::default(),
-            undecided: BTreeMap::new(),
-            committed: BTreeMap::new(),
-            closings: 0,
-            life: 0,
-            name_changes: 0,
-            touches: BTreeMap::new(),
-            untold: BTreeSet::new(),
             unflushed_homes: BTreeMap::new(),
-            in_doubt: false,
-            doubt: Doubt::default(),
-            strays: BTreeSet::new(),
             applied: 0,
             flushed: 0,
             has_written: false,
@@ -180,36 +106,13 @@ impl SetEngine {
             admission: Default::default(),
             position,
         };
-        engine.read_transactions()?;
+        transactions::load(&mut engine)?;
         Ok(engine)
     }
 
-    /// Takes over from the brick what transactions left on it: at the start, and when this member begins to lead.
-    pub fn read_transactions(&mut self) -> Result<(), Errno> {
-        let mut held = Held::default();
-        let parts = self.store.pending_parts()?;
-        let finished: HashSet<TxId> = parts.iter().filter(|part| part.is_finished).map(|part| part.tx).collect();
-        for part in parts {
-            match finished.contains(&part.tx) {
-                true => held.hold_finished(part.tx, part.coordinator, part.items),
-                false => held.hold_recorded(part.tx, part.coordinator, part.items, 1),
-            }
-        }
-        let stage = |is_flushed| if is_flushed { Stage::Flushed } else { Stage::Finishing };
-        let commits = self.store.commits()?.into_iter();
-        self.committed = commits
-            .map(|(tx, commitment, is_flushed)| {
-                (tx, Committed { commitment, stage: stage(is_flushed), is_busy: false, lives: BTreeMap::new() })
-            })
-            .collect();
-        self.held = held;
-        self.restore_transit();
-        self.undecided.clear();
-        self.touches.clear();
-        self.untold.clear();
-        let seq = self.next_stamp(Timestamp::default()).position.seq;
-        (self.closings, self.life, self.name_changes) = (seq - 1, seq - 1, seq);
-        Ok(())
+    /// The number of the set.
+    pub fn id(&self) -> SetId {
+        self.id
     }
 
     /// What replies say of the state that this set stands on: another number than before says that changes which no flush
@@ -367,9 +270,9 @@ impl SetEngine {
 
     /// What this dentry set knows of a name.
     pub fn look(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Stop> {
-        if !self.held.is_empty() {
+        if !self.held().is_empty() {
             let place = Place { parent: parent.0, name: name.to_vec() };
-            if let Some(tx) = self.held.name_holder(&place) {
+            if let Some(tx) = self.held().name_holder(&place) {
                 return Ok(Look::Held(tx));
             }
         }
@@ -380,13 +283,13 @@ impl SetEngine {
     pub fn look_below(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Stop> {
         match self.native(parent, name)? {
             // That it lost this name may be lost, and was seen by who claims it: looking through the brick decides.
-            Some(_) if self.in_doubt && self.store.claim(parent, name)?.is_some() => Err(Stop::UNAVAILABLE),
+            Some(_) if self.is_in_doubt() && self.store.claim(parent, name)?.is_some() => Err(Stop::UNAVAILABLE),
             // A file with very many names gets some of them before it has arrived.
-            Some(meta) if meta.home != self.id && self.held.brings(&meta.gfid) => Err(Stop::UNAVAILABLE),
+            Some(meta) if meta.home != self.id && self.held().brings(&meta.gfid) => Err(Stop::UNAVAILABLE),
             Some(meta) => Ok(Look::Native(meta)),
             None => match self.store.claim(parent, name) {
                 // Its coordinator has lost that with the power, and denies the claim: no absence (N2).
-                Ok(claim) if self.held.gives_back(parent, name, claim) => Err(Stop::UNAVAILABLE),
+                Ok(claim) if self.held().gives_back(parent, name, claim) => Err(Stop::UNAVAILABLE),
                 Ok(claim) => Ok(claim.map_or(Look::Absent, Look::Claim)),
                 Err(error) => {
                     let path = self.store.shown_path(parent, name);
@@ -413,8 +316,8 @@ impl SetEngine {
 
     /// The transaction that closes a directory.
     pub fn closer_of(&self, dir: &Gfid) -> Option<TxId> {
-        let tx = self.held.object_holder(dir)?;
-        self.held.get(&tx)?.items.iter().any(|item| closes(item, dir)).then_some(tx)
+        let tx = self.held().object_holder(dir)?;
+        self.held().get(&tx)?.items.iter().any(|item| closes(item, dir)).then_some(tx)
     }
 
     /// Whether a directory has an entry that is homed here; copies of subdirectories do not count: their

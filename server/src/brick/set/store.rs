@@ -1,7 +1,7 @@
 //! What code outside the set may do with its brick besides `commit`: read it, and make the repairs that are no effects.
 
 use super::SetEngine;
-use crate::brick::records::effect::{Effect, Stamp, Step};
+use crate::brick::records::effect::Effect;
 use crate::brick::store::{BrickStore, WritableStore};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -13,8 +13,6 @@ pub enum Repair<'a> {
     FileHandle(&'a Gfid, &'a Gfid, &'a [u8]),
     /// Removes the handle of a directory that is gone.
     DanglingHandle(&'a Gfid),
-    /// Rewrites the record of a transaction.
-    Record(&'a Step, &'a Stamp),
     /// Gives a key the content that it has on another replica.
     TakeOver(&'a Key, &'a [u8]),
     /// Removes names that another replica does not have.
@@ -47,7 +45,6 @@ impl SetEngine {
         match repair {
             Repair::FileHandle(gfid, parent, name) => self.store.heal_file_handle(gfid, parent, name),
             Repair::DanglingHandle(dir) => self.store.drop_dir_handle(dir),
-            Repair::Record(step, at) => self.store.apply(step, at),
             Repair::TakeOver(key, content) => self.store.take_over(key, content),
             Repair::TakeOut(names) => self.store.take_out(names),
         }

@@ -7,6 +7,8 @@ use super::stripes::pieces;
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::records::meta::Position;
 use crate::brick::set::admission::rules::PeerAccess;
+use crate::brick::set::transactions::coordinator::TxState;
+use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::store::TouchedAt;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;
@@ -70,6 +72,24 @@ pub enum PeerCall {
 }
 
 impl PeerCall {
+    /// How far a set must have recovered from a power loss to answer correctly.
+    pub fn needed_phase(&self) -> Phase {
+        match self {
+            PeerCall::Confirm { .. } => Phase::Naming,
+            PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::LockRenames { .. } => Phase::Settled,
+            PeerCall::Describe { .. } | PeerCall::HasDir { .. } | PeerCall::MakeCopies { .. } => Phase::Settled,
+            PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } | PeerCall::Follow { .. } => Phase::Settled,
+            PeerCall::MakeLostAndFound { .. } => Phase::Settled,
+            PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Inherit { .. } => Phase::Asking,
+            // What was let go would look like lost, were it asked for before and answered after that.
+            PeerCall::Release { .. } => Phase::Naming,
+            PeerCall::AccessAcl { .. } => Phase::Asking,
+            PeerCall::Await { .. } | PeerCall::Finish { .. } => Phase::Asking,
+            PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
+            PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
+        }
+    }
+
     /// Whether its answer may have to wait for the end of a transaction.
     pub fn may_wait(&self) -> bool {
         match self {
@@ -102,17 +122,6 @@ pub struct Described {
     pub name: Vec<u8>,
     /// What a copy has of it.
     pub copy: CopyOf,
-}
-
-/// What became of a transaction, as its coordinator knows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TxState {
-    /// It is committed.
-    Committed,
-    /// It is not decided yet.
-    Undecided,
-    /// Nothing is known of it, and it will never be committed (presumed abort).
-    Unknown,
 }
 
 /// The answer to a `PeerCall`.

@@ -16,9 +16,11 @@ use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::admission::space::Room;
 use crate::brick::set::commit::{Change, Results};
+use crate::brick::set::directories::inherited;
 use crate::brick::set::replication::Replica;
+use crate::brick::set::transactions::power_loss::Phase;
+use crate::brick::set::transactions::{Context, power_loss};
 use crate::brick::set::{Asker, SetEngine, Stop};
-use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::recovery::transactions;
 use brickfs_common::attr::Kind;
 use brickfs_common::attr::{Attr, Timestamp};
@@ -122,7 +124,7 @@ impl State {
 
     /// Serves the brick of a set that was opened after the volume.
     pub fn put_brick(&mut self, engine: SetEngine) {
-        let (at, mut devices) = (usize::from(engine.id.0), self.devices.to_vec());
+        let (at, mut devices) = (usize::from(engine.id().0), self.devices.to_vec());
         devices.resize(self.sets.len(), None);
         devices[at] = engine.replica.is_none().then(|| engine.disk().device());
         self.devices = devices.into();
@@ -174,6 +176,19 @@ impl State {
             Some(Slot::Failed(_) | Slot::Elsewhere) => Err(Errno::EIO.into()),
             None => Err(Errno::ESTALE.into()),
         }
+    }
+
+    /// As `set`, for work on names: `Retry` while the set recovers from a power loss or is frozen for a layout change.
+    pub fn settled(&mut self, set: SetId) -> Result<&mut SetEngine, Stop> {
+        let engine = self.set(set)?;
+        power_loss::require(engine, Phase::Settled)?;
+        Ok(engine)
+    }
+
+    /// A set together with what its transactions need to know of the shard.
+    pub fn set_in_context(&mut self, set: SetId) -> Result<(&mut SetEngine, Context), Stop> {
+        let context = self.peer_context();
+        Ok((self.set(set)?, context))
     }
 
     /// The sets that are decided about here.
@@ -251,13 +266,16 @@ impl State {
         {
             self.world.run_blocking(flush);
         }
-        inheritance::log_untold(self, set);
+        let now = self.now();
+        if let Ok(engine) = self.set(set) {
+            inherited::log_pending(engine, now);
+        }
     }
 
     /// Whether a set is led here that was not by the epochs that a client knows.
     pub fn has_begun_to_lead_since(&mut self, epochs: &[u64]) -> bool {
         self.bricks().any(|engine| {
-            let known = epoch_of(epochs, engine.id);
+            let known = epoch_of(epochs, engine.id());
             engine.replica.as_ref().is_some_and(|replica| replica.is_primary() && replica.since_epoch > known)
         })
     }

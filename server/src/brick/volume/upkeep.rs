@@ -95,7 +95,7 @@ fn forget_ended(state: &mut State) {
     for id in state.clients.ended.clone() {
         for engine in state.bricks() {
             if let Err(error) = engine.disk().forget_client(&id) {
-                tracing::warn!(client = %id, set = %engine.id, "cannot remove the client's record: {error}");
+                tracing::warn!(client = %id, set = %engine.id(), "cannot remove the client's record: {error}");
             }
         }
         // After its record: were it the other way round, a restart in between would believe its greeting.

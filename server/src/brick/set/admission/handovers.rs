@@ -3,7 +3,7 @@
 use super::transit::{Dirty, Leaving, Transit, Withheld};
 use crate::brick::records::effect::{Item, Place};
 use crate::brick::records::handover::Role;
-use crate::brick::set::{SetEngine, Stage, Stop};
+use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::ids::{ClientId, Gfid, TxId};
 use std::collections::BTreeSet;
 
@@ -16,14 +16,14 @@ impl SetEngine {
     /// Rebuilds what is in transit from the transactions on the brick.
     pub(in crate::brick::set) fn restore_transit(&mut self) {
         let mut transit = Transit { map: self.transit.map.take(), has_garbage: true, ..Transit::default() };
-        for (tx, committed) in self.committed.iter().filter(|(_, it)| it.stage == Stage::Finishing) {
-            if let Some((_, gfid, _)) = committed.commitment.handover() {
-                transit.leaving.insert(gfid, Leaving::new(*tx, true));
-                transit.withheld.insert(*tx, Withheld::Recovered);
+        for (tx, commitment) in self.coordinator().unfinished() {
+            if let Some((_, gfid, _)) = commitment.handover() {
+                transit.leaving.insert(gfid, Leaving::new(tx, true));
+                transit.withheld.insert(tx, Withheld::Recovered);
             }
         }
-        for (tx, _) in self.held.decided_elsewhere(self.id) {
-            let finished = self.held.get(&tx).filter(|holding| holding.is_finished);
+        for (tx, _) in self.held().decided_elsewhere(self.id) {
+            let finished = self.held().get(&tx).filter(|holding| holding.is_finished);
             for (gfid, arrival) in finished.iter().flat_map(|holding| &holding.items).filter_map(Item::arrival) {
                 transit.await_holders(gfid, &arrival.holders);
             }

@@ -60,7 +60,7 @@ impl Capacity {
     fn of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> Capacity {
         let (member, own) = (engine.replica.as_ref().map(|replica| &replica.member), engine.store.limits());
         let others = member.into_iter().flat_map(|it| it.disks_of_others()).map(|(_, it)| (it.free, it.total_inodes));
-        let records = (engine.held.len() + engine.committed.len()) as u64;
+        let records = (engine.held().len() + engine.coordinator().records()) as u64;
         let mut it = Capacity::of_bytes(space.total_bytes, space.available_bytes.min(engine.least_free_of_others()));
         it.limits = member.map_or(own, |member| member.limits_of_others().shared_with(own));
         for (free, total_inodes) in others.chain([(space.free(reserve_percent, member.is_some()), space.total_inodes)])
@@ -118,13 +118,13 @@ impl Capacity {
 
 /// Whether the next barriers will delete transaction records of this set.
 fn frees_records(engine: &SetEngine) -> bool {
-    let is_finished = |(tx, _): &(_, _)| engine.held.get(tx).is_some_and(|holding| holding.is_finished);
-    !engine.committed.is_empty() || engine.held.decided_elsewhere(engine.id).iter().any(is_finished)
+    let is_finished = |(tx, _): &(_, _)| engine.held().is_finished(tx);
+    engine.coordinator().records() > 0 || engine.held().decided_elsewhere(engine.id).iter().any(is_finished)
 }
 
 /// `Retry` while the records of earlier transactions take up the last inodes, so that the next one waits for them.
 pub(super) fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
-    let has_records = !engine.held.is_empty() || !engine.committed.is_empty();
+    let has_records = !engine.held().is_empty() || engine.coordinator().records() > 0;
     let is_short = has_records && Capacity::of(engine, &engine.store.space()?, 0).free_inodes < RECORD_INODES / 2;
     if is_short && frees_records(engine) { Err(Stop::UNAVAILABLE) } else { Ok(()) }
 }

@@ -181,13 +181,13 @@ impl Held {
     }
 
     /// Adds items to a transaction. The caller has seen that nothing is in the way.
-    pub fn hold(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
+    pub(super) fn hold(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
         assert!(self.blocker(&tx, &items).is_none(), "what is held is not held twice");
         self.hold_recorded(tx, coordinator, items, parts);
     }
 
     /// The same for what a brick has a record of. One that is half healed can have two for one name; it does not lead.
-    pub fn hold_recorded(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
+    pub(super) fn hold_recorded(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>, parts: u16) {
         for item in &items {
             match key(item) {
                 Key::Name(place) => drop(self.names.insert(place.clone(), tx)),
@@ -200,7 +200,7 @@ impl Held {
     }
 
     /// Adds a part of a transaction that is done here: it keeps nobody out.
-    pub fn hold_finished(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>) {
+    pub(super) fn hold_finished(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>) {
         let holding = self.holding(tx, coordinator);
         holding.is_finished = true;
         holding.items.extend(items);
@@ -217,7 +217,7 @@ impl Held {
     }
 
     /// What is done here is to be undone; false if it is not done here.
-    pub fn call_off(&mut self, tx: &TxId) -> bool {
+    pub(super) fn call_off(&mut self, tx: &TxId) -> bool {
         let is_done = self.txs.get(tx).is_some_and(|holding| holding.is_finished);
         self.off.extend(is_done.then_some(*tx));
         is_done
@@ -254,7 +254,7 @@ impl Held {
     }
 
     /// Of what is to be undone, one after which nothing was done to the same things that may be undone too.
-    pub fn next_off(&mut self) -> Option<TxId> {
+    pub(super) fn next_off(&mut self) -> Option<TxId> {
         let is_last = |holding: &Holding| !self.txs.values().any(|other| holding.is_before(other));
         let tx = *self.off.iter().find(|tx| self.txs.get(tx).is_some_and(is_last))?;
         self.off.take(&tx)
@@ -268,6 +268,11 @@ impl Held {
     /// Number of transactions.
     pub fn len(&self) -> usize {
         self.txs.len()
+    }
+
+    /// Whether a transaction is finished here, and only what it has parked is kept.
+    pub fn is_finished(&self, tx: &TxId) -> bool {
+        self.txs.get(tx).is_some_and(|holding| holding.is_finished)
     }
 
     /// All transactions that another set decides, with that set: what is finished here may have to be undone
@@ -285,7 +290,7 @@ impl Held {
     }
 
     /// The transaction is done here; what it parked may still be given back.
-    pub fn finish(&mut self, tx: &TxId) {
+    pub(super) fn finish(&mut self, tx: &TxId) {
         self.free_keys(tx);
         if let Some(holding) = self.txs.get_mut(tx) {
             holding.is_finished = true;
@@ -294,7 +299,7 @@ impl Held {
     }
 
     /// Forgets a transaction and wakes who waited for it.
-    pub fn release(&mut self, tx: &TxId) -> Option<Holding> {
+    pub(super) fn release(&mut self, tx: &TxId) -> Option<Holding> {
         self.free_keys(tx);
         self.off.remove(tx);
         let mut holding = self.txs.remove(tx)?;
@@ -303,7 +308,7 @@ impl Held {
     }
 
     /// Resolves when the transaction is done here; `None` if it is.
-    pub fn wait(&mut self, tx: &TxId) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn wait(&mut self, tx: &TxId) -> Option<oneshot::Receiver<()>> {
         let holding = self.txs.get_mut(tx).filter(|holding| !holding.is_finished)?;
         let (sender, receiver) = oneshot::channel();
         holding.waiters.retain(|waiter| !waiter.is_closed());

@@ -47,9 +47,9 @@ impl DiskWatch {
         engine.store().refill_ballast();
         let Ok(space) = engine.disk().space() else { return };
         if space.is_full(reserve_percent, engine.replica.is_some())
-            && self.warned_at.get(&engine.id).is_none_or(|at| at.elapsed() >= WARN_EVERY)
+            && self.warned_at.get(&engine.id()).is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
-            self.warned_at.insert(engine.id, Instant::now());
+            self.warned_at.insert(engine.id(), Instant::now());
             tracing::warn!(
                 brick = %engine.disk().path().display(),
                 free_bytes = space.available_bytes,
@@ -59,10 +59,10 @@ impl DiskWatch {
         }
         let Some(replica) = &engine.replica else { return };
         let (report, map) = (report_of(engine, &space, reserve_percent), replica.member.map());
-        let has_changed = self.last_report.insert(engine.id, report) != Some(report);
-        let is_for_all = self.repeated_at.get(&engine.id).is_none_or(|at| at.elapsed() >= REPEAT_EVERY);
+        let has_changed = self.last_report.insert(engine.id(), report) != Some(report);
+        let is_for_all = self.repeated_at.get(&engine.id()).is_none_or(|at| at.elapsed() >= REPEAT_EVERY);
         if is_for_all {
-            self.repeated_at.insert(engine.id, Instant::now());
+            self.repeated_at.insert(engine.id(), Instant::now());
         }
         // Only the primary needs current figures. They are sent under the volume's lock, in order with the answers.
         let is_due = |brick: &BrickId| *brick != replica.me && (is_for_all || (has_changed && *brick == map.primary));

@@ -121,10 +121,10 @@ fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<F
         if engine.failed.is_some() {
             return Err(Errno::EIO.into());
         }
-        let (device, covered) = (engine.disk().device(), (engine.id, engine.applied));
+        let (device, covered) = (engine.disk().device(), (engine.id(), engine.applied));
         match others.iter_mut().find(|other| other.device == device) {
             Some(other) => other.covered.push(covered),
-            None if device == own_device && (commits_all || engine.id == object.home) => {}
+            None if device == own_device && (commits_all || engine.id() == object.home) => {}
             None => {
                 let flush = engine.disk().flusher();
                 others.push(DeviceFlush { device, covered: vec![covered], flush });

@@ -41,10 +41,10 @@ fn begin_flushes(state: &mut State) -> BTreeMap<u64, Flush> {
     let (mut flushes, mut due) = (std::mem::take(&mut state.periodic_flushes), BTreeMap::new());
     for engine in state.bricks().filter(|engine| engine.replica.is_none() && engine.failed.is_none()) {
         let (device, end) = (engine.disk().device(), engine.next_stamp(Timestamp::default()).position);
-        if !flushes.busy.contains(&device) && flushes.ends.insert(engine.id, end) != Some(end) {
+        if !flushes.busy.contains(&device) && flushes.ends.insert(engine.id(), end) != Some(end) {
             let flush =
                 due.entry(device).or_insert_with(|| Flush { work: engine.disk().flusher(), covered: Vec::new() });
-            flush.covered.push((engine.id, engine.life, engine.applied));
+            flush.covered.push((engine.id(), engine.life(), engine.applied));
         }
     }
     flushes.busy.extend(due.keys());
@@ -55,7 +55,7 @@ fn begin_flushes(state: &mut State) -> BTreeMap<u64, Flush> {
 fn end_periodic_flush(state: &mut State, device: u64, covered: &[(SetId, u64, u64)], flushed: Result<(), Errno>) {
     state.periodic_flushes.busy.remove(&device);
     for engine in state.bricks() {
-        let Some((.., applied)) = covered.iter().find(|(set, life, _)| (*set, *life) == (engine.id, engine.life))
+        let Some((.., applied)) = covered.iter().find(|(set, life, _)| (*set, *life) == (engine.id(), engine.life()))
         else {
             continue;
         };

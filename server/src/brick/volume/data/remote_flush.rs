@@ -16,7 +16,7 @@ pub fn expect_unflushed(sets: &mut [Slot]) {
     let all: Vec<SetId> = (0..sets.len() as u16).map(SetId).collect();
     for slot in sets {
         if let Slot::Open(engine) = slot {
-            engine.unflushed_homes = all.iter().filter(|set| **set != engine.id).map(|set| (*set, 1)).collect();
+            engine.unflushed_homes = all.iter().filter(|set| **set != engine.id()).map(|set| (*set, 1)).collect();
         }
     }
 }

@@ -2,8 +2,9 @@
 //! before it is acknowledged, see `inheritance`.
 
 use super::inheritance;
-use super::inheritance::DEFAULT_ACL;
 use crate::brick::records::effect::{Outcome, Step};
+use crate::brick::set::directories::inherited;
+use crate::brick::set::directories::inherited::DEFAULT_ACL;
 use crate::brick::set::replication::capacity::{check_xattr, check_xattr_total};
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::xattrs;
@@ -29,13 +30,13 @@ pub async fn set_attr(volume: &Volume, ask: Ask, object: ObjectRef, set: SetAttr
             check_owner(&ask, &before)?;
         }
         if before.kind == Kind::Directory && (set.perm.is_some() || set.gid.is_some()) {
-            inheritance::check_untold(&mut state, object)?;
+            inherited::check_room(state.set(object.home)?, &object.gfid)?;
         }
         let reply = commit_attrs(&mut state, ask.asker, &before, set)?;
         let inherits = before.kind == Kind::Directory
             && reply.attr.as_ref().is_some_and(|after| inherited_part(&before) != inherited_part(after));
         if inherits {
-            inheritance::note_untold(&mut state, object)?;
+            inherited::note_change(state.set(object.home)?, object.gfid);
         }
         (reply, inherits)
     };
@@ -60,11 +61,11 @@ pub async fn change_xattr(
             check_owner(&ask, &state.attr_at_home(object)?)?;
         }
         if inherits {
-            inheritance::check_untold(&mut state, object)?;
+            inherited::check_room(state.set(object.home)?, &object.gfid)?;
         }
         let reply = set_xattr(&mut state, ask.asker, object, name, value, flags)?;
         if inherits {
-            inheritance::note_untold(&mut state, object)?;
+            inherited::note_change(state.set(object.home)?, object.gfid);
         }
         reply
     };

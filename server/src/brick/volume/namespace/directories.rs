@@ -3,9 +3,10 @@
 
 use super::lookup;
 use super::transaction::ATTEMPTS_MAX;
-use crate::brick::records::effect::{Effect, Place, Step};
-use crate::brick::records::handover::HandoverStep;
-use crate::brick::set::{SetEngine, Stop, Touch};
+use crate::brick::records::effect::{Effect, Place};
+use crate::brick::set::Stop;
+use crate::brick::set::directories::touches;
+use crate::brick::set::directories::touches::{Report, touched};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::{Attr, Timestamp};
@@ -37,7 +38,7 @@ pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(
     if lookup::is_open_on(volume, set, dir)? {
         return Ok(());
     }
-    if volume.is_here(set) && volume.lock().set(set)?.in_doubt {
+    if volume.is_here(set) && volume.lock().set(set)?.is_in_doubt() {
         lookup::directory(volume, dir).await?;
     }
     let mut last_gone = None;
@@ -91,7 +92,7 @@ async fn try_ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<E
 /// Answers the attributes of the directories whose homes were told, as they are after it.
 pub async fn send_touches(volume: &Volume, set: SetId, effect: &Effect) -> Vec<Attr> {
     if let Ok(engine) = volume.lock().set(set) {
-        engine.note_touches(effect, false);
+        touches::note(engine, effect, false);
     }
     let (mut away, mut attrs) = (HashSet::new(), Vec::new());
     for (dir, _) in touched(effect) {
@@ -116,9 +117,7 @@ async fn send_time(volume: &Volume, (set, dir): (SetId, Gfid), time: Timestamp, 
     else {
         return None;
     };
-    if let Some(pending) = volume.lock().set(set).ok()?.touches.get_mut(&dir).filter(|pending| pending.time == time) {
-        pending.time = Timestamp::default();
-    }
+    touches::acknowledge_time(volume.lock().set(set).ok()?, &dir, time);
     attr.map(|attr| *attr)
 }
 
@@ -127,19 +126,19 @@ async fn send_time(volume: &Volume, (set, dir): (SetId, Gfid), time: Timestamp, 
 async fn send_touch(
     volume: &Volume,
     (set, dir): (SetId, Gfid),
-    (home, touch, subdirs): Told,
+    report: Report,
     is_late: bool,
     away: &mut HashSet<SetId>,
 ) -> Option<Attr> {
-    let time = Some(touch.time).filter(|time| *time != Timestamp::default());
-    let at = TouchedAt { time, is_late: is_late || touch.is_late };
+    let Report { home, subdirs, .. } = report;
+    let at = TouchedAt { is_late: is_late || report.at.is_late, ..report.at };
     let told = volume.tell(set, home, PeerCall::Touch { dir, set, touch: at, subdirs }).await;
     if let Err(error) = &told {
         tracing::warn!(%dir, %home, "cannot yet notify a directory's home set of a change: {error}");
         away.extend((error.is_retry()).then_some(home));
     }
     if let Ok(engine) = volume.lock().set(set) {
-        engine.end_touch(&dir, &touch, told.is_ok());
+        touches::end_report(engine, &dir, &report, told.is_ok());
     }
     match told {
         Ok(PeerReply::Attr(attr)) => attr.map(|attr| *attr),
@@ -157,7 +156,7 @@ pub async fn tell_touches(volume: &Volume, set: SetId) -> Vec<Attr> {
 /// once: what others change meanwhile is told beside the caller, whose reply would else wait for as long as they go on.
 pub async fn tell_homes(volume: &Volume, set: SetId, with_late: bool) -> Vec<Attr> {
     let (mut away, mut attrs) = (HashSet::new(), Vec::new());
-    let dirs = volume.lock().set(set).map(|engine| engine.to_be_told(with_late)).unwrap_or_default();
+    let dirs = volume.lock().set(set).map(|engine| touches::due(engine, with_late)).unwrap_or_default();
     for dir in dirs {
         let Some(told) = begin_touch(&mut volume.lock(), set, dir, &away) else { continue };
         attrs.extend(send_touch(volume, (set, dir), told, true, &mut away).await);
@@ -166,9 +165,6 @@ pub async fn tell_homes(volume: &Volume, set: SetId, with_late: bool) -> Vec<Att
     attrs
 }
 
-/// Who is told what of a directory: its home, the touch, subdirectories on this set now.
-type Told = (SetId, Touch, Option<u32>);
-
 /// The home of a directory of which `set` has a copy.
 fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
     let home = if dir == Gfid::ROOT { state.map.root_home } else { state.set(set).ok()?.store().meta(&dir).ok()?.home };
@@ -176,82 +172,7 @@ fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
 }
 
 /// The home of a directory is going to be told of changes on a set, unless it is `away` or somebody else does so.
-fn begin_touch(state: &mut State, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Told> {
+fn begin_touch(state: &mut State, set: SetId, dir: Gfid, away: &HashSet<SetId>) -> Option<Report> {
     let root_home = state.map.root_home;
-    let engine = state.set(set).ok()?;
-    engine.touches.get(&dir).filter(|touch| !touch.is_sent)?;
-    let meta = engine.store().meta(&dir).ok();
-    let touch = engine.touches.get_mut(&dir)?;
-    let home = if dir == Gfid::ROOT { Some(root_home) } else { meta.as_ref().map(|meta| meta.home) };
-    let Some(home) = home.filter(|home| *home != set) else {
-        // It is homed here, or gone.
-        engine.touches.remove(&dir);
-        return None;
-    };
-    if away.contains(&home) {
-        touch.is_late = true;
-        return None;
-    }
-    touch.is_sent = true;
-    Some((home, *touch, meta.map(|meta| meta.subdirs)))
-}
-
-impl SetEngine {
-    /// Homes are to be told of what an effect touched, now or long ago (`is_late`).
-    pub fn note_touches(&mut self, effect: &Effect, is_late: bool) {
-        for (dir, _) in touched(effect) {
-            let touch = self.touches.entry(dir).or_insert(Touch { is_late: true, ..Touch::default() });
-            // A handover changes a count of subdirectories and no time.
-            if !effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
-                touch.is_late &= is_late;
-                // So does a participant of a transaction: see `recount_steps`.
-                if !effect.steps.iter().any(|step| matches!(step, Step::TouchFrom { .. })) {
-                    touch.time = touch.time.max(effect.time);
-                }
-            }
-            touch.changes += 1;
-        }
-    }
-
-    /// The home of a directory is to be sent this set's count of subdirectories, without a time.
-    pub fn note_recount(&mut self, dir: Gfid) {
-        self.touches.entry(dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
-    }
-
-    /// The steps by which a participant of a transaction updates subdirectory counts. The directories keep their times:
-    /// the coordinator has set these before its reply, and a participant may finish much later.
-    pub fn recount_steps(&mut self, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Stop> {
-        let mut steps = Vec::new();
-        for step in self.touch_steps(changes)? {
-            let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };
-            let touch = TouchedAt { time: Some(self.store().attr(&Gfid(gfid))?.mtime), is_late: false };
-            steps.extend([step, Step::TouchFrom { gfid, set: self.id, touch, subdirs: None }]);
-        }
-        Ok(steps)
-    }
-
-    /// The directories whose homes nobody is telling yet.
-    pub fn to_be_told(&self, with_late: bool) -> Vec<Gfid> {
-        let waiting = self.touches.iter().filter(|(_, touch)| !touch.is_sent && (with_late || !touch.is_late));
-        waiting.map(|(dir, _)| *dir).collect()
-    }
-
-    /// A home was told, or not.
-    fn end_touch(&mut self, dir: &Gfid, told: &Touch, is_told: bool) {
-        let Some(touch) = self.touches.get_mut(dir) else { return };
-        touch.is_sent = false;
-        touch.is_late |= !is_told;
-        if is_told && touch.changes == told.changes {
-            self.touches.remove(dir);
-        }
-    }
-}
-
-/// Directories that an effect touched.
-pub fn touched(effect: &Effect) -> impl Iterator<Item = (Gfid, Option<u32>)> + '_ {
-    effect.steps.iter().filter_map(|step| match step {
-        Step::TouchDir { gfid, subdirs } => Some((Gfid(*gfid), *subdirs)),
-        Step::Handover(HandoverStep::Restore { gfid, subdirs: subdirs @ Some(_), .. }) => Some((*gfid, *subdirs)),
-        _ => None,
-    })
+    touches::start_report(state.set(set).ok()?, root_home, dir, away)
 }

@@ -8,25 +8,21 @@
 //! ```
 //! A copy ignores a message that is older than its state.
 
-use crate::brick::records::effect::{CopyOf, Effect, Outcome, Step};
-use crate::brick::records::handover::HandoverStep;
+use crate::brick::records::effect::{CopyOf, Outcome};
 use crate::brick::records::meta::Position;
+use crate::brick::set::directories::inherited;
+use crate::brick::set::directories::inherited::{describe_copy, perm_of};
 use crate::brick::set::{SetEngine, Stop};
-use crate::brick::volume::peer::describe_copy;
 use crate::brick::volume::{PeerCall, PeerReply, Ran, State, Volume};
-use brickfs_common::attr::{Kind, Timestamp};
+use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 
-/// Name of the default ACL.
-pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 /// So often a copy may say that it knows something newer, before the directory is left to the next barrier.
 const TRIES_MAX: usize = 8;
-/// Directories of a set of which others may not know, beyond which no further one is changed.
-const UNTOLD_MAX: usize = 16_384;
 
 /// Tells all other sets, in parallel, what children of a directory inherit. One that cannot be told keeps none of the others from
 /// hearing it.
@@ -66,7 +62,12 @@ async fn pass_on_except(volume: &Volume, object: ObjectRef, away: &mut BTreeSet<
         match newest {
             // Some have heard this, others what was before: all hear of it once more.
             Some(copy) if Some(copy.position) != position => {}
-            Some(copy) => return note_told(&mut volume.lock(), object, copy.position),
+            Some(copy) => {
+                return volume
+                    .lock()
+                    .set(object.home)
+                    .map(|home| inherited::acknowledge(home, &object.gfid, copy.position));
+            }
             None => return Ok(()),
         }
     }
@@ -89,7 +90,7 @@ async fn pass_on_to(volume: &Volume, set: SetId, object: ObjectRef, newest: &mut
 /// Answers a request that ran before. Not all sets may have heard of what it changed.
 pub async fn answer_again(volume: &Volume, fop: &Fop, request: u64, outcome: &Outcome) -> Ran {
     if let Fop::SetAttr { object, .. } | Fop::SetXattr { object, .. } | Fop::RemoveXattr { object, .. } = fop
-        && volume.lock().set(object.home)?.untold.contains(&object.gfid)
+        && inherited::pending(volume.lock().set(object.home)?).contains(&object.gfid)
     {
         pass_on(volume, *object).await?;
     }
@@ -119,87 +120,15 @@ pub async fn ask_what_is_inherited(volume: &Volume, set: SetId, dir: ObjectRef) 
         let mut state = volume.lock();
         let now = state.now();
         // Where the home has lost more than this set, it tells when it is looked through itself.
-        inherit(state.set(set)?, now, &described.copy)?;
-    }
-    Ok(())
-}
-
-/// This set's copy of a directory, if it has one, takes over what children inherit.
-pub fn inherit(engine: &mut SetEngine, time: Timestamp, copy: &CopyOf) -> Result<PeerReply, Stop> {
-    let gfid = Gfid(copy.gfid);
-    if !engine.store().has_dir(&gfid)? {
-        // One that is on its way here may have been described before the change.
-        engine.closings += 1;
-        return Ok(PeerReply::Done);
-    }
-    if gfid == Gfid::ROOT && engine.transit().has_moves() && engine.store().meta(&gfid)?.home != copy.home {
-        // The position of this copy is that of an earlier home of the root.
-        let redirect = Step::Handover(HandoverStep::Redirect { gfid, home: copy.home });
-        engine.commit(None, time, vec![redirect], Default::default())?;
-    }
-    let meta = engine.store().meta(&gfid)?;
-    // A message that was late: what it says may have changed since.
-    if meta.position > copy.position {
-        return Ok(PeerReply::Busy);
-    }
-    if describe_copy(engine, &gfid, &meta)? != (CopyOf { home: engine.id, ..copy.clone() }) {
-        engine.commit(None, time, vec![Step::Inherit { copy: copy.clone() }], Default::default())?;
-    }
-    Ok(PeerReply::Done)
-}
-
-/// Other sets may not know what an effect of this set's log has changed for children of directories.
-pub fn note_untold_of(engine: &mut SetEngine, effect: &Effect) {
-    for step in &effect.steps {
-        let gfid = match step {
-            Step::SetAttr { gfid, perm, gid, .. } if perm.is_some() || gid.is_some() => Gfid(*gfid),
-            Step::Xattr { gfid, name, .. } if name == DEFAULT_ACL => Gfid(*gfid),
-            _ => continue,
-        };
-        if engine.store().meta(&gfid).is_ok_and(|meta| meta.kind == Kind::Directory) {
-            engine.untold.insert(gfid);
-        }
-    }
-}
-
-/// The other sets have to hear what children of this directory inherit.
-pub fn note_untold(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
-    state.set(object.home)?.untold.insert(object.gfid);
-    Ok(())
-}
-
-/// Before a change that children may inherit: too many that wait for a set that is away wait with their clients.
-pub fn check_untold(state: &mut State, object: ObjectRef) -> Result<(), Stop> {
-    let untold = &state.set(object.home)?.untold;
-    if untold.len() < UNTOLD_MAX || untold.contains(&object.gfid) { Ok(()) } else { Err(Stop::UNAVAILABLE) }
-}
-
-/// A log was turned: what it said of changes that copies do not know is said again.
-pub fn log_untold(state: &mut State, set: SetId) {
-    let time = state.now();
-    let Ok(engine) = state.set(set) else { return };
-    for gfid in engine.untold.clone() {
-        let Ok(attr) = engine.store().attr(&gfid) else { continue };
-        let step = perm_of(gfid, Some(attr.perm));
-        if let Err(error) = engine.commit(None, time, vec![step], Default::default()) {
-            tracing::error!(%set, %gfid, "cannot log a pending change of inherited attributes, so a restart would lose it: {error}");
-        }
-    }
-}
-
-/// All sets know what was so at a position of the directory. Unless it has changed since: then they hear of that.
-fn note_told(state: &mut State, object: ObjectRef, position: Position) -> Result<(), Stop> {
-    let engine = state.set(object.home)?;
-    if engine.store().meta(&object.gfid).is_ok_and(|meta| meta.position == position) {
-        engine.untold.remove(&object.gfid);
+        inherited::update_copy(state.set(set)?, now, &described.copy)?;
     }
     Ok(())
 }
 
 fn all_untold(state: &mut State) -> Vec<ObjectRef> {
     let of = |engine: &mut SetEngine| {
-        let home = engine.id;
-        engine.untold.iter().map(|gfid| ObjectRef { gfid: *gfid, home }).collect::<Vec<_>>()
+        let home = engine.id();
+        inherited::pending(engine).iter().map(|gfid| ObjectRef { gfid: *gfid, home }).collect::<Vec<_>>()
     };
     state.open_sets().flat_map(of).collect()
 }
@@ -213,7 +142,7 @@ fn describe(state: &mut State, object: ObjectRef) -> Result<Option<CopyOf>, Stop
     };
     let engine = state.set(object.home)?;
     if !is_directory {
-        engine.untold.remove(&object.gfid);
+        inherited::forget(engine, &object.gfid);
         return Ok(None);
     }
     let meta = engine.store().meta(&object.gfid)?;
@@ -229,9 +158,4 @@ fn describe_after(state: &mut State, object: ObjectRef, position: Position) -> R
         state.set(object.home)?.commit(None, time, vec![perm_of(object.gfid, None)], Default::default())?;
     }
     describe(state, object)
-}
-
-/// A change of the permission bits, or of nothing.
-fn perm_of(gfid: Gfid, perm: Option<u32>) -> Step {
-    Step::SetAttr { gfid: gfid.0, perm, uid: None, gid: None, size: None, atime: None, mtime: None }
 }

@@ -7,6 +7,7 @@ use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction, unnamed};
 use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Step};
 use crate::brick::set::Retry;
+use crate::brick::set::transactions::{participant, power_loss};
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::{Ask, Ran, Volume, known};
 use brickfs_common::attr::Kind;
@@ -104,10 +105,10 @@ fn commit_link(
         return Ok(None);
     }
     let place = Place::new(new_parent.gfid, new_name);
-    if let Some(gfid) = engine.awaited_at(&tx.id, &place, Some(object.gfid)) {
+    if let Some(gfid) = participant::awaited_at(engine, &tx.id, &place, Some(object.gfid)) {
         return Err(NotPrepared::Busy(object.home, vec![Item::Drop { place, gfid }]));
     }
-    engine.check_way(&place, &[])?;
+    power_loss::check_way(engine, &place, &[])?;
     let mut steps = vec![Step::Link { gfid: object.gfid.0, place: Place::new(new_parent.gfid, new_name) }];
     steps.extend(engine.touch_steps(&[(new_parent.gfid, 0)])?);
     let outcome = Outcome { object: known(object), parent: known(new_parent), ..Outcome::default() };

@@ -5,7 +5,6 @@ use super::lookup;
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::store::NameReader;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{State, Volume, done};
 use brickfs_common::attr::Kind;
@@ -149,11 +148,11 @@ pub async fn read_dir(
 ) -> Result<FopReply, Stop> {
     let holders = {
         let mut state = volume.lock();
-        let engine = outbox::settled(&mut state, set)?;
-        if engine.held.is_empty() || volume.is_without_lease {
+        let engine = state.settled(set)?;
+        if engine.held().is_empty() || volume.is_without_lease {
             Vec::new()
         } else {
-            engine.held.holders_in(&directory.gfid)
+            engine.held().holders_in(&directory.gfid)
         }
     };
     for tx in holders {
@@ -261,7 +260,7 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
     let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
     // While the names of a file are moving, neither set has its link count.
-    let is_moving = engine.transit().may_have_left(&meta.gfid) || engine.held.brings(&meta.gfid);
+    let is_moving = engine.transit().may_have_left(&meta.gfid) || engine.held().brings(&meta.gfid);
     let attr = if plus && !is_moving { engine.store().attr(&meta.gfid).ok() } else { None };
     if state.is_without_lease && is_replaced(state, meta.gfid, &name, parent) {
         return Ok(None);
@@ -272,7 +271,7 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
 /// Whether a committed transaction that was not waited for has given this name to another object, whose home lists it.
 fn is_replaced(state: &mut State, gfid: Gfid, name: &Name, parent: Gfid) -> bool {
     let (set, place) = (state.dentry_set(&parent, name), Place::new(parent, name));
-    let Some(tx) = state.set(set).ok().and_then(|engine| engine.held.name_holder(&place)) else { return false };
+    let Some(tx) = state.set(set).ok().and_then(|engine| engine.held().name_holder(&place)) else { return false };
     matches!(leaseless_reads::committed_claim(state, set, tx, &place), Ok(Some(claim)) if claim.gfid != gfid.0)
 }
 

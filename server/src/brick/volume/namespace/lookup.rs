@@ -2,10 +2,10 @@
 
 use super::transaction::ATTEMPTS_MAX;
 use crate::brick::records::effect::{Claim, Old, Place};
+use crate::brick::set::transactions::coordinator::TxState;
+use crate::brick::set::transactions::participant;
 use crate::brick::set::{Look, Stop};
-use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::owner::owner_of;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Volume, done, replication};
 use brickfs_common::attr::{Attr, Kind};
@@ -82,7 +82,7 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
     loop {
         let (look, name_changes) = {
             let mut state = volume.lock();
-            let engine = outbox::settled(&mut state, set)?;
+            let engine = state.settled(set)?;
             if engine.transit().map.is_some() {
                 engine.transit().check_owner(set, &Place::new(parent, name))?;
             }
@@ -90,7 +90,7 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
                 true => engine.look_below(&parent, name.as_bytes())?,
                 false => engine.look(&parent, name.as_bytes())?,
             };
-            (look, engine.name_changes)
+            (look, engine.name_changes())
         };
         match look {
             Look::Held(tx) if volume.is_without_lease => {
@@ -100,7 +100,7 @@ async fn see_here(volume: &Volume, set: SetId, parent: Gfid, name: &Name, waits:
                 }
             }
             Look::Held(tx) => below = outcome_of(volume, set, tx, waits).await?,
-            other => return Ok((crate::brick::volume::peer::old_of(other), name_changes)),
+            other => return Ok((participant::old_of(other), name_changes)),
         }
     }
 }
@@ -146,7 +146,7 @@ async fn ask_home(
 
 /// What a name that a transaction holds is now: true, what it was before; false, look again.
 pub async fn outcome_of(volume: &Volume, set: SetId, tx: TxId, waits: bool) -> Result<bool, Stop> {
-    let Some(coordinator) = volume.lock().set(set)?.held.get(&tx).map(|h| h.coordinator) else { return Ok(false) };
+    let Some(coordinator) = volume.lock().set(set)?.held().get(&tx).map(|h| h.coordinator) else { return Ok(false) };
     match volume.peer(coordinator, PeerCall::Ask { tx }).await? {
         PeerReply::Tx(TxState::Undecided) if !waits => return Ok(true),
         PeerReply::Tx(TxState::Unknown) => {
@@ -161,7 +161,7 @@ pub async fn outcome_of(volume: &Volume, set: SetId, tx: TxId, waits: bool) -> R
 
 /// Waits until a transaction is done on a set.
 pub async fn wait_for(volume: &Volume, set: SetId, tx: TxId) -> Result<(), Stop> {
-    let receiver = volume.lock().set(set)?.held.wait(&tx);
+    let receiver = participant::wait(volume.lock().set(set)?, &tx);
     if let Some(receiver) = receiver {
         // The sender is dropped with the volume, or when another member leads the set.
         receiver.await.map_err(|_| Stop::UNAVAILABLE)?;
@@ -260,7 +260,7 @@ pub fn is_open_on(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<bool, S
     }
     let mut state = volume.lock();
     let engine = state.set(set)?;
-    Ok(!engine.in_doubt && matches!(engine.takes_entries(&dir.gfid)?, Ok(true)))
+    Ok(!engine.is_in_doubt() && matches!(engine.takes_entries(&dir.gfid)?, Ok(true)))
 }
 
 /// Finds the object that a name leads to, for its home to coordinate a change.

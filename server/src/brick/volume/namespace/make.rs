@@ -8,7 +8,6 @@ use crate::brick::records::effect::{Claim, Effect, NewObject, Outcome, Place, St
 use crate::brick::set::{Look, Retry, Stop};
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::acl::compute_inherited;
 use brickfs_common::attr::{Kind, without_suidgid};
@@ -148,7 +147,7 @@ async fn make_existing(volume: &Volume, ask: &Ask, parent: ObjectRef, found: &Fo
 fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Claim, u64)>) -> Result<Attempt, Stop> {
     let (parent, name) = (order.parent.gfid, order.name);
     let mut steps = Vec::with_capacity(3);
-    let engine = outbox::settled(state, set)?;
+    let engine = state.settled(set)?;
     if engine.transit().map.is_some() {
         engine.transit().check_owner(set, &Place::new(parent, name))?;
     }
@@ -158,7 +157,7 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
     }
     match engine.look(&parent, name.as_bytes())? {
         Look::Absent => {}
-        Look::Claim(claim) if denied == Some((claim, engine.name_changes)) => {
+        Look::Claim(claim) if denied == Some((claim, engine.name_changes())) => {
             steps.push(Step::DropClaim { place: Place::new(parent, name), gfid: claim.gfid });
         }
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(Attempt::InTheWay),

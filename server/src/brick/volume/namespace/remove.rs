@@ -5,9 +5,9 @@ use super::lookup::Found;
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
 use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Rest, Step};
+use crate::brick::set::transactions::outcome;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::rebalance::owner::owner_of;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{Ask, PeerCall, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -48,13 +48,13 @@ fn try_unlink(
     let home = found.object.home;
     let mut state = volume.lock();
     let context = state.peer_context();
-    let engine = outbox::settled(&mut state, home)?;
+    let engine = state.settled(home)?;
     let gfid = found.object.gfid;
-    let is_moved = engine.held.mover(&gfid, &Place::new(parent.gfid, name)).is_some();
+    let is_moved = engine.held().mover(&gfid, &Place::new(parent.gfid, name)).is_some();
     if is_moved || !engine.store().bears(&gfid, &parent.gfid, name.as_bytes())? {
         return Ok(None);
     }
-    let rest = engine.rest_without(&context, &gfid)?;
+    let rest = outcome::rest_without(engine, &context, &gfid)?;
     let mut steps = vec![Step::Unlink { gfid: gfid.0, place: Place::new(parent.gfid, name), rest }];
     steps.extend(engine.touch_steps(&[(parent.gfid, 0)])?);
     let outcome = Outcome { object: known(found.object), parent: known(parent), ..Outcome::default() };

@@ -7,11 +7,11 @@ use super::lookup::{Found, Seen};
 use super::transaction::{ATTEMPTS_MAX, NotPrepared, Tx};
 use super::{directories, lookup, transaction};
 use crate::brick::records::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
+use crate::brick::set::transactions::{coordinator, outcome, participant, power_loss};
 use crate::brick::set::{Retry, Stop};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::rebalance::owner::owner_of;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -166,10 +166,10 @@ pub async fn lock_renames(volume: &Volume, tx: &Tx) -> Result<(), Stop> {
     let id = rename_lock_id(tx.id);
     let root_home = {
         let mut state = volume.lock();
-        state.set(tx.set)?.undecided.insert(id, Default::default());
+        coordinator::begin(state.set(tx.set)?, id);
         state.map.root_home
     };
-    outbox::note_asked(volume, tx, root_home);
+    transaction::enlist(volume, tx, root_home);
     volume.peer(root_home, PeerCall::LockRenames { tx: id, coordinator: tx.set }).await.map(drop)
 }
 
@@ -178,7 +178,7 @@ pub async fn unlock_renames(volume: &Volume, set: SetId, tx: TxId) {
     let root_home = {
         let mut state = volume.lock();
         if let Ok(engine) = state.set(set) {
-            engine.undecided.remove(&id);
+            coordinator::abandon(engine, &id);
         }
         state.map.root_home
     };
@@ -413,7 +413,7 @@ fn commit_rename(volume: &Volume, it: &Move<'_>, tx: &Tx) -> Result<Option<Effec
     }
     let back = it.target.as_ref().filter(|_| it.flags.exchange);
     for (place, comes) in [(&it.new.place, Some(&it.source)), (&it.old.place, back)] {
-        if let Some(gfid) = engine.awaited_at(&tx.id, place, comes.map(|found| found.object.gfid)) {
+        if let Some(gfid) = participant::awaited_at(engine, &tx.id, place, comes.map(|found| found.object.gfid)) {
             let item = Item::Drop { place: place.clone(), gfid };
             return Err(NotPrepared::Busy(tx.set, vec![item]));
         }
@@ -421,7 +421,7 @@ fn commit_rename(volume: &Volume, it: &Move<'_>, tx: &Tx) -> Result<Option<Effec
     let target = it.target.as_ref();
     let own: Vec<_> = target.map(|target| target.object.gfid).into_iter().chain([it.source.object.gfid]).collect();
     for place in [&it.new.place, &it.old.place] {
-        engine.check_way(place, &own)?;
+        power_loss::check_way(engine, place, &own)?;
     }
     if !bear_their_names(engine.store(), it, tx.set)? {
         return Ok(None);
@@ -441,7 +441,7 @@ fn commit_rename(volume: &Volume, it: &Move<'_>, tx: &Tx) -> Result<Option<Effec
         let home_target = target.filter(|t| t.object.home == tx.set);
         let replaced = match home_target {
             Some(t) if t.kind == Kind::Directory => Some((t.object.gfid.0, Rest::Gone)),
-            Some(t) => Some((t.object.gfid.0, engine.rest_without(&context, &t.object.gfid)?)),
+            Some(t) => Some((t.object.gfid.0, outcome::rest_without(engine, &context, &t.object.gfid)?)),
             None => None,
         };
         let gfid = it.source.object.gfid;

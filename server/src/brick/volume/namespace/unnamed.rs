@@ -7,7 +7,6 @@ use crate::brick::records::effect::{Place, Rest, Step};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::rebalance::overflow;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::recovery::scan::NOWHERE;
 use crate::brick::volume::{Ran, State, Volume};
 use brickfs_common::errno::Errno;
@@ -46,7 +45,7 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
     if !overflow::takes_files(&state.map, home) {
         return Err(Retry::Unavailable.into());
     }
-    outbox::settled(&mut state, home)?;
+    state.settled(home)?;
     let object = choose_object(&mut state, home, order)?;
     let (made, time) = (ObjectRef { gfid: Gfid(object.gfid), home }, state.now());
     // A step is redone only if its directory exists, and the file does not keep its own from being removed.

@@ -6,15 +6,17 @@ use super::{Site, steps};
 use crate::brick::records::effect::{Item, Outcome, Place, Step};
 use crate::brick::records::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::records::meta::Position;
+use crate::brick::set;
 use crate::brick::set::commit::Change;
+use crate::brick::set::directories::touches;
 use crate::brick::set::effects::Write;
-use crate::brick::set::{SetEngine, Stage, Stop, Touch};
-use crate::brick::volume::recovery::outbox;
-use crate::brick::volume::{PeerReply, State, peer};
+use crate::brick::set::transactions::participant;
+use crate::brick::set::transactions::participant::Prepared;
+use crate::brick::set::{SetEngine, Stop};
+use crate::brick::volume::State;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE.
@@ -23,8 +25,7 @@ const PUNCH_HOLE: i32 = 3;
 /// Whether a transaction may still act on an earlier life of the object here. A departure that is repeated after a
 /// restart would remove what has come back.
 fn is_in_use(engine: &SetEngine, gfid: &Gfid) -> bool {
-    let mut open = engine.committed.values().filter(|it| matches!(it.stage, Stage::Finishing | Stage::Finished));
-    engine.held.acts_on(gfid) || open.any(|it| it.commitment.handover().is_some_and(|(_, left, _)| left == *gfid))
+    engine.held().acts_on(gfid) || engine.coordinator().unflushed_departures().any(|left| left == *gfid)
 }
 
 pub(super) fn stage(
@@ -36,11 +37,11 @@ pub(super) fn stage(
 ) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let now = state.now();
-    let engine = outbox::settled(&mut state, site.set)?;
-    if engine.in_doubt || engine.transit().map.is_none() {
+    let engine = state.settled(site.set)?;
+    if engine.is_in_doubt() || engine.transit().map.is_none() {
         return Err(Stop::UNAVAILABLE);
     }
-    if engine.held.object_holder(&gfid) == Some(tx) {
+    if engine.held().object_holder(&gfid) == Some(tx) {
         return Ok(Reply::Done);
     }
     if is_in_use(engine, &gfid) {
@@ -53,7 +54,7 @@ pub(super) fn stage(
     }
     engine.expect_object(bytes)?;
     steps::apply(engine, now, [HandoverStep::Stage { gfid, kind, from, target: target.to_vec() }])?;
-    engine.held.hold(tx, from, vec![Item::Handover { gfid: gfid.0, role: Role::Receiving }], 0);
+    participant::hold_staged(engine, tx, from, gfid);
     engine.receive_round(gfid, 0);
     Ok(Reply::Done)
 }
@@ -62,7 +63,7 @@ pub(super) fn edit(site: Site<'_>, (tx, gfid): (TxId, Gfid), round: u32, edit: &
     let mut state = site.volume.lock();
     let now = state.now();
     let engine = state.set(site.set)?;
-    let is_own = engine.held.object_holder(&gfid) == Some(tx);
+    let is_own = engine.held().object_holder(&gfid) == Some(tx);
     engine.transit().receiving.get(&gfid).filter(|latest| is_own && **latest <= round).ok_or(Stop::UNAVAILABLE)?;
     engine.receive_round(gfid, round);
     match edit {
@@ -122,10 +123,10 @@ pub(super) fn hold(
         return Ok(Reply::Busy);
     }
     let context = state.peer_context();
-    let engine = outbox::settled(&mut state, site.set)?;
+    let engine = state.settled(site.set)?;
     let is_receiving = |item: &Item| matches!(item, Item::Handover { role: Role::Receiving, .. });
-    let is_repeated = engine.held.get(&tx).is_some_and(|holding| !holding.items.iter().all(is_receiving));
-    if engine.in_doubt || engine.transit().map.is_none() || is_repeated {
+    let is_repeated = engine.held().get(&tx).is_some_and(|holding| !holding.items.iter().all(is_receiving));
+    if engine.is_in_doubt() || engine.transit().map.is_none() || is_repeated {
         return Err(Stop::UNAVAILABLE);
     }
     if let Some((gfid, arrival)) = arrival {
@@ -135,8 +136,8 @@ pub(super) fn hold(
         let image = Box::new(image.ok_or(Errno::EPROTO)?.clone());
         steps::apply(engine, context.now, [HandoverStep::Settle { gfid, image }])?;
     }
-    match peer::prepare(engine, &context, tx, from, items)? {
-        PeerReply::Prepared { olds, is_held } => Ok(Reply::Held { olds, is_held, life: engine.life }),
+    match participant::prepare(engine, &context, tx, from, items)? {
+        Some(Prepared { olds, is_held }) => Ok(Reply::Held { olds, is_held, life: engine.life() }),
         _ => Ok(Reply::Busy),
     }
 }
@@ -151,7 +152,7 @@ fn make_way(engine: &mut SetEngine, now: Timestamp, (tx, gfid): (TxId, Gfid), ar
     }
     if arrival.kind != Kind::Directory {
         // A restart or a failover since staging has lost the hold, and perhaps data.
-        let is_staged = engine.held.object_holder(&gfid) == Some(tx) && engine.end_receiving(gfid);
+        let is_staged = engine.held().object_holder(&gfid) == Some(tx) && engine.end_receiving(gfid);
         return if is_staged { Ok(true) } else { Err(Stop::UNAVAILABLE) };
     }
     let [place] = &arrival.places[..] else { return Err(Errno::EPROTO.into()) };
@@ -175,81 +176,18 @@ pub(super) fn follow(
 ) -> Result<Reply, Stop> {
     let mut state = site.volume.lock();
     let now = state.now();
-    let engine = outbox::settled(&mut state, site.set)?;
-    if !engine.held.hands_over(&dir) && engine.store().meta(&dir).is_ok_and(|meta| meta.home == home) {
-        engine.follow(now, &dir, to, position)?;
+    let engine = state.settled(site.set)?;
+    if !engine.held().hands_over(&dir) && engine.store().meta(&dir).is_ok_and(|meta| meta.home == home) {
+        set::directories::follow(engine, now, &dir, to, position)?;
     }
     Ok(Reply::Done)
-}
-
-/// Whether the staged file of a handover has been given names. The handover was committed then, even if its source
-/// has been lost since.
-pub fn has_names(engine: &mut SetEngine, tx: &TxId) -> bool {
-    let holding = engine.held.get(tx).filter(|holding| !holding.is_finished);
-    let arrival = holding.and_then(|holding| holding.items.iter().find_map(Item::arrival));
-    let file = arrival.filter(|(_, it)| it.kind != Kind::Directory).map(|(gfid, _)| gfid);
-    file.is_some_and(|gfid| engine.store().link_count(&gfid).is_ok_and(|n| n > 0))
-}
-
-/// The steps that a committed handover means for this set. They go before the step that finishes the transaction.
-pub fn steps_to_finish(engine: &mut SetEngine, items: &[Item]) -> Result<Vec<Step>, Stop> {
-    let mut steps = Vec::new();
-    for item in items {
-        let Item::Handover { gfid, role } = item else { continue };
-        let gfid = Gfid(*gfid);
-        let home = match engine.store().meta(&gfid) {
-            Ok(meta) => meta.home,
-            Err(Errno::ESTALE) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        match role {
-            // It is done already. The object may have changed since.
-            _ if home == engine.id => {}
-            Role::Receiving => {}
-            Role::Redirect(new) => steps.extend((home != *new).then_some(HandoverStep::Redirect { gfid, home: *new })),
-            Role::Arrive(arrival) => {
-                if arrival.kind == Kind::Directory {
-                    // Entries that changed here meanwhile could not be reported to the old home.
-                    let touched = engine.touches.get(&gfid).map(|touch| touch.time).filter(|time| time.sec != 0);
-                    let mtime = touched.map_or(arrival.mtime, |time| time.max(arrival.mtime));
-                    steps.push(HandoverStep::Restore { gfid, mtime: Some(mtime), subdirs: None });
-                }
-                steps.push(HandoverStep::Arrive { gfid, places: arrival.places.clone() });
-                steps.extend(restore_parents(engine, (arrival.kind, &arrival.places), 1)?);
-            }
-        }
-    }
-    Ok(steps.into_iter().map(Step::Handover).collect())
-}
-
-/// A handover is no change of the parent directories. These steps keep their times, and count a subdirectory that
-/// comes (`change` is 1) or goes (-1).
-pub(super) fn restore_parents(
-    engine: &mut SetEngine,
-    (kind, places): (Kind, &[Place]),
-    change: i32,
-) -> Result<Vec<HandoverStep>, Stop> {
-    let mut steps = Vec::new();
-    for gfid in places.iter().map(Place::parent).collect::<BTreeSet<Gfid>>() {
-        if !engine.store().has_dir(&gfid)? {
-            continue;
-        }
-        let meta = engine.store().meta(&gfid)?;
-        if kind == Kind::Directory {
-            let subdirs = Some(meta.subdirs.saturating_add_signed(change));
-            steps.push(HandoverStep::Restore { gfid, mtime: None, subdirs });
-        } else if meta.home == engine.id {
-            steps.push(HandoverStep::Restore { gfid, mtime: Some(engine.store().attr(&gfid)?.mtime), subdirs: None });
-        }
-    }
-    Ok(steps)
 }
 
 /// Queues a new report of this set's subdirectory count, which the directory's home may have lost with the power.
 pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
     site.with(|engine, _| {
         if engine.store().has_dir(dir)? {
-            engine.touches.entry(*dir).or_insert(Touch { is_late: true, ..Touch::default() }).changes += 1;
+            touches::note_recount(engine, *dir);
         }
         Ok(Reply::Done)
     })
@@ -263,7 +201,7 @@ pub fn collect_garbage(site: Site<'_>) -> Result<(), Stop> {
     })?;
     orphans.iter().try_for_each(|gfid| {
         site.with(|engine, now| match engine.store().meta(gfid) {
-            Ok(meta) if meta.home != engine.id => {
+            Ok(meta) if meta.home != engine.id() => {
                 engine.delete_orphan(now, gfid).inspect_err(|_| _ = engine.note_garbage(true))
             }
             _ => Ok(()),

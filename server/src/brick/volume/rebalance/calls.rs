@@ -147,7 +147,7 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
         }
         Call::Edit { tx, gfid, round, edit } => arrival::edit(site, (*tx, *gfid), *round, edit),
         Call::Hold { tx, from, items, image } => arrival::hold(site, (*tx, *from), items, image.as_ref()),
-        Call::Holds { tx } => site.with(|engine, _| Ok(Reply::Holds(engine.held.get(tx).is_some()))),
+        Call::Holds { tx } => site.with(|engine, _| Ok(Reply::Holds(engine.held().get(tx).is_some()))),
         Call::TakeRoot { step, image } => steps::take_root(site, *step, image),
         Call::Follow { home, dir, to, position } => arrival::follow(site, *home, (*dir, to), *position),
         Call::Remains { dir } => sweep::answer_remains(site, dir).map(Reply::Presence),

@@ -2,10 +2,10 @@
 //! the others may learn of it. A restart or a failover repeats this until the transaction is flushed everywhere.
 
 use super::calls::{Call, Reply};
-use super::{Site, arrival, ask, flush, relink, steps};
-use crate::brick::records::effect::{Outcome, Step};
+use super::{Site, ask, flush, relink, steps};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::transactions::{coordinator, handover};
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{SetId, TxId};
@@ -13,22 +13,22 @@ use brickfs_common::ids::{SetId, TxId};
 /// Removes the object of a commit that is on the disk, and lets the others learn of the commit. A file with very many
 /// names is left to `relink` first.
 pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Result<(), Stop> {
-    let committed = engine.committed.get(tx).filter(|_| engine.transit().withheld.contains_key(tx));
-    let Some((home, gfid, arrival)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
+    let committed = engine.coordinator().commitment(tx).filter(|_| engine.transit().withheld.contains_key(tx));
+    let Some((home, gfid, arrival)) = committed.and_then(|it| it.handover()) else { return Ok(()) };
     let arrival = arrival.clone();
     if relink::is_due(engine, &gfid, &arrival)? {
         engine.withhold(*tx, Withheld::Relinking { is_running: false });
         return Ok(());
     }
     let step = match arrival.kind {
-        Kind::Directory if engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id) => {
+        Kind::Directory if engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id()) => {
             Some(HandoverStep::Redirect { gfid, home })
         }
         Kind::Directory => None,
         _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
     };
     if let Some(step) = step {
-        let restored = arrival::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
+        let restored = handover::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
         steps::apply(engine, now, std::iter::once(step).chain(restored))?;
     }
     engine.end_departure(*tx, gfid);
@@ -45,7 +45,7 @@ pub async fn resume(site: Site<'_>) -> Result<(), Stop> {
     }
     let interrupted: Vec<(TxId, SetId)> = site.with(|engine, _| {
         let recovered = engine.transit().withheld.iter().filter(|(_, why)| **why == Withheld::Recovered);
-        Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.committed.get(tx)?.commitment.handover()?.0))).collect())
+        Ok(recovered.filter_map(|(tx, _)| Some((*tx, engine.coordinator().commitment(tx)?.handover()?.0))).collect())
     })?;
     if interrupted.is_empty() {
         return Ok(());
@@ -68,15 +68,12 @@ pub(super) async fn is_lost(site: Site<'_>, tx: TxId, to: SetId) -> Result<bool,
 pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<(), Stop> {
     let is_lost = is_lost(site, tx, to).await?;
     site.with(|engine, now| {
-        let committed = engine.committed.get(&tx).filter(|_| engine.transit().withheld.contains_key(&tx));
-        let Some((_, gfid, _)) = committed.and_then(|it| it.commitment.handover()) else { return Ok(()) };
-        if !is_lost || !engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id) {
+        let committed = engine.coordinator().commitment(&tx).filter(|_| engine.transit().withheld.contains_key(&tx));
+        let Some((_, gfid, _)) = committed.and_then(|it| it.handover()) else { return Ok(()) };
+        if !is_lost || !engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id()) {
             return depart(engine, now, &tx);
         }
-        tracing::warn!(set = %engine.id, %gfid, %to, "a move is cancelled, because its destination has lost the object");
-        engine.commit(None, now, vec![Step::Forget { tx }], Outcome::default())?;
-        engine.committed.remove(&tx);
-        engine.end_departure(tx, gfid);
-        Ok(())
+        tracing::warn!(set = %engine.id(), %gfid, %to, "a move is cancelled, because its destination has lost the object");
+        coordinator::cancel_handover(engine, now, tx, gfid)
     })
 }

@@ -63,7 +63,7 @@ pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
         if state.map.elastic.is_none() || state.is_stopped {
             return false;
         }
-        let led: Vec<SetId> = state.open_sets().map(|engine| engine.id).collect();
+        let led: Vec<SetId> = state.open_sets().map(|engine| engine.id()).collect();
         (state.map.clone(), led, holders::tick(&mut state))
     };
     let step = map.elastic.as_ref().map_or(0, |elastic| elastic.step);
@@ -145,7 +145,7 @@ impl Job {
             return;
         }
         // The work counts only in the life of the set in which it was done.
-        let life = || self.site().with(|engine, _| Ok(engine.life));
+        let life = || self.site().with(|engine, _| Ok(engine.life()));
         let done_in = life();
         while self.map().is_some() && life() == done_in {
             (self.resize)(map.id, ResizeAction::Acknowledge { step: self.step, sets: BTreeSet::from([self.set]) })

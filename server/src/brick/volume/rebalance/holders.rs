@@ -15,7 +15,7 @@ pub fn arrivals_for(state: &mut State, client: ClientId) -> Vec<ObjectRef> {
     let mut arrivals = Vec::new();
     for engine in state.open_sets() {
         let awaited = engine.transit().awaited.iter().filter(|(_, clients)| clients.contains(&client));
-        arrivals.extend(awaited.map(|(gfid, _)| ObjectRef { gfid: *gfid, home: engine.id }));
+        arrivals.extend(awaited.map(|(gfid, _)| ObjectRef { gfid: *gfid, home: engine.id() }));
     }
     arrivals.truncate(ARRIVALS_MAX);
     arrivals
@@ -26,7 +26,7 @@ pub fn note_announced(state: &mut State, client: ClientId, objects: &[(ObjectRef
     let mut has_waited = false;
     for engine in state.open_sets().filter(|engine| !engine.transit().awaited.is_empty()) {
         has_waited = true;
-        let here = objects.iter().filter(|(object, _)| object.home == engine.id);
+        let here = objects.iter().filter(|(object, _)| object.home == engine.id());
         let announced: HashSet<_> = here.map(|(object, _)| object.gfid).collect();
         engine.stop_awaiting(|gfid, holder| *holder == client && announced.contains(gfid));
     }

@@ -138,8 +138,8 @@ pub(super) fn answer(site: Site<'_>, gfid: &Gfid, client: Option<ClientId>) -> R
             return Ok(Presence::InTransit);
         }
         match engine.store().meta(gfid) {
-            Ok(meta) if meta.home == engine.id => Ok(Presence::Home),
-            Ok(_) if engine.held.brings(gfid) => Ok(Presence::InTransit),
+            Ok(meta) if meta.home == engine.id() => Ok(Presence::Home),
+            Ok(_) if engine.held().brings(gfid) => Ok(Presence::InTransit),
             Ok(_) | Err(Errno::ESTALE) => Ok(Presence::Absent),
             Err(error) => Err(error.into()),
         }

@@ -12,14 +12,15 @@
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
 use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, placement, relink, steps, xattrs};
-use crate::brick::records::effect::{Claim, Commitment, Item, Old, Outcome, Participant, Place, Step};
+use crate::brick::records::effect::{Claim, Item, Old, Participant, Place};
 use crate::brick::records::handover::{Arrival, Image, Role};
 use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::set::admission::transit::Withheld;
-use crate::brick::set::{Committed, SetEngine, Stage, Stop};
+use crate::brick::set::directories::inherited;
+use crate::brick::set::transactions::coordinator;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::transaction::Tx;
 use crate::brick::volume::namespace::{directories, transaction};
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{PeerCall, State};
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::Amount;
@@ -178,8 +179,8 @@ fn source(state: &mut State, set: SetId) -> Result<&mut SetEngine, Refused> {
         return Err(Refused::Stopped);
     }
     let is_grace = state.clients.is_grace();
-    let engine = outbox::settled(state, set)?;
-    if is_grace || engine.in_doubt { Err(Refused::Unavailable) } else { Ok(engine) }
+    let engine = state.settled(set)?;
+    if is_grace || engine.is_in_doubt() { Err(Refused::Unavailable) } else { Ok(engine) }
 }
 
 /// Brings the names of a followed object up to date.
@@ -196,7 +197,7 @@ fn refresh_names(engine: &mut SetEngine, what: &mut Candidate) -> Result<(), Ref
 
 /// Checks that the object has exactly the candidate's names, and that no transaction can change them.
 fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
-    if engine.store().meta(&what.gfid)?.home != engine.id {
+    if engine.store().meta(&what.gfid)?.home != engine.id() {
         return Err(Refused::Gone);
     }
     let mut is_same =
@@ -204,7 +205,7 @@ fn check_names(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> 
     for place in &what.places {
         is_same &= engine.store().bears(&what.gfid, &place.parent(), &place.name)?;
     }
-    let is_used = engine.held.concerns(&what.gfid) || engine.untold.contains(&what.gfid);
+    let is_used = engine.held().concerns(&what.gfid) || inherited::pending(engine).contains(&what.gfid);
     if is_same && !is_used { Ok(()) } else { Err(Refused::Busy) }
 }
 
@@ -220,7 +221,7 @@ impl Handover {
             match check_names(engine, &what) {
                 // The seal checks again.
                 Err(Refused::Busy)
-                    if engine.transit().followed.contains_key(&what.gfid) && engine.held.concerns(&what.gfid) => {}
+                    if engine.transit().followed.contains_key(&what.gfid) && engine.held().concerns(&what.gfid) => {}
                 checked => checked?,
             }
             if engine.transit().leaving.contains_key(&what.gfid) || engine.transit().is_sealed(&what.gfid) {
@@ -247,7 +248,7 @@ impl Handover {
     }
 
     fn note_asked(&mut self, site: Site<'_>, set: SetId) {
-        outbox::note_asked(site.volume, &self.tx, set);
+        transaction::enlist(site.volume, &self.tx, set);
         self.asked.insert(set);
     }
 
@@ -294,7 +295,7 @@ impl Handover {
     fn awaits_transactions(&self, site: Site<'_>) -> bool {
         let gfid = self.what.gfid;
         let awaits = site.with(|engine, _| {
-            let awaits = engine.transit().followed.contains_key(&gfid) && engine.held.concerns(&gfid);
+            let awaits = engine.transit().followed.contains_key(&gfid) && engine.held().concerns(&gfid);
             if awaits {
                 engine.keep_names(gfid);
             }
@@ -416,7 +417,7 @@ impl Handover {
         let blame = |error: Stop| if error == Errno::ENOSPC { Refused::SourceFull } else { error.into() };
         let now = state.now();
         let engine = source(&mut state, site.set)?;
-        engine.check_undecided(&tx)?;
+        engine.coordinator().check_undecided(&tx)?;
         check_names(engine, &self.what)?;
         for place in relink::split(&self.what.places).0 {
             if engine.transit().check_owner(site.set, place).is_ok() {
@@ -424,16 +425,8 @@ impl Handover {
                     .map_err(blame)?;
             }
         }
-        let commitment = Commitment { participants: self.participants.clone(), change: None };
         self.may_abort = false;
-        engine
-            .commit(None, now, vec![Step::Commit { tx, commitment: commitment.clone() }], Outcome::default())
-            .map_err(blame)?;
-        engine.undecided.remove(&tx);
-        engine.withhold(tx, Withheld::Flushing);
-        let committed = Committed { commitment, stage: Stage::Finishing, is_busy: false, lives: BTreeMap::new() };
-        engine.committed.insert(tx, committed);
-        Ok(())
+        coordinator::decide_handover(engine, now, tx, self.participants.clone()).map_err(blame)
     }
 
     /// If this fails, the handover is committed all the same, and `departure::resume` goes on with it.
@@ -460,7 +453,7 @@ impl Handover {
         }
         // A set that is not led here any more has forgotten both.
         site.with(|engine, _| {
-            if engine.undecided.remove(&tx).is_some() {
+            if coordinator::abandon(engine, &tx) {
                 engine.end_departure(tx, gfid);
             }
             Ok(())

@@ -6,6 +6,7 @@ use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::{Capacity, Level};
+use crate::brick::set::transactions::power_loss;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::make::Order;
 use crate::brick::volume::namespace::rename::name_item;
@@ -173,7 +174,7 @@ async fn prepare_and_commit(
     if !is_free || engine.takes_entries(&parent)? != Ok(true) {
         return Err(NotPrepared::Busy(owner, Vec::new()));
     }
-    engine.check_way(&place, &[])?;
+    power_loss::check_way(engine, &place, &[])?;
     let touches = engine.touch_steps(&[(parent, i32::from(matches!(order.making, Making::Directory)))])?;
     let object = NewObject { gfid: gfid.0, ..make::choose_object(&mut state, home, order)? };
     let made = ObjectRef { gfid: Gfid(object.gfid), home };

@@ -8,11 +8,10 @@ use super::calls::{Call, Reply};
 use super::{Site, ask, live_sets};
 use crate::brick::records::effect::{Claim, Item, Old, Place};
 use crate::brick::set::Stop;
+use crate::brick::set::transactions::participant::old_of;
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::transaction::ATTEMPTS_MAX;
-use crate::brick::volume::peer::old_of;
-use crate::brick::volume::recovery::outbox;
 use crate::brick::volume::{PeerCall, PeerReply, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -112,6 +111,6 @@ pub(super) async fn withdraw(
 }
 
 pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Stop> {
-    let look = outbox::settled(&mut site.volume.lock(), site.set)?.look_below(&place.parent(), &place.name)?;
+    let look = site.volume.lock().settled(site.set)?.look_below(&place.parent(), &place.name)?;
     Ok(Reply::Name(old_of(look)))
 }

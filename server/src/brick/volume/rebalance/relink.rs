@@ -9,10 +9,11 @@
 
 use super::calls::Call;
 use super::walk::{Cursor, Walk};
-use super::{RECORD_BYTES_MAX, Site, arrival, deliver, departure, flush, groups, steps};
-use crate::brick::records::effect::{Claim, Item, Old, Outcome, Place, Step};
+use super::{RECORD_BYTES_MAX, Site, deliver, departure, flush, groups, steps};
+use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::records::handover::{Arrival, HandoverStep};
 use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::transactions::{handover, participant, power_loss};
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::transaction;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -91,7 +92,7 @@ pub async fn run(site: Site<'_>, tx: TxId, known: Option<&[Place]>) {
 
 async fn move_names(site: Site<'_>, tx: TxId, known: Option<&[Place]>) -> Result<(), Stop> {
     let (to, gfid, listed) = site.with(|engine, _| {
-        let handover = engine.committed.get(&tx).and_then(|it| it.commitment.handover());
+        let handover = engine.coordinator().commitment(&tx).and_then(|it| it.handover());
         handover.map(|(to, gfid, arrival)| (to, gfid, arrival.places.clone())).ok_or(Stop::UNAVAILABLE)
     })?;
     if departure::is_lost(site, tx, to).await? {
@@ -156,8 +157,8 @@ pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Stop> {
         let step = match order.action {
             _ if engine.is_asking() || generation != order.generation => return Err(Stop::UNAVAILABLE),
             Action::Claim => return change_claims(engine, now, order),
-            Action::Link if engine.held.object_holder(gfid) == Some(*tx) => {
-                places.iter().try_for_each(|place| engine.check_way(place, &[*gfid]))?;
+            Action::Link if engine.held().object_holder(gfid) == Some(*tx) => {
+                places.iter().try_for_each(|place| power_loss::check_way(engine, place, &[*gfid]))?;
                 engine.note_arrived_names(&places);
                 HandoverStep::AddNames { gfid: *gfid, places }
             }
@@ -166,7 +167,7 @@ pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Stop> {
             }
             Action::Link | Action::Unlink => return Err(Stop::UNAVAILABLE),
         };
-        let restored = arrival::restore_parents(engine, (Kind::File, &order.places), 0)?;
+        let restored = handover::restore_parents(engine, (Kind::File, &order.places), 0)?;
         steps::apply(engine, now, std::iter::once(step).chain(restored))
     })
 }
@@ -174,7 +175,7 @@ pub fn serve(site: Site<'_>, order: &Order) -> Result<(), Stop> {
 fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Result<(), Stop> {
     let Order { gfid, from, to, .. } = *order;
     for place in &order.places {
-        let leads_to_source = match engine.id == from {
+        let leads_to_source = match engine.id() == from {
             true => engine.store().bears(&gfid, &place.parent(), &place.name)?,
             false => engine.store().claim(&place.parent(), &place.name)? == Some(Claim { gfid: gfid.0, home: from }),
         };
@@ -188,12 +189,9 @@ fn change_claims(engine: &mut SetEngine, now: Timestamp, order: &Order) -> Resul
 /// Makes a name that this set owns lead to the next home of its object. As long as the object bears the name here,
 /// the claim is not used.
 pub fn redirect(engine: &mut SetEngine, now: Timestamp, place: &Place, claim: Claim) -> Result<(), Stop> {
-    if engine.held.name_holder(place).is_some() {
+    if engine.held().name_holder(place).is_some() {
         return Err(Stop::UNAVAILABLE);
     }
-    let new = (claim.home != engine.id).then_some(claim);
-    let (tx, items) = (TxId([0; 16]), vec![Item::Name { place: place.clone(), new, old: Old::Absent }]);
-    let step = Step::Finish { tx, is_committed: true, items, rests: vec![None], parts: 0, is_parked: false };
-    engine.name_changes += 1;
-    engine.commit(None, now, vec![step], Outcome::default()).map(drop)
+    let new = (claim.home != engine.id()).then_some(claim);
+    participant::replace_claim(engine, now, place.clone(), Old::Absent, new)
 }

@@ -2,7 +2,7 @@
 
 use crate::brick::records::effect::Item;
 use crate::brick::set::Stop;
-use crate::brick::volume::peer_call::TxState;
+use crate::brick::set::transactions::coordinator::TxState;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;

@@ -6,9 +6,10 @@ use super::{Site, ask, flush, is_upgraded, sweep, xattrs};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::{HandoverStep, Image};
 use crate::brick::records::meta::Meta;
-use crate::brick::set::{SetEngine, Stage, Stop};
+use crate::brick::set::directories::touches;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::inheritance;
-use crate::brick::volume::recovery::{outbox, scan};
+use crate::brick::volume::recovery::scan;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::elastic::Phase;
 use brickfs_common::cluster::map::VolumeMap;
@@ -33,7 +34,7 @@ pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
 
 async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     // The freeze would have to wait for the recovery scan. After a loss, the scan itself waits for this change.
-    if outbox::settled(&mut site.volume.lock(), site.set)?.in_doubt && !map.is_after_loss() {
+    if site.volume.lock().settled(site.set)?.is_in_doubt() && !map.is_after_loss() {
         return Err(Stop::UNAVAILABLE);
     }
     // The root directory of a new brick lacks the group and the default ACL that its children inherit.
@@ -50,13 +51,12 @@ async fn pass_on_root(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
 
 /// Whether no transaction of this set can still be finished or undone, here or elsewhere.
 fn is_quiet(engine: &SetEngine) -> bool {
-    let are_flushed = engine.committed.values().all(|it| matches!(it.stage, Stage::Flushed | Stage::Released));
-    let holds_nothing = engine.held.decided_elsewhere(engine.id).is_empty();
-    engine.is_settled() && are_flushed && holds_nothing && engine.undecided.is_empty()
+    let holds_nothing = engine.held().decided_elsewhere(engine.id()).is_empty();
+    engine.is_settled() && holds_nothing && engine.coordinator().is_quiet()
 }
 
 async fn freeze(site: Site<'_>, map: &VolumeMap, root_home: SetId) -> Result<(), Stop> {
-    let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life) } else { Err(Errno::EAGAIN.into()) })?;
+    let life = site.with(|engine, _| if is_quiet(engine) { Ok(engine.life()) } else { Err(Errno::EAGAIN.into()) })?;
     let step = map.elastic.as_ref().map_or(0, |elastic| elastic.step);
     if map.root_home == site.set && root_home != site.set {
         hand_over_root(site, step, root_home).await?;
@@ -93,7 +93,7 @@ pub(super) fn image_of(engine: &mut SetEngine, gfid: &Gfid) -> Result<Image, Sto
     let mut meta = Meta::decode(&image.record).map_err(|_| Errno::EIO)?;
     // The ctime that programs see also depends on the local file's, which does not move with it.
     meta.ctime = engine.store().attr(gfid)?.ctime;
-    meta.set_spread(engine.id, meta.subdirs);
+    meta.set_spread(engine.id(), meta.subdirs);
     image.record = meta.encode();
     Ok(image)
 }
@@ -116,15 +116,13 @@ pub(super) fn apply(
     steps: impl IntoIterator<Item = HandoverStep>,
 ) -> Result<(), Stop> {
     let effect = engine.commit(None, now, steps.into_iter().map(Step::Handover).collect(), Outcome::default())?;
-    engine.note_touches(&effect, true);
+    touches::note(engine, &effect, true);
     Ok(())
 }
 
 /// Whether objects that left this set may not have reached their destinations.
 pub(super) fn has_handovers(engine: &SetEngine) -> bool {
-    let is_open = |stage| matches!(stage, Stage::Finishing | Stage::Finished);
-    !engine.transit().leaving.is_empty()
-        || engine.committed.values().any(|it| is_open(it.stage) && it.commitment.handover().is_some())
+    !engine.transit().leaving.is_empty() || engine.coordinator().unflushed_departures().next().is_some()
 }
 
 async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {

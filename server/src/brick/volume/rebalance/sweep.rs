@@ -57,7 +57,7 @@ pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
 /// gone too, and then nothing else would remove it.
 async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Stop> {
     let Moved { owner, parent, name, claim } = moved;
-    if site.with(|engine, _| Ok(engine.held.object_holder(&Gfid(claim.gfid)).is_none()))? {
+    if site.with(|engine, _| Ok(engine.held().object_holder(&Gfid(claim.gfid)).is_none()))? {
         let reclaim = PeerCall::Reclaim { place: Place::new(parent, &name), old: Old::Absent, claim };
         if let PeerReply::Done = site.volume.peer(owner, reclaim).await? {
             let has_name = site.with(|engine, _| {
@@ -110,7 +110,7 @@ pub(super) fn answer_remains(site: Site<'_>, dir: &Gfid) -> Result<Presence, Sto
     site.with(|engine, _| {
         let Some((parent, name)) = engine.disk().dir_place(dir)? else { return Ok(Presence::Absent) };
         Ok(match engine.store().entry(&parent, &name)?.filter(|meta| meta.gfid == *dir) {
-            Some(meta) if meta.home == engine.id => Presence::Home,
+            Some(meta) if meta.home == engine.id() => Presence::Home,
             Some(_) if parent == Gfid::ROOT || engine.disk().dir_place(&parent)?.is_some() => Presence::Copy,
             _ => Presence::Absent,
         })

@@ -12,6 +12,7 @@ use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::RECORD_INODES;
+use crate::brick::set::directories::touches;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};
 use brickfs_common::cluster::map::VolumeMap;
@@ -125,7 +126,8 @@ impl Worker {
 
     /// Moves one batch. After an error it can be called again.
     pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Stop> {
-        if site.with(|engine, _| Ok(engine.committed.len() >= UNFLUSHED_MAX))? || site.volume.lock().clients.is_grace()
+        if site.with(|engine, _| Ok(engine.coordinator().records() >= UNFLUSHED_MAX))?
+            || site.volume.lock().clients.is_grace()
         {
             return Ok(Worked::Blocked);
         }
@@ -186,9 +188,10 @@ impl Worker {
         let is_empty = self.is_leaving && pass.left.files == 0;
         let is_quiet = site.with(|engine, _| {
             // A transaction that is undone can give a name back, and a touch has the last count of subdirectories.
-            let is_final = engine.held.is_empty() && engine.committed.is_empty() && engine.touches.is_empty();
             let is_final =
-                is_final && engine.is_settled() && !engine.in_doubt && engine.name_changes == pass.name_changes;
+                engine.held().is_empty() && engine.coordinator().records() == 0 && touches::are_reported(engine);
+            let is_final =
+                is_final && engine.is_settled() && !engine.is_in_doubt() && engine.name_changes() == pass.name_changes;
             Ok(!steps::has_handovers(engine) && (is_final || !is_empty))
         })?;
         if !is_quiet {
@@ -207,7 +210,7 @@ impl Pass {
     fn new(site: Site<'_>, followed: BTreeSet<Gfid>) -> Result<Pass, Stop> {
         let name_changes = site.with(|engine, _| {
             engine.follow_names(&followed);
-            Ok(engine.name_changes)
+            Ok(engine.name_changes())
         })?;
         Ok(Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, followed, ..Pass::default() })
     }
@@ -347,7 +350,7 @@ impl Pass {
         }
         let mut destinations = Destinations::ask(site, map, is_leaving).await?;
         let inodes = destinations.least_free_inodes();
-        if inodes < RECORD_INODES / 2 && site.with(|engine, _| Ok(!engine.committed.is_empty()))? {
+        if inodes < RECORD_INODES / 2 && site.with(|engine, _| Ok(engine.coordinator().records() > 0))? {
             return Ok(None);
         }
         let (mut batch, mut bytes, mut names) = (Vec::new(), 0, 0);

@@ -40,7 +40,7 @@ pub async fn send(site: Site<'_>, to: SetId, of: Owner, xattrs: &Xattrs) -> Resu
 pub fn add(site: Site<'_>, of: Owner, xattrs: &Xattrs) -> Result<(), Stop> {
     site.with(|engine, now| {
         let gfid = match of {
-            Owner::Prepared(tx, gfid) if engine.held.object_holder(&gfid) == Some(tx) => gfid,
+            Owner::Prepared(tx, gfid) if engine.held().object_holder(&gfid) == Some(tx) => gfid,
             Owner::Root(step) if steps::is_at(engine, step) => Gfid::ROOT,
             Owner::Prepared(..) | Owner::Root(_) => return Err(Stop::UNAVAILABLE),
         };

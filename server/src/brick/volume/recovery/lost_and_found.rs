@@ -3,6 +3,7 @@
 
 use crate::brick::records::effect::{Claim, NewObject, Place, Step};
 use crate::brick::records::meta::Meta;
+use crate::brick::set::directories::touches;
 use crate::brick::set::{Look, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{directories, lookup, rename, transaction};
@@ -30,7 +31,7 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
-        if engine.held.concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &from.parent(), &from.name)? {
+        if engine.held().concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &from.parent(), &from.name)? {
             return Ok(None);
         }
         // Somebody may be removing it, or have given the name to something.
@@ -119,7 +120,7 @@ pub fn make_lost_and_found(
     let mut steps = Vec::new();
     match engine.look(&Gfid::ROOT, name.as_bytes())? {
         Look::Absent => {}
-        Look::Claim(claim) if denied == Some((claim, engine.name_changes)) => {
+        Look::Claim(claim) if denied == Some((claim, engine.name_changes())) => {
             steps.push(Step::DropClaim { place: place.clone(), gfid: claim.gfid });
         }
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(PeerReply::Busy),
@@ -140,6 +141,6 @@ pub fn make_lost_and_found(
     steps.push(Step::Make { place, object });
     steps.extend(engine.touch_steps(&[(Gfid::ROOT, 1)])?);
     let effect = engine.commit(None, now, steps, Default::default())?;
-    engine.note_touches(&effect, false);
+    touches::note(engine, &effect, false);
     Ok(PeerReply::Made { gfid })
 }

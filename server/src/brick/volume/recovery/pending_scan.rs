@@ -5,28 +5,13 @@
 
 use super::scan;
 use super::scan::Mended;
-use crate::brick::records::effect::Step;
-use crate::brick::set::{Repair, SetEngine, Stop};
-use crate::brick::volume::peer::Context;
+use crate::brick::set::SetEngine;
+use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::volume::{Volume, replication};
-use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::ids::{Gfid, SetId, TxId};
-use brickfs_common::replicate::key::Key;
+use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
-
-/// The record. No transaction has this id.
-const UNSEEN: TxId = TxId([0xfe; 16]);
-
-/// Whether all members have lost power, and nobody has looked through the set since.
-pub fn is_unseen(engine: &SetEngine) -> bool {
-    engine.disk().is_unseen() || has_record(engine)
-}
-
-fn has_record(engine: &SetEngine) -> bool {
-    engine.held.get(&UNSEEN).is_some()
-}
 
 /// Whether the brick is to be looked through here: one that is alone, or leads a set of which all had lost power. Other
 /// members are made equal to that one.
@@ -34,41 +19,8 @@ pub fn is_to_be_looked_through(engine: &SetEngine) -> bool {
     match &engine.replica {
         None => engine.disk().lost_power(),
         // Also one that will lead once it has a lease: `volume status` shows it.
-        Some(replica) => replica.is_primary() && is_unseen(engine),
+        Some(replica) => replica.is_primary() && scan_record::is_pending(engine),
     }
-}
-
-/// Writes the record on a replica that has lost power, and returns its key, which the heal must cover.
-///
-/// If the heal's source kept its power, the heal removes the record. If this replica is the source, the others get the
-/// record before they count as healed. An effect would come too late: a primary heals without a lease, and may die before
-/// it gets one.
-pub fn record_before_heal(engine: &mut SetEngine, now: Timestamp) -> Key {
-    let step = Step::Prepare { tx: UNSEEN, part: 0, coordinator: engine.id, items: Vec::new() };
-    let stamp = engine.next_stamp(now);
-    // A full brick must still open. `record_unseen` tries again if this replica becomes the primary.
-    if let Err(error) = engine.repair(Repair::Record(&step, &stamp)) {
-        tracing::warn!(set = %engine.id, "cannot record that a recovery scan is pending: {error}");
-    }
-    Key::Object { gfid: Gfid(UNSEEN.0) }
-}
-
-/// Lets all members know. `Retry`: not now.
-pub fn record_unseen(engine: &mut SetEngine, context: &Context) -> Result<(), Stop> {
-    if has_record(engine) {
-        return Ok(());
-    }
-    let step = Step::Prepare { tx: UNSEEN, part: 0, coordinator: engine.id, items: Vec::new() };
-    engine.commit(None, context.now, vec![step], Default::default())?;
-    engine.held.hold(UNSEEN, engine.id, Vec::new(), 1);
-    Ok(())
-}
-
-/// The set has been looked through.
-pub fn note_seen(engine: &mut SetEngine, context: &Context) -> Result<(), Stop> {
-    engine.finish_part(context, &UNSEEN, false, &[])?;
-    engine.store().note_unseen(false);
-    Ok(())
 }
 
 /// A set that an operator has reset goes back in time, and with it names and directories of what lives on other sets:
@@ -93,11 +45,11 @@ pub fn mend_beside(volume: &Volume) {
     // Each with since when it is led here.
     let mut concerned = BTreeMap::new();
     for engine in state.open_sets().filter(|engine| is_to_be_looked_through(engine)) {
-        concerned.insert(engine.id, engine.replica.as_ref().map(|replica| replica.since_epoch));
+        concerned.insert(engine.id(), engine.replica.as_ref().map(|replica| replica.since_epoch));
         if engine.replica.is_some()
-            && let Err(error) = record_unseen(engine, &context)
+            && let Err(error) = scan_record::replicate(engine, &context)
         {
-            tracing::info!(set = %engine.id, "the other replicas do not know yet that a recovery scan is running: {error}");
+            tracing::info!(set = %engine.id(), "the other replicas do not know yet that a recovery scan is running: {error}");
         }
     }
     if concerned.is_empty() {
@@ -116,7 +68,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
         // With the record on all members the mark here is needed no more: it would stay if another member went on.
         if replication::driver::settle_reply(&volume, *set).await
             && let Some(engine) = volume.lock().replicated(*set)
-            && has_record(engine)
+            && scan_record::exists(engine)
         {
             engine.store().note_unseen(false);
         }
@@ -132,14 +84,14 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
     let context = state.peer_context();
     let mut is_noted = true;
     for engine in state.bricks() {
-        let Some(since) = concerned.get(&engine.id) else { continue };
+        let Some(since) = concerned.get(&engine.id()) else { continue };
         match &engine.replica {
             None => engine.store().note_mended(),
             // It was led by another one meanwhile, and not looked at here.
             Some(replica) if !replica.leads || Some(replica.since_epoch) != *since => continue,
-            Some(_) => is_noted &= note_seen(engine, &context).is_ok(),
+            Some(_) => is_noted &= scan_record::remove(engine, &context).is_ok(),
         }
-        engine.in_doubt = false;
+        power_loss::end_scan(engine);
     }
     if !is_noted {
         state.scans.schedule_again(Instant::now());

@@ -4,9 +4,9 @@
 use crate::brick::records::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::Position;
 use crate::brick::set::Stop;
+use crate::brick::set::directories::touches::touched;
 use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::State;
-use crate::brick::volume::namespace::directories::touched;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};

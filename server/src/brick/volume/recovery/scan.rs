@@ -9,6 +9,7 @@ use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
 use crate::brick::records::effect::{Claim, Old, Place, Step};
 use crate::brick::records::meta::Meta;
+use crate::brick::set::transactions::{outcome, participant, power_loss};
 use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;
@@ -77,7 +78,7 @@ impl Pass {
 pub async fn mend(volume: &Volume) -> Mended {
     outbox::wait_until_settled(volume).await;
     // One that is not led here any more is not done.
-    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
     mend_sets(volume, sets).await
 }
 
@@ -174,7 +175,7 @@ async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Res
     let mut state = volume.lock();
     let now = state.now();
     let engine = state.set(set)?;
-    if !engine.held.holders_in(&dir).is_empty() || engine.held.concerns(&dir) {
+    if !engine.held().holders_in(&dir).is_empty() || engine.held().concerns(&dir) {
         return Ok(pass.leave());
     }
     if engine.store().has_dir(&dir)? || !engine.store().has_claims(&dir)? {
@@ -189,7 +190,7 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     let mut state = volume.lock();
     let context = state.peer_context();
     let engine = state.set(set)?;
-    if engine.held.concerns(&gfid) {
+    if engine.held().concerns(&gfid) {
         return Ok(pass.leave());
     }
     if engine.disk().is_orphan(&gfid) {
@@ -204,7 +205,7 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
         Ok(_) | Err(Errno::ESTALE) => return Ok(0),
         Err(error) => return Err(error.into()),
     }
-    let rest = engine.rest_without(&context, &gfid)?;
+    let rest = outcome::rest_without(engine, &context, &gfid)?;
     let unlink = Step::Unlink { gfid: gfid.0, place: NOWHERE, rest };
     tracing::info!(%set, %gfid, "removing a file that a power loss left without a name");
     state.commit(set, None, context.now, vec![unlink], Default::default())?;
@@ -216,7 +217,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
     let home = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
-        if engine.held.concerns(&dir) {
+        if engine.held().concerns(&dir) {
             return Ok(pass.leave());
         }
         if !engine.store().has_dir(&dir)? {
@@ -279,7 +280,7 @@ async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> 
     if !engine.store().has_dir(&dir)? {
         return Ok(mended);
     }
-    if engine.has_entries(&dir)? || engine.held.concerns(&dir) {
+    if engine.has_entries(&dir)? || engine.held().concerns(&dir) {
         pass.leave();
         return Ok(mended);
     }
@@ -348,7 +349,7 @@ fn has_last_data(volume: &Volume, set: SetId, place: &Place, meta: &Meta) -> Res
 /// because names may be held; what cannot be asked now is looked at with the next barrier.
 pub fn mend_strays(volume: &Volume) {
     let me = volume.for_background();
-    let take = |engine: &mut SetEngine| (engine.id, std::mem::take(&mut engine.strays));
+    let take = |engine: &mut SetEngine| (engine.id(), power_loss::take_strays(engine));
     let strays: Vec<(SetId, BTreeSet<Place>)> = volume.lock().open_sets().map(take).collect();
     let each = |(set, places): (SetId, BTreeSet<Place>)| places.into_iter().map(move |place| (set, place));
     let strays: Vec<(SetId, Place)> = strays.into_iter().flat_map(each).collect();
@@ -362,7 +363,7 @@ pub fn mend_strays(volume: &Volume) {
             let looked = mend_name(&me, set, place.parent(), place.name.clone(), &pass).await;
             let is_over = looked.is_ok() && !pass.has_left.into_inner();
             if !is_over && let Ok(engine) = me.lock().set(set) {
-                engine.strays.insert(place);
+                power_loss::note_stray(engine, place);
             }
         }
     }));
@@ -399,7 +400,7 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
     {
         let mut state = volume.lock();
         let engine = state.set(set)?;
-        if engine.held.concerns(&meta.gfid) {
+        if engine.held().concerns(&meta.gfid) {
             return Ok(pass.leave());
         }
         if !engine.store().bears(&meta.gfid, &dir, name.as_bytes())? {
@@ -426,7 +427,7 @@ async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, p
         let now = state.now();
         let engine = state.set(set)?;
         let is_it = engine.store().claim(&place.parent(), &place.name)? == Some(claim);
-        let is_held = engine.held.concerns(&meta.gfid) || engine.held.name_holder(&place).is_some();
+        let is_held = engine.held().concerns(&meta.gfid) || engine.held().name_holder(&place).is_some();
         if is_held {
             return Ok(pass.leave());
         }
@@ -434,9 +435,7 @@ async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, p
             return Ok(0);
         }
         if !is_hidden {
-            engine.name_changes += 1;
-            let step = Step::DropClaim { place, gfid: claim.gfid };
-            engine.commit(None, now, vec![step], Default::default())?;
+            participant::drop_shadowed_claim(engine, now, place, claim)?;
             return Ok(1);
         }
     }
@@ -504,7 +503,7 @@ fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Resu
     let context = state.peer_context();
     let engine = state.set(set)?;
     // It may have been renamed since it was looked at.
-    if engine.held.concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &place.parent(), &place.name)? {
+    if engine.held().concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &place.parent(), &place.name)? {
         return Ok(None);
     }
     let (step, delta) = if meta.kind == Kind::Directory {
@@ -513,7 +512,7 @@ fn drop_native(state: &mut State, set: SetId, place: Place, meta: &Meta) -> Resu
         }
         (Step::RemoveDir { gfid: meta.gfid.0 }, -1)
     } else {
-        let rest = engine.rest_without(&context, &meta.gfid)?;
+        let rest = outcome::rest_without(engine, &context, &meta.gfid)?;
         (Step::Unlink { gfid: meta.gfid.0, place: place.clone(), rest }, 0)
     };
     let path = engine.store().shown_path(&place.parent(), &place.name);

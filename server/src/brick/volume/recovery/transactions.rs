@@ -2,17 +2,18 @@
 //! Barriers then release and forget the transactions that are durable on all their sets (PROTOCOL 5, 8).
 
 use super::{outbox, scan};
-use crate::brick::records::effect::{Effect, Item, Step};
-use crate::brick::set::{Repair, Stage};
-use crate::brick::set::{SetEngine, Stop};
+use crate::brick::records::effect::{Effect, Item};
+use crate::brick::set::Stop;
+use crate::brick::set::directories::touches;
+use crate::brick::set::transactions::coordinator::{AwaitingBarrier, TxState};
+use crate::brick::set::transactions::{coordinator, participant};
 use crate::brick::volume::namespace::{directories, inheritance, transaction};
-use crate::brick::volume::peer_call::TxState;
 use crate::brick::volume::rebalance::{Site, departure};
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, TxId};
 use futures::future::join_all;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Transactions that are looked after together: they share their messages, and a program waits behind no more.
 const TRANSACTIONS_TURN: usize = 16;
@@ -21,12 +22,12 @@ const TRANSACTIONS_TURN: usize = 16;
 /// this node that homes may not have been told of (`replay::untold`).
 /// What cannot be told now is told with the next barrier.
 pub async fn recover(volume: &Volume, last: Vec<(SetId, Effect)>) {
-    finish_again(&mut volume.lock());
+    volume.lock().open_sets().for_each(coordinator::repeat_orders);
     outbox::end_doubts(volume).await;
     settle_all(volume).await;
     for (set, effect) in last {
         if let Ok(engine) = volume.lock().set(set) {
-            engine.note_touches(&effect, true);
+            touches::note(engine, &effect, true);
         }
     }
     tell_all_touches(volume).await;
@@ -43,7 +44,7 @@ async fn tell_all_touches(volume: &Volume) {
 /// answer, an abort or a finish may have been lost on its way. Programs wait for these, so they have a turn every
 /// second, however long barriers take.
 pub async fn settle_unfinished(volume: &Volume) {
-    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
     for set in sets {
         if let Err(error) = departure::resume(Site { volume, set }).await {
             tracing::info!(%set, "moves that were interrupted cannot be completed yet: {error}");
@@ -86,7 +87,7 @@ async fn settle(volume: &Volume, (set, tx, coordinator): Holder) -> Result<(), S
         // Its coordinator finishes it. A set without a record cannot know that it has done so already, and would do
         // it again over what has become of the name since (N3, N5).
         Some(true) if !has_record => Ok(()),
-        Some(true) if volume.lock().set(set)?.held.get(&tx).is_none_or(|holding| holding.is_finished) => Ok(()),
+        Some(true) if volume.lock().set(set)?.held().get(&tx).is_none_or(|holding| holding.is_finished) => Ok(()),
         // Its record may be a part of what it has to do: the outbox tells all of it.
         Some(true) if volume.lock().set(set)?.is_asking() => Ok(()),
         Some(is_committed) => settle_as(volume, (set, tx, coordinator), is_committed, Vec::new()).await,
@@ -110,55 +111,10 @@ pub async fn settle_as(volume: &Volume, holder: Holder, is_committed: bool, item
     let (set, tx, coordinator) = holder;
     volume.peer(set, PeerCall::Finish { tx, is_committed, items }).await?;
     if is_committed {
-        note_finished_by(volume, coordinator, tx, set);
+        transaction::write_off(volume, coordinator, tx, set);
     }
     directories::tell_touches(volume, set).await;
     Ok(())
-}
-
-/// A participant has finished a transaction. One that shares this set's fate keeps no record of its own:
-/// what it has done is written off here, and on the disk too where others keep the transaction alive.
-pub fn note_finished_by(volume: &Volume, set: SetId, tx: TxId, by: SetId) {
-    let mut state = volume.lock();
-    let context = state.peer_context();
-    let Ok(engine) = state.set(set) else { return };
-    let Some(committed) = engine.committed.get(&tx) else { return };
-    let outlives = |other: &SetId| context.needs_record(*other, set);
-    if outlives(&by) {
-        return;
-    }
-    let mut rest = committed.commitment.clone();
-    rest.participants.retain(|(other, _)| *other != by);
-    let at = engine.next_stamp(context.now);
-    let written = match rest.participants.iter().any(|(other, _)| outlives(other)) {
-        true => engine.repair(Repair::Record(&Step::Commit { tx, commitment: rest.clone() }, &at)),
-        false => Ok(()),
-    };
-    match written {
-        Ok(()) => drop(engine.committed.get_mut(&tx).map(|committed| committed.commitment = rest)),
-        Err(error) => tracing::warn!(%set, %tx, "cannot record that a set has finished a transaction: {error}"),
-    }
-}
-
-/// Whether a participant was written off, and must not be told to finish again.
-pub fn is_written_off(volume: &Volume, set: SetId, tx: TxId, by: SetId) -> bool {
-    let mut state = volume.lock();
-    let committed = state.set(set).ok().and_then(|engine| engine.committed.get(&tx));
-    committed.is_some_and(|committed| committed.commitment.participants.iter().all(|(other, _)| *other != by))
-}
-
-/// All participants of a transaction have finished it.
-pub fn note_finished(volume: &Volume, set: SetId, tx: TxId) {
-    let mut state = volume.lock();
-    let context = state.peer_context();
-    let Ok(engine) = state.set(set) else { return };
-    let Some(committed) = engine.committed.get_mut(&tx) else { return };
-    committed.stage = Stage::Finished;
-    let shares_fate = |(other, _): &(SetId, _)| !context.needs_record(*other, set);
-    if committed.commitment.participants.iter().all(shares_fate) {
-        // One journal keeps all of it in order, or nothing.
-        forget(engine, &tx, &context);
-    }
 }
 
 /// Lets go what was only waited for because of other disks. Called every few seconds; may sleep.
@@ -168,11 +124,12 @@ pub async fn pass_barriers(volume: &Volume) {
     scan::mend_strays(volume);
     tell_all_touches(volume).await;
     inheritance::pass_on_untold(volume).await;
-    let mut waiting = waiting_for_barriers(&mut volume.lock());
-    let mut sets: Vec<SetId> =
-        waiting.iter().flat_map(|(set, _, _, others)| others.iter().copied().chain([*set])).collect();
-    sets.sort_unstable();
-    sets.dedup();
+    let mut waiting = Vec::new();
+    for engine in volume.lock().open_sets() {
+        waiting.extend(engine.coordinator().awaiting_barrier().map(|it| (engine.id(), it)));
+    }
+    let sets: BTreeSet<SetId> =
+        waiting.iter().flat_map(|(set, it)| it.participants.iter().chain([set])).copied().collect();
     let mut lives = BTreeMap::new();
     for set in sets {
         match flush_set(volume, set).await {
@@ -180,13 +137,10 @@ pub async fn pass_barriers(volume: &Volume) {
             Err(error) => tracing::warn!(%set, "a barrier failed: {error}"),
         }
     }
-    waiting.retain(|(set, _, _, others)| others.iter().chain([set]).all(|involved| lives.contains_key(involved)));
+    waiting.retain(|(set, it)| it.participants.iter().chain([set]).all(|involved| lives.contains_key(involved)));
     for of_set in waiting.chunk_by(|one, other| one.0 == other.0) {
         for some in of_set.chunks(TRANSACTIONS_TURN) {
-            let passes: Vec<_> = some
-                .iter()
-                .map(|(set, tx, stage, others)| pass_stage(volume, (*set, *tx, *stage), others, &lives))
-                .collect();
+            let passes: Vec<_> = some.iter().map(|(set, it)| pass_stage(volume, *set, it, &lives)).collect();
             join_all(passes).await;
             // Each stage is an effect, and replies to programs wait for all that are on their way.
             if !replication::driver::settle_reply(volume, some[0].0).await {
@@ -197,50 +151,24 @@ pub async fn pass_barriers(volume: &Volume) {
 }
 
 /// All sets of a transaction have passed a barrier, in these lives.
-async fn pass_stage(
-    volume: &Volume,
-    (set, tx, stage): (SetId, TxId, Stage),
-    others: &[SetId],
-    lives: &BTreeMap<SetId, u64>,
-) {
-    if stage != Stage::Flushed {
-        let mut state = volume.lock();
-        let context = state.peer_context();
-        let Ok(engine) = state.set(set) else { return };
-        let Some(committed) = engine.committed.get_mut(&tx).filter(|committed| committed.stage == stage) else {
-            return;
-        };
-        let is_flushed = others.iter().all(|other| committed.lives.get(other) == lives.get(other));
-        match (stage, is_flushed) {
-            (Stage::Released, true) => forget(engine, &tx, &context),
-            (_, true) => note_flushed(engine, &tx, &context),
-            // Some set has started anew in between, and may have lost what it had done.
-            (Stage::Released, false) => committed.stage = Stage::Flushed,
-            (_, false) => committed.stage = Stage::Finishing,
+async fn pass_stage(volume: &Volume, set: SetId, waiting: &AwaitingBarrier, lives: &BTreeMap<SetId, u64>) {
+    if !waiting.is_releasable() {
+        if let Ok((engine, context)) = volume.lock().set_in_context(set) {
+            coordinator::pass_barrier(engine, context.now, waiting, lives);
         }
         return;
     }
-    for other in others {
+    let tx = waiting.tx;
+    for other in &waiting.participants {
         let done = volume.tell(set, *other, PeerCall::Release { tx }).await;
-        if let Err(error) = note_life(volume, set, tx, *other, done) {
+        if let Err(error) = transaction::acknowledge(volume, set, tx, *other, done) {
             tracing::warn!(set = %other, %tx, "cannot yet release the objects that a transaction parked: {error}");
             return;
         }
     }
-    if let Ok(engine) = volume.lock().set(set)
-        && let Some(committed) = engine.committed.get_mut(&tx)
-    {
-        committed.stage = Stage::Released;
+    if let Ok(engine) = volume.lock().set(set) {
+        coordinator::end_releasing(engine, &tx);
     }
-}
-
-/// Notes in which life a set has done what a transaction wants of it.
-pub fn note_life(volume: &Volume, set: SetId, tx: TxId, by: SetId, done: Result<PeerReply, Stop>) -> Result<(), Stop> {
-    let PeerReply::DoneIn { life } = done? else { return Err(Errno::EPROTO.into()) };
-    if let Some(committed) = volume.lock().set(set)?.committed.get_mut(&tx) {
-        committed.lives.insert(by, life);
-    }
-    Ok(())
 }
 
 /// Flushes a set's disk, outside of the volume's lock; answers the life in which it did.
@@ -276,22 +204,19 @@ pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Stop> {
         return Err(error.into());
     }
     engine.flushed = engine.flushed.max(applied);
-    Ok(engine.life)
+    Ok(engine.life())
 }
 
 /// A transaction that a set holds for another: that set, itself, its coordinator.
 type Holder = (SetId, TxId, SetId);
 
-/// A transaction on its way through the barriers: its set, itself, its stage, the other sets.
-type Waiting = (SetId, TxId, Stage, Vec<SetId>);
-
 /// What is held for others, and is finished here or is not.
 fn held_for_others(state: &mut State, are_finished: bool) -> Vec<Holder> {
     let mut held = Vec::new();
     for engine in state.open_sets() {
-        let mut elsewhere = engine.held.decided_elsewhere(engine.id);
-        elsewhere.retain(|(tx, _)| engine.held.get(tx).is_some_and(|holding| holding.is_finished == are_finished));
-        held.extend(elsewhere.into_iter().map(|(tx, coordinator)| (engine.id, tx, coordinator)));
+        let mut elsewhere = engine.held().decided_elsewhere(engine.id());
+        elsewhere.retain(|(tx, _)| engine.held().is_finished(tx) == are_finished);
+        held.extend(elsewhere.into_iter().map(|(tx, coordinator)| (engine.id(), tx, coordinator)));
     }
     held
 }
@@ -300,8 +225,7 @@ fn held_for_others(state: &mut State, are_finished: bool) -> Vec<Holder> {
 fn finishing(state: &mut State) -> Vec<(SetId, TxId)> {
     let mut committed = Vec::new();
     for engine in state.open_sets() {
-        let unfinished = engine.committed.iter().filter(|(_, c)| c.stage == Stage::Finishing);
-        committed.extend(unfinished.map(|(tx, _)| (engine.id, *tx)));
+        committed.extend(engine.coordinator().unfinished().map(|(tx, _)| (engine.id(), tx)));
     }
     committed
 }
@@ -312,64 +236,14 @@ pub fn hold_again(state: &mut State) {
     let context = state.peer_context();
     let mut to_hold = Vec::new();
     for engine in state.open_sets() {
-        let unfinished = engine.committed.iter().filter(|(_, committed)| committed.stage == Stage::Finishing);
-        for (tx, committed) in unfinished {
-            let no_record =
-                committed.commitment.participants.iter().filter(|(set, _)| !context.needs_record(*set, engine.id));
-            to_hold.extend(no_record.map(|(set, items)| (*set, *tx, engine.id, items.clone())));
+        for (tx, commitment) in engine.coordinator().unfinished() {
+            let no_record = commitment.participants.iter().filter(|(set, _)| !context.needs_record(*set, engine.id()));
+            to_hold.extend(no_record.map(|(set, items)| (*set, tx, engine.id(), items.clone())));
         }
     }
     for (set, tx, coordinator, items) in to_hold {
-        if let Ok(engine) = state.set(set)
-            && engine.held.get(&tx).is_none()
-            && engine.held.blocker(&tx, &items).is_none()
-        {
-            engine.held.hold(tx, coordinator, items, 0);
+        if let Ok(engine) = state.set(set) {
+            participant::hold_again(engine, tx, coordinator, items);
         }
-    }
-}
-
-/// A set of a node that comes back may have lost what it has finished and not flushed: it is told again.
-/// Where it has not, its own record keeps it from doing so again.
-fn finish_again(state: &mut State) {
-    for engine in state.open_sets() {
-        for committed in engine.committed.values_mut() {
-            match committed.stage {
-                Stage::Finished => committed.stage = Stage::Finishing,
-                Stage::Released => committed.stage = Stage::Flushed,
-                Stage::Finishing | Stage::Flushed => {}
-            }
-        }
-    }
-}
-
-fn waiting_for_barriers(state: &mut State) -> Vec<Waiting> {
-    let mut waiting = Vec::new();
-    for engine in state.open_sets() {
-        let past = engine.committed.iter().filter(|(_, c)| c.stage != Stage::Finishing);
-        waiting.extend(
-            past.map(|(tx, c)| {
-                (engine.id, *tx, c.stage, c.commitment.participants.iter().map(|(set, _)| *set).collect())
-            }),
-        );
-    }
-    waiting
-}
-
-/// Writes that a transaction is on the disks everywhere.
-fn note_flushed(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
-    let written = engine.commit_repeatable(context.now, Step::Flushed { tx: *tx });
-    match (written, engine.committed.get_mut(tx)) {
-        (Ok(()), Some(committed)) => committed.stage = Stage::Flushed,
-        (Ok(()), None) => {}
-        (Err(error), _) => tracing::warn!(set = %engine.id, %tx, "cannot resolve a transaction yet: {error}"),
-    }
-}
-
-/// Forgets a transaction that is on the disks everywhere. Not an effect: nothing depends on it.
-fn forget(engine: &mut SetEngine, tx: &TxId, context: &crate::brick::volume::peer::Context) {
-    match engine.commit_repeatable(context.now, Step::Forget { tx: *tx }) {
-        Ok(()) => drop(engine.committed.remove(tx)),
-        Err(error) => tracing::warn!(set = %engine.id, %tx, "cannot delete a transaction's record: {error}"),
     }
 }

@@ -9,6 +9,7 @@ use crate::brick::set::Stop;
 use crate::brick::set::effects::Write;
 use crate::brick::set::replication::overwrites::overwritten;
 use crate::brick::set::replication::payload::{decode_payload, encode_payload};
+use crate::brick::set::transactions::power_loss;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::State;
@@ -218,7 +219,11 @@ fn perform_on_marks(state: &mut State, set: SetId, action: Action) -> Result<(),
                 }
                 engine.store().note_mended();
                 // Of a set of which all had lost it: until it is looked through.
-                engine.in_doubt = leads;
+                if leads {
+                    power_loss::expect_scan(engine)
+                } else {
+                    power_loss::end_scan(engine)
+                }
                 engine.replica.as_mut().into_iter().for_each(|replica| replica.made_good());
                 // What it was healed of is still to be flushed.
                 engine.applied += 1;
@@ -301,7 +306,7 @@ impl SetEngine {
             Ok(None) => Some(ordered.clone()),
             // Without its data it is no effect; who lacks it asks again, if not this member then the next one.
             Err(error) => {
-                tracing::error!(set = %self.id, position = %ordered.position, "the data of a write cannot be read again: {error}");
+                tracing::error!(set = %self.id(), position = %ordered.position, "the data of a write cannot be read again: {error}");
                 self.disk_failed("a read", error);
                 None
             }

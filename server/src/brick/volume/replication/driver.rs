@@ -10,18 +10,19 @@ use super::{actions, flush, key_listing, overwrites};
 use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::Step;
 use crate::brick::records::format::DOT_DIR;
+use crate::brick::set;
 use crate::brick::set::Stop;
+use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::past;
-use crate::brick::set::transactions::held::Held;
+use crate::brick::set::transactions::{power_loss, scan_record};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::data::disks;
 use crate::brick::volume::data::remote_flush::expect_unflushed;
-use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::recovery::replay::{healed_directories, untold};
-use crate::brick::volume::recovery::{pending_scan, transactions};
+use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
@@ -58,7 +59,7 @@ pub fn leads_only(volume: &Volume, set: SetId) -> bool {
         return false;
     }
     let mut state = volume.lock();
-    let mut led = state.open_sets().map(|engine| (engine.id, engine.replica.is_some()));
+    let mut led = state.open_sets().map(|engine| (engine.id(), engine.replica.is_some()));
     led.next() == Some((set, true)) && led.next().is_none()
 }
 
@@ -78,7 +79,7 @@ pub async fn flush_replicated(volume: &Volume, set: SetId) -> Result<u64, Stop> 
     {
         return Err(Stop::UNAVAILABLE);
     }
-    Ok(volume.lock().set(set)?.life)
+    Ok(volume.lock().set(set)?.life())
 }
 
 /// The disk of a member could not be read; what is to be answered.
@@ -117,7 +118,7 @@ pub fn note_map(volume: &Volume, map: &VolumeMap) {
     let mut state = volume.lock();
     let in_sync = state.bricks().filter_map(|engine| {
         let me = engine.replica.as_ref()?.me;
-        let set = map.sets.get(usize::from(engine.id.0)).filter(|set| set.in_sync.contains(&me))?;
+        let set = map.sets.get(usize::from(engine.id().0)).filter(|set| set.in_sync.contains(&me))?;
         Some((set, me, engine.disk().path().join(DOT_DIR)))
     });
     let in_sync: Vec<(&SetMap, BrickId, PathBuf)> = in_sync.collect();
@@ -247,9 +248,7 @@ pub fn drive(volume: &Volume, state: &mut State, set: SetId) {
     if !replica.is_primary() {
         if std::mem::take(&mut replica.leads) {
             tracing::info!(%set, "this brick is no longer the primary of its set");
-            // Operations that wait for a transaction are asked again elsewhere: they must not go on here.
-            engine.held = Held::default();
-            engine.forget_waiters();
+            set::transactions::step_down(engine);
         }
     } else if replica.leads && can_lead {
         actions::tell_cut_write(state, set);
@@ -263,10 +262,10 @@ pub fn drive(volume: &Volume, state: &mut State, set: SetId) {
 fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     let context = state.peer_context();
     let Some(engine) = state.replicated(set) else { return };
-    let read = engine.read_transactions();
+    let read = set::transactions::load(engine);
     #[cfg(test)]
     if Mistake::SkipsTransactions.is_planted() {
-        engine.committed.clear();
+        set::transactions::coordinator::lose_commits(engine);
     }
     match read.and_then(|()| engine.disk().loss()) {
         Ok(loss) => engine.loss = loss,
@@ -280,13 +279,13 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     replica.compares.differing.forget();
     let (since_epoch, is_in_doubt) = (replica.since_epoch, replica.is_to_be_made_good());
     tracing::info!(%set, epoch = replica.member.map().epoch, "this brick is now the primary of its set");
-    let is_unseen = is_in_doubt || pending_scan::is_unseen(engine);
-    engine.in_doubt = is_unseen;
+    let is_unseen = is_in_doubt || scan_record::is_pending(engine);
+    power_loss::end_scan(engine);
     if is_unseen {
         // All members had lost power: what other sets decided may be lost here, and who led before may not have heard
         // all of it (PROTOCOL 8).
-        engine.note_lost_power();
-        if let Err(error) = pending_scan::record_unseen(engine, &context) {
+        power_loss::begin(engine);
+        if let Err(error) = scan_record::replicate(engine, &context) {
             tracing::debug!(%set, "cannot yet tell the other replicas that a recovery scan is pending: {error}");
         }
     }
@@ -304,9 +303,9 @@ fn begin_to_lead(volume: &Volume, state: &mut State, set: SetId) {
     // Others may not have heard what the former primary was about to tell them.
     let Some(engine) = state.replicated(set) else { return };
     let mut records = engine.store().log_records();
-    healed_directories(&records).for_each(|dir| engine.note_recount(dir));
+    healed_directories(&records).for_each(|dir| touches::note_recount(engine, dir));
     records.retain(|record| !matches!(record.steps.first(), Some(Step::Note(_))));
-    records.iter().for_each(|effect| inheritance::note_untold_of(engine, effect));
+    records.iter().for_each(|effect| inherited::note_effect(engine, effect));
     let last = untold(&records).map(|effect| (set, effect.clone())).collect();
     let me = volume.clone();
     state.world.spawn(Box::pin(async move { transactions::recover(&me, last).await }));

@@ -203,10 +203,10 @@ pub fn flush_sets(volume: &Volume, own: SetId, object: Gfid, reply: &FopReply) -
     let is_spread = is_of_directory(reply) && state.sets.len() > 1;
     let changed = |engine: &&mut SetEngine| {
         let replica = engine.replica.as_ref();
-        replica.is_some_and(|replica| engine.id == own || engine.applied != replica.flushed_everywhere)
+        replica.is_some_and(|replica| engine.id() == own || engine.applied != replica.flushed_everywhere)
     };
     let concerned: Vec<(SetId, u64)> =
-        state.open_sets().filter(changed).map(|engine| (engine.id, engine.applied)).collect();
+        state.open_sets().filter(changed).map(|engine| (engine.id(), engine.applied)).collect();
     let mut flushes = Vec::new();
     for (set, applied) in concerned {
         let replica = state.replica(set);

@@ -12,6 +12,7 @@
 //! replica, and the request cannot change it, because every effect needs `Replica::order`.
 
 use crate::brick::records::effect::{Claim, Item, Place};
+use crate::brick::set;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::{State, Volume};
@@ -56,7 +57,7 @@ fn begin_to_stand_in(state: &mut State) -> Result<(), Stop> {
     state.snapshots = Snapshots::new();
     Ok(state.bricks().filter(|engine| !engine.leads()).try_for_each(|engine| {
         engine.loss = engine.disk().loss()?;
-        engine.read_transactions()
+        set::transactions::load(engine)
     })?)
 }
 
@@ -65,18 +66,18 @@ fn is_good_copy(engine: &SetEngine) -> bool {
     let Some(replica) = &engine.replica else { return false };
     let map = replica.member.map();
     let is_in_sync = map.in_sync.contains(&replica.me) && !map.held.contains_key(&replica.me);
-    is_in_sync && engine.failed.is_none() && !engine.in_doubt && !replica.is_to_be_made_good()
+    is_in_sync && engine.failed.is_none() && !engine.is_in_doubt() && !replica.is_to_be_made_good()
 }
 
 /// The claim that a transaction gives a name which it holds, if the copy of its coordinator here has the commit. Nobody
 /// can finish it now, and the object has lost its old name already (N1).
 pub fn committed_claim(state: &mut State, set: SetId, tx: TxId, at: &Place) -> Result<Option<Claim>, Stop> {
-    let Some(holding) = state.set(set)?.held.get(&tx) else { return Ok(None) };
+    let Some(holding) = state.set(set)?.held().get(&tx) else { return Ok(None) };
     let coordinator = holding.coordinator;
     let claim = holding.items.iter().find_map(|item| match item {
         Item::Name { place, new, .. } if place == at => *new,
         _ => None,
     });
-    let is_committed = state.set(coordinator)?.committed.contains_key(&tx);
+    let is_committed = state.set(coordinator)?.coordinator().commitment(&tx).is_some();
     Ok(claim.filter(|_| is_committed))
 }

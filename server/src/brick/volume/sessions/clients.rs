@@ -5,6 +5,7 @@ use super::lock_terms::LockTerms;
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
 use crate::brick::session::visitors::{self, MOUNTS_MAX};
+use crate::brick::set::transactions::OpenObjects;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
 use brickfs_common::membership::set::FIRST_EPOCH;
@@ -97,20 +98,6 @@ pub struct Clients {
     grace_until: Instant,
     /// When somebody last looked who has been silent.
     looked_at: Instant,
-}
-
-/// Which objects are open, as a set sees it that decides what becomes of a file without a name.
-#[derive(Clone)]
-pub struct OpenObjects {
-    counts: Arc<HashMap<Gfid, u64>>,
-    is_grace: bool,
-}
-
-impl OpenObjects {
-    /// Whether any client has the object open, or may still say so after a restart.
-    pub fn is_open(&self, gfid: &Gfid) -> bool {
-        self.is_grace || self.counts.contains_key(gfid)
-    }
 }
 
 impl Clients {

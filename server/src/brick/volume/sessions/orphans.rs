@@ -15,7 +15,7 @@ const SWEEP_TURN: usize = 32;
 /// Ends what silent clients hold and deletes orphans that nobody has open. Called every second.
 pub fn tick(volume: &Volume) {
     let mut state = volume.lock();
-    let led_elsewhere: Vec<SetId> = state.bricks().filter(|engine| !engine.leads()).map(|engine| engine.id).collect();
+    let led_elsewhere: Vec<SetId> = state.bricks().filter(|engine| !engine.leads()).map(|engine| engine.id()).collect();
     for (gfid, home) in state.clients.end_silent(Instant::now(), &led_elsewhere) {
         delete_if_orphan(&mut state, ObjectRef { gfid, home });
     }

@@ -243,7 +243,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
 
 pub(super) fn term_of(state: &mut State, set: SetId) -> Result<Term, Stop> {
     let engine = state.set(set)?;
-    Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life))
+    Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life()))
 }
 
 /// Notes that a piece has got its share of a synced intent.
@@ -271,7 +271,7 @@ fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Stop> {
 /// A piece that is homed on a set of this node. `Retry` while it is being handed over.
 pub(super) fn read(state: &mut State, piece: ObjectRef) -> Result<Found, Stop> {
     let engine = state.set(piece.home)?;
-    if engine.transit().is_sealed(&piece.gfid) || engine.held.brings(&piece.gfid) {
+    if engine.transit().is_sealed(&piece.gfid) || engine.held().brings(&piece.gfid) {
         return Err(Stop::UNAVAILABLE);
     }
     let attr = engine.store().attr(&piece.gfid)?;

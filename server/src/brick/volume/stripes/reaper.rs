@@ -44,7 +44,7 @@ pub(in crate::brick::volume) fn keeps(state: &mut State, orphan: ObjectRef) -> b
 /// disks and for other nodes.
 pub async fn run(volume: &Volume) {
     let Some(stripes) = volume.stripes() else { return };
-    let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id).collect();
+    let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
     for set in led {
         let resizing = volume.lock().set(set).map(|engine| engine.store().resizing()).unwrap_or_default();
         for gfid in resizing {
@@ -64,7 +64,7 @@ pub async fn run(volume: &Volume) {
 pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
     if state.map.stripes.is_some() {
         for engine in state.bricks() {
-            let set = engine.id;
+            let set = engine.id();
             open.iter()
                 .filter(|(file, _)| file.home == set)
                 .for_each(|(file, _)| engine.store().note_if_resizing(file.gfid));
@@ -75,19 +75,19 @@ pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
 /// The striped files of a set that have neither a name nor an opener.
 fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
     let opens = state.clients.opens();
-    let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.in_doubt) else {
+    let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.is_in_doubt()) else {
         return Vec::new();
     };
     let mut files = engine.store().striped_orphans();
     // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
     files.retain(|gfid| !opens.is_open(gfid) && engine.store().meta(gfid).is_ok_and(|meta| meta.home == set));
     // One that has just arrived has openers that have not announced themselves here yet.
-    files.retain(|gfid| !engine.transit().is_sealed(gfid) && !engine.held.hands_over(gfid));
+    files.retain(|gfid| !engine.transit().is_sealed(gfid) && !engine.held().hands_over(gfid));
     files
 }
 
 async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Stop> {
-    let life = volume.lock().set(set)?.life;
+    let life = volume.lock().set(set)?.life();
     let find = async |gfid: &Gfid| {
         let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
         let turn = volume.shared.stripe_turns.of(*gfid).try_lock_owned().ok()?;

@@ -22,7 +22,7 @@ struct Group {
 pub async fn stat_fs(volume: &Volume, stripes: Stripes, request: u64) -> Result<FopReply, Stop> {
     let (mut reply, led) = {
         let mut state = volume.lock();
-        let led: BTreeSet<SetId> = state.open_sets().map(|engine| engine.id).collect();
+        let led: BTreeSet<SetId> = state.open_sets().map(|engine| engine.id()).collect();
         (disks::stat_fs(&mut state, request)?, led)
     };
     // Groups that share a disk take it in the same order on every node. Later groups do not matter here.

@@ -26,9 +26,15 @@ impl Rule for Moves {
         if let PeerAccess::Prepare(items, _) = access {
             return wait_if(items.iter().any(|item| renames_sealed(set, item)));
         }
-        let (transit, held) = (&set.transit, &set.held);
+        let dir = match access {
+            PeerAccess::Touch(dir) => Some(*dir),
+            PeerAccess::Inherit(copy) => Some(Gfid(copy.gfid)),
+            _ => None,
+        };
+        let may_have_moved = dir.filter(|dir| *dir != Gfid::ROOT && set.transit.has_moves());
+        let home = may_have_moved.and_then(|dir| set.store.meta(&dir).ok()).map(|meta| meta.home);
+        let (transit, held) = (&set.transit, set.held());
         let Some(map) = &transit.map else { return Ok(()) };
-        let mut home_of = |dir: &Gfid| set.store.meta(dir).ok().filter(|_| map.has_moves()).map(|meta| meta.home);
         wait_if(match access {
             PeerAccess::Name(place) => return Ok(transit.check_owner(set.id, place)?),
             // The question waits for a name that the handover lists. Other names may be on their way too.
@@ -38,9 +44,9 @@ impl Rule for Moves {
             PeerAccess::Attributes(gfid) => transit.may_have_left(gfid) || held.brings(gfid),
             PeerAccess::Describe(dir) => transit.is_sealed(dir) || held.brings(dir),
             PeerAccess::Touch(&Gfid::ROOT) => transit.is_root_closed(set.id),
-            PeerAccess::Touch(dir) => transit.is_sealed(dir) || home_of(dir).is_some_and(|home| home != set.id),
+            PeerAccess::Touch(dir) => transit.is_sealed(dir) || home.is_some_and(|home| home != set.id),
             PeerAccess::Inherit(copy) if copy.gfid == Gfid::ROOT.0 => map.is_frozen() || copy.home != map.root_home,
-            PeerAccess::Inherit(copy) => home_of(&Gfid(copy.gfid)).is_some_and(|home| home != copy.home),
+            PeerAccess::Inherit(copy) => home.is_some_and(|home| home != copy.home),
             // The record of the handover is all that says who has to be told of the arrival.
             PeerAccess::Release(tx) => {
                 let items = held.get(tx).into_iter().flat_map(|holding| &holding.items);
