@@ -54,6 +54,8 @@ pub enum Failure {
     Syncs,
     /// Syncs and all changes.
     Changes,
+    /// The same after so many more changes.
+    ChangesAfter(usize),
     /// Reads that reach beyond the first page of a file. Headers and small records stay readable.
     Reads,
 }

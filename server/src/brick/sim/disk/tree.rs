@@ -108,6 +108,9 @@ impl Disks {
     /// Decides whether a valid call happens that changes an inode and needs so many new pages.
     fn admit(&mut self, process: &Process, inode: Number, pages: u64) -> Result<()> {
         let device = self.inodes[inode].device;
+        if let Some(Failure::ChangesAfter(left)) = self.devices[&device].failure {
+            self.fail(device, Some(left.checked_sub(1).map_or(Failure::Changes, Failure::ChangesAfter)));
+        }
         if process.call().is_err() || self.devices[&device].failure == Some(Failure::Changes) {
             return Err(Errno::IO);
         }

@@ -4,3 +4,4 @@ mod disks;
 mod failover;
 mod fencing;
 mod parking;
+mod replica_crashes;
