@@ -35,7 +35,7 @@ fn unlink_and_hold(dir: &File, path: &str, large_bytes: u64) -> rustix::io::Resu
     let stat = fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
     if stat.is_ok_and(|stat| stat.st_nlink > 1) {
         // A replica that is being healed still has a stale name of the file. The file must go with that name.
-        let full = super::proc_path(&dir, path.as_bytes());
+        let full = super::proc_path(dir, path.as_bytes());
         fs::lsetxattr(full, super::copies::GONE_XATTR, b"1").ok();
     }
     let hold = || fs::openat(dir, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok();

@@ -106,7 +106,7 @@ impl Syncing {
             _ => false,
         };
         let calls = SyncCalls {
-            root: open_dir(&root, b".")?,
+            root: open_dir(root, b".")?,
             error,
             flushes_begun: AtomicU64::new(0),
             flushes_ended: AtomicU64::new(0),

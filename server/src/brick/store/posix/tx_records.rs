@@ -229,8 +229,8 @@ fn read_all<T>(
     damage: &mut Vec<String>,
 ) -> Result<Vec<T>, Errno> {
     let mut records = Vec::new();
-    for name in own_names(&dir)? {
-        let record = match read_record(&dir, &name) {
+    for name in own_names(dir)? {
+        let record = match read_record(dir, &name) {
             Ok(text) => text.and_then(|text| read(&name, &text)),
             Err(Errno::EINVAL) => None,
             Err(error) => return Err(error),

@@ -65,28 +65,28 @@ fn put_file_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File)
     };
     let inode = |dir, name: &[u8]| fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_ino);
     let wanted = inode(kept, source.as_bytes()).map_err(errno)?;
-    match inode(&dir, &place.name) {
+    match inode(dir, &place.name) {
         Ok(here) if here == wanted => return Ok(()),
         Ok(_) | Err(Sys::NOENT) => {}
         Err(error) => return Err(errno(error)),
     }
     let is_orphan = object::file_is_orphan(store, gfid)? == Some(true);
     place::keeping_times(store, dir, |store| {
-        place::take_out_physical(store, &dir, &place.name)?;
+        place::take_out_physical(store, dir, &place.name)?;
         let kept = if is_orphan { &store.orphans } else { &store.handles };
         fs::linkat(kept, source.as_str(), dir, &place.name[..]).map_err(errno)
     })
 }
 
 fn put_dir_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File) -> Result<(), Errno> {
-    let here = store.read_meta_at(&proc_path(&dir, &place.name)).ok().flatten();
+    let here = store.read_meta_at(&proc_path(dir, &place.name)).ok().flatten();
     if here.is_some_and(|meta| meta.gfid == *gfid) {
         return store.put_dir_handle(gfid, &place.parent(), &place.name);
     }
     if store.parked_dirs.contains(gfid) || place::any_dir(store, gfid)?.is_none() {
         return refuse(store, place, gfid, "it is missing here");
     }
-    place::keeping_times(store, dir, |store| place::take_out_physical(store, &dir, &place.name))?;
+    place::keeping_times(store, dir, |store| place::take_out_physical(store, dir, &place.name))?;
     place::dir_to_limbo(store, gfid)?;
     // A copy that lies above the place and below the directory goes to the limbo.
     if place::put_dir_at(store, gfid, place)?

@@ -94,7 +94,7 @@ impl Looker {
     pub fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
         let mut ids = BTreeSet::from([Gfid::ROOT]);
         for dir in [&self.orphans, &self.claims, &self.pending, &self.commits] {
-            each_name(&dir, &mut |name| {
+            each_name(dir, &mut |name| {
                 ids.extend(id_of(name));
                 Ok(())
             })?;

@@ -133,7 +133,7 @@ fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Ke
 fn walk_transactions(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     let mut ids: Vec<TxId> = Vec::new();
     for dir in store.tx_records.dirs() {
-        each_name(&dir, &mut |name| {
+        each_name(dir, &mut |name| {
             ids.extend(id_of(name).map(|id| TxId(id.0)));
             Ok(())
         })?;
