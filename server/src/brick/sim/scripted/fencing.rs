@@ -249,6 +249,23 @@ fn a_late_truncation_does_not_cut_off_a_later_write() {
 }
 
 #[test]
+fn a_truncation_that_its_home_has_lost_does_not_cut_off_a_later_write() {
+    with_striped_file(|stage, file, part| {
+        let cut = stage.hold(peer!(Stripe(call) if matches!(call.action, Action::ResizeUnsynced { .. })));
+        let truncates = stage.start(truncate(file, BLOCK_BYTES + 5));
+        stage.until_caught(cut);
+        truncates.abandon();
+        stage.lose_power(0, Kept::Nothing);
+        stage.boot(0);
+        let writes = begin_late(stage, 0, write_sync(part, 4, b"new"));
+        stage.sleep(8_000);
+        stage.release(cut);
+        assert_eq!(stage.errno(&writes), None);
+        assert_eq!(stage.read(part), b"old!new");
+    });
+}
+
+#[test]
 fn writes_go_on_after_a_truncation_that_was_never_decided() {
     with_striped_file(|stage, file, part| {
         let check =

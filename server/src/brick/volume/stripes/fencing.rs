@@ -119,6 +119,12 @@ pub(super) async fn grant_permit(volume: &Volume, file: ObjectRef) -> Result<Pee
     Ok(PeerReply::Token(token.value))
 }
 
+/// Whether a part has got a permit since the home sent its share of an unsynced intent. The home has then lost that intent
+/// in a power loss. The permit is suspended, so a home that does have the intent succeeds with its next attempt.
+pub(super) fn is_overtaken(state: &mut State, part: ObjectRef, number: u64) -> Result<bool, Stop> {
+    Ok(pieces::read(state, part)?.record.number < number && part_permits::suspend(state.set(part.home)?, part.gfid))
+}
+
 /// Whether no change under a lost lock can reach the file any more.
 pub fn is_fenced(state: &mut State, file: ObjectRef) -> bool {
     !is_supported(state) || current_token(state, file).is_ok_and(|token| token.is_enforced)

@@ -135,6 +135,11 @@ pub(super) async fn find_parts(volume: &Volume, stripes: Stripes, file: ObjectRe
 /// Answers a call to a set of this node, once all its replicas have what the answer stands on.
 pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply, Stop> {
     let piece = ObjectRef { gfid: call.gfid, home: set };
+    if let Action::ResizeUnsynced { number, .. } = call.action
+        && fencing::is_overtaken(&mut volume.lock(), piece, number) == Ok(true)
+    {
+        return Err(Stop::UNAVAILABLE);
+    }
     if let Action::Resize { number, share, .. } | Action::ResizeUnsynced { number, share, .. } = call.action {
         while shorten(volume, piece, number, share) == Ok(true) {
             if !replication::driver::settle_reply(volume, set).await {

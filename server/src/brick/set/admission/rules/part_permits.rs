@@ -105,10 +105,11 @@ pub fn end_question(set: &mut SetEngine, part: Gfid, number: u64, token: Option<
     }
 }
 
-/// The home is about to decide a truncation.
-pub fn suspend(set: &mut SetEngine, part: Gfid) {
+/// The home is about to decide a truncation. Returns whether changes were allowed until now.
+pub fn suspend(set: &mut SetEngine, part: Gfid) -> bool {
     let permit = permit_of(set, part);
-    (permit.allows_changes, permit.question) = (false, None);
+    permit.question = None;
+    std::mem::take(&mut permit.allows_changes)
 }
 
 /// The part has got its share of that truncation.
