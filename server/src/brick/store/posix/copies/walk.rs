@@ -12,6 +12,7 @@ use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_common::replicate::key::{Key, TO_END};
 use rustix::fs::AtFlags;
+use std::collections::BTreeSet;
 
 /// Keys that a scan tells; with more all are in doubt.
 const SCANNED_MAX: usize = 1 << 20;
@@ -80,6 +81,7 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
         walk_file(store, gfid, since, each)?;
     }
     walk_claims(store, since, each)?;
+    walk_nameless(store, each);
     walk_transactions(store, each)
 }
 
@@ -126,6 +128,13 @@ fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Ke
         })?;
     }
     Ok(())
+}
+
+/// Every parked object and orphan counts, however old. Its deletion changes no directory of the volume, so if a power loss
+/// erases it from all logs, only a replica that still has the object can report it.
+fn walk_nameless(store: &PosixStore, each: &mut dyn FnMut(Key)) {
+    let gfids: BTreeSet<&Gfid> = store.parked_links.keys().chain(&store.parked_dirs).chain(&store.orphaned).collect();
+    gfids.into_iter().for_each(|gfid| each(Key::Object { gfid: *gfid }));
 }
 
 /// Every record counts, however old. A power loss can erase its deletion here and from all logs, while another replica
