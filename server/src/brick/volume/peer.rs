@@ -4,7 +4,7 @@
 
 use super::Volume;
 use super::peer_call::{Described, PeerCall, PeerReply};
-use super::rebalance::{Site, calls, retired};
+use super::rebalance::{Site, calls, late_claims, retired};
 use crate::brick::records::effect::{CopyOf, Item, Place, Step};
 use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
@@ -117,8 +117,10 @@ impl Volume {
                 .map(|reply| PeerReply::Elastic(Box::new(reply)));
         }
         loop {
+            let unknown_parent;
             let answer = {
                 let mut state = self.lock();
+                unknown_parent = state.set(to).ok().and_then(|set| late_claims::unknown_parent(set, call));
                 let context = state.peer_context();
                 match state.set(to) {
                     Ok(set) => match serve(set, &context, call) {
@@ -133,6 +135,9 @@ impl Volume {
                     if matches!(call, PeerCall::Finish { .. } | PeerCall::MakeLostAndFound { .. }) {
                         listing::forget_grown(&mut self.lock(), to);
                         self.tell_touches_later(to);
+                    }
+                    if let (Some(dir), Ok(PeerReply::Done)) = (unknown_parent, &result) {
+                        late_claims::verify_later(self, to, dir);
                     }
                     return result;
                 }

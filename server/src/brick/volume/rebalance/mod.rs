@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `steps`, `sweep` | what a set does for each step of a layout change |
 //! | `owner` | finds the dentry set of a name, with the fallback to the previous layout |
+//! | `late_claims` | deletes claims that arrive after their directory has been removed |
 //! | `walk`, `links`, `worker` | find the objects that have to move, pass after pass |
 //! | `mover`, `copy`, `departure` | the source's side of a handover |
 //! | `agreement` | compares the source's replicas before a move deletes them |
@@ -29,6 +30,7 @@ pub(super) mod departure;
 pub mod driver;
 pub mod holders;
 pub mod inquiry;
+pub(super) mod late_claims;
 mod links;
 pub mod locate;
 mod mover;
