@@ -77,7 +77,7 @@ pub(super) fn fetch_permit(volume: &Volume, stripes: Stripes, part: ObjectRef) {
     if piece_of(part.gfid) == 0 {
         return;
     }
-    let begin = |set: &mut SetEngine| Some((part_permits::begin_question(set, part.gfid)?, set.life));
+    let begin = |set: &mut SetEngine| Some((part_permits::begin_question(set, part.gfid)?, set.life()));
     let Some((question, life)) = volume.lock().set(part.home).ok().and_then(begin) else { return };
     let handle = volume.for_background();
     volume.world().spawn(Box::pin(async move {
@@ -85,7 +85,7 @@ pub(super) fn fetch_permit(volume: &Volume, stripes: Stripes, part: ObjectRef) {
         let token = token.inspect_err(|error| tracing::debug!(gfid = %part.gfid, "a part has no permit yet: {error}"));
         if let Some(set) = handle.lock().brick(part.home) {
             // A brick that was reopened numbers its questions anew.
-            let token = token.ok().filter(|_| set.life == life);
+            let token = token.ok().filter(|_| set.life() == life);
             part_permits::end_question(set, part.gfid, question, token);
         }
     }));
