@@ -62,6 +62,8 @@ pub struct Client {
     /// Numbers both requests and sessions.
     last_number: Cell<u64>,
     unanswered: RefCell<BTreeMap<u64, (SetId, Fop)>>,
+    /// The number, the call and the error of each answered request of a script.
+    pub answers: RefCell<Vec<(u64, Fop, Option<Errno>)>>,
     /// Lets a script announce open files and locks.
     pub edit_hello: RefCell<EditHello>,
     /// Lets a script set `CallHeader::fence`.
@@ -80,11 +82,12 @@ impl Client {
             last_number: Cell::new(0),
             unanswered: RefCell::default(),
             fence: Cell::new(0),
+            answers: RefCell::default(),
             edit_hello: RefCell::new(Box::new(|_| {})),
         }
     }
 
-    fn id(&self) -> ClientId {
+    pub fn id(&self) -> ClientId {
         ClientId([self.index as u8 + 1; 16])
     }
 
@@ -135,6 +138,9 @@ impl Client {
                 let verifier = Verifier { set, loss: reply.loss };
                 if reply.loss != 0 && !self.cluster.manager.may_lose(set) {
                     self.cluster.fail(format!("set {set} reports a power loss that an in-sync replica did not have"));
+                }
+                if self.cluster.scenario.is_scripted {
+                    self.answers.borrow_mut().push((reply.request, fop, reply.result.clone().err()));
                 }
                 return reply.result.clone().map(|_| Answered { reply, verifier });
             };

@@ -91,6 +91,8 @@ pub struct Cluster {
     pub manager: Manager,
     /// Whether the servers pass barriers and flush their bricks periodically.
     pub runs_flushes: AtomicBool,
+    /// Whether they settle unfinished transactions periodically.
+    pub settles_transactions: AtomicBool,
     rng: Mutex<Rng>,
     report: Mutex<Report>,
 }
@@ -103,7 +105,18 @@ impl Cluster {
         let nodes = (0..scenario.nodes).map(|index| Node::new(index, &scenario, &clock, manager.map())).collect();
         let (rng, network, report) = (Mutex::new(Rng::new(!scenario.seed)), Network::default(), Mutex::default());
         let (rules, runs_flushes) = (Rules::default(), AtomicBool::new(!scenario.is_scripted));
-        let cluster = Cluster { scenario, clock, nodes, network, rules, manager, runs_flushes, rng, report };
+        let cluster = Cluster {
+            scenario,
+            clock,
+            nodes,
+            network,
+            rules,
+            manager,
+            runs_flushes,
+            settles_transactions: true.into(),
+            rng,
+            report,
+        };
         cluster.format_bricks(0..cluster.scenario.sets);
         Arc::new(cluster)
     }

@@ -220,12 +220,17 @@ pub fn new_sets(cluster: &Cluster) -> ResizeAction {
     ResizeAction::AddSets { bricks: bricks(&cluster.scenario, added), weights: vec![1; sets] }
 }
 
-/// Carries out the scenario's resizing to its end.
+/// Carries out the scenario's resizing, from a random moment on.
 pub async fn resize(cluster: &Cluster) {
-    let Scenario { sets, stripe, resizing: how, .. } = cluster.scenario;
-    if how == Resizing::None {
-        return;
+    if cluster.scenario.resizing != Resizing::None {
+        sleep(cluster.up_to(4_000)).await;
+        carry_out(cluster, cluster.scenario.resizing).await;
     }
+}
+
+/// Gives the commands of a resizing, and waits for its end.
+pub async fn carry_out(cluster: &Cluster, how: Resizing) {
+    let Scenario { sets, stripe, .. } = cluster.scenario;
     let order = async |action: ResizeAction| {
         while !commit(cluster, resizing(action.clone())).await {
             sleep(Duration::from_millis(200)).await;
@@ -234,7 +239,6 @@ pub async fn resize(cluster: &Cluster) {
             sleep(Duration::from_millis(200)).await;
         }
     };
-    sleep(cluster.up_to(4_000)).await;
     order(new_sets(cluster)).await;
     let leaving: BTreeSet<SetId> = (0..stripe as u16).map(SetId).filter(|_| how == Resizing::Replace).collect();
     let start = ResizeAction::Start { leaving: leaving.clone(), weights: vec![1; sets + stripe] };

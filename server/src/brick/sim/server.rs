@@ -182,6 +182,13 @@ impl Machine for Simulated {
     }
 }
 
+/// Opens the store of a set's primary in a process that has not opened the volume.
+pub fn open_primary(process: Arc<Process>, set: SetId) -> Box<dyn BrickStore> {
+    let map = process.cluster.manager.map().1;
+    let set = &map.sets[usize::from(set.0)];
+    Simulated(process).open_store(&map, set, set.member(set.primary).unwrap()).unwrap().0
+}
+
 /// The life of a process: it opens the volume by the map that its node has stored, and keeps it running.
 pub async fn run(process: Arc<Process>) {
     let (world, node) = (Arc::new(Simulated(process.clone())), node_id(process.node));
@@ -205,7 +212,11 @@ pub async fn run(process: Arc<Process>) {
         true => transactions::pass_barriers(&server.volume).await,
         false => outbox::end_doubts(&server.volume).await,
     });
-    every(&process, 1_000, async |server| transactions::settle_unfinished(&server.volume).await);
+    every(&process, 1_000, async |server| {
+        if server.cluster.settles_transactions.load(Ordering::Relaxed) {
+            transactions::settle_unfinished(&server.volume).await;
+        }
+    });
     every(&process, 1_000, async |server| stripes::reaper::run(&server.volume).await);
     every(&process, 5_000, async |server| {
         if server.cluster.runs_flushes.load(Ordering::Relaxed) {

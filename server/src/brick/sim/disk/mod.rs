@@ -150,6 +150,10 @@ impl Disks {
         self.bricks.get_mut(&set).expect("the node has a brick of this set")
     }
 
+    pub fn take_damage(&mut self, set: SetId) -> Vec<String> {
+        std::mem::take(&mut self.mounted(set).damage)
+    }
+
     fn device_mut(&mut self, device: u64) -> &mut Device {
         self.devices.get_mut(&device).expect("the device exists")
     }

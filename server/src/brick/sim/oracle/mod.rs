@@ -1,5 +1,6 @@
 //! The checks at the end of a history. The programs in `workload` check their own results while it runs.
 
+pub(super) mod answers;
 pub mod bricks;
 pub mod tree;
 

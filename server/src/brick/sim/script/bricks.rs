@@ -1,4 +1,4 @@
-//! All access of scripts to the disks and to what the bricks store.
+//! The faults of disks that a script can cause.
 
 use super::*;
 use crate::brick::sim::disk::Failure;

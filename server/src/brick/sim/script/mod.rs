@@ -19,6 +19,7 @@
 mod bricks;
 mod calls;
 mod faults;
+mod inspect;
 mod operator;
 
 pub(super) use super::fops::*;
@@ -30,7 +31,7 @@ pub(super) use brickfs_common::errno::Errno;
 pub(super) use brickfs_common::fop::{Fop, ObjectRef};
 pub(super) use brickfs_common::ids::SetId;
 pub(super) use bricks::Kept;
-pub(super) use calls::Op;
+pub(super) use calls::{Op, object_of};
 
 use super::client::Client;
 use super::cluster::Cluster;
@@ -200,6 +201,8 @@ impl Stage<'_> {
             }
             super::come_to_rest(cluster).await;
             let tree = oracle::tree::walk(cluster, &self.clients[0]).await;
+            oracle::answers::check_claims(self, &tree).await;
+            oracle::answers::check(self, &tree);
             super::come_to_rest(cluster).await;
             oracle::check_bricks(cluster, tree, self.allows_known_gaps.get());
         });

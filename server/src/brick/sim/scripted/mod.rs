@@ -1,7 +1,18 @@
 //! Scripted tests of the namespace protocol, of recovery and of resizing.
 
+mod crashes;
+mod directories;
 mod disks;
 mod failover;
 mod fencing;
+mod inheritance;
+mod lost_transactions;
 mod parking;
+mod races;
+mod recovery_scan;
 mod replica_crashes;
+mod resizing;
+mod sabotage;
+mod support;
+mod torn_changes;
+mod transactions;

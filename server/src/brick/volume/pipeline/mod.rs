@@ -33,8 +33,6 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_transport::round_trips::{Leg, traced};
-#[cfg(test)]
-pub use operations::run_names;
 pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply};
 pub use request::{Ask, Request};
 use tokio::sync::oneshot;

@@ -1,0 +1,194 @@
+//! A disk keeps only the first part of a name operation in a power loss. The tests try every such part (PROTOCOL 8).
+
+use super::support::*;
+
+/// For each state that the disk of `node` can have after `change`, boots the node with it and runs `check`. `data` says
+/// whether the effect log survives. Returns the number of states.
+fn each_state<T>(
+    scenario: Scenario,
+    (node, data): (usize, bool),
+    change: impl Fn(&Stage) -> T,
+    mut check: impl FnMut(&Stage, T),
+) -> usize {
+    1 + each_in_turn(|changes| {
+        play(scenario.clone(), |stage| {
+            let changed = change(stage);
+            let has_more = stage.lose_power(node, Kept::Part { changes, data });
+            stage.boot(node);
+            check(stage, changed);
+            has_more
+        })
+    })
+}
+
+fn lose_power_after_rename(node: usize) {
+    for (barriers, data) in (0..3).flat_map(|barriers| [(barriers, false), (barriers, true)]) {
+        let change = |stage: &Stage| {
+            let entries = stage.names(ROOT, [1, 2]);
+            let files = entries.map(|entry| Ok(stage.create(entry)));
+            stage.sync_disks();
+            stage.run(rename(entries[0], entries[1]));
+            (0..barriers).for_each(|_| stage.pass_barrier(0..3));
+            (entries, files)
+        };
+        each_state(volume(3, 1), (node, data), change, |stage, (entries, before)| {
+            let found = entries.map(|entry| stage.find(entry));
+            assert!(found == before || found == [Err(Errno::ENOENT), before[0]], "{barriers} barriers: {found:?}");
+        });
+    }
+}
+
+#[test] // N1, N2; case 2
+fn the_home_loses_power_after_a_rename() {
+    lose_power_after_rename(1);
+}
+
+#[test] // N1, N2; case 3
+fn the_set_of_the_new_name_loses_power_after_a_rename() {
+    lose_power_after_rename(2);
+}
+
+#[test] // N1, N2
+fn a_rename_is_not_redone_before_the_lost_transaction_that_freed_its_name() {
+    for (scenario, node) in [(volume(2, 1), 1), (one_node(true), 0)] {
+        for (name_set, restarts) in [(0, false), (0, true), (1, false), (1, true)] {
+            let change = |stage: &Stage| {
+                let entries @ [a, b, target] = stage.names(ROOT, [0, 1, name_set]);
+                let files = [a, b].map(|entry| stage.create(entry));
+                stage.run(link(files[1], target));
+                stage.rest();
+                stage.run(rename(a, target));
+                if restarts {
+                    stage.restart(node);
+                }
+                stage.run(rename(b, target));
+                (entries, files.map(Ok))
+            };
+            let states = each_state(scenario.clone(), (node, true), change, |stage, (entries, [other, file])| {
+                let (found, none) = (entries.map(|entry| stage.find(entry)), Err(Errno::ENOENT));
+                let allowed = [[other, file, file], [none, file, other], [none, none, file]];
+                assert!(allowed.contains(&found), "set {name_set}, restarts: {restarts}: {found:?}");
+            });
+            assert!(states > 5);
+        }
+    }
+}
+
+/// What happens to the object that has the new name.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Target {
+    ReplacedFile,
+    ReplacedDirectory,
+    /// Its home coordinates.
+    Exchanged,
+}
+
+/// An object of set 0, with a name of each set in turn, takes a name of `new_set` from an object of set 1.
+fn rename_onto(target: Target, new_set: u16, node: usize) {
+    for (old_set, data) in (0..3).flat_map(|set| [(set, false), (set, true)]) {
+        let change = |stage: &Stage| {
+            let [a, b, old, new] = stage.names(ROOT, [0, 1, old_set, new_set]);
+            let is_dir = target == Target::ReplacedDirectory;
+            let [other, moved] = if is_dir { [b, a].map(|it| stage.mkdir(it)) } else { create_ordered(stage, [b, a]) };
+            _ = [rename(a, old), rename(b, new)].map(|fop| stage.run(fop));
+            if is_dir {
+                copy_to(stage, other, old_set);
+            }
+            stage.rest();
+            stage.run(if target == Target::Exchanged { exchange(old, new) } else { rename(old, new) });
+            ([old, new], [moved, other].map(Some))
+        };
+        let states = each_state(volume(3, 1), (node, data), change, |stage, (entries, [moved, other])| {
+            let found = entries.map(|entry| stage.find(entry).ok());
+            let allowed = [[moved, other], [other.filter(|_| target == Target::Exchanged), moved]];
+            assert!(
+                allowed.contains(&found),
+                "{target:?}, sets {old_set} and {new_set}, node {node}, {data}: {found:?}"
+            );
+        });
+        assert!(states > 2);
+    }
+}
+
+#[test] // N1, N2
+fn a_commit_that_is_rolled_back_restores_the_claim_that_it_dropped() {
+    for nth in 0..2 {
+        rename_onto(Target::ReplacedFile, 0, nth);
+        rename_onto(Target::ReplacedDirectory, 0, nth);
+        rename_onto(Target::Exchanged, nth as u16, 1);
+    }
+}
+
+#[test] // N1, N3
+fn a_set_that_kept_a_part_of_its_preparation_completes_an_exchange() {
+    (0..2).for_each(|new_set| rename_onto(Target::Exchanged, new_set, 0));
+}
+
+#[test] // N2
+fn an_effect_of_a_later_process_does_not_make_a_lost_rename_look_done() {
+    let change = |stage: &Stage| {
+        let [a, b, other] = stage.names(ROOT, [0, 1, 0]);
+        let files = [a, b].map(|entry| stage.create(entry));
+        stage.sync_disks();
+        stage.run(rename(a, b));
+        stage.restart(0);
+        stage.run(link(files[0], other));
+        ([a, b], files.map(Ok))
+    };
+    let mut has_rolled_back = false;
+    each_state(volume(2, 1), (0, true), change, |stage, (entries, before)| {
+        let has_commit = !stage.brick(0).commits.is_empty();
+        let found = entries.map(|entry| stage.find(entry));
+        assert!(found == before || found == [Err(Errno::ENOENT), before[0]], "{found:?}");
+        has_rolled_back |= has_commit && found == before;
+    });
+    assert!(has_rolled_back);
+}
+
+#[test] // N3; PROTOCOL 20, 26
+fn a_directory_that_was_moving_is_found_before_the_recovery_scan() {
+    for (is_exchange, node) in [(false, 1), (false, 0), (true, 1), (true, 0)] {
+        let change = |stage: &Stage| {
+            let [a, b, c] = stage.names(ROOT, [0; 3]);
+            let dirs = [a, b].map(|entry| stage.mkdir(entry));
+            let child = stage.name(dirs[0], 1);
+            let file = stage.create(child);
+            stage.sync_disks();
+            stage.run(if is_exchange { exchange(a, b) } else { rename(a, c) });
+            (dirs, child, file)
+        };
+        let states = each_state(volume(2, 1), (node, false), change, |stage, (dirs, child, file)| {
+            // The scan waits for the outboxes.
+            let outbox = stage.lose(peer!(Outbox { .. }));
+            for dir in &dirs[..2 - node] {
+                let attr = stage.ask(node as u16, PeerCall::GetAttr { gfid: dir.gfid });
+                assert!(matches!(attr, Ok(PeerReply::Attr(Some(_)))), "exchange: {is_exchange}, node {node}: {attr:?}");
+            }
+            stage.until_caught(outbox);
+            stage.release(outbox);
+            assert_eq!(stage.find(child), Ok(file));
+        });
+        assert!(states > 3);
+    }
+}
+
+#[test] // N3; PROTOCOL 19
+fn the_scan_keeps_the_claims_of_a_directory_whose_handle_dangles() {
+    let change = |stage: &Stage| {
+        let [old, new, other] = stage.names(stage.mkdir(stage.name(ROOT, 0)), [0, 1, 1]);
+        let file = stage.create(old);
+        stage.run(rename(old, new));
+        stage.rest();
+        // This makes a copy of the directory, whose handle is written first.
+        stage.create(other);
+        (new, file)
+    };
+    let mut has_dangled = false;
+    each_state(volume(2, 1), (1, false), change, |stage, (new, file)| {
+        let (brick, dir) = (stage.brick(1), new.0.gfid);
+        has_dangled |= brick.dir_handles.get(&dir).is_some_and(|spot| !brick.entries.contains_key(spot));
+        stage.rest();
+        assert_eq!(stage.find(new), Ok(file));
+    });
+    assert!(has_dangled);
+}
