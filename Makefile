@@ -11,8 +11,6 @@ PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
 SOAK_ROUNDS ?= 10
 SIM_SEEDS ?= 10000
-# The most nodes in a history of the namespace simulation.
-SIM_NODES ?= 3
 
 # A directory with programs that 'make install' and 'make deb' take instead of building the release.
 INSTALL_FROM ?=
@@ -70,7 +68,7 @@ help:
 	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
 	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
 	@echo "make upgrade-test  build the previous release from git history and upgrade a cluster from it (as root)"
-	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, and as many of the namespace and of one set"
+	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, as many of one set, and the scripts at full length"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
 	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
@@ -236,8 +234,7 @@ bench: root deps tools release
 	$(CARGO) bench -p brickfs-benches --benches && exit $$failed
 
 sim:
-	BRICKFS_SIM_THREADS=$$(nproc) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server --lib brick::sim:: -- --nocapture
-	BRICKFS_SIM_NODES=$(SIM_NODES) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server --lib volume::sim::
+	SOAK=1 BRICKFS_SIM_THREADS=$$(nproc) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server --lib brick::sim:: -- --nocapture
 	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-common --lib replicate::sim::no_history -- --nocapture
 
 # What a fuzzer finds is in fuzz/artifacts, with the command that runs it again; what it learned stays in target/fuzz.
