@@ -111,6 +111,8 @@ pub fn play_unchecked<R>(scenario: Scenario, script: impl FnOnce(&Stage) -> R) -
     }
     // Waits until every set serves.
     stage.block_on(oracle::tree::walk(&stage.cluster, &stage.clients[0]));
+    // The first tick of each server syncs a record.
+    stage.settle();
     stage.sync_disks();
     script(&stage)
 }

@@ -39,11 +39,12 @@ fn crash_in(prepare: impl Fn(&Stage) -> Fop) {
                     op.abandon();
                 }
                 stage.restart(node);
-                match retries {
-                    true => assert_eq!(stage.errno(&op), None),
-                    // With replicas, the first attempt may still be waiting for them.
-                    false if scenario.replicas > 1 => stage.rest(),
-                    false => {}
+                assert!(!retries || stage.errno(&op).is_none(), "node {node}: {:?}", stage.wait(&op));
+                // This repeats the updates of parent directories that were lost. Replicas have to agree on the first attempt, too.
+                if scenario.replicas == 1 {
+                    stage.pass_barrier(0..scenario.nodes)
+                } else {
+                    stage.rest()
                 }
                 let view = view(stage, Some(&before));
                 assert!(view == after || view == before && !retries, "node {node}: {view:?}\n{before:?}\n{after:?}");

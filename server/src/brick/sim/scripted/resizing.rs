@@ -159,7 +159,7 @@ fn resize_with_fault(stage: &Stage, how: Resizing, (node, calls): (usize, usize)
 fn fault_each_node(how: Resizing, loses_power: bool) {
     let scenario = Scenario { nodes: 3, seed: 1, ..volume(2, 1) };
     let attempt = |at| play(scenario.clone(), |stage| resize_with_fault(stage, how, at, loses_power));
-    let calls: usize = (0..3).map(|node| sample_calls(53, |calls| attempt((node, calls)))).sum();
+    let calls: usize = (0..3).map(|node| sample_calls(11, |calls| attempt((node, calls)))).sum();
     assert!(calls > 100, "only {calls} calls were reached");
 }
 

@@ -60,11 +60,14 @@ fn a_commit_that_a_restart_loses_is_noticed() {
 #[test] // PROTOCOL 5
 fn an_abort_that_is_taken_for_a_commit_is_noticed() {
     let tamper: Tamper = |call| {
-        let PeerCall::Finish { is_committed, .. } = call else { return None };
+        let PeerCall::Finish { is_committed, .. } = call else {
+            // Otherwise the participant would learn the truth, and undo its part.
+            return matches!(call, PeerCall::Ask { .. }).then_some(PeerReply::Done);
+        };
         *is_committed = true;
         None
     };
-    assert_noticed(2, "(N3)", tamper, |stage| {
+    assert_noticed(2, "does not come to rest", tamper, |stage| {
         let [a, b] = stage.names(ROOT, [0, 1]);
         let [_, target] = [a, b].map(|entry| stage.mkdir(entry));
         stage.create(stage.name(target, 0));

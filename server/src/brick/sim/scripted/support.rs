@@ -81,6 +81,8 @@ pub fn create_ordered(stage: &Stage, entries: [Entry; 2]) -> [ObjectRef; 2] {
         if files[0].gfid < files[1].gfid {
             return files;
         }
-        entries.into_iter().for_each(|entry| drop(stage.run(unlink(entry))));
+        _ = entries.map(|entry| stage.run(unlink(entry)));
+        // The gfids of one process begin alike.
+        files.iter().for_each(|file| stage.restart(stage.primary(file.home.0)));
     }
 }
