@@ -42,7 +42,10 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             _ => false,
         },
     };
-    if is_past(store, effect)? {
+    // A rename changes the directory itself before it makes a whiteout, so that proves no later change.
+    let is_rename = effect.steps.iter().any(|step| matches!(step, Step::Move { .. }));
+    let is_latest_rename = is_rename && (is_cut || !store.mount.lost_power());
+    if !is_latest_rename && is_past(store, effect)? {
         return Ok(false);
     }
     let mut stands = true;
