@@ -4,6 +4,7 @@
 use crate::brick::records::effect::{Claim, NewObject, Place, Step};
 use crate::brick::records::meta::Meta;
 use crate::brick::set::directories::touches;
+use crate::brick::set::transactions::power_loss;
 use crate::brick::set::{Look, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{directories, lookup, rename, transaction};
@@ -44,6 +45,8 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         tracing::warn!(%set, %gfid, "a power loss left {path} without a parent directory: it was moved to {LOST_AND_FOUND}");
         let subdirs = i32::from(meta.kind == Kind::Directory);
         let touched = engine.touch_steps(&[(from.parent(), -subdirs), (dir.gfid, subdirs)])?;
+        // The new name may need a claim on another set, and no further pass of a scan has to follow.
+        power_loss::note_stray(engine, to.clone());
         let mut steps = vec![Step::Move { gfid: meta.gfid.0, from, to, replaced: None }];
         steps.extend(touched);
         state.commit(set, None, now, steps, Default::default())?
