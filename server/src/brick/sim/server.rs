@@ -183,7 +183,7 @@ impl Machine for Simulated {
 }
 
 /// Opens the store of a set's primary in a process that has not opened the volume.
-pub fn open_primary(process: Arc<Process>, set: SetId) -> Box<dyn BrickStore> {
+pub fn open_primary(process: Arc<Process>, set: SetId) -> Box<dyn WritableStore> {
     let map = process.cluster.manager.map().1;
     let set = &map.sets[usize::from(set.0)];
     Simulated(process).open_store(&map, set, set.member(set.primary).unwrap()).unwrap().0

@@ -201,6 +201,11 @@ impl Stage<'_> {
             while self.ops.borrow().iter().any(Op::waits) {
                 sleep(Duration::from_millis(SETTLE_MS)).await;
             }
+            // A primary that waits for its lease looks as if it were at rest.
+            for set in self.map().live_sets() {
+                let list = Fop::ReadDir { directory: ROOT, after: 0, limit: 1, plus: false };
+                self.clients[0].call_at(set.id, list).await.ok();
+            }
             super::come_to_rest(cluster).await;
             let tree = oracle::tree::walk(cluster, &self.clients[0]).await;
             oracle::answers::check_claims(self, &tree).await;

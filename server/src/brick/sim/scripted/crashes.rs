@@ -40,10 +40,12 @@ fn crash_in(prepare: impl Fn(&Stage) -> Fop) {
                 }
                 stage.restart(node);
                 assert!(!retries || stage.errno(&op).is_none(), "node {node}: {:?}", stage.wait(&op));
-                // This repeats the updates of parent directories that were lost. Replicas have to agree on the first attempt, too.
+                // This repeats the updates of parent directories that were lost. With replicas,
+                // a first walk waits until every primary has its lease again.
                 if scenario.replicas == 1 {
                     stage.pass_barrier(0..scenario.nodes)
                 } else {
+                    view(stage, None);
                     stage.rest()
                 }
                 let view = view(stage, Some(&before));
