@@ -35,7 +35,7 @@ pub fn finish(
 /// Deletes what a finished transaction has parked, and forgets the transaction.
 pub fn release(set: &mut SetEngine, context: &Context, tx: &TxId) -> Result<(), Stop> {
     let Some(holding) = set.held().get(tx) else { return Ok(()) };
-    let (items, parts) = (without_moved(&holding.items), holding.parts);
+    let (items, parts) = (without_moved(&holding.items, &[]), holding.parts);
     let mut parked = Vec::new();
     for (index, item) in items.iter().enumerate() {
         parked.extend(parked_by(set, context, index, item)?);
@@ -73,8 +73,12 @@ fn decide_part(
 ) -> Result<(), Stop> {
     let (mut items, parts, coordinator) = match set.held().get(tx) {
         Some(holding) if holding.is_finished && is_committed => return Ok(()),
-        Some(holding) => (without_moved(&holding.items), holding.parts, Some(holding.coordinator)),
-        None if is_committed => (without_moved(items), 0, None),
+        Some(holding) => (
+            without_moved(&holding.items, if is_committed { items } else { &[] }),
+            holding.parts,
+            Some(holding.coordinator),
+        ),
+        None if is_committed => (without_moved(items, &[]), 0, None),
         None => return Ok(()),
     };
     if !is_committed && parts == 0 {
@@ -119,10 +123,12 @@ fn decide_part(
     Ok(())
 }
 
-/// The items without the removal of objects that the same transaction moves elsewhere, as an exchange does.
-fn without_moved(items: &[Item]) -> Vec<Item> {
-    let moves =
-        |gfid: &[u8; 16]| items.iter().any(|item| matches!(item, Item::Move { gfid: moved, .. } if moved == gfid));
+/// The items without the removal of objects that the same transaction moves elsewhere, as an exchange does. `all`
+/// may add moves that cannot be redone after a power loss. Their objects stay for the recovery scan.
+fn without_moved(items: &[Item], all: &[Item]) -> Vec<Item> {
+    let moves = |gfid: &[u8; 16]| {
+        items.iter().chain(all).any(|item| matches!(item, Item::Move { gfid: moved, .. } if moved == gfid))
+    };
     let without = |item: &Item| match item {
         Item::Name { place, new, old: Old::Native(gfid, _) } if moves(gfid) => {
             Item::Name { place: place.clone(), new: *new, old: Old::Absent }

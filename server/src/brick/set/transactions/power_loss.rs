@@ -169,7 +169,8 @@ fn is_ready(set: &mut SetEngine, items: &[Item]) -> Result<bool, Stop> {
 }
 
 /// Prepares and finishes a part. It needs a record, because its coordinator may still lose power and revoke it.
-fn redo_one(set: &mut SetEngine, context: &Context, (tx, coordinator, mut items): Lost) -> Result<(), Stop> {
+fn redo_one(set: &mut SetEngine, context: &Context, (tx, coordinator, all): Lost) -> Result<(), Stop> {
+    let mut items = all.clone();
     items.retain(|item| can_be_done(set, item).unwrap_or(true));
     if items.is_empty() {
         return Ok(());
@@ -178,7 +179,7 @@ fn redo_one(set: &mut SetEngine, context: &Context, (tx, coordinator, mut items)
     let done = match set.held().blocker(&tx, &items) {
         Some(_) => Err(Errno::EAGAIN.into()),
         None => participant::hold(set, context, tx, coordinator, items)
-            .and_then(|()| outcome::finish(set, context, &tx, true, &[])),
+            .and_then(|()| outcome::finish(set, context, &tx, true, &all)),
     };
     match done {
         Ok(()) => Ok(()),

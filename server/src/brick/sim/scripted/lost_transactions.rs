@@ -283,24 +283,6 @@ fn a_home_that_loses_a_replacement_and_an_exchange_repeats_them_in_order() {
     });
 }
 
-#[test]
-fn a_lost_move_onto_a_file_that_has_returned_is_not_reported_as_damage() {
-    play(one_node(false), |stage| {
-        let [first, a, b] = stage.names(ROOT, [1, 0, 1]);
-        stage.create(first);
-        let spare = stage.name(ROOT, 0);
-        let [coordinates, _] = create_ordered(stage, [spare, b]);
-        stage.run(rename(first, a));
-        stage.rest();
-        // Set 1 loses the exchange, and the unlink that made room for it.
-        _ = [unlink(a), rename(spare, a), exchange(a, b)].map(|fop| stage.run(fop));
-        stage.sync_brick(0, 0);
-        power_cycle(stage, 0);
-        stage.rest();
-        assert!(stage.brick(0).inodes.contains_key(&coordinates.gfid));
-    });
-}
-
 #[test] // N3; case 1
 fn a_child_on_another_set_is_found_after_the_home_lost_power() {
     play_seeds(volume(2, 1), |stage| {

@@ -193,3 +193,29 @@ fn the_scan_keeps_the_claims_of_a_directory_whose_handle_dangles() {
     });
     assert!(has_dangled);
 }
+
+#[test] // N3
+fn an_exchange_that_cannot_be_redone_loses_no_file_and_reports_no_damage() {
+    for (name_set, is_blocked) in [(0, true), (1, true), (1, false)] {
+        let change = |stage: &Stage| {
+            let [first, second, obstacle, b] = stage.names(ROOT, [0, 1, 1, name_set]);
+            let (files, a) = (create_ordered(stage, [first, second]), stage.name(stage.mkdir(stage.name(ROOT, 0)), 0));
+            _ = files.map(|file| stage.run(write(file, 0, b"data")));
+            stage.run(rename(second, b));
+            // Set 1 can lose the unlink that makes room for the exchange, or else its copy of the directory.
+            if is_blocked {
+                _ = [create(obstacle), rename(obstacle, a)].map(|fop| stage.run(fop));
+            }
+            stage.rest();
+            assert_eq!(stage.call(unlink(a)).is_ok(), is_blocked);
+            _ = [rename(first, a), exchange(a, b)].map(|fop| stage.run(fop));
+            stage.sync_brick(0, 0);
+            files
+        };
+        each_state(one_node(false), (0, false), change, |stage, files| {
+            // The oracle requires a name for each, which may be in `lost+found`.
+            stage.rest();
+            assert_eq!(files.map(|file| stage.read(file)), [b"data"; 2]);
+        });
+    }
+}
