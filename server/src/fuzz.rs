@@ -6,9 +6,9 @@ use crate::brick::records::effect::{
 };
 use crate::brick::records::format::{BrickIdentity, parse_identity};
 use crate::brick::records::meta::{Meta, Position};
+use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::brick::set::replication::payload::{decode_message, decode_payload, encode_message, without_data};
 use crate::brick::store::log::{HEADER_BYTES, parse_records};
-use crate::brick::volume::replication::compare::{Answer, Question};
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::backup::{Backup, with_checksum, write_backup};
 use crate::manager::{BrickOrder, decode_raft_message, raft_messages};

@@ -2,7 +2,7 @@
 
 use crate::brick::activity::Activity;
 use crate::brick::host::status::BrickStatus;
-use crate::brick::volume::replication::compare::{Answer, MemberHealth, Question};
+use crate::brick::set::replication::inspect::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::health::{Purpose, assess};

@@ -1,7 +1,7 @@
 //! `volume sync`: makes all changes that a volume has acknowledged durable. It stands in for syncfs(2), which the kernel does
 //! not pass to a mount.
 
-use crate::brick::volume::data::remote_flush;
+use crate::brick::volume::data::fsync;
 use crate::manager::Manager;
 use anyhow::{Context as _, bail};
 use brickfs_common::ids::SetId;
@@ -23,7 +23,7 @@ pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
     };
     let (mut left, started): (Vec<SetId>, _) = (volume.map.sets_in_use().collect(), Instant::now());
     loop {
-        let failed = block_on(remote_flush::flush_all(&served, &left));
+        let failed = block_on(fsync::flush_all(&served, &left));
         if let Some((set, error)) = failed.iter().find(|(_, error)| !error.is_retry()) {
             bail!(not_synced(*set, &format!("cannot flush: {error}")));
         }

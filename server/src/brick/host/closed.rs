@@ -5,7 +5,7 @@
 use super::{Host, lock};
 use crate::brick::lifecycle::conversion::{lock_brick, open_complete};
 use crate::brick::set::Stop;
-use crate::brick::volume::replication::compare::{Answer, Question, answer_closed};
+use crate::brick::set::replication::inspect::{Answer, Question, answer_closed};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use std::path::Path;

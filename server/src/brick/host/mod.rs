@@ -197,7 +197,7 @@ impl Host {
         for served in started {
             served.ask_all(|volume| {
                 let mut state = volume.lock();
-                state.bricks().filter_map(|engine| engine.replica.as_mut()).for_each(|it| it.is_stopping = true);
+                state.bricks().for_each(|engine| engine.prepare_to_stop());
             });
         }
     }

@@ -5,6 +5,7 @@
 
 use super::lock;
 use crate::brick::records::format::DOT_DIR;
+use crate::brick::set::replication::status::report_if_emptied;
 use crate::brick::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
@@ -30,12 +31,7 @@ pub struct Probes {
 impl Probes {
     /// Probes the open bricks that are due. Call it every second; it waits for their disks.
     pub(super) fn run(&self, volume: &Volume, round: u64) {
-        // A replica that was emptied is closed and healed instead.
-        for engine in volume.lock().bricks().filter(|engine| engine.replica.is_none() && !engine.is_in_doubt()) {
-            if !engine.disk().lost_power() && engine.store().was_emptied() {
-                engine.store().report_damage("the brick directory was emptied from outside BrickFS".to_owned());
-            }
-        }
+        volume.lock().bricks().for_each(report_if_emptied);
         let open: BTreeMap<SetId, PathBuf> =
             volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect();
         lock(&self.faults).retain(|set, _| open.contains_key(set));

@@ -4,12 +4,12 @@
 use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
 use crate::brick::set::Stop;
-use crate::brick::volume::replication::compare;
-use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::brick::set::replication::inspect;
+use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::brick::volume::{Slot, Volume};
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
-use brickfs_common::volume_spec::{ReadCheck, read_check_of, reserve_percent};
+use brickfs_common::volume_spec::{ReadCheck, read_check_of};
 use futures::executor::block_on;
 use futures::future::join_all;
 
@@ -44,7 +44,7 @@ impl Host {
     pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
         let served = self.served(id).ok_or(Stop::UNAVAILABLE)?;
         let (shard, is_short) = (served.shard_of(set), matches!(question, Question::Health));
-        let answer = move |volume: &Volume| compare::answer_heal(volume, set, brick, question);
+        let answer = move |volume: &Volume| inspect::answer_heal(volume, set, brick, question);
         match is_short || shard.health.is_stalled() {
             true => block_on(shard.ask(answer)).unwrap_or(Err(Stop::UNAVAILABLE)),
             false => answer(&shard.volume),
@@ -72,7 +72,7 @@ impl Host {
         let (answers, map) = (served.ask_all(move |volume| statuses(node, volume)), served.newest_map());
         let silent = map.sets.iter().filter(|set| answers[served.index_of(set.id)].is_none());
         let mut bricks: Vec<BrickStatus> =
-            silent.filter_map(|set| brick_status(node, set, &Slot::Failed(String::new()), 0)).collect();
+            silent.filter_map(|set| brick_status(node, set, &Slot::Failed(String::new()))).collect();
         bricks.iter_mut().for_each(|brick| brick.take_offline(probes::not_responding()));
         bricks.extend(answers.into_iter().flatten().flatten());
         for brick in bricks.iter_mut().filter(|brick| brick.online) {
@@ -87,12 +87,11 @@ impl Host {
 
 fn statuses(node: NodeId, volume: &Volume) -> Vec<BrickStatus> {
     let state = volume.lock();
-    let reserve = reserve_percent(&state.map.options);
     let slots = state.map.sets.iter().zip(&state.sets);
-    let mut bricks: Vec<BrickStatus> = slots.filter_map(|(set, slot)| brick_status(node, set, slot, reserve)).collect();
+    let mut bricks: Vec<BrickStatus> = slots.filter_map(|(set, slot)| brick_status(node, set, slot)).collect();
     let checks_reads = read_check_of(&state.map.options) != ReadCheck::Off;
     drop(state);
-    for brick in bricks.iter_mut().filter(|brick| checks_reads && !compare::undecided(volume, brick.set).is_empty()) {
+    for brick in bricks.iter_mut().filter(|brick| checks_reads && !inspect::undecided(volume, brick.set).is_empty()) {
         brick
             .set_faults
             .push(Fault::new(Cause::ReplicasDiffer, "some files are unreadable because their replicas differ"));

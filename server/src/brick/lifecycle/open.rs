@@ -157,7 +157,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
     let is_elsewhere = |set: &SetMap| set.member_on(node).is_none() || !world.serves(set.id);
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
         Ok((mut engine, mut effects)) => {
-            if engine.replica.is_none() {
+            if !engine.can_fail_over() {
                 lost.push((set.id, void_lost(engine.store(), &mut effects)));
                 last.extend(untold(&effects).map(|effect| (set.id, effect.clone())));
             }
@@ -230,7 +230,7 @@ pub(super) fn open_set(
         power_loss::begin(&mut engine);
         engine.store().note_loss(Position::default());
     }
-    engine.loss = engine.disk().loss().map_err(open_error)?;
+    engine.read_loss().map_err(open_error)?;
     Ok((engine, effects))
 }
 
@@ -354,7 +354,6 @@ fn open_member(
     if reading.lost_at.is_some() || older.is_some() {
         power_loss::expect_scan(&mut engine);
     }
-    engine.cut_write = cut_write;
     for (time, position, note) in notes {
         engine.note_at(time, position, note).map_err(open_error)?;
     }
@@ -388,7 +387,7 @@ fn open_member(
     let overwrites = Overwrites::new(reading.overwritten.clone(), reading.lost_overwrites.clone());
     let process = (member.incarnation, run);
     let found = Found { stored, recent, last, flushed_at, lost_at, overwrites, older, torn, granted, note, process };
-    engine.replica = Some(Box::new(Replica::new(me, ReplicaMember::start(start, now_ms), around, found)));
+    engine.start_replica(Replica::new(me, ReplicaMember::start(start, now_ms), around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
 }

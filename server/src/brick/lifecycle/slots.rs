@@ -12,9 +12,8 @@
 
 use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::open::open_set;
-use crate::brick::set::SetEngine;
 use crate::brick::set::replication::SetAsk;
-use crate::brick::set::transactions::scan_record;
+use crate::brick::set::replication::status::is_wiped;
 use crate::brick::volume::replication;
 use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
@@ -36,16 +35,9 @@ fn named(set: &SetMap, node: NodeId) -> Option<(BrickId, u64)> {
 /// The brick that is open.
 fn opened(slot: &Slot) -> Option<(BrickId, u64)> {
     match slot {
-        Slot::Open(engine) => engine.replica.as_ref().map(|replica| replica.disk()),
+        Slot::Open(engine) => engine.replaceable_brick(),
         Slot::Failed(_) | Slot::Elsewhere => None,
     }
-}
-
-fn is_wiped(engine: &mut SetEngine) -> bool {
-    let Some(replica) = &engine.replica else { return false };
-    let is_in_sync = replica.member.map().standing(replica.me) == Some(Standing::InSync);
-    let is_whole = is_in_sync && !replica.is_to_be_made_good() && !scan_record::is_pending(engine);
-    engine.disk().is_wiped() || is_whole && engine.store().was_emptied()
 }
 
 /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.

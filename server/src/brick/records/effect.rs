@@ -242,7 +242,7 @@ pub enum Note {
     Turned(Position),
     /// Some of those were above the mark, and what they touched is not known: only a full compare helps.
     Cut,
-    /// Data of these files are written over (`replica::overwrites`); with `is_all` of no others that were named before.
+    /// Data of these files are written over (`replication::overwrites`); with `is_all` of no others that were named before.
     Overwritten { files: Vec<[u8; 16]>, is_all: bool },
 }
 

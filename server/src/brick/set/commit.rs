@@ -108,7 +108,7 @@ impl SetEngine {
     pub fn commit_request(&mut self, results: &mut dyn Results, change: Change) -> Result<Effect, Stop> {
         // While the operation waited, its client may have repeated it on another primary (R6).
         let epoch = self.next_stamp(change.effect.time).position.epoch;
-        if self.replica.is_some() && change.author.is_some_and(|author| results.has_ended(self.id, author, epoch)) {
+        if self.can_fail_over() && change.author.is_some_and(|author| results.has_ended(self.id, author, epoch)) {
             return Err(Stop::UNAVAILABLE);
         }
         let effect = self.commit_change(change)?;
@@ -146,7 +146,7 @@ impl SetEngine {
     /// Commits a step that recovery repeats if it is lost. It needs a log record only to reach the backups.
     pub fn commit_repeatable(&mut self, time: Timestamp, step: Step) -> Result<(), Stop> {
         let change = Change::new(None, time, vec![step], Outcome::default());
-        if self.replica.is_some() {
+        if self.can_fail_over() {
             return self.commit_change(change).map(drop);
         }
         self.check_change(&change)?;
@@ -166,26 +166,10 @@ impl SetEngine {
         self.log_change(Change::new(asker, time, steps, outcome))
     }
 
-    fn check_writable(&self) -> Result<(), Stop> {
-        if self.failed.is_none() {
-            return Ok(());
-        }
-        let can_move = self.replica.as_ref().is_some_and(|replica| replica.has_successor());
-        Err(if can_move { Stop::UNAVAILABLE } else { Errno::EROFS.into() })
-    }
-
     /// Gives a change its position and writes its record.
     pub(super) fn log_change(&mut self, change: Change) -> Result<Effect, Stop> {
         self.note_change(&change);
-        let mut effect = Effect { position: Position { seq: self.position.seq + 1, ..self.position }, ..change.effect };
-        if let Some(replica) = &mut self.replica {
-            replica.order(&mut effect)?;
-        }
-        self.position = effect.position;
-        let appended = self.store.append(&effect);
-        self.log_error = appended.err().filter(|error| error.is_of_disk());
-        appended.map_err(|error| self.disk_failed("its effect log", error))?;
-        Ok(effect)
+        self.append_in_order(change.effect)
     }
 
     /// Copies within the brick. The effect's outcome has the number of bytes that were copied.

@@ -8,7 +8,7 @@
 
 use super::commit::Change;
 use super::{Asker, SetEngine};
-use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::count_change;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
@@ -72,14 +72,13 @@ impl SetEngine {
                 };
                 let file = self.store.open_writable(&Gfid(gfid)).map_err(failure)?;
                 file.write(offset, data).map_err(|ShortWrite { written, error }| Failure { step, error, written })?;
-                if let (Origin::Primary(Some(mtime)), Some(replica)) = (origin, &mut self.replica) {
-                    let latest = replica.written.mtime_after(Gfid(gfid), effect.position, mtime);
-                    file.set_mtime(latest).map_err(failure)?;
+                if let Origin::Primary(Some(mtime)) = origin {
+                    file.set_mtime(self.mtime_after(Gfid(gfid), effect.position, mtime)).map_err(failure)?;
                 }
             } else if let Err(error) = self.store.apply(step, &at) {
                 // The change that a touch counts has happened, and the directory's next change counts again.
                 let may_skip = matches!((step, origin), (Step::TouchDir { .. }, Origin::Here))
-                    && (self.replica.is_none() || !error.is_of_disk());
+                    && !(error.is_of_disk() && self.can_fail_over());
                 if !may_skip {
                     return Err(failure(error));
                 }
@@ -95,8 +94,8 @@ impl SetEngine {
         let asker = change.asker();
         let effect = self.log_change(change)?;
         let Err(Failure { step, error, .. }) = self.apply(&effect, &[], Origin::Here) else {
-            self.applied += 1;
-            self.replicate(&effect, None, None)?;
+            self.count_unflushed();
+            self.replicate(&effect, None)?;
             return Ok(effect);
         };
         if let Step::Move { gfid, to, .. } = step
@@ -120,18 +119,13 @@ impl SetEngine {
             // If the truncation fails too, part of the appended data stays, as on a local disk.
             let is_undone = written == 0 || (write.is_append && file.truncate(write.offset).is_ok());
             self.log_aborted(asker, time);
-            if self.replica.is_none() || (is_undone && !error.is_of_disk()) {
+            if is_undone && !error.is_of_disk() {
                 return Err(error.into());
             }
-            // The disk is full, or has failed. If it is full, the backups get as much as this brick took.
             let part = Write { data: &write.data.slice(..written), is_append: false, ..write };
-            let is_shared = !error.is_of_disk() && self.replicate_written(time, part).is_ok();
-            return Err(if is_shared { error.into() } else { self.leave_half_done(error) });
+            return Err(self.end_short_write(time, part, error));
         }
-        if self.replica.is_some() {
-            self.has_written = true;
-            self.replicate(&effect, Some(file.mtime()?), Some(write.data))?;
-        }
+        self.replicate_write(&effect, &*file, write.data)?;
         Ok(effect)
     }
 
@@ -146,18 +140,10 @@ impl SetEngine {
         self.commit_repeatable(now, Step::DeleteOrphan { gfid: gfid.0 })
     }
 
-    /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
-    pub fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Stop> {
-        let mtime = self.store.open_file(&write.gfid)?.mtime()?;
-        let effect = self.log(None, time, vec![write.step()], Outcome::default())?;
-        self.applied += 1;
-        self.replicate(&effect, Some(mtime), Some(write.data))
-    }
-
     /// Logs an effect of another replica and applies it. One that `is_dropped` is only logged, because a heal will bring
     /// its result.
-    pub fn receive(&mut self, ordered: &Ordered, is_dropped: bool) -> Result<Effect, Errno> {
-        if self.failed.is_some() {
+    pub(super) fn receive(&mut self, ordered: &Ordered, is_dropped: bool) -> Result<Effect, Errno> {
+        if self.has_failed() {
             return Err(Errno::EROFS);
         }
         let (Payload { effect, mtime }, data) = decode_payload(&ordered.payload)?;
@@ -178,7 +164,7 @@ impl SetEngine {
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
             return Err(error);
         }
-        self.applied += 1;
+        self.count_unflushed();
         Ok(effect)
     }
 

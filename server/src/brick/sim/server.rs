@@ -54,7 +54,7 @@ impl Server {
     pub fn serves_in(&self, epoch: u64) -> bool {
         let state = self.volume.lock();
         let crate::brick::volume::Slot::Open(engine) = &state.sets[0] else { return false };
-        engine.replica.as_ref().is_some_and(|it| it.member.map().epoch == epoch && it.admit(&[], true).is_ok())
+        engine.epoch() == epoch && engine.check_available().is_ok()
     }
 }
 

@@ -38,7 +38,6 @@ pub use pipeline::{Ask, Ran};
 pub use state::{Slot, State};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::oneshot;
 pub use world::{BoxFuture, World};
 
 /// A handle to a volume. Clones are cheap and share the state.
@@ -53,10 +52,6 @@ pub struct Volume {
 struct Shared {
     state: Mutex<State>,
     world: Arc<dyn World>,
-    /// Some set has several members.
-    has_replicas: bool,
-    /// `SetEngine::told_loss` of the sets with one member, by number: it stays while the brick is open.
-    losses: Box<[u64]>,
     /// See `replication::leaseless_reads`.
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
@@ -70,18 +65,11 @@ struct Shared {
 impl Volume {
     /// A volume over opened bricks. It needs `recovery::transactions::recover` before it is served.
     pub fn new(map: VolumeMap, sets: Vec<Slot>, world: Arc<dyn World>) -> Volume {
-        let has_replicas = map.sets.iter().any(|set| set.members.len() > 1);
-        let loss = |slot: &Slot| match slot {
-            Slot::Open(set) if set.replica.is_none() => set.told_loss(),
-            Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => 0,
-        };
-        let losses = sets.iter().map(loss).collect();
         let (stripes, state) = (map.stripes, State::new(map, sets, world.clone()));
         let shared = Shared {
             state: Mutex::new(state),
             world,
-            has_replicas,
-            losses,
+
             stands_in: AtomicBool::new(false),
             jobs: Default::default(),
             stripes,
@@ -113,19 +101,8 @@ impl Volume {
         &*self.shared.world
     }
 
-    fn has_replicas(&self) -> bool {
-        self.shared.has_replicas
-    }
-
     fn stripes(&self) -> Option<Stripes> {
         self.shared.stripes
-    }
-
-    /// Runs work that waits for a disk on another thread. `None` if it was dropped or has panicked.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let (sender, receiver) = oneshot::channel();
-        self.world().run_blocking(Box::new(move || drop(sender.send(work()))));
-        receiver.await.ok()
     }
 
     fn is_here(&self, set: SetId) -> bool {

@@ -8,8 +8,6 @@ use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 pub struct Options {
     /// `read-only`
     pub is_read_only: bool,
-    /// `reserve`
-    pub reserve_percent: u8,
     /// `atime`
     pub atime: Atime,
     /// `read-check`
@@ -21,7 +19,6 @@ impl Options {
     pub fn of(map: &VolumeMap) -> Options {
         Options {
             is_read_only: volume_spec::is_read_only(&map.options),
-            reserve_percent: volume_spec::reserve_percent(&map.options),
             atime: volume_spec::atime_of(&map.options),
             read_check: volume_spec::read_check_of(&map.options),
         }

@@ -9,6 +9,7 @@ use crate::brick::records::effect::{CopyOf, Item, Place, Step};
 use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
 use crate::brick::set::directories::{inherited, touches};
+use crate::brick::set::replication::{durability, replies};
 use crate::brick::set::transactions::participant::{Prepared, old_of};
 use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::set::transactions::{Context, coordinator, outcome, participant, power_loss};
@@ -42,7 +43,7 @@ impl Volume {
             call,
             PeerCall::Barrier | PeerCall::LockRenames { .. } | PeerCall::Describe { .. } | PeerCall::Ask { .. }
         );
-        if replication::driver::leads_only(self, to) && !is_passed_on {
+        if replies::may_confirm_later(&mut *self.lock(), to) && !is_passed_on {
             return self.answer_here(to, &call).await;
         }
         if self.is_here(to) {
@@ -63,7 +64,7 @@ impl Volume {
     /// Tells a set to do something for good because of what another one, led here, has done: that is on all its members
     /// before (R10). Only that set is waited for: one that waits for a dead member holds up nobody else.
     pub(super) async fn tell(&self, by: SetId, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
-        let is_in_one_log = by == to && replication::driver::leads_only(self, to);
+        let is_in_one_log = by == to && replies::may_confirm_later(&mut *self.lock(), to);
         if !is_in_one_log && !replication::driver::settle_reply(self, by).await {
             return Err(Stop::UNAVAILABLE);
         }
@@ -345,7 +346,7 @@ fn make_copies(
         }
         let step = Step::Copy { place: place.clone(), copy: copy.clone() };
         set.commit(None, context.now, vec![step], Default::default())?;
-        *set.unflushed_homes.entry(copy.home).or_default() += 1;
+        durability::note_directory_copy(set, copy.home);
     }
     Ok(PeerReply::Done)
 }

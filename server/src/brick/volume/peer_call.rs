@@ -1,12 +1,12 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
-use super::data::disks::SetDisks;
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place};
 use crate::brick::records::meta::Position;
 use crate::brick::set::admission::rules::PeerAccess;
+use crate::brick::set::replication::disks::SetDisks;
 use crate::brick::set::transactions::coordinator::TxState;
 use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::store::TouchedAt;

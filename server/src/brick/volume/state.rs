@@ -4,7 +4,6 @@
 use super::World;
 use super::data::gaps::Gaps;
 use super::data::writeback::Writeback;
-use super::data::{disks, periodic_flush, remote_flush};
 use super::namespace::listing::Snapshots;
 use super::options::Options;
 use super::pipeline::running::RunningRequests;
@@ -17,7 +16,7 @@ use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::admission::space::Room;
 use crate::brick::set::commit::{Change, Results};
 use crate::brick::set::directories::inherited;
-use crate::brick::set::replication::Replica;
+use crate::brick::set::replication::{self, durability, read_check};
 use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::set::transactions::{Context, power_loss};
 use crate::brick::set::{Asker, SetEngine, Stop};
@@ -66,10 +65,8 @@ pub struct State {
     pub(super) are_orphans_swept: bool,
     pub(super) last_time: Timestamp,
     pub(super) snapshots: Snapshots,
-    pub(super) periodic_flushes: periodic_flush::PeriodicFlushes,
     room: Room,
     pub(super) gaps: Gaps,
-    pub(super) disk_watch: disks::DiskWatch,
     pub(super) overflow: Overflow,
     pub(super) writeback: Writeback,
     pub(super) options: Options,
@@ -77,14 +74,12 @@ pub struct State {
 
 impl State {
     /// The state of a volume whose bricks have just been opened.
-    pub fn new(map: VolumeMap, mut sets: Vec<Slot>, world: Arc<dyn World>) -> State {
+    pub fn new(map: VolumeMap, sets: Vec<Slot>, world: Arc<dyn World>) -> State {
         let device = |slot: &Slot| match slot {
-            // Who leads a set of several members may change: no two sets end together.
-            Slot::Open(set) if set.replica.is_none() => Some(set.disk().device()),
-            Slot::Open(_) | Slot::Failed(_) | Slot::Elsewhere => None,
+            Slot::Open(set) => set.only_device(),
+            Slot::Failed(_) | Slot::Elsewhere => None,
         };
         let devices = sets.iter().map(device).collect();
-        remote_flush::expect_unflushed(&mut sets);
         let mut state = State {
             options: Options::of(&map),
             map: Arc::new(map),
@@ -101,14 +96,13 @@ impl State {
             are_orphans_swept: false,
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
-            periodic_flushes: Default::default(),
             room: Room::default(),
             gaps: Gaps::default(),
-            disk_watch: disks::DiskWatch::default(),
             overflow: Overflow::default(),
             writeback: Writeback::default(),
         };
         state.show_map();
+        durability::expect_unflushed_homes(&mut state);
         transactions::hold_again(&mut state);
         state
     }
@@ -126,7 +120,7 @@ impl State {
     pub fn put_brick(&mut self, engine: SetEngine) {
         let (at, mut devices) = (usize::from(engine.id().0), self.devices.to_vec());
         devices.resize(self.sets.len(), None);
-        devices[at] = engine.replica.is_none().then(|| engine.disk().device());
+        devices[at] = engine.only_device();
         self.devices = devices.into();
         self.sets[at] = Slot::Open(Box::new(engine));
         self.show_map();
@@ -142,17 +136,14 @@ impl State {
         let before = std::mem::replace(&mut self.options, Options::of(&self.map));
         if before.read_check != self.options.read_check {
             self.clients.forget_compared();
-            let replicas = self.bricks().filter_map(|engine| engine.replica.as_mut());
-            replicas.for_each(|replica| replica.compares.differing.forget());
+            self.bricks().for_each(read_check::forget_differences);
         }
     }
 
     /// Whether a set is asked on this node: its brick is here, and leads it.
     pub fn is_here(&self, set: SetId) -> bool {
         match self.sets.get(usize::from(set.0)) {
-            Some(Slot::Open(engine)) => {
-                engine.replica.as_ref().is_none_or(|replica| replica.is_primary()) || self.is_without_lease
-            }
+            Some(Slot::Open(engine)) => engine.is_primary() || self.is_without_lease,
             Some(Slot::Failed(_)) => self.map.sets.get(usize::from(set.0)).is_none_or(|set| set.members.len() == 1),
             Some(Slot::Elsewhere) => false,
             None => true,
@@ -163,7 +154,7 @@ impl State {
     pub fn set(&mut self, set: SetId) -> Result<&mut SetEngine, Stop> {
         // Whatever is going to be done with it finds room in its log.
         self.make_log_room(set);
-        let has_others = !self.is_stopped && self.is_replicated(set);
+        let has_others = !self.is_stopped && self.can_fail_over(set);
         match self.sets.get_mut(usize::from(set.0)) {
             Some(Slot::Open(engine)) if engine.leads() || self.is_without_lease => Ok(engine),
             // Another member leads it, or this one not yet.
@@ -261,9 +252,7 @@ impl State {
             // Logging anything now would only try to rotate it again, without end.
             return;
         }
-        if engine.replica.is_some()
-            && let Some(flush) = engine.store().log_head_flusher()
-        {
+        if let Some(flush) = engine.kept_records_flusher() {
             self.world.run_blocking(flush);
         }
         let now = self.now();
@@ -276,26 +265,13 @@ impl State {
     pub fn has_begun_to_lead_since(&mut self, epochs: &[u64]) -> bool {
         self.bricks().any(|engine| {
             let known = epoch_of(epochs, engine.id());
-            engine.replica.as_ref().is_some_and(|replica| replica.is_primary() && replica.since_epoch > known)
+            engine.primary_since().is_some_and(|since| since > known)
         })
     }
 
-    /// Whether a set has several members.
-    pub(super) fn is_replicated(&self, set: SetId) -> bool {
-        self.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() > 1)
-    }
-
-    /// A set of several members of which one is here, whether it leads or not.
-    pub(super) fn replicated(&mut self, set: SetId) -> Option<&mut SetEngine> {
-        match self.sets.get_mut(usize::from(set.0)) {
-            Some(Slot::Open(engine)) if engine.replica.is_some() => Some(engine),
-            _ => None,
-        }
-    }
-
-    /// The member of such a set that is here.
-    pub(super) fn replica(&mut self, set: SetId) -> Option<&mut Replica> {
-        self.replicated(set)?.replica.as_deref_mut()
+    /// Whether another brick can take over a set.
+    pub(super) fn can_fail_over(&self, set: SetId) -> bool {
+        replication::can_fail_over(&self.map, set)
     }
 
     /// An object's attributes at its home: ESTALE if it is another set's by now.

@@ -8,7 +8,6 @@ use crate::brick::lifecycle::slots;
 use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
 use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::set::Stop;
-use crate::brick::set::replication::disk_check::DiskCheck;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::replication;
 use brickfs_common::attr::Timestamp;
@@ -81,7 +80,7 @@ pub fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways) -> V
 }
 
 fn was_disk_checked(volume: &Volume) -> bool {
-    volume.lock().replica(SetId(0)).unwrap().disk_check != DiskCheck::default()
+    volume.lock().brick(SetId(0)).unwrap().was_disk_checked()
 }
 
 #[test]
@@ -104,6 +103,17 @@ fn no_disk_is_checked_for_a_refusal_that_is_none_of_its_own() {
     // Nobody else can have said it.
     drop(hold_until_replicated(&request, Err(refusal)));
     assert!(was_disk_checked(&volume));
+}
+
+#[test] // R1
+fn no_reply_leaves_unconfirmed_because_its_replica_was_closed() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let volume = open_volume(1, make(dir.path()), HERE, &ways(&dir.path().join("notes"), &Arc::default()));
+    let fop = Fop::GetAttr { object: ObjectRef { gfid: Gfid::ROOT, home: SetId(0) } };
+    let request = Request::new(volume.clone(), CLIENT, 1, &CallHeader { request: 1, ..Default::default() }, fop);
+    volume.lock().sets[0] = super::Slot::Failed("wiped".into());
+    assert!(matches!(hold_until_replicated(&request, Ok(FopReply::done(1))), Outcome::Reply(Err(Stop::Retry(_)))));
+    assert!(!futures::executor::block_on(replication::driver::settle_reply(&volume, SetId(0))));
 }
 
 #[test] // R3

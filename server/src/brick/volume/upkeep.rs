@@ -7,7 +7,7 @@ use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::slots;
 use crate::brick::lifecycle::slots::tell_map;
 use crate::brick::records::format::note_layout;
-use crate::brick::volume::data::{disks, periodic_flush};
+use crate::brick::set::replication::{disks, driver, durability};
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
 use crate::brick::volume::sessions::{locks, orphans};
@@ -31,9 +31,9 @@ pub fn tick_clients(volume: &Volume) {
 /// Renews the replicas' leases, resends what was not acknowledged and watches the disks. Call it every 100 ms.
 pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
-    replication::driver::tick_members(volume);
+    driver::tick(volume);
     volume.lock().bricks().for_each(|engine| engine.tick_parked());
-    disks::watch_disks(volume);
+    volume.lock().bricks().for_each(disks::watch);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
         volume.lock().bricks().for_each(|engine| engine.store().finish_upgrade());
     }
@@ -41,8 +41,7 @@ pub fn tick_replicas(volume: &Volume) {
 
 /// Starts a flush of every brick that has changed. Call it every few seconds.
 pub fn flush(volume: &Volume) {
-    replication::driver::flush_members(volume);
-    periodic_flush::flush_unreplicated(volume);
+    durability::flush_changed(volume);
 }
 
 /// Opens the bricks that the map has added, and with `retries` also those that failed to open. Asks the manager to
@@ -57,7 +56,7 @@ pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) {
 /// Takes over the map of the cluster state with the Raft index `applied`. It waits for disks.
 pub fn update_map(volume: &Volume, node: NodeId, applied: u64, map: VolumeMap) {
     // This comes first because it is slow: between the next steps, a brick could be opened by the previous map.
-    replication::driver::note_map(volume, &map);
+    driver::note_map(volume, &map);
     slots::close_former(volume, &map, node);
     pending_scan::note_resets(volume, &map);
     if map.elastic.is_some() {
@@ -72,7 +71,7 @@ pub fn stop(volume: &Volume) {
     state.is_stopped = true;
     state.clients.by_id.clear();
     state.locks.with(|locks| locks.clear());
-    for engine in state.bricks().filter(|engine| engine.failed.is_none()) {
+    for engine in state.bricks().filter(|engine| !engine.has_failed()) {
         engine.store().note_clean();
     }
     for slot in &mut state.sets {

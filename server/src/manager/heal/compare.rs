@@ -6,7 +6,7 @@ use super::jobs::Job;
 use super::mend::{Mends, holders};
 use super::precheck::Change;
 use super::{Asker, SetNow};
-use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
+use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
 use brickfs_common::heal::agreement::loses_nothing;

@@ -1,7 +1,7 @@
 //! What is left to be healed: the primary of each set counts it anew, each member says what failed on it last.
 
 use super::{Asker, SetNow, find_volume};
-use crate::brick::volume::replication::compare::{Answer, Health, Question};
+use crate::brick::set::replication::inspect::{Answer, Health, Question};
 use crate::manager::Manager;
 use crate::manager::health::{Assessment, Purpose, assess};
 use brickfs_common::cluster::heal_report::{Difference, HealInfo, MemberHeal, MemberValue, SetHeal};
@@ -121,7 +121,7 @@ fn describe_member(set: &SetMap, member: &MemberMap, primary: Option<&Health>, h
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::volume::replication::compare::MemberHealth;
+    use crate::brick::set::replication::inspect::MemberHealth;
     use brickfs_common::cluster::heal_report::HealLeft;
     use brickfs_common::ids::{NodeId, SetId};
     use brickfs_common::membership::left::{LeftReason, note_left};

@@ -6,7 +6,7 @@
 
 use super::SetNow;
 use super::compare::{Comparing, States};
-use crate::brick::volume::replication::compare::{Answer, EXACT_KEYS_MAX, Question};
+use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
 use brickfs_common::heal::agreement::{choose_source, exists_anywhere};
 use brickfs_common::heal::verdict::find_differences;

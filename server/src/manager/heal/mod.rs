@@ -19,7 +19,7 @@ pub(super) mod precheck;
 mod publish;
 
 use crate::brick::host::closed::answer_any;
-use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::manager::Manager;
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};

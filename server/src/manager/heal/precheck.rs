@@ -7,7 +7,7 @@
 use super::compare::Comparing;
 use super::jobs::{Job, lock};
 use super::{Asker, SetNow};
-use crate::brick::volume::replication::compare::{Answer, Question};
+use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::manager::Manager;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_common::cluster::heal_report::{Difference, HealAction, STILL_COMPARING};

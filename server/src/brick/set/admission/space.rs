@@ -1,6 +1,7 @@
 //! The free space of a set. The figures are cached for each file system, which several bricks may share, and reduced by
 //! the bytes and inodes taken since.
 
+use crate::brick::set::replication::disks;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use brickfs_common::errno::Errno;
@@ -58,12 +59,13 @@ pub struct Capacity {
 
 impl Capacity {
     fn of(engine: &SetEngine, space: &Space, reserve_percent: u8) -> Capacity {
-        let (member, own) = (engine.replica.as_ref().map(|replica| &replica.member), engine.store.limits());
-        let others = member.into_iter().flat_map(|it| it.disks_of_others()).map(|(_, it)| (it.free, it.total_inodes));
+        let others = disks::of_others(engine).map(|(_, it)| (it.free, it.total_inodes));
         let records = (engine.held().len() + engine.coordinator().records()) as u64;
-        let mut it = Capacity::of_bytes(space.total_bytes, space.available_bytes.min(engine.least_free_of_others()));
-        it.limits = member.map_or(own, |member| member.limits_of_others().shared_with(own));
-        for (free, total_inodes) in others.chain([(space.free(reserve_percent, member.is_some()), space.total_inodes)])
+        let mut it =
+            Capacity::of_bytes(space.total_bytes, space.available_bytes.min(disks::least_free_of_others(engine)));
+        it.limits = disks::shared_limits(engine);
+        for (free, total_inodes) in
+            others.chain([(space.free(reserve_percent, disks::has_least_reserve(engine)), space.total_inodes)])
         {
             it.spare_bytes = it.spare_bytes.min(free.bytes.saturating_sub(free.reserve_bytes));
             it.free_inodes = it.free_inodes.min(free.inodes);
@@ -134,7 +136,7 @@ pub(super) fn wait_for_inodes(engine: &SetEngine) -> Result<(), Stop> {
 pub(super) fn check_records(engine: &SetEngine, inodes: u64) -> Result<(), Stop> {
     let space = engine.store.space()?;
     let lacks_inodes = Capacity::of(engine, &space, 0).free_inodes < RECORD_INODES / 2 + inodes;
-    let lacks_bytes = space.total_bytes > 0 && space.free_bytes.min(engine.least_free_of_others()) < RECORD_BYTES;
+    let lacks_bytes = space.total_bytes > 0 && space.free_bytes.min(disks::least_free_of_others(engine)) < RECORD_BYTES;
     match lacks_inodes || lacks_bytes {
         true if frees_records(engine) => Err(Stop::UNAVAILABLE),
         true if lacks_inodes => Err(Errno::ENOSPC.into()),
@@ -180,6 +182,11 @@ fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
 }
 
 impl SetEngine {
+    /// The volume's `reserve` option.
+    pub fn reserve_percent(&self) -> u8 {
+        self.admission.reserve_percent
+    }
+
     fn figures(&self) -> Result<Figures, Stop> {
         let cached = self.admission.room.lock().get(&self.store.device()).copied();
         cached.filter(Figures::is_fresh).map_or_else(|| self.measure(), Ok)
@@ -221,7 +228,7 @@ impl SetEngine {
 
     /// Refuses growth that would leave less than the reserve on any replica.
     pub(super) fn check_space(&self, Growth { bytes, inodes }: Growth) -> Result<(), Stop> {
-        let others_take = |growth| self.replica.as_ref().is_none_or(|replica| replica.member.others_have_room(growth));
+        let others_take = |growth| disks::others_have_room(self, growth);
         let mut figures = self.figures()?;
         if inodes > 0 && figures.inodes_left == 0 {
             figures = self.measure()?;
@@ -231,7 +238,7 @@ impl SetEngine {
             return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
         }
         let fits = others_take(Growth { bytes: bytes.max(1), inodes: 0 })
-            && figures.takes(bytes, self.admission.reserve_percent, self.replica.is_some());
+            && figures.takes(bytes, self.admission.reserve_percent, disks::has_least_reserve(self));
         if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
     }
 
@@ -239,7 +246,7 @@ impl SetEngine {
     pub(super) fn count_growth(&self, Growth { bytes, inodes }: Growth) {
         if let Some(figures) = self.admission.room.lock().get_mut(&self.store.device()) {
             // What does not fit was allowed because it takes no space.
-            if figures.takes(bytes, self.admission.reserve_percent, self.replica.is_some()) {
+            if figures.takes(bytes, self.admission.reserve_percent, disks::has_least_reserve(self)) {
                 figures.written += bytes;
             }
             figures.inodes_left = figures.inodes_left.saturating_sub(inodes * OBJECT_INODES);

@@ -1,39 +1,65 @@
-//! A member of a replica set on this node: the machine of `common::replicate` beside the engine of its set, and what it
-//! asks for. What concerns the engine alone is done here; what needs the volume (clients, results, other sets) is in
-//! `volume::replication`.
+//! Keeps the replicas of a set equal and its changes durable (`docs/internals/replication.md`). Callers use the same
+//! operations for a single brick and for several; only this module sees the `Replica` that the second case has.
 //!
 //! ```text
-//! engine: order ─▶ log, apply ─▶ commit ─▶ member ─▶ actions ─▶ messages, replies   (at once)
-//!                                             └────▶ apply, heal, flush, adopt ...   (`volume::replication`)
+//! commit, message, map, tick ─▶ state machine ─▶ actions ─▶ messages, replies            `Replica::pump`, at once
+//!                              (`common::replicate`)  └───▶ apply, heal, flush, adopt    `driver::drive`, in order
+//!                                                           └─▶ `shard::Event`
 //! ```
 //!
-//! `payload` is what travels, `keys` what an effect touches, `journal` what the log says after a restart.
+//! | module | job |
+//! |---|---|
+//! | `shard` | the traits through which replication reaches its owner |
+//! | `engine`, `rules`, `replies` | the brick's role, the way of an effect, and when a reply may leave |
+//! | `driver`, `actions` | the inputs and the outputs of the state machine |
+//! | `durability`, `single`, `flush` | flushes and syncs |
+//! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
+//! | `heal`, `key_listing` | catching up |
+//! | `inspect`, `ordered_query`, `read_check` | comparing replicas for `volume heal`, for moves and before reads |
+//! | `journal`, `kept`, `index`, `overwrites` | what a replica knows after a restart |
 
+mod actions;
 pub mod capacity;
 pub mod compare;
-pub mod differing;
-pub mod disk_check;
+mod differing;
+mod disk_check;
+pub mod disks;
+pub mod driver;
+pub mod durability;
 mod early;
-pub mod flushes;
+mod engine;
+pub mod failure;
+pub mod flush;
+mod flushes;
 pub mod granted;
+mod heal;
 pub mod index;
+pub mod inspect;
 pub mod journal;
 mod kept;
+mod key_listing;
 pub mod keys;
 pub mod older;
+pub mod ordered_query;
 pub mod overwrites;
 pub mod past;
 pub mod payload;
+pub mod read_check;
+pub mod replies;
 pub mod rules;
+pub mod shard;
+mod single;
+pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod torn;
-pub mod written;
+mod written;
 
 use crate::brick::lifecycle::notes::BrickNote;
 use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::membership::transition::SetChange;
@@ -47,6 +73,7 @@ use brickfs_common::replicate::replies::Waits;
 use bytes::Bytes;
 use compare::Compares;
 use disk_check::DiskCheck;
+pub(super) use engine::Replication;
 use flushes::{Flushes, Syncs};
 use granted::Granted;
 use index::StoredIndex;
@@ -81,18 +108,18 @@ pub trait Surroundings: Send + Sync {
     fn ask(&self, epoch: u64, change: SetChange);
 }
 
-/// See the file's head.
+/// One replica of several: its state machine, and the work that is under way for it.
 pub struct Replica {
     /// The machine.
-    pub member: Member,
+    member: Member,
     /// The member's brick.
-    pub me: BrickId,
+    me: BrickId,
     /// The epoch since which the map has named it primary without a break.
-    pub since_epoch: u64,
+    since_epoch: u64,
     /// It leads, and what its set holds in memory is that of a primary.
-    pub leads: bool,
+    leads: bool,
     /// Its node is about to exit, so it must not catch up once it is out of sync.
-    pub is_stopping: bool,
+    is_stopping: bool,
     around: Arc<dyn Surroundings>,
     /// Since when the set takes no changes.
     read_only_since_ms: Option<u64>,
@@ -104,9 +131,9 @@ pub struct Replica {
     /// Given a place, in the log and not applied yet.
     ordered: Option<Ordered>,
     /// Messages that wait for a newer map.
-    pub early: early::Early,
+    early: early::Early,
     /// The objects that this replica has asked for during a heal.
-    pub object_requests: ObjectRequests,
+    object_requests: ObjectRequests,
     /// Effects above the mark, for who lacks them.
     recent: BTreeMap<Position, Arc<Ordered>>,
     queue: VecDeque<Action>,
@@ -117,15 +144,15 @@ pub struct Replica {
     /// The older half of the log has no record above this.
     turned_at: Position,
     /// Flushes of the brick.
-    pub flushes: Flushes,
+    flushes: Flushes,
     /// Syncs of objects on it.
-    pub syncs: Syncs,
+    syncs: Syncs,
     /// Since when the brick is being flushed.
-    pub flushing_since_ms: Option<u64>,
+    flushing_since_ms: Option<u64>,
     /// Since when the log is, for files that are to be written over, until the other members were asked to flush too.
-    pub naming_since_ms: Option<u64>,
-    /// Up to here, as `SetEngine::applied` counts, everything is on the disks of all members that are needed.
-    pub flushed_everywhere: u64,
+    naming_since_ms: Option<u64>,
+    /// Up to here, as `Replication::applied` counts, everything is on the disks of all members that are needed.
+    flushed_everywhere: u64,
     /// The last barrier.
     flushed_at: Timestamp,
     /// Up to where the log says that everything is on the disk; that record is there itself with the next flush.
@@ -135,27 +162,31 @@ pub struct Replica {
     /// The barrier before power was lost, until what was lost is made good.
     lost_at: Option<(Position, Timestamp)>,
     /// Listings that are under way: by stream, compared member and first object.
-    pub listings: BTreeSet<(Stream, BrickId, Gfid)>,
+    listings: BTreeSet<(Stream, BrickId, Gfid)>,
     /// Questions of `volume heal`.
-    pub compares: Compares,
+    compares: Compares,
     /// When files were written last.
-    pub written: Written,
+    written: Written,
     /// Files that are written over.
-    pub overwrites: Overwrites,
+    overwrites: Overwrites,
     /// Effects of other members that wait for that.
     delayed: Vec<Action>,
     /// It is an older copy that was put back, until that is made good.
     older: Option<OlderCopy>,
     /// It is being healed after a loss of power.
-    pub torn: Torn,
+    torn: Torn,
     /// The last check of its disk.
-    pub disk_check: DiskCheck,
+    disk_check: DiskCheck,
     /// What former processes may have granted.
     granted: Granted,
     /// What the node notes of the brick.
     note: BrickNote,
     /// See `Found::process`.
     process: (u64, u64),
+    /// It has written data as the primary since the last barrier was requested.
+    has_written: bool,
+    /// The backups have not heard of it.
+    interrupted_write: Option<engine::InterruptedWrite>,
 }
 
 /// What a member has found in its log.
@@ -212,6 +243,26 @@ pub struct MemberMessage {
     pub message: Message,
 }
 
+/// `SetEngine::can_fail_over` for a set whose brick may not be open here.
+pub fn can_fail_over(map: &VolumeMap, set: SetId) -> bool {
+    map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() > 1)
+}
+
+/// This module's access to the replicas of a shard.
+trait Replicas: shard::ShardState {
+    fn replica(&mut self, set: SetId) -> Option<&mut Replica> {
+        self.brick(set)?.replica_mut()
+    }
+
+    fn tell(&mut self, set: SetId, to: BrickId, message: Message) {
+        if let Some(replica) = self.replica(set) {
+            replica.tell(to, message);
+        }
+    }
+}
+
+impl<T: shard::ShardState> Replicas for T {}
+
 fn request_of(effect: &Effect) -> Option<Request> {
     effect.client().map(|client| Request { client, number: effect.request })
 }
@@ -266,42 +317,48 @@ impl Replica {
             granted: found.granted,
             note: found.note,
             process: found.process,
+            has_written: false,
+            interrupted_write: None,
         }
     }
 
     /// The brick, and which of its disks.
-    pub fn disk(&self) -> (BrickId, u64) {
+    fn disk(&self) -> (BrickId, u64) {
         (self.me, self.process.0)
     }
 
     /// The brick, its disk, and the process: what was begun for another one is nothing for this.
-    pub fn process(&self) -> (BrickId, u64, u64) {
+    fn process(&self) -> (BrickId, u64, u64) {
         (self.me, self.process.0, self.process.1)
     }
 
     /// The member's clock.
-    pub fn now_ms(&self) -> u64 {
+    fn now_ms(&self) -> u64 {
         self.around.now_ms()
     }
 
     /// Whether the disk is good, by this check or one that is not old.
-    pub fn is_disk_good(&mut self, check: impl FnOnce() -> bool) -> bool {
+    fn is_disk_good(&mut self, check: impl FnOnce() -> bool) -> bool {
         let around = &self.around;
         self.disk_check.is_good(|| around.now_ms(), check)
     }
 
     /// Whether the map says that this member leads.
-    pub fn is_primary(&self) -> bool {
+    fn is_primary(&self) -> bool {
         self.member.map().primary == self.me
     }
 
+    fn is_in_sync(&self) -> bool {
+        self.member.map().in_sync.contains(&self.me)
+    }
+
     /// Whether something may be decided now.
-    pub fn admission(&self, keys: &[Key], is_change: bool) -> Admission {
+    fn admission(&self, keys: &[Key], is_change: bool) -> Admission {
         self.member.admit(self.now_ms(), keys, is_change)
     }
 
     /// The same, as a result.
-    pub fn admit(&self, keys: &[Key], is_change: bool) -> Result<(), Stop> {
+    fn admit(&self, keys: &[Key], is_change: bool) -> Result<(), Stop> {
         match self.admission(keys, is_change) {
             Admission::Go => Ok(()),
             // A member that is held for the moment comes back (PROTOCOL 23); programs see a pause.
@@ -313,12 +370,12 @@ impl Replica {
     }
 
     /// Whether the set has taken no changes for longer than a pause.
-    pub fn is_read_only_for_long(&self) -> bool {
+    fn is_read_only_for_long(&self) -> bool {
         self.read_only_since_ms.is_some_and(|since_ms| self.now_ms().saturating_sub(since_ms) >= READ_ONLY_WAIT_MS)
     }
 
     /// Time has passed.
-    pub fn tick(&mut self) {
+    fn tick(&mut self) {
         let now_ms = self.now_ms();
         self.read_only_since_ms = match self.member.map().is_read_only() {
             true => self.read_only_since_ms.or(Some(now_ms)),
@@ -346,7 +403,7 @@ impl Replica {
     }
 
     /// Gives an effect its place.
-    pub fn order(&mut self, effect: &mut Effect) -> Result<(), Stop> {
+    fn order(&mut self, effect: &mut Effect) -> Result<(), Stop> {
         let keys = keys::keys_of(effect);
         self.admit(&keys, true)?;
         let request = request_of(effect);
@@ -358,7 +415,7 @@ impl Replica {
 
     /// An effect that has its place is in the log and applied. What cannot be encoded is nobody's but ours. EIO: it has no
     /// place, so no other member would ever have it.
-    pub fn commit(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Errno> {
+    fn commit(&mut self, effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<(), Errno> {
         let Some(mut ordered) = self.ordered.take_if(|ordered| ordered.position == effect.position) else {
             tracing::error!(position = %effect.position, ordered = ?self.ordered.as_ref().map(|other| other.position),
                 "an effect was applied without a position in the set's order");
@@ -373,25 +430,25 @@ impl Replica {
     }
 
     /// The last effect that got its place is half done here, and nobody else has heard of it.
-    pub fn half_done(&mut self) {
+    fn half_done(&mut self) {
         if let Some(ordered) = self.ordered.take() {
             self.member.half_done(self.around.now_ms(), &ordered);
         }
     }
 
     /// Whether another member can lead.
-    pub fn has_successor(&self) -> bool {
+    fn has_successor(&self) -> bool {
         self.member.map().successors(self.me).next().is_some()
     }
 
     /// An effect is in the log here. The data of a write are in the file, as after a restart.
-    pub fn note_recent(&mut self, effect: &Ordered) {
+    fn note_recent(&mut self, effect: &Ordered) {
         let payload = without_data(&effect.payload).unwrap_or_else(|_| effect.payload.clone());
         self.recent.insert(effect.position, Arc::new(Ordered { payload, ..effect.clone() }));
     }
 
     /// An effect or a heal waits for files to be named. Its sender asks again, and it is here once.
-    pub fn delay(&mut self, action: Action) {
+    fn delay(&mut self, action: Action) {
         let place_of = |action: &Action| match action {
             Action::Apply { stream, effect, .. } => Some((*stream, effect.position)),
             Action::TakeOver { stream, position, .. } => Some((*stream, *position)),
@@ -403,28 +460,28 @@ impl Replica {
     }
 
     /// Files are named: what waited for it.
-    pub fn take_delayed(&mut self) -> Vec<Action> {
+    fn take_delayed(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.delayed)
     }
 
     /// Nothing that waits for a flush gets an answer.
-    pub fn drop_replies(&mut self) {
+    fn drop_replies(&mut self) {
         self.replies.clear();
     }
 
     /// Effects above the mark.
-    pub fn recent(&self, position: Position) -> Option<&Arc<Ordered>> {
+    fn recent(&self, position: Position) -> Option<&Arc<Ordered>> {
         self.recent.get(&position)
     }
 
     /// Nothing up to here is in doubt any more.
-    pub fn forget_recent(&mut self, mark: Position) {
+    fn forget_recent(&mut self, mark: Position) {
         self.recent = self.recent.split_off(&mark);
         self.recent.remove(&mark);
     }
 
     /// Where those effects write over data that are to be adopted next.
-    pub fn adopted_next(&self) -> Vec<(Gfid, u64)> {
+    fn adopted_next(&self) -> Vec<(Gfid, u64)> {
         let adopted = self.queue.iter().map_while(|action| match action {
             Action::Adopt { effect } => Some(effect),
             _ => None,
@@ -433,19 +490,19 @@ impl Replica {
     }
 
     /// Lets a reply wait that was decided now; `None`: it may go.
-    pub fn settle(&mut self) -> Option<oneshot::Receiver<bool>> {
+    fn settle(&mut self) -> Option<oneshot::Receiver<bool>> {
         // All that it may have looked at.
         let waits = Waits { on_all: true, until_equal: true, ..Waits::default() };
         self.wait(|member, now_ms, reply| member.answer(now_ms, waits, reply))
     }
 
     /// Flushes the set; what to wait for.
-    pub fn flush(&mut self) -> Option<oneshot::Receiver<bool>> {
+    fn flush(&mut self) -> Option<oneshot::Receiver<bool>> {
         self.wait(Member::flush)
     }
 
     /// Syncs an object on all members; what to wait for.
-    pub fn sync(&mut self, object: Gfid) -> Option<oneshot::Receiver<bool>> {
+    fn sync(&mut self, object: Gfid) -> Option<oneshot::Receiver<bool>> {
         self.wait(|member, now_ms, reply| member.sync(now_ms, object, reply))
     }
 
@@ -464,14 +521,14 @@ impl Replica {
     }
 
     /// Sends a message to another member.
-    pub fn tell(&self, to: BrickId, message: Message) {
+    fn tell(&self, to: BrickId, message: Message) {
         if let Some(member) = self.member.map().member(to) {
             self.around.send(member.node, to, message);
         }
     }
 
     /// Lets a primary ask for the grants that it lacks, without waiting for the next tick.
-    pub fn request_lease(&self) {
+    fn request_lease(&self) {
         let (lease, now_ms) = (self.member.lease(), self.now_ms());
         if let Some(request) = lease.request(now_ms) {
             lease.missing(now_ms).for_each(|brick| self.tell(brick, Message::Request(request)));
@@ -479,13 +536,13 @@ impl Replica {
     }
 
     /// What sends a message to another member later, past the volume's lock.
-    pub fn teller(&self, to: BrickId) -> Option<Box<dyn FnOnce(Message) + Send>> {
+    fn teller(&self, to: BrickId) -> Option<Box<dyn FnOnce(Message) + Send>> {
         let (around, node) = (self.around.clone(), self.member.map().member(to)?.node);
         Some(Box::new(move |message| around.send(node, to, message)))
     }
 
     /// Does what can be done without the volume; the rest stays, in its order.
-    pub fn pump(&mut self) {
+    fn pump(&mut self) {
         self.queue.extend(self.member.take_actions());
         while let Some(action) = self.queue.pop_front() {
             match action {
@@ -517,7 +574,7 @@ impl Replica {
     }
 
     /// The next thing to be done that needs the volume.
-    pub fn next_action(&mut self) -> Option<Action> {
+    fn next_action(&mut self) -> Option<Action> {
         self.pump();
         self.aside.pop_front().or_else(|| self.queue.pop_front())
     }

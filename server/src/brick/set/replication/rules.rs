@@ -14,7 +14,7 @@ pub struct Primary;
 
 impl Rule for Primary {
     fn check_request(&self, set: &mut SetEngine, call: &Call<'_>) -> Verdict {
-        let Some(replica) = set.replica.as_ref().filter(|_| call.needs_lease) else { return Ok(()) };
+        let Some(replica) = set.replica().filter(|_| call.needs_lease) else { return Ok(()) };
         if call.header.epoch > replica.member.map().epoch {
             return Err(Obstacle::WaitForSet);
         }
@@ -29,7 +29,7 @@ impl Rule for Primary {
     }
 
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
-        let Some(replica) = &mut set.replica else { return Ok(()) };
+        let Some(replica) = &mut set.replication.replica else { return Ok(()) };
         if change.author().is_some() {
             check_limits(&mut *set.store, replica.member.limits_of_others(), &change.effect)?;
         }
@@ -50,7 +50,7 @@ pub struct Overwrites;
 
 impl Rule for Overwrites {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
-        let Some(replica) = set.replica.as_ref().filter(|_| change.author().is_some()) else { return Ok(()) };
+        let Some(replica) = set.replica().filter(|_| change.author().is_some()) else { return Ok(()) };
         let writes = |step: &Step| {
             matches!(step, Step::Write { .. } | Step::Fallocate { .. } | Step::SetAttr { size: Some(_), .. })
         };
@@ -58,17 +58,5 @@ impl Rule for Overwrites {
             change.steps().iter().any(writes)
                 && (replica.overwrites.keeps_waiting(change.keys()) || !set.may_write_over(change.keys())),
         )
-    }
-}
-
-impl SetEngine {
-    /// The epoch since which this replica has been the primary. `None` on a backup, and without replicas.
-    pub fn primary_since(&self) -> Option<u64> {
-        self.replica.as_ref().filter(|replica| replica.is_primary()).map(|replica| replica.since_epoch)
-    }
-
-    /// Whether changes fail with EROFS because too few replicas are in sync.
-    pub fn is_read_only_for_long(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.is_read_only_for_long())
     }
 }

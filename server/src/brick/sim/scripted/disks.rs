@@ -63,6 +63,19 @@ fn an_fsync_never_succeeds_for_data_that_the_only_disk_has_dropped() {
     });
 }
 
+#[test] // R8, PROTOCOL 35
+fn an_fsync_keeps_failing_after_the_home_of_its_directory_has_failed_a_flush() {
+    play_unchecked(Scenario { nodes: 2, ..volume(2, 1) }, |stage| {
+        let directory = stage.mkdir(stage.name(ROOT, 0));
+        let file = stage.create(stage.name(directory, 1));
+        assert_ne!(stage.primary(0), stage.primary(1));
+        for failure in [Some(Failure::Syncs), None] {
+            stage.fail_disk(stage.primary(0), 0, failure);
+            assert_eq!(stage.call(fsync(file)).err(), Some(Errno::EIO), "{failure:?}");
+        }
+    });
+}
+
 #[test]
 fn a_crash_while_a_brick_opens_is_not_taken_for_a_power_loss() {
     let calls = each_in_turn(|calls| {

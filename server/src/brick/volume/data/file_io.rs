@@ -97,7 +97,7 @@ pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
 fn descriptor(state: &mut State, object: ObjectRef) -> Option<Descriptor> {
     let policy = state.options.atime;
     // Of several members, only who holds the lease may answer (R5).
-    let engine = state.set(object.home).ok().filter(|engine| engine.replica.is_none())?;
+    let engine = state.set(object.home).ok().filter(|engine| !engine.can_fail_over())?;
     let file = engine.store().file_to_read(&object.gfid, policy).ok()??;
     Some(Descriptor(Arc::new(file)))
 }
@@ -125,7 +125,7 @@ pub fn read(
 ) -> Progress {
     let opened = state.set(object.home).and_then(|engine| {
         let ctime = engine.store().meta(&object.gfid)?.ctime;
-        Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error.note(*error))?, ctime))
+        Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error().note(*error))?, ctime))
     });
     let (file, ctime) = match opened {
         Ok(opened) => opened,
@@ -143,7 +143,7 @@ pub fn read(
     match file.read_cached(offset, size) {
         Ok(Some(data)) => Ok(read(&*file, data)).into(),
         Ok(None) => {
-            let first_error = state.set(object.home).map(|engine| engine.read_error.clone());
+            let first_error = state.set(object.home).map(|engine| engine.read_error().clone());
             Progress::Later(Box::new(move || {
                 let reply = file.read(offset, size).map(|data| read(&*file, data));
                 if let (Err(error), Ok(first)) = (&reply, first_error) {
@@ -154,7 +154,7 @@ pub fn read(
         }
         Err(error) => {
             if let Ok(engine) = state.set(object.home) {
-                engine.read_error.note(error);
+                engine.read_error().note(error);
             }
             Err(Stop::from(error)).into()
         }

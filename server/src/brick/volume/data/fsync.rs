@@ -1,135 +1,94 @@
-//! fsync and synchronous writes on a set without replicas (PROTOCOL 35). The object is synced, and so are the file
-//! systems and the remote sets on which its names depend. Replicated sets use `replication::flush`.
+//! fsync, synchronous writes and syncfs (PROTOCOL 35).
+//!
+//! An object's data and names are on its own set, and its claims can be restored from their transaction's record. But only
+//! their homes make the directories above it durable, and the entries of a directory may be on any set. So an fsync also
+//! flushes the homes of the directories that its set has copied since their last flush. A new tree costs one remote flush,
+//! and a file in an old tree costs none.
 
-use super::{file_io, remote_flush};
-use crate::brick::records::effect::Outcome as StoredResult;
-use crate::brick::set::{Asker, Stop};
-use crate::brick::store::files::Flush;
-use crate::brick::volume::pipeline::{Outcome, Progress, Ran, from_reply};
-use crate::brick::volume::{State, Volume, done};
+use crate::brick::set::Stop;
+use crate::brick::set::replication::durability::{self, Fsync, Pending};
+use crate::brick::volume::pipeline::{self, Outcome, Progress, Ran, Request, hold_until_replicated};
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, State, Volume, done};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{ObjectRef, WriteFlags};
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
-use bytes::Bytes;
+use futures::future::join_all;
 
-/// What has to be flushed on this node for one object.
-struct FlushPlan {
-    home: SetId,
-    own: Flush,
-    is_directory: bool,
-    /// The file systems with unflushed effects that the object's own fsync does not cover.
-    others: Vec<DeviceFlush>,
-}
-
-/// The flush of one file system.
-struct DeviceFlush {
-    device: u64,
-    /// Its sets, each with the number of effects that the flush covers.
-    covered: Vec<(SetId, u64)>,
-    flush: Flush,
-}
-
-/// Makes an object durable.
-pub fn fsync(volume: &Volume, request: u64, object: ObjectRef, data_only: bool) -> Progress {
-    let plan = plan_flush(&mut volume.lock(), object, data_only);
-    flush_then(volume, plan, async move { Ok(done(request)) })
-}
-
-/// A write that is answered when it is durable.
-pub fn write_through(
-    volume: &Volume,
-    asker: Asker,
-    object: ObjectRef,
-    offset: u64,
-    data: &Bytes,
-    flags: WriteFlags,
-) -> Progress {
-    let mut state = volume.lock();
-    match file_io::write(&mut state, asker, object, offset, data, flags) {
-        Ok(reply) => flush_then(volume, plan_flush(&mut state, object, true), async { Ok(reply) }),
-        Err(error) => Err(error).into(),
-    }
-}
-
-/// Answers such a write that has run before, and may not have been flushed then.
-pub fn write_through_again(volume: &Volume, request: u64, object: ObjectRef, result: StoredResult) -> Progress {
-    let handle = volume.clone();
-    let reply = async move { from_reply(handle.reply_again(request, &result).await) };
-    let mut state = volume.lock();
-    match plan_flush(&mut state, object, true) {
-        // The file has moved, which flushed it. A redirect would run the write a second time.
-        Err(error) if (error == Errno::ESTALE && state.map.elastic.is_some()) || state.map.is_retired(object.home) => {
-            Outcome::Later(Box::new(|| Box::pin(reply)))
+/// Holds the reply to an fsync or a synchronous write until the object is durable.
+pub fn hold_until_durable(request: &Request, object: ObjectRef, data_only: bool, reply: FopReply) -> Progress {
+    let (volume, set) = (request.volume.clone(), request.set());
+    let is_directory = reply.attr.as_ref().is_some_and(|attr| attr.kind == Kind::Directory);
+    // The sync follows the effect on the wire, so both take one round trip together.
+    let pending = match durability::fsync(&volume, set, Fsync { object, is_directory, data_only }) {
+        Ok(pending) => pending,
+        // The move has flushed the file. A redirect would run the write a second time.
+        Err(stop) if matches!(request.fop, Fop::Write { .. }) && has_moved(&volume.lock(), object, stop) => {
+            return hold_until_replicated(request, Ok(reply));
         }
-        plan => flush_then(volume, plan, reply),
-    }
-}
-
-/// Flushes the local disks, then the remote sets, and then computes the reply.
-fn flush_then(
-    volume: &Volume,
-    plan: Result<FlushPlan, Stop>,
-    reply: impl Future<Output = Ran> + Send + 'static,
-) -> Progress {
-    let (volume, plan) = match plan {
-        Ok(plan) => (volume.clone(), plan),
-        Err(error) => return Err(error).into(),
+        Err(stop) => return hold_until_replicated(request, Err(stop)),
     };
-    Outcome::Later(Box::new(move || {
-        let (home, is_directory) = (plan.home, plan.is_directory);
-        let flushed = flush_locally(&volume, plan);
-        Box::pin(async move {
-            flushed?;
-            remote_flush::flush_elsewhere(&volume, home, is_directory).await?;
-            reply.await
-        })
-    }))
+    let held = hold_until_replicated(request, Ok(reply));
+    then(pending, move |flushed| async move {
+        let reply = pipeline::finish(&volume, held).await?;
+        futures::try_join!(flushed, flush_elsewhere(&volume, set, is_directory)).map(|_| reply)
+    })
 }
 
-fn flush_locally(volume: &Volume, plan: FlushPlan) -> Result<(), Stop> {
-    for other in plan.others {
-        let flushed = (other.flush)();
-        let mut state = volume.lock();
-        for (set, applied) in other.covered {
-            let engine = state.set(set)?;
-            match flushed {
-                Ok(()) => engine.flushed = engine.flushed.max(applied),
-                Err(error) => engine.fail("a flush of the brick's file system", error),
-            }
-        }
-        flushed?;
-    }
-    Ok((plan.own)().inspect_err(|error| {
-        if let Ok(engine) = volume.lock().set(plan.home) {
-            engine.fail("a flush", *error);
-        }
-    })?)
+fn has_moved(state: &State, object: ObjectRef, stop: Stop) -> bool {
+    (stop == Errno::ESTALE && state.map.elastic.is_some()) || state.map.is_retired(object.home)
 }
 
-fn plan_flush(state: &mut State, object: ObjectRef, data_only: bool) -> Result<FlushPlan, Stop> {
-    let engine = state.set(object.home)?;
-    if engine.failed.is_some() {
-        return Err(Errno::EIO.into());
+/// Continues a request with the result of a flush, on a thread that may wait for the disk if the flush needs one.
+fn then<F>(pending: Pending, rest: impl FnOnce(BoxFuture<Result<(), Stop>>) -> F + Send + 'static) -> Progress
+where
+    F: Future<Output = Ran> + Send + 'static,
+{
+    match pending {
+        Pending::Running(flushed) => Outcome::Waiting(Box::pin(rest(flushed))),
+        Pending::Blocking(work) => Outcome::Later(Box::new(|| Box::pin(rest(Box::pin(std::future::ready(work())))))),
     }
-    let (own_device, commits_all) = (engine.disk().device(), engine.disk().fsync_commits_all_names());
-    let kind = engine.store().meta(&object.gfid)?.kind;
-    let own = engine.store().fsyncer(&object.gfid, data_only)?;
-    let mut others: Vec<DeviceFlush> = Vec::new();
-    for engine in state.open_sets().filter(|engine| engine.applied != engine.flushed) {
-        // A name above the file may be among what its disk has lost.
-        if engine.failed.is_some() {
-            return Err(Errno::EIO.into());
-        }
-        let (device, covered) = (engine.disk().device(), (engine.id(), engine.applied));
-        match others.iter_mut().find(|other| other.device == device) {
-            Some(other) => other.covered.push(covered),
-            None if device == own_device && (commits_all || engine.id() == object.home) => {}
-            None => {
-                let flush = engine.disk().flusher();
-                others.push(DeviceFlush { device, covered: vec![covered], flush });
-            }
-        }
+}
+
+/// One set's part of syncfs(2) on a mount.
+pub fn sync_fs(volume: &Volume, request: u64, set: SetId) -> Progress {
+    volume.shared.unsynced_tails.end_all(set);
+    if volume.lock().map.is_retired(set) {
+        // Its files were flushed when they moved.
+        return Outcome::Reply(Ok(done(request)));
     }
-    Ok(FlushPlan { home: object.home, own, is_directory: kind == Kind::Directory, others })
+    let (volume, pending) = match durability::flush_set(volume, set) {
+        Ok(pending) => (volume.clone(), pending),
+        Err(stop) => return Outcome::Reply(Err(stop)),
+    };
+    then(pending, move |flushed| async move {
+        flushed.await?;
+        // The kernel reports a write-back error once, so an earlier flush may have been the one to fail.
+        if volume.lock().set(set)?.has_failed() { Err(Errno::EIO.into()) } else { Ok(done(request)) }
+    })
+}
+
+/// Flushes the in-sync bricks of these sets, for `volume sync`. Returns the sets that failed. It may wait for a disk.
+pub async fn flush_all(volume: &Volume, sets: &[SetId]) -> Vec<(SetId, Stop)> {
+    let flush = |set: SetId| async move { Some((set, volume.peer(set, PeerCall::Barrier).await.err()?)) };
+    join_all(sets.iter().copied().map(flush)).await.into_iter().flatten().collect()
+}
+
+/// Flushes the sets of other shards on which an object of `set` depends; for a directory, all of them.
+async fn flush_elsewhere(volume: &Volume, set: SetId, is_directory: bool) -> Result<(), Stop> {
+    let homes = unflushed_elsewhere(&mut volume.lock(), set, is_directory)?;
+    let flush = |(home, count): (SetId, u64)| async move {
+        match volume.peer(home, PeerCall::Barrier).await? {
+            PeerReply::DoneIn { .. } => volume.lock().set(set).map(|it| durability::note_home_flushed(it, home, count)),
+            _ => Err(Errno::EPROTO.into()),
+        }
+    };
+    join_all(homes.into_iter().map(flush)).await.into_iter().collect()
+}
+
+fn unflushed_elsewhere(state: &mut State, set: SetId, is_directory: bool) -> Result<Vec<(SetId, u64)>, Stop> {
+    let elsewhere: Vec<SetId> = state.map.sets_in_use().filter(|other| !state.is_here(*other)).collect();
+    let unflushed = durability::unflushed_homes(state.set(set)?);
+    let needed = elsewhere.into_iter().filter(|other| is_directory || unflushed.contains_key(other));
+    Ok(needed.map(|other| (other, unflushed.get(&other).copied().unwrap_or(0))).collect())
 }

@@ -93,16 +93,14 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     if ask.uid != 0 {
         file_io::kill_priv(state, target.object, ask.asker)?;
     }
-    let is_replicated = state.set(target.object.home)?.replica.is_some();
-    let count = match is_replicated {
-        // The other members have to get the bytes.
-        true => {
+    let count = match state.set(target.object.home)?.copies_in_place() {
+        false => {
             let piece = length.min(REPLICATED_BYTES_MAX) as usize;
             let data = from.read(source.offset, piece)?;
             file_io::write(state, ask.asker, target.object, target.offset, &data, WriteFlags::default())?;
             data.len() as u32
         }
-        false => copy_logged(state, ask, target, source, length as u32)?,
+        true => copy_logged(state, ask, target, source, length as u32)?,
     };
     let ctime = state.set(source.object.home)?.store().meta(&source.object.gfid)?.ctime;
     from.note_read(state.options.atime, ctime);

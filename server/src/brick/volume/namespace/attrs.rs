@@ -5,7 +5,7 @@ use super::inheritance;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::directories::inherited;
 use crate::brick::set::directories::inherited::DEFAULT_ACL;
-use crate::brick::set::replication::capacity::{check_xattr, check_xattr_total};
+use crate::brick::set::replication::capacity::check_xattr_total;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::xattrs;
 use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
@@ -168,10 +168,7 @@ pub fn set_xattr(
     if let Some(value) = value {
         let engine = state.set(object.home)?;
         check_xattr_total(engine.store(), &object.gfid, (name, value))?;
-        if let Some(replica) = &engine.replica {
-            let limits = replica.member.limits_of_others();
-            check_xattr(engine.store(), limits, &object.gfid, (name, value))?;
-        }
+        engine.check_xattr_fits(&object.gfid, (name, value))?;
     }
     let time = state.now();
     let step = Step::Xattr { gfid: object.gfid.0, name: name.to_vec(), value: value.map(|v| v.to_vec()) };

@@ -274,7 +274,7 @@ pub async fn find_for_change(volume: &Volume, ask: &Ask, parent: ObjectRef, name
 /// that set next, who need not know of any other one (R6).
 pub fn check_asked(volume: &Volume, ask: &Ask, set: SetId) -> Result<(), Stop> {
     let state = volume.lock();
-    match state.is_here(set) && (ask.set == set || !state.is_replicated(set)) {
+    match state.is_here(set) && (ask.set == set || !state.can_fail_over(set)) {
         true => Ok(()),
         false => Err(Stop::Redirect(set)),
     }

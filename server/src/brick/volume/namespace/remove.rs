@@ -144,10 +144,7 @@ fn commit_rmdir(
         return Err(Errno::ENOENT.into());
     }
     let mut steps = vec![Step::RemoveDir { gfid: dir.gfid.0 }];
-    if engine.replica.is_some() {
-        // There is no claim; the step names the entry, which a member that misses this has to be healed of (PROTOCOL 17).
-        steps.push(Step::DropClaim { place: Place::new(parent.gfid, name), gfid: dir.gfid.0 });
-    }
+    steps.extend(engine.name_for_heal(Place::new(parent.gfid, name), dir.gfid));
     steps.extend(engine.touch_steps(&[(parent.gfid, -1)])?);
     let outcome = Outcome { object: None, parent: known(parent), ..Outcome::default() };
     transaction::commit_tx(&mut state, tx, ask.asker, time, steps, outcome)

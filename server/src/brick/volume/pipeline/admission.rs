@@ -5,11 +5,12 @@ use super::{Ran, Request};
 use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::admission::rules::Call;
 use crate::brick::set::admission::{Denied, Ticket};
+use crate::brick::set::replication::flush;
+use crate::brick::set::replication::read_check::Part;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
-use crate::brick::volume::replication::read_check::Part;
-use crate::brick::volume::replication::{overwrites, read_check};
+use crate::brick::volume::replication::read_check;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
@@ -18,10 +19,8 @@ use tokio::time::Instant;
 
 /// How an admitted request runs.
 pub enum Admission {
-    /// Its result waits for no replica.
-    Unreplicated(Standing),
-    /// On the primary of a replicated set.
-    Replicated(Standing),
+    /// At once.
+    Run(Standing),
     /// After this part of a file has been compared on all replicas.
     CompareFirst(Part),
 }
@@ -44,10 +43,9 @@ pub enum Standing {
 pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, Denied> {
     let (state, set) = (&mut *request.volume.lock(), request.set());
     if state.is_stopped || matches!(request.fop, Fop::Renew | Fop::StatFs) {
-        return Ok(Admission::Unreplicated(check_session(state, request)));
+        return Ok(Admission::Run(check_session(state, request)));
     }
     let call = call_of(state, request);
-    let is_replicated = call.needs_lease && state.is_replicated(set);
     if let Some(client) = state.clients.by_id.get_mut(&request.client).filter(|_| turn.is_none())
         && client.session == request.session
         && !client.is_evicted
@@ -55,9 +53,10 @@ pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, 
         // The request renews the client's lease, however long it waits.
         client.last_seen = Some(Instant::now());
     }
+    let may_be_elsewhere = call.needs_lease && state.can_fail_over(set);
     match state.brick(set) {
         Some(engine) if call.needs_lease => engine.admit(&call, turn)?,
-        None if is_replicated => return Err(Denied::Refused(Retry::NotPrimary.into())),
+        None if may_be_elsewhere => return Err(Denied::Refused(Retry::NotPrimary.into())),
         _ => {}
     }
     // A read without a lease cannot wait for a primary, and a request waits only on the set that it addresses.
@@ -67,11 +66,8 @@ pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, 
     {
         engine.admit_or_refuse(&Call { needs_lease: false, ..call }).map_err(Denied::Refused)?;
     }
-    if !is_replicated {
-        return Ok(Admission::Unreplicated(check_session(state, request)));
-    }
     let to_compare = read_check::to_compare(state, request);
-    Ok(to_compare.map_or_else(|| Admission::Replicated(check_session(state, request)), Admission::CompareFirst))
+    Ok(to_compare.map_or_else(|| Admission::Run(check_session(state, request)), Admission::CompareFirst))
 }
 
 fn call_of<'a>(state: &State, request: &'a Request) -> Call<'a> {
@@ -129,7 +125,7 @@ fn check_address(state: &mut State, request: &Request) -> Result<(), Stop> {
     }
     let epoch = state.map.sets.get(usize::from(header.set)).ok_or(Errno::EINVAL)?.epoch;
     // The rules have checked the epoch of a replicated set.
-    let has_old_epoch = !state.is_replicated(request.set()) && header.epoch < epoch;
+    let has_old_epoch = !state.can_fail_over(request.set()) && header.epoch < epoch;
     // Once the volume has been resized, each set checks for itself that it owns a name.
     let has_old_layout = header.generation < state.map.layout.generation && state.map.elastic.is_none();
     if has_old_epoch || has_old_layout {
@@ -143,6 +139,6 @@ pub fn park_delayed(request: &Request, turn: &mut Option<Ticket>, since: Instant
     let mut state = request.volume.lock();
     let call = call_of(&state, request);
     let ticket = state.brick(request.set())?.park_delayed(&call, turn, since)?;
-    overwrites::name_overwritten(&request.volume, &mut state, request.set());
+    flush::name_overwritten(&request.volume, &mut state, request.set());
     Some(ticket)
 }

@@ -17,25 +17,24 @@ mod outcome;
 mod request;
 pub mod running;
 
-use super::data::{disks, fsync};
+use super::data::fsync;
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
 use crate::brick::set::admission::{Denied, Ticket};
-use crate::brick::set::{Retry, Stop};
+use crate::brick::set::replication::shard::Shard as _;
+use crate::brick::set::replication::{driver, replies};
+use crate::brick::set::{Retry, SetEngine, Stop};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
-use crate::brick::volume::replication::flush;
+use crate::brick::volume::Volume;
 use crate::brick::volume::stripes::route::{self, Verdict};
-use crate::brick::volume::{Volume, replication};
 use admission::{Admission, Standing};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply};
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
-use brickfs_transport::round_trips::{Leg, traced};
 pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply};
 pub use request::{Ask, Request};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Runs a request as far as it can go without waiting.
@@ -76,13 +75,7 @@ fn may_still_change(request: &Request, progress: &Progress) -> bool {
 /// One pass through the stages, with the `turn` of a request that has been woken. Returns a ticket if it is parked.
 fn attempt(request: &Request, mut turn: Option<Ticket>) -> Result<Progress, Ticket> {
     let progress = match admission::admit(request, &mut turn) {
-        Ok(Admission::Unreplicated(standing)) => {
-            with_loss(request, watch_disk(request, route(request, request.fop.clone(), standing)))
-        }
-        Ok(Admission::Replicated(standing)) => {
-            let (fop, flushes) = without_flush(request.fop.clone());
-            replicate(request, flushes, route(request, fop, standing))
-        }
+        Ok(Admission::Run(standing)) => replicate(request, route(request, without_sync(request.fop.clone()), standing)),
         Ok(Admission::CompareFirst(part)) => {
             Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part)))
         }
@@ -138,12 +131,9 @@ fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
             }),
             Verdict::Taken(progress) => progress,
         },
-        Standing::Repeated(result) => route::repeat(volume, ask, &fop, &result).unwrap_or_else(|| match fop {
-            Fop::Write { object, flags, .. } if flags.sync => {
-                fsync::write_through_again(volume, ask.asker.request, object, result)
-            }
-            fop => operations::repeat(request, fop, result),
-        }),
+        Standing::Repeated(result) => {
+            route::repeat(volume, ask, &fop, &result).unwrap_or_else(|| operations::repeat(request, fop, result))
+        }
         Standing::Running(result) => {
             Outcome::Waiting(Box::pin(async { result.await.unwrap_or(Err(Errno::EIO.into())) }))
         }
@@ -152,76 +142,102 @@ fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     }
 }
 
-/// On a replicated set, all replicas flush together in `replicate`. Returns the rest of the operation, and whether it
-/// asks for a flush.
-fn without_flush(mut fop: Fop) -> (Fop, bool) {
+/// The part of an operation that precedes its sync, which `replicate` makes.
+fn without_sync(mut fop: Fop) -> Fop {
     match &mut fop {
-        Fop::Write { flags, .. } => {
-            let flushes = std::mem::take(&mut flags.sync);
-            (fop, flushes)
-        }
+        Fop::Write { flags, .. } => flags.sync = false,
         // This checks that the object exists.
-        Fop::Fsync { object, .. } => (Fop::GetAttr { object: *object }, true),
-        _ => (fop, false),
+        Fop::Fsync { object, .. } => return Fop::GetAttr { object: *object },
+        _ => {}
+    }
+    fop
+}
+
+/// The object that an operation syncs, and whether its data is enough.
+fn sync_of(fop: &Fop) -> Option<(ObjectRef, bool)> {
+    match *fop {
+        Fop::Write { object, flags, .. } if flags.sync => Some((object, true)),
+        Fop::Fsync { object, data_only } => Some((object, data_only)),
+        _ => None,
     }
 }
 
-/// Lets a result wait for the backups, and with `flushes` for their disks.
-fn replicate(request: &Request, flushes: bool, progress: Progress) -> Progress {
+/// Lets a result wait for the backups, and for the disks if the request asks for that.
+fn replicate(request: &Request, progress: Progress) -> Progress {
     match progress {
         // Nothing was decided. The answer goes at once, so that the client's next request cannot overtake this one.
         Outcome::Reply(Err(Stop::Retry(_))) | Outcome::SessionOver => progress,
-        Outcome::Reply(ran) if !flushes => hold_until_replicated(request, ran),
-        _ => Outcome::Waiting(Box::pin(replicate_later(request.clone(), flushes, progress))),
+        // These do not depend on the set's primary.
+        _ if request.volume.is_without_lease || matches!(request.fop, Fop::Renew | Fop::StatFs) => {
+            with_loss(request, progress)
+        }
+        Outcome::Reply(ran) => hold(request, ran),
+        // The disk's thread can send a reply that needs no lease.
+        Outcome::Later(_) if !request.volume.lock().can_fail_over(request.set()) => {
+            let (volume, set) = (request.volume.clone(), request.set());
+            with_loss(request, progress.map(move |ran| judge_disk_work(&volume, set, ran, SetEngine::judge_error)))
+        }
+        _ => Outcome::Waiting(Box::pin(replicate_later(request.clone(), progress))),
     }
 }
 
-async fn replicate_later(request: Request, flushes: bool, progress: Progress) -> Ran {
-    let (volume, set, reads_disk) = (&request.volume, request.set(), matches!(progress, Outcome::Later(_)));
-    let ran = match finish(volume, progress).await {
-        Err(Stop::Failed(error)) | Ok(FopReply { result: Err(error), .. }) if reads_disk => {
-            Err(replication::driver::read_failed(volume, set, error).into())
+async fn replicate_later(request: Request, progress: Progress) -> Ran {
+    let (volume, reads_disk) = (&request.volume, matches!(progress, Outcome::Later(_)));
+    let mut ran = finish(volume, progress).await;
+    if reads_disk {
+        ran = judge_disk_work(volume, request.set(), ran, |engine, error| engine.disk_failed("a read", error));
+    }
+    finish(volume, hold(&request, ran)).await
+}
+
+/// Shows a set the error of work that ran without the lock.
+fn judge_disk_work(volume: &Volume, set: SetId, ran: Ran, judge: fn(&mut SetEngine, Errno) -> Stop) -> Ran {
+    let (Err(Stop::Failed(error)) | Ok(FopReply { result: Err(error), .. })) = ran else { return ran };
+    volume.lock().brick(set).map(|engine| judge(engine, error)).filter(|stop| *stop != error).map_or(ran, Err)
+}
+
+fn hold(request: &Request, ran: Ran) -> Progress {
+    match (ran, sync_of(&request.fop)) {
+        (Ok(reply), Some((object, data_only))) if reply.result.is_ok() => {
+            fsync::hold_until_durable(request, object, data_only, reply)
         }
-        ran => ran,
-    };
-    // The flush follows the effect on the wire, so both take one round trip together.
-    let flushing = match (&request.fop, &ran) {
-        (Fop::Fsync { object, .. } | Fop::Write { object, .. }, Ok(reply)) if flushes && reply.result.is_ok() => {
-            flush::flush_sets(volume, set, object.gfid, reply)
-        }
-        _ => Vec::new(),
-    };
-    let reply = finish(volume, hold_until_replicated(&request, ran)).await?;
-    if flushes && reply.result.is_ok() { flush::flushed(volume, set, flushing, reply).await } else { Ok(reply) }
+        (ran, _) => hold_until_replicated(request, ran),
+    }
 }
 
 /// Holds a result until everything that it may have seen is on all in-sync replicas (R1, R10). That includes the set
 /// that has the request's effect, which after a rename can be another one.
 pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     let (volume, set) = (&request.volume, request.set());
-    let mut state = volume.lock();
+    let state = &mut *volume.lock();
     let is_read_only = state.options.is_read_only;
-    let Some(engine) = state.replicated(set).filter(|_| !volume.is_without_lease) else { return Outcome::Reply(ran) };
+    // A release has no stored result, so a retry would count it twice. Its reply reveals nothing.
+    let is_release = matches!(request.fop, Fop::Release { .. });
+    let engine = match state.brick(set) {
+        _ if volume.is_without_lease => return Outcome::Reply(ran),
+        Some(engine) => engine,
+        None => {
+            // The brick was closed while the request ran, and its backups may lack the effect.
+            let is_unconfirmed = ran.is_ok() && !is_release && !replies::confirm_as_primary(state, set).is_given();
+            return Outcome::Reply(if is_unconfirmed { Err(Retry::Unconfirmed.into()) } else { ran });
+        }
+    };
     let ran = match ran {
         // The volume's option refuses changes before a disk sees them.
         Err(Stop::Failed(Errno::EROFS)) if is_read_only => ran,
-        Err(Stop::Failed(error)) => Err(engine.judge_error(error).into()),
+        Err(Stop::Failed(error)) => Err(engine.judge_error(error)),
         Err(Stop::Retry(_) | Stop::Redirect(_)) => ran,
-        Ok(reply) => from_reply(match reply.result {
-            Err(error) => FopReply { result: Err(engine.judge_error(error).encode()), ..reply },
-            Ok(_) => FopReply { loss: engine.told_loss(), ..reply },
-        }),
+        Ok(reply) => {
+            let result = reply.result.map_err(|error| engine.judge_error(error).encode());
+            from_reply(FopReply { result, loss: engine.told_loss(), ..reply })
+        }
     };
-    if matches!(request.fop, Fop::Release { .. }) {
-        // It has no stored result, so a retry would count it twice. Its reply reveals nothing.
-        replication::driver::drive(volume, &mut state, set);
-        return Outcome::Reply(ran);
-    }
     let changed = state.clients.set_of_result(request.client, request.number()).filter(|other| *other != set);
-    let mut confirmations: Vec<oneshot::Receiver<bool>> = Vec::new();
+    let mut confirmations = Vec::new();
     for set in [Some(set), changed].into_iter().flatten() {
-        confirmations.extend(state.replica(set).and_then(|replica| replica.settle()));
-        replication::driver::drive(volume, &mut state, set);
+        confirmations
+            .extend(state.brick(set).filter(|_| !is_release).map(replies::confirm).filter(|it| !it.is_given()));
+        driver::drive(volume, state, set);
     }
     #[cfg(test)]
     confirmations.retain(|_| !Mistake::RepliesEarly.is_planted());
@@ -230,7 +246,7 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     }
     Outcome::Waiting(Box::pin(async move {
         for confirmation in confirmations {
-            if !traced(Leg::Backups, &set, confirmation).await.unwrap_or(false) {
+            if !confirmation.wait(set).await {
                 return Err(Retry::Unconfirmed.into());
             }
         }
@@ -238,30 +254,12 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     }))
 }
 
-/// Has the disk of a set without replicas tested if the request ends with an I/O error.
-fn watch_disk(request: &Request, progress: Progress) -> Progress {
-    let (volume, set) = (request.volume.clone(), request.set());
-    progress.map(move |ran| {
-        if let Err(Stop::Failed(error)) | Ok(FopReply { result: Err(error), .. }) = &ran
-            && error.is_of_disk()
-        {
-            disks::check_after(&mut volume.lock(), set, *error);
-        }
-        ran
-    })
-}
-
 /// Stamps a reply with the last power loss of its set, see `SetEngine::told_loss`.
 fn with_loss(request: &Request, progress: Progress) -> Progress {
-    match loss_of(&request.volume, request.set()) {
+    match request.volume.lock().brick(request.set()).map_or(0, |engine| engine.told_loss()) {
         0 => progress,
         loss => progress.map(move |ran| ran.map(|reply| FopReply { loss, ..reply })),
     }
-}
-
-fn loss_of(volume: &Volume, set: SetId) -> u64 {
-    let replicated = volume.has_replicas().then(|| Some(volume.lock().replicated(set)?.told_loss())).flatten();
-    replicated.or(volume.shared.losses.get(usize::from(set.0)).copied()).unwrap_or(0)
 }
 
 /// Encodes the result for the client. If an object is missing because it has moved, the reply says where it is now.
@@ -290,7 +288,7 @@ pub async fn finish(volume: &Volume, progress: Progress) -> Ran {
     match progress {
         Outcome::Reply(ran) => ran,
         Outcome::Waiting(ran) => ran.await,
-        Outcome::Later(work) => volume.blocking(work).await.ok_or(Errno::EIO)?.await,
+        Outcome::Later(work) => volume.blocking(work).await.map_err(|_| Errno::EIO)?.await,
         // The client hears of that when it sends the request again.
         Outcome::SessionOver => Err(Retry::Unavailable.into()),
     }

@@ -4,7 +4,7 @@ use super::{Ask, Progress, Ran, Request, finish, from_reply, running};
 use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::Retry;
 use crate::brick::volume::data::ranges::Span;
-use crate::brick::volume::data::{disks, file_io, fsync, ranges, syncfs, truncation};
+use crate::brick::volume::data::{disks, file_io, fsync, ranges, truncation};
 use crate::brick::volume::namespace::{attrs, inheritance, link, listing, lookup, make, remove, rename};
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::stripes::route;
@@ -47,13 +47,8 @@ pub fn repeat(request: &Request, fop: Fop, result: StoredResult) -> Progress {
 /// Operations on one object at its home.
 fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
     let (asker, request) = (ask.asker, ask.asker.request);
-    match fop {
-        Fop::SyncFs => return Some(syncfs::flush_set(volume, request, ask.set)),
-        Fop::Fsync { object, data_only } => return Some(fsync::fsync(volume, request, *object, *data_only)),
-        Fop::Write { object, offset, data, flags } if flags.sync => {
-            return Some(fsync::write_through(volume, asker, *object, *offset, data, *flags));
-        }
-        _ => {}
+    if matches!(fop, Fop::SyncFs) {
+        return Some(fsync::sync_fs(volume, request, ask.set));
     }
     let mut state = volume.lock();
     let result = match fop {

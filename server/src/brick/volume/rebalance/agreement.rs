@@ -10,7 +10,7 @@ use super::{Site, ask, live_sets};
 use crate::brick::records::effect::Place;
 use crate::brick::records::findings::Finding;
 use crate::brick::set::Stop;
-use crate::brick::volume::replication::ordered_query::{self, Answers, LINKS};
+use crate::brick::set::replication::ordered_query::{self, Answers, LINKS};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::agreement::{exists_anywhere, majority};
 use brickfs_common::heal::verdict::{KeyState, TOO_MUCH_DATA, find_differences};
@@ -96,7 +96,7 @@ pub async fn check_object(site: Site<'_>, gfid: Gfid, places: &[Place]) -> Resul
 
 /// Confirms with all in-sync replicas of all sets that a file which no primary has is really gone.
 pub async fn check_gone(site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
-    for set in live_sets(site.volume).into_iter().filter(|_| site.volume.has_replicas()) {
+    for set in live_sets(site.volume).into_iter().filter(|set| site.volume.lock().can_fail_over(*set)) {
         match ask(site.volume, set, Call::LocateOnReplicas { gfid }).await {
             // A node of release 0.2 can answer only for the primary, and has done so.
             Ok(Reply::Presence(Presence::Absent)) | Err(Stop::Failed(Errno::EOPNOTSUPP)) => {}
@@ -120,11 +120,9 @@ pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, 
 
 /// The replicas' states of each key, the primary's first. Empty if the volume has no replicas.
 async fn query(site: Site<'_>, keys: Vec<Key>, patience: Duration) -> Result<Vec<States>, Stop> {
-    if !site.volume.has_replicas() {
-        return Ok(Vec::new());
-    }
     let count = keys.len();
     let answers: Answers = ordered_query::ask(site.volume, site.set, keys, patience).await?;
+    let count = if answers.is_empty() { 0 } else { count };
     Ok((0..count).map(|at| answers.iter().map(|(brick, states)| (*brick, states[at].clone())).collect()).collect())
 }
 

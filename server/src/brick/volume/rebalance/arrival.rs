@@ -105,7 +105,7 @@ fn fill(state: &mut State, set: SetId, gfid: Gfid, piece: &Piece) -> Result<(), 
         let engine = state.set(set)?;
         let write = Write { gfid, offset: *offset, data, is_append: false };
         engine.commit_change(Change::write(None, now, write, Outcome::default()))?;
-        engine.applied += 1;
+        engine.count_unflushed();
     }
     Ok(())
 }

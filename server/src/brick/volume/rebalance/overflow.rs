@@ -6,6 +6,7 @@ use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::{Capacity, Level};
+use crate::brick::set::replication::disks;
 use crate::brick::set::transactions::power_loss;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::make::Order;
@@ -66,7 +67,7 @@ pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFac
     let old_mounts = state.clients.by_id.values().filter(|client| client.session > 0 && client.is_too_old).count();
     let engine = state.set(site.set)?;
     let (space, device) = (engine.disk().space()?, engine.disk().device());
-    let available_bytes = space.available_bytes.min(engine.least_free_of_others());
+    let available_bytes = space.available_bytes.min(disks::least_free_of_others(engine));
     Ok(SetFacts { total_bytes: space.total_bytes, available_bytes, old_mounts: old_mounts as u64, device })
 }
 

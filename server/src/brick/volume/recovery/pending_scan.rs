@@ -5,23 +5,13 @@
 
 use super::scan;
 use super::scan::Mended;
-use crate::brick::set::SetEngine;
+use crate::brick::set::replication::status;
 use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::volume::{Volume, replication};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
-
-/// Whether the brick is to be looked through here: one that is alone, or leads a set of which all had lost power. Other
-/// members are made equal to that one.
-pub fn is_to_be_looked_through(engine: &SetEngine) -> bool {
-    match &engine.replica {
-        None => engine.disk().lost_power(),
-        // Also one that will lead once it has a lease: `volume status` shows it.
-        Some(replica) => replica.is_primary() && scan_record::is_pending(engine),
-    }
-}
 
 /// A set that an operator has reset goes back in time, and with it names and directories of what lives on other sets:
 /// all of them are looked through.
@@ -31,7 +21,7 @@ pub fn note_resets(volume: &Volume, map: &VolumeMap) {
         return;
     }
     for engine in state.bricks() {
-        if engine.replica.as_ref().is_some_and(|replica| map.sets.iter().any(|set| set.primary == replica.me)) {
+        if engine.replaceable_brick().is_some_and(|(brick, _)| map.sets.iter().any(|set| set.primary == brick)) {
             engine.store().note_unseen(true);
         }
     }
@@ -44,9 +34,9 @@ pub fn mend_beside(volume: &Volume) {
     let context = state.peer_context();
     // Each with since when it is led here.
     let mut concerned = BTreeMap::new();
-    for engine in state.open_sets().filter(|engine| is_to_be_looked_through(engine)) {
-        concerned.insert(engine.id(), engine.replica.as_ref().map(|replica| replica.since_epoch));
-        if engine.replica.is_some()
+    for engine in state.open_sets().filter(|engine| status::needs_scan(engine)) {
+        concerned.insert(engine.id(), engine.primary_since());
+        if engine.can_fail_over()
             && let Err(error) = scan_record::replicate(engine, &context)
         {
             tracing::info!(set = %engine.id(), "the other replicas do not know yet that a recovery scan is running: {error}");
@@ -67,7 +57,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
     for set in concerned.keys() {
         // With the record on all members the mark here is needed no more: it would stay if another member went on.
         if replication::driver::settle_reply(&volume, *set).await
-            && let Some(engine) = volume.lock().replicated(*set)
+            && let Some(engine) = volume.lock().brick(*set)
             && scan_record::exists(engine)
         {
             engine.store().note_unseen(false);
@@ -85,10 +75,10 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
     let mut is_noted = true;
     for engine in state.bricks() {
         let Some(since) = concerned.get(&engine.id()) else { continue };
-        match &engine.replica {
+        match since {
             None => engine.store().note_mended(),
             // It was led by another one meanwhile, and not looked at here.
-            Some(replica) if !replica.leads || Some(replica.since_epoch) != *since => continue,
+            Some(_) if !engine.leads() || engine.primary_since() != *since => continue,
             Some(_) => is_noted &= scan_record::remove(engine, &context).is_ok(),
         }
         power_loss::end_scan(engine);

@@ -5,6 +5,7 @@ use super::{outbox, scan};
 use crate::brick::records::effect::{Effect, Item};
 use crate::brick::set::Stop;
 use crate::brick::set::directories::touches;
+use crate::brick::set::replication::durability;
 use crate::brick::set::transactions::coordinator::{AwaitingBarrier, TxState};
 use crate::brick::set::transactions::{coordinator, participant};
 use crate::brick::volume::namespace::{directories, inheritance, transaction};
@@ -184,27 +185,8 @@ async fn flush_set(volume: &Volume, set: SetId) -> Result<u64, Stop> {
 
 /// Flushes a set that is asked on this node.
 pub async fn flush_own(volume: &Volume, set: SetId) -> Result<u64, Stop> {
-    let is_replicated = volume.lock().is_replicated(set);
-    if is_replicated { replication::driver::flush_replicated(volume, set).await } else { flush_here(volume, set) }
-}
-
-/// Flushes a set of this node, with nothing locked meanwhile; answers its life.
-pub fn flush_here(volume: &Volume, set: SetId) -> Result<u64, Stop> {
-    let (flusher, applied) = {
-        let mut state = volume.lock();
-        let engine = state.set(set)?;
-        (engine.disk().flusher(), engine.applied)
-    };
-    let flushed = flusher();
-    let mut state = volume.lock();
-    let engine = state.set(set)?;
-    if let Err(error) = flushed {
-        // Told once: the next fsync would not hear of it (R8).
-        engine.fail("a barrier", error);
-        return Err(error.into());
-    }
-    engine.flushed = engine.flushed.max(applied);
-    Ok(engine.life())
+    durability::flush_set(volume, set)?.finish().await?;
+    Ok(volume.lock().set(set)?.life())
 }
 
 /// A transaction that a set holds for another: that set, itself, its coordinator.

@@ -13,7 +13,8 @@
 
 use crate::brick::records::effect::{Claim, Item, Place};
 use crate::brick::set;
-use crate::brick::set::{SetEngine, Stop};
+use crate::brick::set::Stop;
+use crate::brick::set::replication::status::is_good_copy;
 use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::ids::{SetId, TxId};
@@ -28,7 +29,7 @@ pub fn stands_in(volume: &Volume) -> bool {
 /// Makes the offer or takes it back; true if clients have to hear of it. Called several times a second.
 pub fn look_at_stand_in(volume: &Volume, is_voter_lost: bool) -> bool {
     let before = stands_in(volume);
-    if !volume.has_replicas() || !(is_voter_lost || before) {
+    if !(is_voter_lost || before) {
         return false;
     }
     let mut state = volume.lock();
@@ -49,24 +50,16 @@ pub fn look_at_stand_in(volume: &Volume, is_voter_lost: bool) -> bool {
 fn can_stand_in(state: &mut State) -> bool {
     reads_without_lease(&state.map.options)
         && state.map.sets.iter().any(|set| set.in_sync.len() > 1)
-        && state.set_ids().all(|set| state.replicated(set).is_some_and(|engine| is_good_copy(engine)))
+        && state.set_ids().all(|set| state.brick(set).is_some_and(|engine| is_good_copy(engine)))
 }
 
 /// Reads from the bricks what only a primary keeps in memory.
 fn begin_to_stand_in(state: &mut State) -> Result<(), Stop> {
     state.snapshots = Snapshots::new();
     Ok(state.bricks().filter(|engine| !engine.leads()).try_for_each(|engine| {
-        engine.loss = engine.disk().loss()?;
+        engine.read_loss()?;
         set::transactions::load(engine)
     })?)
-}
-
-/// Whether a brick has all that was acknowledged, as far as this node can know (R4, R7, R8, PROTOCOL 19).
-fn is_good_copy(engine: &SetEngine) -> bool {
-    let Some(replica) = &engine.replica else { return false };
-    let map = replica.member.map();
-    let is_in_sync = map.in_sync.contains(&replica.me) && !map.held.contains_key(&replica.me);
-    is_in_sync && engine.failed.is_none() && !engine.is_in_doubt() && !replica.is_to_be_made_good()
 }
 
 /// The claim that a transaction gives a name which it holds, if the copy of its coordinator here has the commit. Nobody

@@ -7,10 +7,10 @@ use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::admission::rules::part_permits;
+use crate::brick::set::replication::{disks, durability, flush};
 use crate::brick::set::{Asker, Stop};
-use crate::brick::volume::data::{disks, file_io};
+use crate::brick::volume::data::file_io;
 use crate::brick::volume::rebalance::locate;
-use crate::brick::volume::replication::overwrites;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -22,7 +22,6 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// The asker of a write that no client has sent to this set. No result is kept for it.
 const NO_CLIENT: Asker = Asker { client: ClientId([0; 16]), request: 0 };
@@ -193,9 +192,9 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
         return check(state, piece.home, *creates).map(|()| PeerReply::Done);
     }
     if matches!(action, Action::Disks) {
-        let (set, reserve_percent) = (&state.map.sets[usize::from(piece.home.0)], state.options.reserve_percent);
+        let set = &state.map.sets[usize::from(piece.home.0)];
         let here = set.member(set.primary).map(|primary| primary.node);
-        return disks::disks_of(state.set(piece.home)?, here, reserve_percent).map(PeerReply::Disks);
+        return disks::disks_of(state.set(piece.home)?, here).map(PeerReply::Disks);
     }
     let found = match (read(state, piece), action) {
         (Err(Stop::Failed(Errno::ESTALE)), Action::Resize { create_in: Some(generation), .. }) => {
@@ -248,7 +247,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
 
 pub(super) fn term_of(state: &mut State, set: SetId) -> Result<Term, Stop> {
     let engine = state.set(set)?;
-    Ok((set, engine.replica.as_ref().map_or(0, |replica| replica.member.map().epoch), engine.life()))
+    Ok((set, engine.epoch(), engine.life()))
 }
 
 /// Notes that a piece has got its share of a synced intent.
@@ -264,12 +263,7 @@ pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found
 
 fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Stop> {
     let engine = state.set(set)?;
-    match (&engine.replica, &engine.failed) {
-        (None, Some(_)) => return Err(Errno::EROFS.into()),
-        (Some(_), Some(_)) => return Err(Stop::UNAVAILABLE),
-        (Some(replica), None) => replica.admit(&[], true)?,
-        (None, None) => {}
-    }
+    engine.check_available()?;
     if creates { engine.expect_object(0) } else { Ok(()) }
 }
 
@@ -331,44 +325,17 @@ pub(super) fn truncate(
     Ok(())
 }
 
-/// `Retry` until the log of a replicated set names the piece as one whose old data changes (`replica::overwrites`).
+/// `Retry` until the log of a replicated set names the piece as one whose old data changes (`replication::overwrites`).
 fn check_overwrite(volume: &Volume, state: &mut State, piece: ObjectRef, (start, end): (u64, u64)) -> Result<(), Stop> {
     if state.set(piece.home)?.may_write_over(&[Key::Data { gfid: piece.gfid, start, end }]) {
         return Ok(());
     }
-    overwrites::name_overwritten(volume, state, piece.home);
+    flush::name_overwritten(volume, state, piece.home);
     Err(Stop::UNAVAILABLE)
 }
 
 /// Makes one piece durable on all replicas of a set that is led here.
 pub async fn sync(volume: &Volume, piece: ObjectRef) -> Result<(), Stop> {
     tracing::trace!(gfid = %piece.gfid, "syncing a piece");
-    let waiting = {
-        let mut state = volume.lock();
-        let engine = state.set(piece.home)?;
-        if engine.failed.is_some() {
-            return Err(if engine.replica.is_some() { Stop::UNAVAILABLE } else { Errno::EIO.into() });
-        }
-        if let Some(replica) = &mut engine.replica {
-            let waiting = replica.sync(piece.gfid);
-            replication::driver::drive(volume, &mut state, piece.home);
-            waiting
-        } else {
-            let (syncer, me, (sender, waiting)) =
-                (engine.store().syncer(&[piece.gfid]), volume.clone(), oneshot::channel());
-            volume.world().run_blocking(Box::new(move || {
-                let synced = syncer();
-                if let (Err(error), Ok(engine)) = (synced, me.lock().set(piece.home)) {
-                    engine.fail("a flush", error);
-                }
-                sender.send(synced.is_ok()).ok();
-            }));
-            Some(waiting)
-        }
-    };
-    let is_synced = match waiting {
-        Some(waiting) => waiting.await.unwrap_or(false),
-        None => true,
-    };
-    if is_synced { Ok(()) } else { Err(Stop::UNAVAILABLE) }
+    durability::sync_object(volume, piece).await
 }

@@ -3,7 +3,8 @@
 
 use super::pieces::{self, Action};
 use crate::brick::set::Stop;
-use crate::brick::volume::data::disks::{self, SetDisks};
+use crate::brick::set::replication::disks::SetDisks;
+use crate::brick::volume::data::disks;
 use crate::brick::volume::{PeerReply, Volume};
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};

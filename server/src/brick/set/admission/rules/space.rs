@@ -8,6 +8,7 @@ use super::{PeerAccess, Rule, Verdict};
 use crate::brick::records::effect::{Item, Step};
 use crate::brick::set::admission::space::{OBJECT_BYTES, check_records, wait_for_inodes};
 use crate::brick::set::commit::Change;
+use crate::brick::set::replication::disks;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::files::{Allocation, Blocks};
 use brickfs_common::attr::Kind;
@@ -83,7 +84,7 @@ fn fits_in_place(set: &mut SetEngine, step: &Step) -> Result<bool, Stop> {
         }
         _ => return Ok(false),
     };
-    let backup_copies = set.replica.as_ref().is_some_and(|replica| replica.member.backup_copies_on_write());
+    let backup_copies = disks::backup_copies_on_write(set);
     Ok(match set.store.open_file(&Gfid(gfid))?.blocks(offset..offset.saturating_add(length))? {
         Blocks::Reserved => true,
         Blocks::Own => only_reserves || !backup_copies,

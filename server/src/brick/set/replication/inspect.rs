@@ -1,14 +1,15 @@
 //! Answers the questions of `volume heal`: digests of a brick portion by portion, the state of a key on all replicas at one
 //! position in the order of effects, and the progress of a heal.
 //!
-//! It takes the volume's lock for a few objects at a time, and then leaves it free for as long. It reads data without it.
+//! It takes the shard's lock for a few objects at a time, and then leaves it free for as long. It reads data without it.
 
+use super::Replicas as _;
 use super::driver;
 use super::ordered_query::{self, Query};
+use super::shard::{Shard, ShardState as _};
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
 use crate::brick::store::heal::Scanner;
-use crate::brick::volume::Volume;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::heal_report::{HealFailure, HealLeft};
 use brickfs_common::errno::Errno;
@@ -117,24 +118,24 @@ fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
 }
 
 /// Answers a question about a brick of this node. May take seconds.
-pub fn answer_heal(volume: &Volume, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
-    with_brick(volume, set, brick, |_| ())?;
+pub fn answer_heal(shard: &impl Shard, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
+    Served(shard, set, brick).with(|_| ())?;
     Ok(match question {
-        Question::Exactly(keys) => Answer::Exactly(compare_exactly(volume, set, &keys)),
-        Question::Mend(brick, keys) => Answer::Mending(mend_member(volume, set, brick, &keys)),
-        Question::Health => Answer::Health(health(volume, set)),
-        Question::Undecided => Answer::Undecided(undecided(volume, set)),
-        other => answer_from(&mut Brick::Served(volume, set, brick), set, other)?,
+        Question::Exactly(keys) => Answer::Exactly(compare_exactly(shard, set, &keys)),
+        Question::Mend(brick, keys) => Answer::Mending(mend_member(shard, set, brick, &keys)),
+        Question::Health => Answer::Health(health(shard, set)),
+        Question::Undecided => Answer::Undecided(undecided(shard, set)),
+        other => answer_from(&mut Served(shard, set, brick), set, other)?,
     })
 }
 
 /// Answers a question about a brick of a stopped volume.
 pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question) -> Result<Answer, Stop> {
-    answer_from(&mut Brick::Closed(store), set, question)
+    answer_from(&mut Closed(store), set, question)
 }
 
 /// Answers from the brick's contents alone.
-fn answer_from(brick: &mut Brick<'_>, set: SetId, question: Question) -> Result<Answer, Stop> {
+fn answer_from(brick: &mut impl Brick, set: SetId, question: Question) -> Result<Answer, Stop> {
     Ok(match question {
         Question::Portion(from) => Answer::Portion(tell_portion(brick, &from)?),
         Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from)?),
@@ -149,24 +150,11 @@ fn answer_from(brick: &mut Brick<'_>, set: SetId, question: Question) -> Result<
 }
 
 /// The way to a brick's store.
-enum Brick<'a> {
-    Served(&'a Volume, SetId, BrickId),
-    Closed(&'a mut dyn BrickStore),
-}
-
-impl Brick<'_> {
-    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop> {
-        match self {
-            Brick::Served(volume, set, brick) => with_brick(volume, *set, *brick, look),
-            Brick::Closed(store) => Ok(look(&mut **store)),
-        }
-    }
+pub(super) trait Brick {
+    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop>;
 
     fn each<T, R>(&mut self, things: &[T], mut look: impl FnMut(&mut dyn BrickStore, &T) -> R) -> Result<Vec<R>, Stop> {
-        match self {
-            Brick::Served(volume, set, brick) => look_in_turns(volume, (*set, *brick), things, look),
-            Brick::Closed(store) => Ok(things.iter().map(|thing| look(&mut **store, thing)).collect()),
-        }
+        self.with(|store| things.iter().map(|thing| look(store, thing)).collect())
     }
 
     fn scanner(&mut self) -> Result<Box<dyn Scanner>, Stop> {
@@ -174,7 +162,39 @@ impl Brick<'_> {
     }
 }
 
-fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, Stop> {
+/// A brick of a stopped volume.
+struct Closed<'a>(&'a mut dyn BrickStore);
+
+impl Brick for Closed<'_> {
+    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop> {
+        Ok(look(self.0))
+    }
+}
+
+/// A replica that a shard serves. Its methods give `Retry` once it is closed.
+pub(super) struct Served<'a, S>(pub &'a S, pub SetId, pub BrickId);
+
+impl<S: Shard> Brick for Served<'_, S> {
+    fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop> {
+        let Served(shard, set, brick) = *self;
+        let mut state = shard.lock();
+        let engine = state.brick(set).filter(|engine| engine.replica().is_some_and(|replica| replica.me == brick));
+        Ok(look(&mut *engine.filter(|engine| !engine.store.is_wiped()).ok_or(Stop::UNAVAILABLE)?.store))
+    }
+
+    fn each<T, R>(&mut self, things: &[T], mut look: impl FnMut(&mut dyn BrickStore, &T) -> R) -> Result<Vec<R>, Stop> {
+        let mut found = Vec::with_capacity(things.len());
+        for turn in things.chunks(TURN_KEYS) {
+            let begun = Instant::now();
+            self.with(|store| found.extend(turn.iter().map(|thing| look(store, thing))))?;
+            // Requests get the lock for at least as long.
+            std::thread::sleep(begun.elapsed());
+        }
+        Ok(found)
+    }
+}
+
+fn tell_homed(brick: &mut impl Brick, set: SetId, from: &Gfid) -> Result<Answer, Stop> {
     let (ids, until) = brick.scanner()?.ids(from, PORTION_OBJECTS)?;
     let homed = brick.each(&ids, |store, gfid| {
         let attr = store.attr(gfid).ok().filter(|attr| attr.home == set && *gfid != Gfid::ROOT)?;
@@ -183,43 +203,7 @@ fn tell_homed(brick: &mut Brick<'_>, set: SetId, from: &Gfid) -> Result<Answer, 
     Ok(Answer::Homed(homed.into_iter().flatten().collect(), until))
 }
 
-/// Uses the store of a brick; `Retry` if it is not served here, or not any more.
-fn with_brick<R>(
-    volume: &Volume,
-    set: SetId,
-    brick: BrickId,
-    look: impl FnOnce(&mut dyn BrickStore) -> R,
-) -> Result<R, Stop> {
-    let mut state = volume.lock();
-    let is_meant = |engine: &&mut crate::brick::set::SetEngine| {
-        engine.replica.as_ref().is_some_and(|replica| replica.me == brick) && !engine.disk().is_wiped()
-    };
-    let engine = state.replicated(set).filter(is_meant).ok_or(Stop::UNAVAILABLE)?;
-    Ok(look(engine.store()))
-}
-
-pub fn scanner(volume: &Volume, set: SetId, brick: BrickId) -> Result<Box<dyn Scanner>, Stop> {
-    Ok(with_brick(volume, set, brick, |store| store.scanner())??)
-}
-
-/// Looks at things of a brick, a few at a time.
-pub fn look_in_turns<T, R>(
-    volume: &Volume,
-    (set, brick): (SetId, BrickId),
-    things: &[T],
-    mut look: impl FnMut(&mut dyn BrickStore, &T) -> R,
-) -> Result<Vec<R>, Stop> {
-    let mut found = Vec::with_capacity(things.len());
-    for turn in things.chunks(TURN_KEYS) {
-        let begun = Instant::now();
-        with_brick(volume, set, brick, |store| found.extend(turn.iter().map(|thing| look(store, thing))))?;
-        // What serves programs has the lock for at least as long.
-        std::thread::sleep(begun.elapsed());
-    }
-    Ok(found)
-}
-
-fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Stop> {
+fn tell_portion(brick: &mut impl Brick, from: &Gfid) -> Result<Portion, Stop> {
     let scanner = brick.scanner()?;
     let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
     ids.iter().for_each(|gfid| scanner.warm(gfid));
@@ -243,7 +227,7 @@ fn tell_portion(brick: &mut Brick<'_>, from: &Gfid) -> Result<Portion, Stop> {
     Ok(Portion { items, until })
 }
 
-fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Stop> {
+fn tell_entries(brick: &mut impl Brick, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Stop> {
     let names: Vec<Vec<u8>> = names.into_iter().collect();
     let digests = brick.each(&names, |store, name| {
         let key = Key::Entry { parent: *dir, name: name.clone() };
@@ -252,7 +236,7 @@ fn tell_entries(brick: &mut Brick<'_>, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> 
     Ok(names.into_iter().zip(digests).collect())
 }
 
-fn tell_names(brick: &mut Brick<'_>, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Stop> {
+fn tell_names(brick: &mut impl Brick, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Stop> {
     let scanner = brick.scanner()?;
     let fd = brick.with(|store| store.outline(dir).2)?;
     let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
@@ -264,28 +248,28 @@ fn tell_names(brick: &mut Brick<'_>, dir: &Gfid, (part, parts): (u64, u64)) -> R
 }
 
 /// What the members in sync have of keys, each at the same place of the order.
-fn compare_exactly(volume: &Volume, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
+fn compare_exactly(shard: &impl Shard, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
     let keys = keys.get(..keys.len().min(EXACT_KEYS_MAX))?;
     let (sender, answers) = mpsc::channel();
-    let mut query = Query::send(volume, set, keys, move |answer| drop(sender.send(answer)))?;
+    let mut query = Query::send(shard, set, keys, move |answer| drop(sender.send(answer)))?;
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let next = || answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     while !query.is_complete() && next().is_ok_and(|answer| query.take(answer)) {}
-    query.finish(volume, set)
+    query.finish(shard, set)
 }
 
-fn mend_member(volume: &Volume, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
-    let mut state = volume.lock();
+fn mend_member(shard: &impl Shard, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {
+    let mut state = shard.lock();
     let replica = state.replica(set);
     let mending = replica.map_or(Mending::NotPrimary, |replica| {
         replica.compares.differing.note_decided(keys);
         replica.member.mend(brick, keys)
     });
-    driver::drive(volume, &mut state, set);
+    driver::drive(shard, &mut state, set);
     mending
 }
 
-fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>, Stop> {
+fn find_paths(brick: &mut impl Brick, keys: &[Key]) -> Result<Vec<Option<String>>, Stop> {
     let mut paths = brick.each(keys, |store, key| match key {
         Key::Entry { parent, name } => Some(store.path_in_volume(parent, name)),
         Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => store.path_of_dir(gfid),
@@ -306,18 +290,18 @@ fn find_paths(brick: &mut Brick<'_>, keys: &[Key]) -> Result<Vec<Option<String>>
 }
 
 /// The files that are unreadable until an operator chooses a replica. Only the primary knows them.
-pub fn undecided(volume: &Volume, set: SetId) -> Vec<(Gfid, Aspect)> {
-    let mut state = volume.lock();
-    let Some(engine) = state.replicated(set).filter(|engine| engine.leads()) else { return Vec::new() };
-    let (store, Some(replica)) = engine.store_and_replica() else { return Vec::new() };
+pub fn undecided(shard: &impl Shard, set: SetId) -> Vec<(Gfid, Aspect)> {
+    let mut state = shard.lock();
+    let Some(engine) = state.brick(set).filter(|engine| engine.leads()) else { return Vec::new() };
+    let (store, Some(replica)) = (&mut engine.store, &mut engine.replication.replica) else { return Vec::new() };
     // What was removed since needs no decision.
     replica.compares.differing.undecided(|gfid| store.meta(gfid).err() != Some(Errno::ESTALE))
 }
 
-fn health(volume: &Volume, set: SetId) -> Health {
-    let mut state = volume.lock();
-    let Some(engine) = state.replicated(set) else { return Health::default() };
-    let Some(replica) = &engine.replica else { return Health::default() };
+fn health(shard: &impl Shard, set: SetId) -> Health {
+    let mut state = shard.lock();
+    let Some(engine) = state.brick(set) else { return Health::default() };
+    let Some(replica) = &engine.replication.replica else { return Health::default() };
     let (me, now_ms, last_failure) = (replica.me, replica.now_ms(), replica.compares.last_failure.clone());
     let others = replica.member.map().members.iter().map(|member| member.brick).filter(|brick| *brick != me);
     let progress = others.filter_map(|brick| Some((brick, replica.member.progress_of(now_ms, brick)?)));
@@ -325,7 +309,7 @@ fn health(volume: &Volume, set: SetId) -> Health {
     let leads = replica.leads;
     let others = progress.into_iter().map(|(brick, progress)| {
         let tails = progress.left.iter().flat_map(|left| &left.tails);
-        let tail_bytes = tails.map(|(gfid, start)| engine.disk().size_of(gfid).saturating_sub(*start)).sum();
+        let tail_bytes = tails.map(|(gfid, start)| engine.store.size_of(gfid).saturating_sub(*start)).sum();
         (brick, MemberHealth::of(&progress, tail_bytes))
     });
     Health { last_failure, others: others.collect(), leads }

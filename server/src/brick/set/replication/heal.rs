@@ -47,11 +47,11 @@ fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
 }
 
 fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
-    engine.replica.as_mut()?.member.stream_to(heal.peer, heal.stream)
+    engine.replica_mut()?.member.stream_to(heal.peer, heal.stream)
 }
 
 fn has_lost_power(engine: &SetEngine) -> bool {
-    engine.replica.as_ref().is_some_and(|replica| replica.is_to_be_made_good())
+    engine.replica().is_some_and(|replica| replica.is_to_be_made_good())
 }
 
 /// On the primary: sends the state of a key.
@@ -59,7 +59,7 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
     let Heal { peer, stream, position } = heal;
     match read(engine, heal, key) {
         Ok((key, content)) => {
-            if let Some(replica) = &mut engine.replica {
+            if let Some(replica) = &mut engine.replication.replica {
                 replica.compares.healed_bytes += content.len() as u64;
                 replica.tell(peer, Message::ToMember(stream, ToMember::Heal { position, key, content }));
             }
@@ -68,7 +68,7 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
         Err(error) => {
             note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
             engine.disk_failed("a read", error);
-            if let Some(replica) = &mut engine.replica {
+            if let Some(replica) = &mut engine.replication.replica {
                 let now_ms = replica.now_ms();
                 replica.member.heal_failed(now_ms, peer, stream, position);
             }
@@ -78,10 +78,10 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
 
 /// The key and the state to send. It also tells the plan what the state implies.
 fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
-    let read = engine.store().read_key(key, HEAL_BYTES_MAX);
-    let (key, content) = if engine.disk().is_wiped() { Err(Errno::EIO) } else { read }?;
+    let read = engine.store.read_key(key, HEAL_BYTES_MAX);
+    let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
     match &key {
-        Key::Entry { parent, name } => match engine.store().object_in(&content) {
+        Key::Entry { parent, name } => match engine.store.object_in(&content) {
             Some((directory, Kind::Directory)) => {
                 let healing = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position));
                 healing.into_iter().for_each(|healing| healing.lock_directory(directory));
@@ -89,14 +89,14 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
             // The replica may ask for the file, and the recovery scan restores lost handles only after the heal.
             Some((file, _)) => {
                 let is_after_loss = stream_of(engine, heal).is_some_and(|it| it.plan.lost_removals.are_possible());
-                if is_after_loss && engine.store().lacks_object(&file) {
+                if is_after_loss && engine.store.lacks_object(&file) {
                     engine.repair(Repair::FileHandle(&file, parent, name))?;
                 }
             }
             None => {}
         },
         &Key::Object { gfid } => {
-            let kind = engine.store().object_in(&content).map(|(_, kind)| kind);
+            let kind = engine.store.object_in(&content).map(|(_, kind)| kind);
             if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
                 return Ok((Key::Touch { gfid }, content));
             }
@@ -109,7 +109,7 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
 
 /// Makes the primary's names in a directory dirty, if the replica may lack some. A file has no names in it.
 fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<(), Errno> {
-    let (store, Some(replica)) = engine.store_and_replica() else { return Ok(()) };
+    let (store, Some(replica)) = (&mut *engine.store, &mut engine.replication.replica) else { return Ok(()) };
     let stream = replica.member.stream_to(heal.peer, heal.stream).filter(|stream| stream.plan.needs_own_names());
     let Some(MemberStream { plan, heals, .. }) = stream else { return Ok(()) };
     let Some(healing) = heals.get_mut(&heal.position).filter(|healing| !healing.has_listed) else { return Ok(()) };
@@ -128,9 +128,9 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
     let Heal { peer, stream, position } = heal;
     if matches!(key, Key::Entry { .. })
         && has_lost_power(engine)
-        && let Some((gfid, _)) = engine.store().object_in(content)
-        && engine.store().lacks_object(&gfid)
-        && engine.replica.as_mut().is_some_and(|replica| replica.object_requests.may_ask(gfid))
+        && let Some((gfid, _)) = engine.store.object_in(content)
+        && engine.store.lacks_object(&gfid)
+        && engine.replica_mut().is_some_and(|replica| replica.object_requests.may_ask(gfid))
     {
         // Nothing is logged, so a repeated message gets the same answer and the name does not count as healed.
         answer(engine, heal, ToPrimary::Healed { position, keys: vec![Key::Object { gfid }] });
@@ -141,14 +141,14 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
     engine.note_position(position);
     let taken = requested_names(engine.store(), key, content).and_then(|names| {
         answered.extend(names);
-        engine.repair(Repair::TakeOver(key, content))
+        engine.store.take_over(key, content)
     });
     if let Err(error) = taken {
         refuse(engine, heal, error, format!("cannot apply healed data on this replica: {error} ({key:?})"));
         return Ok(());
     }
-    engine.applied += 1;
-    if let Some(replica) = &mut engine.replica {
+    engine.count_unflushed();
+    if let Some(replica) = &mut engine.replication.replica {
         replica.member.healed((stream, peer), position, answered);
     }
     Ok(())
@@ -158,12 +158,12 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
 fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>, Vec<Key>) {
     let (mut changed, mut answered) = (vec![key.clone()], vec![key.clone()]);
     let (&Key::Object { gfid } | &Key::Touch { gfid }) = key else { return (changed, answered) };
-    let is_directory = matches!(engine.store().object_in(content), Some((_, Kind::Directory)));
+    let is_directory = matches!(engine.store.object_in(content), Some((_, Kind::Directory)));
     let lacks_contents = match is_directory {
-        true => has_lost_power(engine) && engine.store().lacks_object(&gfid),
-        false => engine.store().lacks_data(&gfid, content),
+        true => has_lost_power(engine) && engine.store.lacks_object(&gfid),
+        false => engine.store.lacks_data(&gfid, content),
     };
-    changed.extend((lacks_contents || engine.store().says_gone(content)).then(|| all_data(gfid)));
+    changed.extend((lacks_contents || engine.store.says_gone(content)).then(|| all_data(gfid)));
     answered.extend(lacks_contents.then(|| all_data(gfid)));
     // It marks the record as that of a directory, for `replay::healed_directories`.
     for keys in [&mut changed, &mut answered] {
@@ -195,27 +195,27 @@ pub fn take_out(engine: &mut SetEngine, heal: Heal, names: &[Key]) -> Result<(),
     if has_lost_power(engine) {
         // Some of these names are dirty only because the scan after a power loss has found them. After another
         // power loss the scan would not find them, so the record has to be on the disk before they go.
-        engine.disk().log_flusher()()?;
+        engine.store.log_flusher()()?;
     }
-    if let Err(error) = engine.repair(Repair::TakeOut(names)) {
+    if let Err(error) = engine.store.take_out(names) {
         refuse(engine, heal, error, format!("cannot remove stale names during a heal: {error}"));
         return Ok(());
     }
-    engine.applied += 1;
-    if let Some(replica) = &mut engine.replica {
+    engine.count_unflushed();
+    if let Some(replica) = &mut engine.replication.replica {
         replica.member.healed((stream, peer), position, keys);
     }
     Ok(())
 }
 
 fn answer(engine: &mut SetEngine, heal: Heal, message: ToPrimary) {
-    if let Some(replica) = &mut engine.replica {
+    if let Some(replica) = &mut engine.replication.replica {
         replica.tell(heal.peer, Message::ToPrimary(heal.stream, message));
     }
 }
 
 fn note_failure(engine: &mut SetEngine, what: String) {
-    if let Some(replica) = &mut engine.replica {
+    if let Some(replica) = &mut engine.replication.replica {
         replica.note_heal_failure(what);
     }
 }

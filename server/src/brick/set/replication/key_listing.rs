@@ -1,9 +1,10 @@
 //! Lists every key of a brick, for a full comparison with another replica (PROTOCOL 2, 17). There may be millions, so they
 //! are read a few at a time while requests and leases continue. Keys that change meanwhile are healed through their effects.
 
-use super::{compare, driver};
+use super::inspect::{Brick as _, Served};
+use super::shard::{Shard, ShardState as _};
+use super::{Replica, driver};
 use crate::brick::set::Stop;
-use crate::brick::volume::{State, Volume};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
@@ -32,23 +33,23 @@ impl Wanted {
 }
 
 /// Begins to list objects of a brick, unless the same is under way: it is asked for again and again.
-pub fn begin_list(volume: &Volume, state: &mut State, set: SetId, wanted: Wanted) {
-    let Some(replica) = state.replica(set) else { return };
+pub fn begin_list(shard: &impl Shard, replica: &mut Replica, wanted: Wanted) {
     if !replica.listings.insert(wanted.key()) {
         return;
     }
-    let (me, brick) = (volume.clone(), replica.me);
-    state.world.run_blocking(Box::new(move || {
-        let listed = list_objects(&me, set, brick, wanted.from);
-        end_list(&me, set, brick, wanted, listed);
-    }));
+    let (set, brick) = (replica.member.map().id, replica.me);
+    shard.run_blocking(move |shard| {
+        let listed = list_objects(shard, set, brick, wanted.from);
+        end_list(shard, set, brick, wanted, listed);
+    });
 }
 
-fn list_objects(volume: &Volume, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Stop> {
-    let scanner = compare::scanner(volume, set, brick)?;
+fn list_objects(shard: &impl Shard, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Stop> {
+    let mut brick = Served(shard, set, brick);
+    let scanner = brick.scanner()?;
     let (gfids, next) = scanner.ids(&from, OBJECTS)?;
     gfids.iter().for_each(|gfid| scanner.warm(gfid));
-    let dirs = compare::look_in_turns(volume, (set, brick), &gfids, |store, gfid| store.dir_to_list(gfid))?;
+    let dirs = brick.each(&gfids, |store, gfid| store.dir_to_list(gfid))?;
     let mut keys = Vec::new();
     for (gfid, dir) in gfids.iter().zip(dirs) {
         keys.extend(scanner.keys(gfid, &dir?)?);
@@ -57,16 +58,16 @@ fn list_objects(volume: &Volume, set: SetId, brick: BrickId, from: Gfid) -> Resu
 }
 
 fn end_list(
-    volume: &Volume,
+    shard: &impl Shard,
     set: SetId,
     brick: BrickId,
     wanted: Wanted,
     listed: Result<(Vec<Key>, Option<Gfid>), Stop>,
 ) {
     let Wanted { stream, to, of, from } = wanted;
-    let mut state = volume.lock();
-    let Some(engine) = state.replicated(set) else { return };
-    let Some(replica) = engine.replica.as_mut().filter(|replica| replica.me == brick) else { return };
+    let mut state = shard.lock();
+    let Some(engine) = state.brick(set) else { return };
+    let Some(replica) = engine.replica_mut().filter(|replica| replica.me == brick) else { return };
     replica.listings.remove(&wanted.key());
     match listed {
         Ok((keys, next)) if to == brick => {
@@ -88,5 +89,5 @@ fn end_list(
             }
         }
     }
-    driver::drive(volume, &mut state, set);
+    driver::drive(shard, &mut state, set);
 }

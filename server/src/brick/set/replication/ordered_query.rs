@@ -1,11 +1,12 @@
 //! Asks all in-sync replicas for the state of some keys at one position in the order of effects, and answers that query on
 //! a backup (`common::replicate::compare`). `volume heal` and moves use it.
 
+use super::Replicas as _;
 use super::driver;
-use crate::brick::set::Stop;
+use super::shard::{Shard, ShardState as _};
 use crate::brick::set::replication::compare::Compared;
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::BrickStore;
-use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
@@ -40,15 +41,15 @@ pub struct Query {
 impl Query {
     /// Sends the query; `receive` gets the answers. `None` if it cannot be sent now.
     pub fn send(
-        volume: &Volume,
+        shard: &impl Shard,
         set: SetId,
         keys: &[Key],
         receive: impl Fn(Compared) + Send + 'static,
     ) -> Option<Query> {
-        let mut state = volume.lock();
+        let mut state = shard.lock();
         // The backups have not got the bytes of a write that a crash interrupted here.
-        let engine = state.replicated(set).filter(|engine| engine.cut_write.is_none())?;
-        let replica = engine.replica.as_mut()?;
+        let engine = state.brick(set)?;
+        let replica = engine.replica_mut().filter(|replica| replica.interrupted_write.is_none())?;
         let number = replica.compares.begin(false, receive)?;
         let Some(asked) = replica.member.compare(number, keys, false) else {
             replica.compares.end(number);
@@ -56,7 +57,7 @@ impl Query {
         };
         // Read before the next effect is decided.
         let own = (replica.me, describe(engine.store(), keys));
-        driver::drive(volume, &mut state, set);
+        driver::drive(shard, &mut state, set);
         Some(Query { number, missing: asked.into_iter().collect(), answers: vec![own] })
     }
 
@@ -76,37 +77,40 @@ impl Query {
     }
 
     /// Stops waiting. Returns the answers if they are complete.
-    pub fn finish(self, volume: &Volume, set: SetId) -> Option<Answers> {
-        volume.lock().replica(set).into_iter().for_each(|replica| replica.compares.end(self.number));
+    pub fn finish(self, shard: &impl Shard, set: SetId) -> Option<Answers> {
+        shard.lock().replica(set).into_iter().for_each(|replica| replica.compares.end(self.number));
         self.is_complete().then_some(self.answers)
     }
 }
 
 /// Repeats a query until all replicas answer it. EAGAIN if they have not within `patience`. The work runs on the volume's
-/// worker, because the threads that move files have no timers.
-pub async fn ask(volume: &Volume, set: SetId, keys: Vec<Key>, patience: Duration) -> Result<Answers, Stop> {
-    let slots = volume.lock().replica(set).ok_or(Stop::UNAVAILABLE)?.compares.move_slots.0.clone();
+/// worker, because the threads that move files have no timers. A set with a single brick gives no answers.
+pub async fn ask(shard: &impl Shard, set: SetId, keys: Vec<Key>, patience: Duration) -> Result<Answers, Stop> {
+    if !super::can_fail_over(shard.lock().map(), set) {
+        return Ok(Vec::new());
+    }
+    let slots = shard.lock().replica(set).ok_or(Stop::UNAVAILABLE)?.compares.move_slots.0.clone();
     let slot = slots.acquire_owned().await.map_err(|_| Stop::UNAVAILABLE)?;
-    let ((sender, receiver), asking) = (oneshot::channel(), volume.clone());
-    volume.world().spawn(Box::pin(async move {
+    let ((sender, receiver), asking) = (oneshot::channel(), shard.clone());
+    shard.spawn(async move {
         sender.send(repeat(&asking, set, &keys, patience).await).ok();
         drop(slot);
-    }));
+    });
     receiver.await.unwrap_or(Err(Stop::UNAVAILABLE))
 }
 
-async fn repeat(volume: &Volume, set: SetId, keys: &[Key], patience: Duration) -> Result<Answers, Stop> {
+async fn repeat(shard: &impl Shard, set: SetId, keys: &[Key], patience: Duration) -> Result<Answers, Stop> {
     let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
     loop {
         let waited = begun.elapsed();
-        volume.lock().set(set)?;
+        shard.lock().set(set)?;
         let (sender, mut answers) = mpsc::channel(usize::from(REPLICA_MAX));
-        if let Some(mut query) = Query::send(volume, set, keys, move |answer| drop(sender.try_send(answer))) {
+        if let Some(mut query) = Query::send(shard, set, keys, move |answer| drop(sender.try_send(answer))) {
             let hear = async {
                 while !query.is_complete() && answers.recv().await.is_some_and(|answer| query.take(answer)) {}
             };
             timeout(ANSWER_TIMEOUT + waited, hear).await.ok();
-            if let Some(answers) = query.finish(volume, set) {
+            if let Some(answers) = query.finish(shard, set) {
                 return Ok(answers);
             }
         }
@@ -134,24 +138,31 @@ pub fn describe(store: &mut dyn BrickStore, keys: &[Key]) -> Vec<KeyState> {
     keys.iter().map(describe_one).collect()
 }
 
-/// Answers the primary. A piece that is not cached is first read without the volume's lock, and the primary asks again.
-pub fn answer(state: &mut State, set: SetId, (stream, from): (Stream, BrickId), number: u64, keys: &[Key]) {
-    let Some(engine) = state.replicated(set) else { return };
+/// Answers the primary. A piece that is not cached is first read without the shard's lock, and the primary asks again.
+pub(super) fn answer(
+    shard: &impl Shard,
+    engine: &mut SetEngine,
+    (stream, from): (Stream, BrickId),
+    number: u64,
+    keys: &[Key],
+) {
     let reply = move |content| Message::ToPrimary(stream, ToPrimary::Compared { number, content });
     if let [key @ Key::Data { gfid, start, end }] = keys
         && let (start, size) = (*start, end.saturating_sub(*start).min(PIECE_BYTES as u64) as usize)
-        && let Ok(Some((_, file))) = engine.store().inspect_file(gfid)
+        && let Ok(Some((_, file))) = engine.store.inspect_file(gfid)
         && file.read_cached(start, size) == Ok(None)
-        && let Some(replica) = &mut engine.replica
+        && let Some(replica) = &mut engine.replication.replica
         && replica.compares.begin_prefetch(key)
         && let Some(tell) = replica.teller(from)
     {
-        return state.world.run_blocking(Box::new(move || {
+        return shard.run_blocking(move |_| {
             // The repeated query reports an error.
             file.read(start, size).ok();
             tell(reply(None));
-        }));
+        });
     }
     let states = describe(engine.store(), keys);
-    engine.tell(from, reply(postcard::to_allocvec(&states).ok().map(Bytes::from)));
+    if let Some(replica) = engine.replica() {
+        replica.tell(from, reply(postcard::to_allocvec(&states).ok().map(Bytes::from)));
+    }
 }

@@ -1,0 +1,274 @@
+//! Performs the actions of a replica's state machine on the brick and on the stored results, in order. Each change is
+//! logged before it is made.
+
+use super::heal::{self, Heal};
+use super::key_listing::{self, Wanted};
+use super::overwrites::overwritten;
+use super::payload::{decode_payload, encode_payload};
+use super::shard::{Event, Shard, ShardState};
+use super::{Replica, Replicas as _, disks, flush, ordered_query, read_check};
+use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::set::SetEngine;
+use crate::brick::set::transactions::power_loss;
+#[cfg(test)]
+use crate::brick::sim::mistakes::Mistake;
+use crate::brick::store::BrickStore;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
+use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
+use brickfs_common::replicate::position::Position;
+use brickfs_common::replicate::space::FreeSpace;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::slice::from_ref;
+
+/// Most files or effects that one log record names.
+const NAMED_AT_ONCE: usize = 8_192;
+
+/// Performs one action. A replica that cannot do so leaves its set (R8).
+pub fn perform<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Action) {
+    if !matches!(action, Action::Flush { .. } | Action::Sync { .. } | Action::List { .. }) {
+        state.make_log_room(set);
+    }
+    if let Err(error) = dispatch(shard, state, set, action) {
+        tracing::error!(%set, "a replica cannot continue: {error}");
+        state.brick(set).into_iter().for_each(|engine| engine.leave("the replica's log", error));
+    }
+}
+
+fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Action) -> Result<(), Errno> {
+    let Some(engine) = state.brick(set) else { return Ok(()) };
+    let (must_wait, Some(replica)) = (waits_for_naming(engine, &action), engine.replica_mut()) else { return Ok(()) };
+    match action {
+        _ if must_wait => replica.delay(action),
+        Action::Apply { stream, from, effect, is_dropped } => {
+            let Some(effect) = apply(engine, (stream, from), &effect, is_dropped) else { return Ok(()) };
+            state.results().store(set, &effect);
+            if !is_dropped {
+                shard.notify(state, set, Event::Applied(&effect));
+            }
+        }
+        Action::Adopt { effect } => adopt(engine, &effect).map(|effect| state.results().store(set, &effect))?,
+        Action::Load { positions } => {
+            if let (effects, Some(replica)) = (load(engine, &positions), engine.replica_mut()) {
+                replica.member.loaded(replica.now_ms(), effects);
+            }
+        }
+        Action::Fetch { stream, from, positions } => {
+            // One per message, because all their data may not fit into one.
+            for effect in load(engine, &positions) {
+                state.tell(set, from, Message::ToPrimary(stream, ToPrimary::Fetched { effects: vec![effect] }));
+            }
+        }
+        Action::Heal { to: peer, stream, position, key } => heal::send(engine, Heal { peer, stream, position }, &key),
+        Action::TakeOver { stream, from: peer, position, key, content } => {
+            heal::take_over(engine, Heal { peer, stream, position }, &key, &content)?;
+        }
+        Action::TakeOut { stream, from: peer, position, keys } => {
+            heal::take_out(engine, Heal { peer, stream, position }, &keys)?;
+        }
+        Action::List { stream, to, of, from } => {
+            key_listing::begin_list(shard, replica, Wanted { stream, to, of, from })
+        }
+        Action::CopyResults { to, stream, except, below } => {
+            let content = encode_results(state, set, |position| position < below && !except.contains(&position))?;
+            state.tell(set, to, Message::ToMember(stream, ToMember::Results { content }));
+        }
+        Action::KeepResults { stream, from, content } => {
+            keep_results(state, set, &content)?;
+            state.tell(set, from, Message::ToPrimary(stream, ToPrimary::ResultsKept));
+        }
+        Action::Forget { stream, from, positions } => {
+            begin_heal(engine)?;
+            state.results().forget(set, positions.as_deref());
+            state.tell(set, from, Message::ToPrimary(stream, ToPrimary::Forgotten));
+        }
+        Action::ForgetOwn { positions } => forget_own(state, set, &positions)?,
+        Action::KeepMark { mark } => keep_mark(shard, state, set, mark)?,
+        Action::KeepFloor { floor } => keep_floor(replica, floor)?,
+        Action::Flush { asked, .. } => {
+            let asked = replica.flushes.ask(asked);
+            flush::begin_flush(shard, state, set, asked);
+        }
+        Action::Sync { asked, objects } => {
+            let begun = replica.syncs.ask(asked, objects);
+            flush::begin_sync(shard, engine, begun);
+        }
+        Action::Compare { stream, from, number, keys, for_read } => match for_read {
+            true => read_check::tell_seen(shard, engine, (stream, from), number, &keys),
+            false => ordered_query::answer(shard, engine, (stream, from), number, &keys),
+        },
+        Action::Compared { from, number, content } => replica.compares.answer(from, number, content),
+        // `Replica::pump` performs these.
+        Action::Send { .. } | Action::Ask { .. } | Action::LookForMap | Action::Unlocked => {}
+        Action::Reply(_) | Action::DropReply(_) => {}
+    }
+    Ok(())
+}
+
+/// Whether an action overwrites old data of a file that the log on the disk does not name yet.
+fn waits_for_naming(engine: &mut SetEngine, action: &Action) -> bool {
+    match action {
+        Action::Apply { effect, is_dropped: false, .. } => !engine.may_write_over(&effect.keys),
+        // After a power loss, the heal of a replica that is out of sync starts again anyway.
+        Action::TakeOver { key, .. } => {
+            engine.replica().is_some_and(Replica::is_in_sync) && !engine.may_write_over(from_ref(key))
+        }
+        _ => false,
+    }
+}
+
+/// Logs a note with the position up to which all replicas have acknowledged everything.
+pub fn note_at_mark(engine: &mut SetEngine, note: Note) -> Result<(), Errno> {
+    engine.note(engine.replica().map(|replica| replica.member.journal().mark()).unwrap_or_default(), note)
+}
+
+/// Applies an effect of the primary and answers it. `None` if the brick has refused it.
+fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_dropped: bool) -> Option<Effect> {
+    let received = engine.receive(ordered, is_dropped);
+    let outcome = received.as_ref().map_or_else(|error| MemberOutcome::Refused(*error), |_| MemberOutcome::Done);
+    let free = engine.store.space().map_or(FreeSpace::UNKNOWN, |space| disks::free_space(engine, &space));
+    let replica = engine.replica_mut()?;
+    replica.note_recent(ordered);
+    replica.member.applied(from, ordered, is_dropped, outcome, free);
+    #[cfg(test)]
+    if Mistake::BackupDropsResult.is_planted() {
+        return None;
+    }
+    received.ok().inspect(|effect| disks::report_copy(engine, from.1, effect, free))
+}
+
+/// Applies an effect of a former primary. It cannot wait, so the first one that overwrites old data logs the files of all
+/// that follow, and flushes the log once.
+fn adopt(engine: &mut SetEngine, ordered: &Ordered) -> Result<Effect, Errno> {
+    if !engine.may_write_over(&ordered.keys) {
+        let following = engine.replica().map(Replica::adopted_next).unwrap_or_default();
+        let files: BTreeSet<Gfid> = overwritten(&ordered.keys).chain(following).map(|(gfid, _)| gfid).collect();
+        for some in files.iter().map(|gfid| gfid.0).collect::<Vec<_>>().chunks(NAMED_AT_ONCE) {
+            note_at_mark(engine, Note::Overwritten { files: some.to_vec(), is_all: false })?;
+        }
+        engine.store.log_flusher()()?;
+        engine.replica_mut().into_iter().for_each(|replica| replica.overwrites.named_at_once(&files));
+    }
+    let effect = engine.receive(ordered, false)?;
+    engine.replica_mut().into_iter().for_each(|replica| replica.note_recent(ordered));
+    Ok(effect)
+}
+
+/// Encodes results for a replica that may lack them. The clients that hold a lease follow; older releases neither send nor
+/// read those.
+fn encode_results(
+    state: &mut impl ShardState,
+    set: SetId,
+    is_wanted: impl Fn(Position) -> bool,
+) -> Result<Bytes, Errno> {
+    let mut results = state.results().of_set(set);
+    results.retain(|result| is_wanted(result.position));
+    let leased: Vec<[u8; 16]> = state.results().leased_clients().iter().map(|client| client.0).collect();
+    postcard::to_allocvec(&(results, leased)).map(Bytes::from).map_err(|_| Errno::EPROTO)
+}
+
+/// Logs and stores the results of another replica. One that is known here stays as it is.
+fn keep_results(state: &mut impl ShardState, set: SetId, content: &Bytes) -> Result<(), Errno> {
+    let (results, rest): (Vec<Effect>, _) = postcard::take_from_bytes(content).map_err(|_| Errno::EPROTO)?;
+    let leased: Vec<[u8; 16]> = postcard::from_bytes(rest).unwrap_or_default();
+    leased.into_iter().for_each(|client| state.results().add_leased_client(ClientId(client)));
+    for result in results {
+        state.make_log_room(set);
+        let Some(engine) = state.brick(set) else { return Ok(()) };
+        engine.store.append(&Effect { steps: Vec::new(), ..result.clone() })?;
+        if !state.results().contains(&result) {
+            state.results().store(set, &result);
+        }
+    }
+    Ok(())
+}
+
+/// Voids the effects above the mark, because a heal replaces them.
+fn begin_heal(engine: &mut SetEngine) -> Result<(), Errno> {
+    if let Some(replica) = engine.replica_mut().filter(|replica| replica.is_to_be_made_good())
+        && let Err(error) = replica.torn.begin()
+    {
+        tracing::error!(set = %engine.id, "cannot record that the brick is being healed: {error}");
+        return Err(error.into());
+    }
+    note_at_mark(engine, Note::Void(None))
+}
+
+fn forget_own(state: &mut impl ShardState, set: SetId, positions: &[Position]) -> Result<(), Errno> {
+    // This comes first, so that a rotation of the log keeps none of them.
+    state.results().forget(set, Some(positions));
+    positions.chunks(NAMED_AT_ONCE).try_for_each(|some| {
+        state.make_log_room(set);
+        state.brick(set).map_or(Ok(()), |engine| note_at_mark(engine, Note::Void(Some(some.to_vec()))))
+    })
+}
+
+/// The mark has risen. For a replica that has lost power or was an older copy, that ends its heal.
+fn keep_mark<S: Shard>(shard: &S, state: &mut S::State, set: SetId, mark: Position) -> Result<(), Errno> {
+    if let Some(engine) = state.brick(set).filter(|it| it.replica().is_some_and(Replica::is_to_be_made_good)) {
+        engine.note(mark, Note::MadeGood(mark))?;
+        // If it is the primary, all replicas have lost power.
+        let needs_scan = engine.is_primary();
+        if needs_scan {
+            engine.store.note_unseen(true);
+            power_loss::expect_scan(engine);
+        } else {
+            power_loss::end_scan(engine);
+        }
+        engine.store.note_mended();
+
+        engine.replica_mut().into_iter().for_each(Replica::made_good);
+        engine.count_unflushed();
+        if needs_scan {
+            shard.notify(state, set, Event::ScanDue);
+        }
+    }
+    state.replica(set).into_iter().for_each(|replica| replica.forget_recent(mark));
+    Ok(())
+}
+
+fn keep_floor(replica: &Replica, floor: Position) -> Result<(), Errno> {
+    // What all replicas have flushed is dropped when the index is next stored, and does no harm until then.
+    if floor > replica.member.journal().flushed()
+        && let Err(error) = replica.keep_floor(floor)
+    {
+        tracing::error!(set = %replica.member.map().id, "{error:#}");
+        return Err(Errno::EIO);
+    }
+    Ok(())
+}
+
+/// Effects above the mark. A write gets the file's present data: whatever has overwritten it is above the mark too.
+fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordered> {
+    let load_one = |position: &Position| {
+        let ordered = Ordered::clone(engine.replica()?.recent(*position)?);
+        // The replica that lacks it asks again, here or on the next primary.
+        let payload = with_data(&mut *engine.store, &ordered.payload).inspect_err(|error| {
+            tracing::error!(set = %engine.id, %position, "the data of a write cannot be read again: {error}");
+            engine.disk_failed("a read", *error);
+        });
+        Some(Ordered { payload: payload.ok()?, ..ordered })
+    };
+    positions.iter().filter_map(load_one).collect()
+}
+
+/// Adds the data to the payload of a write that lacks it.
+fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno> {
+    let (payload, data) = decode_payload(encoded)?;
+    let write = payload.effect.steps.iter().find_map(|step| match *step {
+        Step::Write { gfid, offset, length, .. } => Some((Gfid(gfid), offset, length as usize)),
+        _ => None,
+    });
+    let Some((gfid, offset, length)) = write.filter(|(.., length)| data.len() < *length) else {
+        return Ok(encoded.clone());
+    };
+    let (mut data, mtime) = match store.open_file(&gfid) {
+        Ok(file) => (file.read(offset, length)?.to_vec(), Some(file.mtime()?)),
+        Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), payload.mtime),
+        Err(error) => return Err(error),
+    };
+    // A later effect has truncated or removed the file, so the missing bytes do not matter.
+    data.resize(length, 0);
+    encode_payload(&payload.effect, mtime, Some(&data.into()))
+}

@@ -1,0 +1,264 @@
+//! The replication state of a set's engine, and the engine's methods whose answer depends on the number of replicas.
+
+use super::Replica;
+use super::capacity::check_xattr;
+use super::disks::DiskWatch;
+use super::failure::Failures;
+use super::overwrites::{Overwriting, overwritten};
+use super::single::PeriodicFlush;
+use crate::brick::records::effect::{Effect, Note, Outcome, Place, Stamp, Step};
+use crate::brick::records::meta::Position;
+use crate::brick::set::effects::Write;
+use crate::brick::set::{Asker, SetEngine, Stop};
+use crate::brick::store::files::DataFile;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::replicate::key::Key;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// A write that was in progress when the last process died: the file, the offset and the length.
+pub type InterruptedWrite = (Gfid, u64, u32);
+
+/// How the changes of a set reach its other replicas and its disks.
+#[derive(Default)]
+pub struct Replication {
+    /// `None` if the set has a single brick.
+    pub(super) replica: Option<Box<Replica>>,
+    /// The number of effects that this process has applied. A primary's writes do not count, so it tracks names.
+    pub(super) applied: u64,
+    /// How many of those are on the disk.
+    pub(super) flushed: u64,
+    /// Identifies the last power loss that has affected the brick's state. 0 if there was none.
+    loss: u64,
+    /// For each other set, the copies of its directories that were made here since it was last flushed.
+    pub(super) unflushed_homes: BTreeMap<SetId, u64>,
+    pub(super) periodic_flush: PeriodicFlush,
+    pub(super) failures: Failures,
+    pub(super) disk_watch: DiskWatch,
+}
+
+/// The role of this brick.
+impl SetEngine {
+    /// Makes a brick that has just been opened one replica of several.
+    pub fn start_replica(&mut self, replica: Replica, interrupted_write: Option<InterruptedWrite>) {
+        self.replication.replica = Some(Box::new(Replica { interrupted_write, ..replica }));
+    }
+
+    pub(super) fn replica(&self) -> Option<&Replica> {
+        self.replication.replica.as_deref()
+    }
+
+    pub(super) fn replica_mut(&mut self) -> Option<&mut Replica> {
+        self.replication.replica.as_deref_mut()
+    }
+
+    /// Whether the map names this brick as the primary.
+    pub fn is_primary(&self) -> bool {
+        self.replica().is_none_or(Replica::is_primary)
+    }
+
+    /// Whether its term has begun too, so that operations are decided here.
+    pub fn leads(&self) -> bool {
+        self.replica().is_none_or(|replica| replica.leads)
+    }
+
+    /// Whether another brick can take over. If so, only the lease holder may answer, and state that the next primary
+    /// needs has to be in an effect.
+    pub fn can_fail_over(&self) -> bool {
+        self.replica().is_some()
+    }
+
+    /// The epoch since which this replica has been the primary. `None` on a backup, and without replicas.
+    pub fn primary_since(&self) -> Option<u64> {
+        self.replica().filter(|replica| replica.is_primary()).map(|replica| replica.since_epoch)
+    }
+
+    /// The epoch of the set's membership. A single brick stays at 0.
+    pub fn epoch(&self) -> u64 {
+        self.replica().map_or(0, |replica| replica.member.map().epoch)
+    }
+
+    /// The ID and the incarnation of a brick that can be replaced while the volume runs.
+    pub fn replaceable_brick(&self) -> Option<(BrickId, u64)> {
+        self.replica().map(Replica::disk)
+    }
+
+    /// The device on which all of the set's state is, if there is one.
+    pub fn only_device(&self) -> Option<u64> {
+        self.replica().is_none().then(|| self.store.device())
+    }
+
+    /// Whether changes fail with EROFS because too few replicas are in sync.
+    pub fn is_read_only_for_long(&self) -> bool {
+        self.replica().is_some_and(Replica::is_read_only_for_long)
+    }
+
+    /// Whether the set takes changes now.
+    pub fn check_available(&self) -> Result<(), Stop> {
+        self.check_disk_or(Errno::EROFS)?;
+        self.replica().map_or(Ok(()), |replica| replica.admit(&[], true))
+    }
+
+    /// Keeps the brick from catching up once it is out of sync, because its node is about to exit.
+    pub fn prepare_to_stop(&mut self) {
+        self.replica_mut().into_iter().for_each(|replica| replica.is_stopping = true);
+    }
+
+    /// Reads the ID of the last power loss from the brick.
+    pub fn read_loss(&mut self) -> Result<(), Errno> {
+        self.store.loss().map(|loss| self.replication.loss = loss)
+    }
+
+    /// The number that replies carry. When it changes, unflushed changes may be lost. `volume reset-set` changes it too.
+    pub fn told_loss(&self) -> u64 {
+        let reset = self.replica().and_then(|replica| replica.member.map().last_reset);
+        self.replication.loss.wrapping_add(reset.map_or(0, |reset| reset.epoch))
+    }
+}
+
+/// What operations ask while they build a change.
+impl SetEngine {
+    /// The stamp that the next effect will get.
+    pub fn next_stamp(&self, time: Timestamp) -> Stamp {
+        let own = || Position { seq: self.position.seq + 1, ..self.position };
+        Stamp { position: self.replica().map_or_else(own, |replica| replica.member.next_position()), time }
+    }
+
+    /// Whether a change may have `Content::CopyOf`. Backups need the bytes instead.
+    pub fn copies_in_place(&self) -> bool {
+        self.replica().is_none()
+    }
+
+    /// A step that only names an entry, so that a replica which misses the effect has that entry healed (PROTOCOL 17).
+    pub fn name_for_heal(&self, place: Place, gfid: Gfid) -> Option<Step> {
+        self.replica().map(|_| Step::DropClaim { place, gfid: gfid.0 })
+    }
+
+    /// Refuses an extended attribute that the file system of another replica cannot store.
+    pub fn check_xattr_fits(&mut self, gfid: &Gfid, xattr: (&[u8], &[u8])) -> Result<(), Errno> {
+        let Some(replica) = &self.replication.replica else { return Ok(()) };
+        check_xattr(&mut *self.store, replica.member.limits_of_others(), gfid, xattr)
+    }
+
+    /// Whether the log on the disk names all files whose old data these keys overwrite. If not, the next
+    /// `flush::name_overwritten` adds them.
+    pub fn may_write_over(&mut self, keys: &[Key]) -> bool {
+        let (Some(replica), mut may) = (&mut self.replication.replica, true) else { return true };
+        for (gfid, offset) in overwritten(keys) {
+            if replica.overwrites.write_over(&gfid) {
+                continue;
+            }
+            may &= match self.store.overwriting(&gfid, offset, replica.last_barrier().1) {
+                Overwriting::Nothing => true,
+                Overwriting::Young => replica.overwrites.write_over_young(gfid),
+                Overwriting::Old => {
+                    replica.overwrites.ask(gfid);
+                    false
+                }
+            };
+        }
+        may
+    }
+
+    /// Counts a change that the fsync of any object may depend on.
+    pub fn count_unflushed(&mut self) {
+        self.replication.applied += 1;
+    }
+}
+
+/// The way of an effect through the log and to the backups.
+impl SetEngine {
+    /// Gives an effect its position and writes its record.
+    pub(in crate::brick::set) fn append_in_order(&mut self, mut effect: Effect) -> Result<Effect, Stop> {
+        match self.replica_mut() {
+            Some(replica) => replica.order(&mut effect)?,
+            None => effect.position = self.next_stamp(effect.time).position,
+        }
+        self.position = effect.position;
+        let appended = self.store.append(&effect);
+        self.replication.failures.log = appended.err().filter(|error| error.is_of_disk());
+        appended.map_err(|error| self.disk_failed("its effect log", error))?;
+        Ok(effect)
+    }
+
+    /// Notes that a record of the primary is in the log.
+    pub(in crate::brick::set) fn note_position(&mut self, position: Position) {
+        self.replication.failures.log = None;
+        self.position = self.position.max(position);
+    }
+
+    /// Sends an applied effect to the backups. A write comes with the file's new modification time and the data.
+    pub(in crate::brick::set) fn replicate(
+        &mut self,
+        effect: &Effect,
+        write: Option<(Timestamp, &Bytes)>,
+    ) -> Result<(), Stop> {
+        let (mtime, data) = write.unzip();
+        let sent = self.replica_mut().map_or(Ok(()), |replica| replica.commit(effect, mtime, data));
+        sent.map_err(|error| self.leave_half_done(error))
+    }
+
+    /// Sends an applied write to the backups.
+    pub(in crate::brick::set) fn replicate_write(
+        &mut self,
+        effect: &Effect,
+        file: &dyn DataFile,
+        data: &Bytes,
+    ) -> Result<(), Stop> {
+        let Some(replica) = self.replica_mut() else { return Ok(()) };
+        replica.has_written = true;
+        let mtime = file.mtime().map_err(|error| self.leave_half_done(error))?;
+        self.replicate(effect, Some((mtime, data)))
+    }
+
+    /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
+    pub(super) fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Stop> {
+        let mtime = self.store.open_file(&write.gfid)?.mtime()?;
+        let effect = self.log(None, time, vec![write.step()], Outcome::default())?;
+        self.count_unflushed();
+        self.replicate(&effect, Some((mtime, write.data)))
+    }
+
+    /// Keeps the replicas equal after a failed write has left `part` here, and returns the answer. If the disk is only
+    /// full, the backups get as much as this brick took.
+    pub(in crate::brick::set) fn end_short_write(&mut self, time: Timestamp, part: Write<'_>, error: Errno) -> Stop {
+        let are_equal = self.replica().is_none() || (!error.is_of_disk() && self.replicate_written(time, part).is_ok());
+        if are_equal { error.into() } else { self.leave_half_done(error) }
+    }
+
+    /// The modification time that a backup gives a file after a write, which may have overtaken others.
+    pub(in crate::brick::set) fn mtime_after(&mut self, gfid: Gfid, position: Position, mtime: Timestamp) -> Timestamp {
+        self.replica_mut().map_or(mtime, |replica| replica.written.mtime_after(gfid, position, mtime))
+    }
+
+    /// Logs that the last effect of this request did not happen.
+    pub fn log_aborted(&mut self, asker: Option<Asker>, time: Timestamp) {
+        let outcome = Outcome { aborted: true, ..Outcome::default() };
+        let logged = match self.replica() {
+            None => self.log(asker, time, Vec::new(), outcome).map(drop),
+            // No backup has heard of it, and its position is not used again.
+            Some(_) => {
+                let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
+                let (position, steps) = (self.position, vec![Step::Note(Note::Void(Some(vec![self.position])))]);
+                self.store.append(&Effect { position, time, client, request, steps, outcome }).map_err(Stop::from)
+            }
+        };
+        if let Err(error) = logged {
+            tracing::error!(set = %self.id, "the effect log cannot be written: {error}");
+        }
+    }
+
+    /// The records with which a rotated log has to begin.
+    pub(in crate::brick::set) fn kept_records(&mut self) -> Vec<Effect> {
+        let last = self.position;
+        self.replica_mut().map(|replica| replica.records_to_keep(last)).unwrap_or_default()
+    }
+
+    /// The work that makes those records durable.
+    pub fn kept_records_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
+        self.replica()?;
+        self.store.log_head_flusher()
+    }
+}

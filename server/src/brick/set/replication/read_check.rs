@@ -1,0 +1,419 @@
+//! The `read-check` option: data is compared on all in-sync replicas, at one position in the order of effects, before a
+//! program gets it (`common::replicate::compare`). `common::heal::read_check` decides which replica is right.
+//!
+//! ```text
+//! first open ─────────────────▶ size, mtime, position ─┬─ equal ─▶ trusted while the file stays open
+//! first read; with `full`,                             │
+//! every read ─────────────────▶ the range's data too ──┤─ equal ─▶ answered with the compared data
+//!                                                      │
+//!             this replica is right: it answers ◀──────┼─▶ another is right: the request waits until that is the primary
+//!                                                      └─▶ undecidable: EIO, and a line in `volume heal`
+//! ```
+//!
+//! After a difference, the whole file is compared in the background. Only a replica that is right throughout becomes the
+//! source of a heal or the primary, so that damage elsewhere in the file is not copied.
+//!
+//! A waiting request blocks no other, because uncached data is read without the shard's lock. A silent replica is asked
+//! again until it is removed. Only reads are compared, not attributes or names.
+//! On a file system without RWF_NOWAIT, all data is read under the lock.
+
+use super::Replicas as _;
+use super::driver;
+use super::shard::{Shard, ShardState as _};
+use crate::brick::set::replication::compare::Compared;
+use crate::brick::set::replication::differing::Looking;
+use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::files::OpenFile;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{ObjectRef, PIECE_BYTES};
+use brickfs_common::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
+use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::replicate::compare::Mending;
+use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
+use brickfs_common::volume_spec::REPLICA_MAX;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio::time::{sleep, timeout};
+use xxhash_rust::xxh3::xxh3_128;
+
+/// Most bytes that are compared at once: of one read, and of one copy.
+pub const PART_BYTES_MAX: u64 = 2 * PIECE_BYTES as u64;
+/// Largest file that is compared in full because of a read: some minutes. Of larger ones an operator decides.
+const FILE_BYTES_MAX: u64 = 64 << 30;
+/// How long the members may take to answer; then they are asked again.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Between two questions.
+const PAUSE_FIRST: Duration = Duration::from_millis(2);
+const PAUSE_LAST: Duration = Duration::from_millis(100);
+/// So long does a call wait; then its client asks again, here or elsewhere.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What is compared of a file beside its attributes; an open needs none of its bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// The file.
+    pub gfid: Gfid,
+    offset: u64,
+    size: u32,
+}
+
+/// What is here of a part.
+enum Here {
+    Known(Seen, Bytes),
+    /// The bytes are not in memory.
+    NotCached(OpenFile),
+    /// It cannot be said now; that is no fault of the disk.
+    Failed(Stop),
+}
+
+/// What came of a question.
+enum Asked {
+    /// It is on its way.
+    Members(Question),
+    /// The bytes are not in memory here.
+    NotCached(OpenFile),
+    /// It cannot be asked now.
+    Later,
+}
+
+/// A question that is on its way.
+struct Question {
+    number: u64,
+    answers: mpsc::Receiver<Compared>,
+    missing: BTreeSet<BrickId>,
+    /// What was here at its place.
+    own: Told,
+    data: Bytes,
+    epoch: u64,
+}
+
+/// What all members in sync have of a part, this one first.
+struct Looked {
+    told: Vec<Told>,
+    /// The bytes that are here.
+    data: Bytes,
+    /// In it the same members are in sync.
+    epoch: u64,
+}
+
+/// What may be read.
+pub struct Found {
+    /// `None`: there is no file here, which who asks is told in the usual way.
+    pub file: Option<(FileSeen, Bytes)>,
+    /// All of the file is the same on all members, in this epoch.
+    pub known_in: Option<u64>,
+}
+
+/// Who has what is right in all of a file, and who has something else anywhere in it.
+struct Sides {
+    me: BrickId,
+    right: BTreeSet<BrickId>,
+    wrong: BTreeSet<BrickId>,
+}
+
+impl Part {
+    /// A range of a file.
+    pub fn of(object: &ObjectRef, offset: u64, size: u32) -> Part {
+        Part { gfid: object.gfid, offset, size }
+    }
+
+    /// `None` if the set has no other replica to compare it with.
+    pub fn if_comparable(self, map: &VolumeMap, set: SetId) -> Option<Part> {
+        super::can_fail_over(map, set).then_some(self)
+    }
+
+    fn bytes(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(u64::from(self.size))
+    }
+
+    /// How it is asked for. All effects on the file have their order with the first key.
+    fn keys(&self) -> [Key; 2] {
+        let (gfid, Range { start, end }) = (self.gfid, self.bytes());
+        [Key::Object { gfid }, Key::Data { gfid, start, end }]
+    }
+
+    fn of_keys(keys: &[Key]) -> Option<Part> {
+        let [Key::Object { gfid }, Key::Data { start, end, .. }] = keys else { return None };
+        let size = end.checked_sub(*start).filter(|size| *size <= PART_BYTES_MAX)?;
+        Some(Part { gfid: *gfid, offset: *start, size: size as u32 })
+    }
+
+    fn is_all_of(&self, seen: &Seen) -> bool {
+        self.offset == 0 && seen.file().is_some_and(|file| u64::from(self.size) >= file.size)
+    }
+}
+
+impl Here {
+    /// What a disk cannot read is there, and nobody's source.
+    fn failed(error: Errno) -> Here {
+        if error.is_of_disk() { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error.into()) }
+    }
+}
+
+impl Question {
+    /// What all members have; `None`: one of them was not at that place, and is to be asked again.
+    async fn hear(&mut self) -> Option<Vec<Told>> {
+        let mut told = vec![self.own];
+        while !self.missing.is_empty() {
+            let (from, content) = self.answers.recv().await?;
+            let seen: Seen = postcard::from_bytes(&content?).ok()?;
+            if self.missing.remove(&from) {
+                told.push((from, seen));
+            }
+        }
+        Some(told)
+    }
+}
+
+fn see(engine: &mut SetEngine, part: Part) -> Here {
+    let (file, open) = match engine.store.inspect_file(&part.gfid) {
+        Ok(Some(found)) => found,
+        Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
+        Err(error) => return Here::failed(error),
+    };
+    match open.read_unless_uncached(part.offset, part.size as usize) {
+        Ok(Some(data)) => Here::Known(Seen::File(FileSeen { data: xxh3_128(&data), ..file }), data),
+        Ok(None) => Here::NotCached(open),
+        Err(error) => Here::failed(error),
+    }
+}
+
+/// A member's answer to its primary. What is not in memory is read first, and then to be asked for again.
+pub(super) fn tell_seen(
+    shard: &impl Shard,
+    engine: &mut SetEngine,
+    (stream, from): (Stream, BrickId),
+    number: u64,
+    keys: &[Key],
+) {
+    let Some(part) = Part::of_keys(keys) else { return };
+    let here = see(engine, part);
+    let Some(tell) = engine.replica().and_then(|replica| replica.teller(from)) else { return };
+    let answer = move |seen: Option<Seen>| {
+        let content = seen.and_then(|seen| postcard::to_allocvec(&seen).ok()).map(Bytes::from);
+        tell(Message::ToPrimary(stream, ToPrimary::Compared { number, content }));
+    };
+    match here {
+        Here::Known(seen, _) => answer(Some(seen)),
+        Here::Failed(_) => answer(None),
+        Here::NotCached(file) => shard.run_blocking(move |_| {
+            let read = file.read(part.offset, part.size as usize);
+            answer(read.is_err_and(Errno::is_of_disk).then_some(Seen::Damaged));
+        }),
+    }
+}
+
+/// Compares a part of a file until it may be read here.
+pub async fn compare_part(shard: &impl Shard, set: SetId, part: Part) -> Result<Found, Stop> {
+    let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
+    while begun.elapsed() < PATIENCE {
+        if let Some(Looked { told, data, epoch }) = look(shard, set, part).await?
+            && let Some(is_known) = judge_part(shard, set, part, &told)?
+        {
+            let file = told[0].1.file().map(|file| (*file, data));
+            return Ok(Found { file, known_in: is_known.then_some(epoch) });
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_LAST);
+    }
+    Err(Stop::UNAVAILABLE)
+}
+
+/// Asks all members in sync once. `None`: not now, but in a moment.
+async fn look(shard: &impl Shard, set: SetId, part: Part) -> Result<Option<Looked>, Stop> {
+    let mut question = match ask_members(shard, set, part)? {
+        Asked::Members(question) => question,
+        Asked::Later => return Ok(None),
+        Asked::NotCached(file) => {
+            let read = move || file.read(part.offset, part.size as usize);
+            let read = shard.blocking(read).await.unwrap_or(Err(Errno::EIO));
+            let Err(error) = read else { return Ok(None) };
+            let mut state = shard.lock();
+            let engine = state.brick(set).ok_or(error)?;
+            engine.read_error().note(error);
+            return Err(engine.disk_failed("a read", error));
+        }
+    };
+    let told = timeout(ANSWER_TIMEOUT, question.hear()).await.ok().flatten();
+    let Question { number, data, epoch, .. } = question;
+    let mut state = shard.lock();
+    let replica = state.replica(set);
+    replica.into_iter().for_each(|replica| replica.compares.end(number));
+    Ok(told.map(|told| Looked { told, data, epoch }))
+}
+
+fn ask_members(shard: &impl Shard, set: SetId, part: Part) -> Result<Asked, Stop> {
+    let mut state = shard.lock();
+    let engine = state.brick(set).filter(|engine| engine.leads()).ok_or(Stop::UNAVAILABLE)?;
+    if engine.replica().is_some_and(|replica| replica.interrupted_write.is_some()) {
+        // Of these bytes the others are told with one of the next events.
+        return Ok(Asked::Later);
+    }
+    let (seen, data) = match see(engine, part) {
+        Here::Known(seen, data) => (seen, data),
+        Here::NotCached(file) => return Ok(Asked::NotCached(file)),
+        Here::Failed(error) => return Err(error.into()),
+    };
+    let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
+    let (sender, answers) = mpsc::channel(usize::from(REPLICA_MAX));
+    let Some(number) = replica.compares.begin(true, move |answer| drop(sender.try_send(answer))) else {
+        return Ok(Asked::Later);
+    };
+    let Some(asked) = replica.member.compare(number, &part.keys(), true) else {
+        replica.compares.end(number);
+        return Ok(Asked::Later);
+    };
+    let (own, epoch) = ((replica.me, seen), replica.member.map().epoch);
+    driver::drive(shard, &mut state, set);
+    Ok(Asked::Members(Question { number, answers, missing: asked.into_iter().collect(), own, data, epoch }))
+}
+
+/// What follows for who reads. `None`: it is to be compared again. Else what is here may be read, and whether all of the
+/// file is known to be the same everywhere.
+fn judge_part(shard: &impl Shard, set: SetId, part: Part, told: &[Told]) -> Result<Option<bool>, Stop> {
+    let verdict = judge(told);
+    let mut state = shard.lock();
+    let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
+    let (me, differing) = (replica.me, &mut replica.compares.differing);
+    let right = match verdict {
+        Verdict::Equal { has_same_mtime } => {
+            differing.note_equal(&part.gfid, &part.bytes());
+            return Ok(Some(has_same_mtime || told.iter().all(|(_, seen)| part.is_all_of(seen))));
+        }
+        Verdict::Right(right) => right,
+        Verdict::Undecided => Vec::new(),
+    };
+    let is_right = right.contains(&me);
+    let looking = match right.is_empty() {
+        true => Looking::InVain,
+        false => differing.begin(Instant::now(), part.gfid, is_right),
+    };
+    if let Looking::Begun(wait) = looking {
+        shard.spawn(settle_difference(shard.clone(), set, part.gfid, wait));
+    }
+    match looking {
+        _ if is_right => Ok(Some(false)),
+        Looking::Begun(_) | Looking::UnderWay => Ok(None),
+        Looking::InVain => {
+            let at = differ_inside(told).then_some(part.offset);
+            differing.note_undecided(part.gfid, at, describe(told));
+            Err(Errno::EIO.into())
+        }
+    }
+}
+
+/// Compares all of a file in which members differ, and has it healed from one who is right everywhere.
+async fn settle_difference(shard: impl Shard, set: SetId, gfid: Gfid, wait: Duration) {
+    sleep(wait).await;
+    let is_done = match find_sides(&shard, set, gfid).await {
+        // It could not be compared to its end: who reads next begins anew.
+        Err(_) => true,
+        Ok(None) => false,
+        Ok(Some(sides)) if sides.wrong.is_empty() => true,
+        Ok(Some(sides)) if sides.right.contains(&sides.me) => heal_wrong(&shard, set, gfid, &sides),
+        Ok(Some(sides)) => give_lead(&shard, set, gfid, &sides).await,
+    };
+    let mut state = shard.lock();
+    let replica = state.replica(set);
+    replica.into_iter().for_each(|replica| replica.compares.differing.end(Instant::now(), gfid, !is_done));
+}
+
+/// Compares all of a file. `None`: nobody can say who is right, or it is too large.
+async fn find_sides(shard: &impl Shard, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Stop> {
+    let (mut sides, mut first_epoch) = (None::<Sides>, None);
+    let (mut part, mut asked_at) = (Part { gfid, offset: 0, size: PART_BYTES_MAX as u32 }, Instant::now());
+    loop {
+        // Others want the shard's lock, too.
+        sleep(PAUSE_FIRST).await;
+        let Some(Looked { told, epoch, .. }) = look(shard, set, part).await? else {
+            if asked_at.elapsed() > PATIENCE {
+                return Err(Stop::UNAVAILABLE);
+            }
+            continue;
+        };
+        if *first_epoch.get_or_insert(epoch) != epoch {
+            return Err(Stop::UNAVAILABLE);
+        }
+        let all: BTreeSet<BrickId> = told.iter().map(|(brick, _)| *brick).collect();
+        let right = match judge(&told) {
+            Verdict::Equal { .. } => all.clone(),
+            Verdict::Right(right) => right.into_iter().collect(),
+            Verdict::Undecided => return Ok(None),
+        };
+        let sides = sides.get_or_insert_with(|| Sides { me: told[0].0, right: all.clone(), wrong: BTreeSet::new() });
+        sides.wrong.extend(all.difference(&right));
+        sides.right.retain(|brick| right.contains(brick));
+        let end = told.iter().filter_map(|(_, seen)| Some(seen.file()?.size)).max().unwrap_or(0);
+        (part.offset, asked_at) = (part.offset + PART_BYTES_MAX, Instant::now());
+        if end > FILE_BYTES_MAX {
+            return Ok(None);
+        }
+        if part.offset >= end {
+            break;
+        }
+    }
+    Ok(sides)
+}
+
+/// Has the others healed of a file. False: the set needs one of them as it is.
+fn heal_wrong(shard: &impl Shard, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
+    let mut state = shard.lock();
+    let Some(replica) = state.replica(set) else { return true };
+    let keys = [Key::Object { gfid }, Key::Data { gfid, start: 0, end: TO_END }];
+    let mending: Vec<Mending> = sides.wrong.iter().map(|brick| replica.member.mend(*brick, &keys)).collect();
+    tracing::warn!(%set, %gfid, ?mending, "a file differs on other replicas; this replica is correct");
+    driver::drive(shard, &mut state, set);
+    !mending.contains(&Mending::Needed)
+}
+
+/// Asks for a primary who is right, until there is another one than this. False: there cannot be.
+async fn give_lead(shard: &impl Shard, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
+    tracing::warn!(%set, %gfid, right = ?sides.right, "a file differs on this replica; other replicas are correct");
+    let (begun, right) = (Instant::now(), sides.right.iter().copied().collect::<Vec<_>>());
+    while begun.elapsed() < PATIENCE {
+        match ask_to_lead(shard, set, &right) {
+            Some(true) => sleep(PAUSE_LAST).await,
+            Some(false) => return false,
+            None => return true,
+        }
+    }
+    false
+}
+
+/// Whether one of these can lead, and was asked for; `None`: this member does not lead any more.
+fn ask_to_lead(shard: &impl Shard, set: SetId, right: &[BrickId]) -> Option<bool> {
+    let mut state = shard.lock();
+    let replica = state.replica(set);
+    let is_asked = replica.filter(|replica| replica.is_primary())?.member.hand_over(right);
+    driver::drive(shard, &mut state, set);
+    Some(is_asked)
+}
+
+/// Forgets the files in which the replicas were found to differ.
+pub fn forget_differences(engine: &mut SetEngine) {
+    engine.replica_mut().into_iter().for_each(|replica| replica.compares.differing.forget());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_of_a_file_is_asked_for_by_its_keys() {
+        let gfid = Gfid([7; 16]);
+        let part = Part { gfid, offset: 5, size: PART_BYTES_MAX as u32 };
+        assert_eq!(Part::of_keys(&part.keys()), Some(part));
+        let open = Part { gfid, offset: 0, size: 0 };
+        assert_eq!(Part::of_keys(&open.keys()), Some(open));
+        let object = Key::Object { gfid };
+        for bad in [vec![], vec![object.clone()], vec![object, Key::Data { gfid, start: 0, end: TO_END }]] {
+            assert_eq!(Part::of_keys(&bad), None, "{bad:?}");
+        }
+    }
+}
