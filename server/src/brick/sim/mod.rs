@@ -22,6 +22,7 @@ pub mod mistakes;
 mod network;
 pub mod oracle;
 mod process;
+mod regressions;
 pub mod rng;
 mod scenario;
 mod script;

@@ -1,0 +1,125 @@
+//! Heals that left a replica different from its primary.
+
+use super::*;
+use brickfs_common::replicate::key::Key;
+
+/// Sets 0 and 3 share no node. After a blackout, one backup stays in sync and is healed from the scans alone. The other
+/// drops out and is compared in full, which is why two replicas would hide these bugs.
+fn three_replicas() -> Scenario {
+    Scenario { nodes: 6, ..volume(4, 3) }
+}
+
+/// After `prepare`, a message makes set 0 delete something old. A power loss then erases the deletion from all logs and
+/// from some disks.
+fn lose_deletion(scenario: Scenario, deletes: fn(Envelope) -> bool, prepare: impl Fn(&Stage)) {
+    for kept in [[UNLOGGED, Kept::Nothing], [Kept::Nothing, UNLOGGED]] {
+        play(scenario.clone(), |stage| {
+            let deletion = stage.hold(deletes);
+            prepare(stage);
+            age(stage);
+            stage.run_flushes(true);
+            stage.until_caught(deletion);
+            stage.run_flushes(false);
+            stage.hold(peer!(Barrier));
+            stage.release(deletion);
+            blackout(stage, kept);
+            let kept_on = |node| stage.brick_on(node, 0).pending.len() + stage.brick_on(node, 0).orphans.len();
+            assert_ne!(kept_on(0), kept_on(1), "only some replicas have lost the deletion");
+            until_healed(stage);
+        });
+    }
+}
+
+#[test] // PROTOCOL 19
+fn a_blackout_leaves_no_forgotten_transaction_on_a_backup() {
+    lose_deletion(three_replicas(), peer!(Release { .. }), |stage| {
+        let [old, new] = stage.names(ROOT, [3, 0]);
+        stage.create(old);
+        stage.run(rename(old, new));
+    });
+}
+
+#[test] // PROTOCOL 19
+fn a_blackout_leaves_no_parked_file_on_a_backup() {
+    lose_deletion(three_replicas(), peer!(Release { .. }), |stage| {
+        let [old, new] = stage.names(ROOT, [3, 0]);
+        stage.create(old);
+        stage.run(write(stage.create(new), 0, b"replaced"));
+        stage.run(rename(old, new));
+    });
+}
+
+#[test] // PROTOCOL 19
+fn a_blackout_leaves_no_parked_directory_on_a_backup() {
+    lose_deletion(three_replicas(), peer!(Release { .. }), |stage| {
+        let dir = stage.name(ROOT, 3);
+        let file = stage.name(stage.mkdir(dir), 0);
+        stage.create(file);
+        stage.run(unlink(file));
+        stage.run(rmdir(dir));
+    });
+}
+
+#[test] // PROTOCOL 19
+fn a_blackout_leaves_no_part_of_a_deleted_file_on_a_backup() {
+    lose_deletion(striped(3), peer!(Stripe(call) if matches!(call.action, Action::Delete)), |stage| {
+        let entry = stage.name(ROOT, 1);
+        stage.run(truncate(stage.create(entry), 2 * BLOCK_BYTES));
+        stage.run(unlink(entry));
+    });
+}
+
+#[test] // PROTOCOL 19
+fn a_heal_that_parks_a_directory_deletes_its_former_contents() {
+    play(three_replicas(), |stage| {
+        let dir = stage.name(ROOT, 3);
+        let entry = stage.name(stage.mkdir(dir), 0);
+        let file = stage.create(entry);
+        age(stage);
+        stage.run(unlink(entry));
+        stage.run(rmdir(dir));
+        blackout(stage, [UNLOGGED, Kept::Nothing]);
+        assert!(stage.brick_on(1, 0).has_file(&file.gfid));
+        until_healed(stage);
+        assert!((0..3).all(|node| !stage.brick_on(node, 0).has_file(&file.gfid)));
+    });
+}
+
+#[test] // PROTOCOL 19
+fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
+    let log = play(separate_sets(), |stage| {
+        let [file, claimed] = stage.names(stage.mkdir(stage.name(ROOT, 2)), [2, 0]);
+        stage.run(link(stage.create(file), claimed));
+        stage.create(stage.name(ROOT, 0));
+        // No log has these names above its barrier. They become dirty only because their ctimes are recent.
+        flush(stage);
+        flush(stage);
+        let names = stage.hold(to_backup!(Heal { key: Key::Entry { .. }, .. }));
+        stage.lose_power(1, Kept::Everything);
+        stage.boot(1);
+        stage.until(|| stage.hits(names) > 0 && stage.brick_on(1, 0).claims.is_empty());
+        stage.lose_power(1, UNLOGGED);
+        log_on(stage, 1, 0)
+    });
+    // The ctimes of the directories lead to these names too, but a primary of release 0.1.0 depends on the log.
+    let has_name = |keys: &[Key]| keys.iter().any(|key| matches!(key, Key::Entry { .. }));
+    assert!(log.iter().any(|effect| matches!(&effect.steps[..], [Step::Note(Note::Healed(keys))] if has_name(keys))));
+}
+
+#[test] // PROTOCOL 17
+fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
+    play(volume(1, 2), |stage| {
+        let (stale, last) = ((ROOT, "stale"), (stage.mkdir((ROOT, "dir")), "last"));
+        let file = stage.create(stale);
+        stage.run(link(file, last));
+        age(stage);
+        stage.kill(1);
+        stage.run(unlink(stale));
+        let removal = stage.hold(to_backup!(TakeOut { .. }));
+        stage.boot(1);
+        stage.until_caught(removal);
+        stage.run(unlink(last));
+        assert!(!stage.brick_on(1, 0).has_file(&file.gfid), "the backup has applied the unlink");
+        stage.release(removal);
+    });
+}

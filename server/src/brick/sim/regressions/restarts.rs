@@ -1,0 +1,63 @@
+//! A process dies, and its disk keeps everything.
+
+use super::*;
+use crate::brick::records::handover::HandoverStep;
+
+/// Kills a node at each of its system calls during the call that `prepare` returns. The node is back before it is evicted.
+fn kill_at_each_call(scenario: Scenario, node: usize, prepare: impl Fn(&Stage) -> Fop) {
+    let crashes = each_in_turn(|calls| {
+        play(scenario.clone(), |stage| {
+            let fop = prepare(stage);
+            stage.crash_after(node, calls);
+            let op = stage.start(fop);
+            let has_crashed = !stage.is_up(node);
+            stage.boot(node);
+            stage.cancel_crash(node);
+            assert_eq!(stage.errno(&op), None);
+            has_crashed
+        })
+    });
+    assert!(crashes > 1);
+}
+
+#[test] // PROTOCOL 20
+fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
+    kill_at_each_call(Scenario { nodes: 3, ..volume(2, 2) }, 2, |stage| {
+        let [old, new] = stage.names(ROOT, [0, 1]);
+        stage.create(old);
+        rename(old, new)
+    });
+}
+
+#[test]
+fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
+    // Every record fills its segment, and all calls of a dying process fail.
+    kill_at_each_call(Scenario { segment_records: Some(1), ..volume(1, 1) }, 0, |_| create((ROOT, "file")));
+}
+
+#[test] // PROTOCOL 3
+fn a_restarted_backup_does_not_stage_a_file_twice() {
+    play(striped(2), |stage| {
+        let file = stage.create(stage.name(ROOT, 0));
+        let part = first_part(stage, file);
+        let creation = stage.hold(peer!(Stripe(call) if matches!(call.action, Action::Resize { .. })));
+        stage.start(truncate(file, 2 * BLOCK_BYTES));
+        let successors = stage.hold(to_backup!(Apply { effect, .. } if !effect.after.is_empty()));
+        // Without a sync, neither log says that the creation of the part was acknowledged.
+        let sync = stage.hold(to_backup!(Sync { .. }));
+        stage.release(creation);
+        let last = log_on(stage, 2, 1).pop().unwrap();
+        assert!(matches!(last.steps[0], Step::Handover(HandoverStep::Stage { .. })), "{last:?}");
+        stage.restart(2);
+        stage.until(|| stage.hits(sync) > 1);
+        stage.release(successors);
+        stage.run(write(part, 0, b"data"));
+        stage.create(stage.name(ROOT, 1));
+        stage.kill(1);
+        stage.restart(2);
+        stage.restart(1);
+        stage.discard(sync);
+        assert_eq!(stage.map().sets[1].epoch, 1, "the backup has stayed in sync");
+        assert!(stage.stored_data(2, 1, part).starts_with(b"data"));
+    });
+}
