@@ -49,11 +49,7 @@ impl DeviceFlush {
 
 fn end_flush(engine: &mut SetEngine, applied: u64, flushed: Result<(), Errno>) -> Result<(), Stop> {
     flushed.inspect_err(|error| engine.fail("a flush of the brick's file system", *error))?;
-    if applied > engine.replication.flushed {
-        // The kernel reports a write-back error once, so success after a failure proves nothing (R8).
-        engine.check_disk_or(Errno::EIO)?;
-        engine.replication.flushed = applied;
-    }
+    engine.replication.flushed = engine.replication.flushed.max(applied);
     Ok(())
 }
 
