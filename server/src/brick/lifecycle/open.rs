@@ -31,7 +31,7 @@ use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::recovery::replay;
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::recovery::transactions;
-use crate::brick::volume::sessions::locks;
+use crate::brick::volume::sessions::{locks, lost_writes};
 use crate::brick::volume::{Slot, Volume, World};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
@@ -219,10 +219,13 @@ pub(super) fn open_set(
     let (mut store, mut effects) = ways.machine.open_store(map, set, member)?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let lost_power = store.lost_power();
+    let lost_writes = lost_writes::find_in_log(set.id, &effects, set.members.len() > 1, lost_power);
     if set.members.len() > 1 {
-        return open_member(applied, map, set, member, store, effects, ways);
+        let (engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
+        return Ok((engine, [results, lost_writes].concat()));
     }
     make_whole(&mut *store, set.id, &mut effects, lost_power).map_err(open_error)?;
+    effects.extend(lost_writes);
     let seq = first_seq(&effects, ways.machine.now());
     let position = Position { epoch: u32::try_from(set.epoch).context("the epoch is out of range")?, seq };
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
@@ -237,10 +240,13 @@ pub(super) fn open_set(
 /// Takes back the results of what the only member of a set may have lost with the power, now or before an earlier start.
 /// Answers the effects of which the log does not say that yet.
 pub(super) fn void_lost(store: &mut dyn BrickStore, effects: &mut [Effect]) -> Vec<Position> {
-    let lost = match store.lost_power() {
+    let mut lost = match store.lost_power() {
         true => find_lost(effects.iter().collect(), |effect| store.outlived(effect)),
         false => BTreeSet::new(),
     };
+    // Even if nothing else is void, the note tells later starts that the writes before it may be lost (`lost_writes`).
+    let aborted = effects.iter().rfind(|effect| effect.outcome.aborted && effect.outcome.object.is_none());
+    lost.extend(aborted.filter(|_| store.lost_power()).map(|effect| effect.position));
     let mut noted = BTreeSet::new();
     // A note is about what stands before it.
     for effect in effects.iter_mut().rev() {

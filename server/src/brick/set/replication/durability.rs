@@ -90,10 +90,18 @@ pub async fn sync_object(shard: &impl Shard, object: ObjectRef) -> Result<(), St
 
 /// Syncs an object for a request to the set `own`. It also flushes the changed sets that the shard leads, because the names
 /// above the object may be on any of them. The caller flushes the `unflushed_homes` of other shards.
-pub fn fsync(shard: &impl Shard, own: SetId, fsync: Fsync) -> Result<Pending, Stop> {
+///
+/// Replicas always sync their logs too, and a single brick if it `needs_log`.
+pub fn fsync<S: Shard>(
+    shard: &S,
+    own: SetId,
+    fsync: Fsync,
+    needs_log: impl FnOnce(&S::State) -> bool,
+) -> Result<Pending, Stop> {
     let state = &mut *shard.lock();
     if state.replica(own).is_none() {
-        return single::fsync(shard, state, fsync);
+        let needs_log = needs_log(state);
+        return single::fsync(shard, state, fsync, needs_log);
     }
     // A former primary would find nothing to flush.
     state.set(own)?;

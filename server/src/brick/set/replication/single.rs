@@ -68,12 +68,16 @@ pub(super) fn sync_object(shard: &impl Shard, engine: &mut SetEngine, object: Ob
     Confirmation(Some(receiver))
 }
 
-pub(super) fn fsync<S: Shard>(shard: &S, state: &mut S::State, fsync: Fsync) -> Result<Pending, Stop> {
+pub(super) fn fsync<S: Shard>(shard: &S, state: &mut S::State, fsync: Fsync, needs_log: bool) -> Result<Pending, Stop> {
     let ObjectRef { gfid, home } = fsync.object;
     let engine = state.set(home)?;
     engine.check_disk_or(Errno::EIO)?;
     let (own_device, commits_all) = (engine.store.device(), engine.store.fsync_commits_all_names());
-    let sync = engine.store.fsyncer(&gfid, fsync.data_only)?;
+    let mut sync = engine.store.fsyncer(&gfid, fsync.data_only)?;
+    if needs_log {
+        let (sync_file, sync_log) = (sync, engine.store.log_flusher());
+        sync = Box::new(move || sync_file().and_then(|()| sync_log()));
+    }
     let mut flushes = BTreeMap::new();
     for engine in state.bricks().filter(|engine| engine.replication.applied != engine.replication.flushed) {
         // A name above the file may be among what its disk has lost.

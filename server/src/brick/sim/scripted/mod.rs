@@ -12,6 +12,7 @@ mod races;
 mod recovery_scan;
 mod replica_crashes;
 mod resizing;
+mod retried_writes;
 mod sabotage;
 mod support;
 mod torn_changes;

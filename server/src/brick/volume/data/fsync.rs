@@ -19,8 +19,10 @@ use futures::future::join_all;
 pub fn hold_until_durable(request: &Request, object: ObjectRef, data_only: bool, reply: FopReply) -> Progress {
     let (volume, set) = (request.volume.clone(), request.set());
     let is_directory = reply.attr.as_ref().is_some_and(|attr| attr.kind == Kind::Directory);
+    // After a power loss, only the log can show that another client's retry would overwrite the synced data.
+    let needs_log = |state: &State| state.clients.others_may_retry(request.client, &object.gfid);
     // The sync follows the effect on the wire, so both take one round trip together.
-    let pending = match durability::fsync(&volume, set, Fsync { object, is_directory, data_only }) {
+    let pending = match durability::fsync(&volume, set, Fsync { object, is_directory, data_only }, needs_log) {
         Ok(pending) => pending,
         // The move has flushed the file. A redirect would run the write a second time.
         Err(stop) if matches!(request.fop, Fop::Write { .. }) && has_moved(&volume.lock(), object, stop) => {

@@ -109,6 +109,10 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
         if let Some(result) = state.running.join(client, header.request) {
             return Standing::Running(result);
         }
+        if state.clients.is_superseded(client, header.request, fop) {
+            tracing::warn!(%client, "a write from before a power loss fails: another client has changed the same bytes");
+            return Standing::Refused(Errno::EIO.into());
+        }
     }
     check_address(state, request).map_or_else(|errno| Standing::Refused(errno.into()), |()| Standing::New)
 }

@@ -2,10 +2,12 @@
 //! have not acknowledged (R6; PROTOCOL 13, 16).
 
 use super::lock_terms::LockTerms;
+use super::lost_writes::LostWrites;
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
 use crate::brick::session::visitors::{self, MOUNTS_MAX};
 use crate::brick::set::transactions::OpenObjects;
+use brickfs_common::fop::Fop;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
 use brickfs_common::membership::set::FIRST_EPOCH;
@@ -62,6 +64,8 @@ pub struct Client {
     pub unawaited: HashMap<SetId, u64>,
     /// Files whose locks it has lost (`reclaims`). Its requests are refused until a handshake comes without them.
     pub lost_files: HashSet<Gfid>,
+    /// It may retry a write that a power loss has voided (`lost_writes`).
+    has_lost_writes: bool,
     /// It is known by results alone that were kept or copied: it may be long gone, and is not waited for.
     is_hearsay: bool,
 }
@@ -85,6 +89,7 @@ pub struct Clients {
     pub ended: Vec<ClientId>,
     /// Which losses of locks are on the disks.
     pub lock_terms: LockTerms,
+    lost_writes: LostWrites,
     open_counts: Arc<HashMap<Gfid, u64>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
     compared: HashSet<Gfid>,
@@ -104,6 +109,7 @@ impl Clients {
     /// No clients.
     pub fn new() -> Clients {
         Clients {
+            lost_writes: LostWrites::default(),
             by_id: BTreeMap::new(),
             ended: Vec::new(),
             lock_terms: LockTerms::default(),
@@ -296,6 +302,7 @@ impl Clients {
     /// which a backup is here.
     pub fn end_silent(&mut self, now: Instant, led_elsewhere: &[SetId]) -> Vec<(Gfid, SetId)> {
         self.forgive_stall(now);
+        self.trim_lost_writes(now);
         let ended = self.by_id.iter().filter(|(_, c)| c.is_silent(now) && !c.has_only_results(now, led_elsewhere));
         let ended: Vec<ClientId> = ended.map(|(id, _)| *id).collect();
         let mut closed = Vec::new();
@@ -325,6 +332,27 @@ impl Clients {
             }
         }
         closed
+    }
+
+    /// Lost writes are kept as long as results would be.
+    fn trim_lost_writes(&mut self, now: Instant) {
+        self.lost_writes.retain(|id, request, newer| {
+            let client = self.by_id.get(&id).filter(|client| request >= client.lowest_unanswered);
+            client.is_some_and(|client| newer < RESULTS_LEFT.0 || !client.is_silent(now))
+        });
+        self.by_id.iter_mut().for_each(|(id, client)| client.has_lost_writes = self.lost_writes.has_any(*id));
+    }
+
+    /// Whether the retry of a request without a result would overwrite another client's later change.
+    pub fn is_superseded(&self, client: ClientId, request: u64, fop: &Fop) -> bool {
+        self.lost_writes.is_superseded(client, request) && !matches!(fop, Fop::Write { flags, .. } if flags.append)
+    }
+
+    /// Whether another client may still retry a change of this object.
+    pub fn others_may_retry(&self, client: ClientId, gfid: &Gfid) -> bool {
+        let changes_it = |kept: &Kept| kept.outcome.object.is_some_and(|(object, _)| object == gfid.0);
+        let mut others = self.by_id.iter().filter(|(id, _)| **id != client);
+        self.lost_writes.concerns(gfid.0) || others.any(|(_, other)| other.results.values().any(changes_it))
     }
 
     /// Called every second; where that took longer it is this process that stood still, stopped or waiting for a disk,
@@ -380,6 +408,9 @@ impl Clients {
             // It speaks to another node, whose effects come here.
             client.last_seen = Some(Instant::now());
         }
+        if self.lost_writes.note(set, effect) {
+            return;
+        }
         if effect.outcome.aborted {
             client.results.remove(&effect.request);
         } else {
@@ -409,6 +440,8 @@ impl Clients {
             let records = results.map(|(request, kept)| record(id, *request, kept));
             kept.extend(records.enumerate());
         }
+        let lost: Vec<Effect> = self.lost_writes.records(set).filter(|lost| !self.has_result(lost)).collect();
+        kept.extend(lost.chunk_by(|a, b| a.client == b.client).flat_map(|lost| lost.iter().cloned().enumerate()));
         kept.sort_by_key(|(age, _)| *age);
         kept.into_iter().map(|(_, record)| record).collect()
     }
@@ -427,7 +460,7 @@ impl Client {
     /// Whether it has results, and was heard not too long ago to ask for them.
     fn may_ask_later(&self, now: Instant) -> bool {
         let is_recent = self.last_seen.is_some_and(|at| now.saturating_duration_since(at) <= RESULTS_KEPT);
-        is_recent && !self.results.is_empty()
+        is_recent && (self.has_lost_writes || !self.results.is_empty())
     }
 
     /// Whether all that is left of it are results that may be asked for here later.

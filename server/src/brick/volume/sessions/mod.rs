@@ -18,6 +18,7 @@ pub mod lock_grace;
 pub mod lock_table;
 mod lock_terms;
 pub mod locks;
+pub mod lost_writes;
 pub mod node_locks;
 pub mod orphans;
 mod reclaims;
