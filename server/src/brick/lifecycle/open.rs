@@ -344,6 +344,8 @@ fn open_member(
     let has_no_name = store.has_shown_names() == Ok(false);
     let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot read the directory {}", dot_dir.display()))?;
+    let may_lead = set.in_sync.contains(&member.brick) && !torn.is_torn();
+    roll_back_lost_commits(&mut *store, set.id, may_lead).map_err(open_error)?;
     let now = ways.machine.now();
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let now_us = u64::try_from(now_us).unwrap_or(0);
@@ -396,6 +398,17 @@ fn open_member(
     engine.start_replica(Replica::new(me, ReplicaMember::start(start, now_ms), around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
+}
+
+/// Rolls back the transactions whose commit record survived a power loss without its rename. This replica may become the
+/// source of the others' heal, and the participants would then finish half a rename.
+fn roll_back_lost_commits(store: &mut dyn WritableStore, set: SetId, may_lead: bool) -> Result<(), Errno> {
+    match store.lost_power().then(|| replay::drop_unchanged(store, set)) {
+        Some(Err(error)) if may_lead => return Err(error),
+        Some(Err(error)) => tracing::warn!(%set, "an interrupted transaction is left to the heal: {error}"),
+        Some(Ok(())) | None => {}
+    }
+    Ok(())
 }
 
 /// Effects of the log that may be in doubt, with what the log says of their order: the primary looks at the keys anew.

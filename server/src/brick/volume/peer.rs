@@ -166,6 +166,7 @@ impl super::State {
         Context {
             now: self.now(),
             root_home: self.map.root_home,
+            cluster_version: self.world.cluster_version(),
             devices: self.devices.clone(),
             opens: self.clients.opens(),
         }

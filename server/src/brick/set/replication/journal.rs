@@ -217,6 +217,9 @@ pub fn find_lost(mut in_doubt: Vec<&Effect>, mut is_here: impl FnMut(&Effect) ->
             Step::SetAttr { gfid, size: None, .. } if again.contains(gfid) => Some(*gfid),
             Step::Write { gfid, append: true, .. } | Step::SetAttr { gfid, .. } => (!is_here(effect)).then_some(*gfid),
             Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => Some(*gfid),
+            Step::Move { gfid, .. } | Step::Exchange { second: gfid, .. } | Step::Link { gfid, .. } => {
+                (!is_here(effect)).then_some(*gfid)
+            }
             // The truncation of a striped file, or an append to one.
             Step::Xattr { gfid, name, .. } if name == STRIPE_XATTR => (!is_here(effect)).then_some(*gfid),
             _ => None,

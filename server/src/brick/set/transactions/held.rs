@@ -27,6 +27,8 @@ pub struct Holding {
     pub parts: u16,
     /// It is done here and only what it parked is kept.
     pub is_finished: bool,
+    /// The brick records that it waits to be rolled back.
+    pub is_rollback_recorded: bool,
     /// Preparations are counted: what held a thing later has a higher number.
     number: u64,
     waiters: Vec<oneshot::Sender<()>>,
@@ -199,8 +201,14 @@ impl Held {
         holding.parts += parts;
     }
 
-    /// Adds a part of a transaction that is done here: it keeps nobody out.
+    /// Adds a part of a transaction that is done here: it keeps nobody out. A part without items calls the transaction off.
     pub(super) fn hold_finished(&mut self, tx: TxId, coordinator: SetId, items: Vec<Item>) {
+        if let Some(holding) = self.txs.get_mut(&tx).filter(|_| items.is_empty()) {
+            holding.parts += 1;
+            holding.is_rollback_recorded = true;
+            self.off.insert(tx);
+            return;
+        }
         let holding = self.holding(tx, coordinator);
         holding.is_finished = true;
         holding.items.extend(items);
@@ -209,7 +217,15 @@ impl Held {
 
     fn holding(&mut self, tx: TxId, coordinator: SetId) -> &mut Holding {
         let (items, waiters) = (Vec::new(), Vec::new());
-        let new = || Holding { coordinator, items, parts: 0, is_finished: false, number: 0, waiters };
+        let new = || Holding {
+            coordinator,
+            items,
+            parts: 0,
+            is_finished: false,
+            is_rollback_recorded: false,
+            number: 0,
+            waiters,
+        };
         let holding = self.txs.entry(tx).or_insert_with(new);
         self.prepared += 1;
         holding.number = self.prepared;

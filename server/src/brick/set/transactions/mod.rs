@@ -107,6 +107,8 @@ pub struct Context {
     pub now: Timestamp,
     /// The home of the root directory.
     pub root_home: SetId,
+    /// Decides which records may be written.
+    pub cluster_version: u32,
     /// The devices of the shard's unreplicated sets, by set number.
     pub devices: Arc<[Option<u64>]>,
     /// The objects that clients have open.

@@ -8,6 +8,7 @@ use crate::brick::set::{Repair, SetEngine, Stop};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 
 /// A parked object: the index of its item, its gfid, and what becomes of it if it is a file.
 type Parked = (u16, [u8; 16], Option<Rest>);
@@ -29,7 +30,20 @@ pub fn finish(
     if is_committed || !set.transactions.held.call_off(tx) {
         return decide_part(set, context, tx, is_committed, items);
     }
-    undo_called_off(set, context)
+    undo_called_off(set, context)?;
+    record_waiting_rollback(set, context, tx)
+}
+
+/// Records a rollback that has to wait as a part without items, so that its names also wait after a restart or failover (N2).
+fn record_waiting_rollback(set: &mut SetEngine, context: &Context, tx: &TxId) -> Result<(), Stop> {
+    let waiting = set.held().get(tx).filter(|holding| !holding.is_rollback_recorded);
+    if let Some(holding) = waiting.filter(|_| context.cluster_version >= CLUSTER_VERSION_0_3) {
+        let (part, coordinator) = (holding.parts, holding.coordinator);
+        let step = Step::Prepare { tx: *tx, part, coordinator, items: Vec::new() };
+        set.commit(None, context.now, vec![step], Default::default())?;
+        set.transactions.held.hold_finished(*tx, coordinator, Vec::new());
+    }
+    Ok(())
 }
 
 /// Deletes what a finished transaction has parked, and forgets the transaction.

@@ -6,7 +6,7 @@
 //! from the log: their records below `.brickfs` say what is left to do.
 
 use super::{PosixStore, errno};
-use crate::brick::records::effect::{Effect, Item, Place, Stamp, Step};
+use crate::brick::records::effect::{Change, Effect, Item, Place, Stamp, Step};
 use crate::brick::records::lock_term;
 use crate::brick::records::meta::Meta;
 #[cfg(test)]
@@ -152,7 +152,7 @@ fn is_made(store: &mut PosixStore, gfid: &Gfid, at: &Stamp) -> Result<bool, Errn
     }
 }
 
-/// Whether a loss of power has left what an effect did to the end of a file, or to attributes. What is torn of an append
+/// Whether a loss of power has left what an effect did to the end of a file, its name or attributes. What is torn of an append
 /// stays: to cut it off could take what somebody has flushed since.
 pub fn outlived(store: &mut PosixStore, effect: &Effect) -> bool {
     store.is_redoing = true;
@@ -170,7 +170,12 @@ fn is_left(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, Errn
             Ok(size >= offset + u64::from(*length))
         }
         Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => Ok(!is_before(store, &Gfid(*gfid), at)?),
-        _ => Ok(true),
+        _ => match step.change(at.position) {
+            Some(Change { gfid, name: Some(place), .. }) => {
+                Ok(store.bears(&Gfid(gfid), &place.parent(), &place.name)? || !is_before(store, &Gfid(gfid), at)?)
+            }
+            _ => Ok(true),
+        },
     }
 }
 

@@ -80,7 +80,7 @@ pub fn make_whole(
 
 /// Takes back commitments whose change here a power loss has lost: nobody has let go anything for them, because that
 /// takes a barrier of this set. What `redo_last` does again gets its record again.
-fn drop_unchanged(store: &mut dyn WritableStore, set: SetId) -> Result<(), Errno> {
+pub fn drop_unchanged(store: &mut dyn WritableStore, set: SetId) -> Result<(), Errno> {
     for (tx, commitment, is_flushed) in store.commits()? {
         let Some(change) = commitment.change.as_ref().filter(|_| !is_flushed) else { continue };
         let (gfid, position) = (Gfid(change.gfid), change.position);
