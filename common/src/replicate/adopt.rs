@@ -12,7 +12,7 @@
 //! has joined.
 
 use super::base::Base;
-use super::message::{Action, Did, Message, Ordered, Report, ToMember};
+use super::message::{Action, Did, Flusher, Message, Ordered, Report, ToMember};
 use super::position::Position;
 use super::primary::{Primary, others, somebody_may_have_joined};
 use super::stream::{RESEND_MS, Stage};
@@ -108,8 +108,8 @@ impl Primary {
         if self.better.is_some() || !have_all {
             return;
         }
-        if base.is_older_copy() {
-            // Nobody is fit to lead (R7).
+        if base.is_older_copy() || base.is_partly_healed() {
+            // Nobody is fit to lead (R7, PROTOCOL 19).
             self.is_unfit = true;
             return;
         }
@@ -186,10 +186,31 @@ impl Primary {
         }
     }
 
+    /// Flushes this brick before it heals an in-sync replica, and returns whether that is done. Its own heal may not be
+    /// durable yet, and another power loss would then leave every in-sync replica partly healed.
+    fn flush_as_source(&mut self, base: &mut Base) -> bool {
+        if base.journal.lost_power() {
+            // It has checked that it is not partly healed.
+            return true;
+        }
+        let number = *self.source_flush.get_or_insert_with(|| {
+            base.flushes_asked += 1;
+            base.out.push(Action::Flush { asked: Flusher::Own(base.flushes_asked), mark: base.journal.mark() });
+            base.flushes_asked
+        });
+        self.own_flush >= number
+    }
+
+    /// Whether no in-sync replica may lead, so that an operator has to choose one.
+    pub fn is_unfit(&self) -> bool {
+        self.is_unfit
+    }
+
     fn plan_some(&mut self, base: &mut Base, is_wanted: impl Fn(bool) -> bool) {
         for (brick, report) in std::mem::take(&mut self.waiting) {
             let is_in_sync = base.map.in_sync.contains(&brick);
-            if !is_wanted(is_in_sync) || leaves_first(base, brick, &report) {
+            let waits = !is_wanted(is_in_sync) || leaves_first(base, brick, &report);
+            if waits || (is_in_sync && report.lost_power && !self.flush_as_source(base)) {
                 self.waiting.insert(brick, report);
                 continue;
             }

@@ -105,6 +105,10 @@ impl Backup {
             let (position, outcome) = (base.journal.mark(), MemberOutcome::Refused(Errno::EIO));
             return answer(base, from, stream, ToPrimary::Answered { position, outcome, free: None });
         }
+        if !begins && !only_asks {
+            // The primary has accepted this replica's report.
+            base.history.clear_bounds();
+        }
         self.take_message(base, from, stream, message);
     }
 

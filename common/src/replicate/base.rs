@@ -1,5 +1,6 @@
 //! What a member is in every role: its map, its lease, its log, and what is to be done.
 
+use super::history::History;
 use super::journal::Journal;
 use super::message::{Acked, Action, Message, Report};
 use super::position::Position;
@@ -60,6 +61,8 @@ pub struct Base {
     pub lease: Lease,
     /// What is in doubt here.
     pub journal: Journal,
+    /// What it remembers of its peers.
+    pub history: History,
     /// The next number that a primary gives: above all that a former process of this brick gave. With the epoch, in which
     /// nobody else leads, it is nobody else's.
     pub next_seq: u64,
@@ -117,6 +120,15 @@ impl Base {
         self.journal.older_since().is_some_and(|since| since >= chosen)
     }
 
+    /// Whether an interrupted heal has left this brick inconsistent, and no operator has chosen it since (PROTOCOL 19, 23).
+    /// A reset empties all other bricks, so the choice holds until one of them has been in sync.
+    pub fn is_partly_healed(&self) -> bool {
+        let mut others = self.map.members.iter().filter(|member| member.brick != self.me);
+        let is_chosen = self.map.last_reset.is_some_and(|reset| reset.from == self.me)
+            && others.all(|member| self.map.fresh.contains(&member.brick));
+        self.journal.is_torn() && !is_chosen
+    }
+
     /// Whether the log here has come further than the cluster knows of: an older state of that was restored. Then a number may
     /// be at or below the mark, and its effect was never done here.
     pub fn is_ahead_of_map(&self) -> bool {
@@ -131,6 +143,7 @@ impl Base {
             // A new disk has nothing of what others may have forgotten by now.
             is_cut: report.is_cut || self.map.fresh.contains(&self.me),
             is_older_copy: self.is_older_copy(),
+            primary_barrier: self.history.barrier_of(self.map.primary, &self.map),
             ..report
         }
     }

@@ -33,8 +33,6 @@ pub struct Journal {
     is_torn: bool,
     /// The newest effect at or below the mark that was applied here.
     last_acked: Position,
-    /// The lowest position that was noted since `restart_lowest`.
-    lowest_noted: Option<Position>,
 }
 
 impl Journal {
@@ -70,7 +68,6 @@ impl Journal {
     /// Notes a record of the log.
     pub fn note(&mut self, position: Position, keys: &[Key], did: Did) {
         self.index.note(position, keys);
-        self.lowest_noted = Some(self.lowest_noted.map_or(position, |lowest| lowest.min(position)));
         if position <= self.mark {
             if did == Did::Applied {
                 self.last_acked = self.last_acked.max(position);
@@ -85,16 +82,6 @@ impl Journal {
             return;
         }
         self.records.insert(position, (keys.to_vec(), did));
-    }
-
-    /// Makes `lowest_noted` count from now on.
-    pub fn restart_lowest(&mut self) {
-        self.lowest_noted = None;
-    }
-
-    /// The lowest position that was noted since `restart_lowest`.
-    pub fn lowest_noted(&self) -> Option<Position> {
-        self.lowest_noted
     }
 
     /// Whether the log has this position and it counts, or it is so old that everybody has it.
@@ -211,6 +198,7 @@ impl Journal {
             is_older_copy: self.older_since.is_some(),
             is_torn: self.is_torn,
             last_acked: self.last_acked,
+            primary_barrier: Position::default(),
         }
     }
 }

@@ -16,13 +16,16 @@ use super::backup::{Backup, answer};
 use super::base::{Admission, Base, Options};
 use super::change_index::Unstored;
 use super::compare::Mending;
+use super::history::{Bound, History, Unsaved};
 use super::journal::Journal;
 use super::key::Key;
-use super::message::{Action, Did, Flusher, MemberOutcome, Message, Ordered, ReplyId, Request, Stream, ToPrimary};
+use super::message::{
+    Action, Did, Flusher, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToPrimary,
+};
 use super::position::Position;
 use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
-use super::rollback::{Rollback, claimed_end, compare_positions, has_skipped};
+use super::rollback::{Rollback, claimed_end, is_behind, judge_report};
 use super::space::{DiskReport, FreeSpace, FsLimits, Growth};
 use super::stream::{MemberStream, Stage};
 use crate::cluster::map::SetMap;
@@ -33,6 +36,9 @@ use crate::membership::transition::SetChange;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// How often a replica announces its last barrier.
+const ANNOUNCE_MS: u64 = 2_000;
 
 /// What a process knows when it starts.
 #[derive(Debug)]
@@ -64,8 +70,8 @@ pub struct Member {
     disks: BTreeMap<BrickId, DiskReport>,
     /// The members that have sent `Message::CopiedOnWrite` since they were last above their reserve.
     copying: BTreeSet<BrickId>,
-    /// Where its log ended when this process started, if it has been complete and in sync ever since.
-    started_at: Option<Position>,
+    /// When it next announces its barrier. `None` if the driver keeps no history.
+    announce_at_ms: Option<u64>,
 }
 
 impl Member {
@@ -81,6 +87,7 @@ impl Member {
             map,
             lease,
             journal,
+            history: History::default(),
             next_seq,
             flushes_asked,
             acked_to: Position::default(),
@@ -89,8 +96,6 @@ impl Member {
             has_failed: false,
             out: Vec::new(),
         };
-        base.journal.restart_lowest();
-        let started_at = claimed_end(&base.report()).filter(|_| base.is_in_sync());
         let primary = (base.map.primary == me).then(|| Primary::new(&mut base, now_ms));
         Member {
             base,
@@ -98,8 +103,30 @@ impl Member {
             primary,
             disks: BTreeMap::new(),
             copying: BTreeSet::new(),
-            started_at,
+            announce_at_ms: None,
         }
+    }
+
+    /// Continues the stored history, before the first event. `barrier` is the newest one in the log.
+    pub fn resume_history(&mut self, mut history: History, barrier: Position) {
+        match self.base.journal.older_since() {
+            Some(_) => history.clear_bounds(),
+            None => history.bound_all(claimed_end(&self.base.report()).map_or(Bound::Barrier(barrier), Bound::LogEnd)),
+        }
+        if self.base.is_in_sync() {
+            history.set_diverged(false);
+        }
+        (self.base.history, self.announce_at_ms) = (history, Some(0));
+    }
+
+    /// What it remembers of its peers.
+    pub fn history(&self) -> &History {
+        &self.base.history
+    }
+
+    /// Whether the history has changed since the last call. The driver saves it before it performs any action.
+    pub fn take_unsaved_history(&mut self) -> Unsaved {
+        self.base.history.take_unsaved()
     }
 
     /// What is to be done since the last call.
@@ -151,7 +178,15 @@ impl Member {
         self.base.lease.on_map(&map);
         let old = std::mem::replace(&mut self.base.map, map);
         let leads = self.base.map.primary == self.base.me;
-        self.started_at = self.started_at.filter(|_| self.base.is_in_sync());
+        if self.base.is_in_sync() {
+            self.base.history.set_diverged(false);
+        }
+        for peer in old.in_sync.iter().filter(|peer| leads && !self.base.map.in_sync.contains(peer)) {
+            // A snapshot that includes the memory resumes without a start.
+            if let Some(end) = claimed_end(&self.base.journal.report()) {
+                self.base.history.bound_one(*peer, Bound::LogEnd(end));
+            }
+        }
         if self.base.map.epoch > old.epoch + 1
             && let Some(primary) = self.primary.take()
         {
@@ -174,7 +209,22 @@ impl Member {
 
     /// A message of another member.
     pub fn on_message(&mut self, now_ms: u64, from: BrickId, message: Message) {
+        if self.base.history.is_diverged() {
+            return;
+        }
+        if let Some((stream, report)) = self.awaited_report(from, &message) {
+            if is_behind(&self.base, from, report) {
+                return self.base.send(from, Message::Diverged(stream));
+            }
+            self.base.history.meet(from, &self.base.map);
+        }
         match message {
+            Message::Barrier { incarnation, flushed } => {
+                self.base.history.note_barrier(from, incarnation, flushed, &self.base.map);
+            }
+            Message::Diverged(stream) => {
+                self.base.history.set_diverged(stream == self.stream().begun() && !self.base.is_in_sync());
+            }
             Message::Request(request) => match self.base.lease.on_request(now_ms, &request) {
                 Ok(grant) => self.base.send(from, Message::Grant(grant)),
                 Err(_) if request.epoch > self.base.map.epoch => self.base.out.push(Action::LookForMap),
@@ -222,18 +272,32 @@ impl Member {
     /// Whether a message shows that a member went back in time. The driver asks before `on_message`, and drops the message
     /// if so.
     pub fn find_rollback(&self, from: BrickId, message: &Message) -> Option<Rollback> {
-        match message {
-            Message::RolledBack(stream) => (*stream == self.stream().begun()).then_some(Rollback::Own),
-            Message::ToPrimary(id, ToPrimary::Report(report)) => {
-                // A duplicate that arrives later says nothing about the member's present state.
-                let streams = &self.primary.as_ref()?.streams;
-                streams.get(&from).filter(|stream| stream.id == *id && stream.stage == Stage::Asking)?;
-                if self.base.map.in_sync.contains(&from) {
-                    return compare_positions(&self.base.report(), self.next_position(), report, *id);
-                }
-                has_skipped(self.started_at?, self.base.journal.lowest_noted(), report).then_some(Rollback::Own)
+        if let Message::RolledBack(stream) = message {
+            return (*stream == self.stream().begun()).then_some(Rollback::Own);
+        }
+        let (stream, report) = self.awaited_report(from, message)?;
+        judge_report(&self.base, from, report, stream)
+    }
+
+    /// The report in a message, if this primary waits for it. A later duplicate says nothing about the sender's present state.
+    fn awaited_report<'a>(&self, from: BrickId, message: &'a Message) -> Option<(Stream, &'a Report)> {
+        let Message::ToPrimary(id, ToPrimary::Report(report)) = message else { return None };
+        let stream = self.primary.as_ref()?.streams.get(&from)?;
+        (stream.id == *id && stream.stage == Stage::Asking).then_some((*id, report))
+    }
+
+    /// Tells the in-sync peers the last durable barrier. A peer that it has not met must keep the one that it knows.
+    fn announce_barrier(&mut self, now_ms: u64) {
+        if self.announce_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
+            return;
+        }
+        self.announce_at_ms = Some(now_ms + ANNOUNCE_MS);
+        let (map, flushed) = (self.base.map.clone(), self.base.journal.flushed());
+        let Some(own) = map.member(self.base.me) else { return };
+        for peer in map.in_sync.iter().filter(|peer| **peer != own.brick) {
+            if self.base.history.has_met(*peer) {
+                self.base.send(*peer, Message::Barrier { incarnation: own.incarnation, flushed });
             }
-            _ => None,
         }
     }
 
@@ -243,7 +307,9 @@ impl Member {
             primary.tick(&mut self.base, now_ms);
         }
         self.leave_after_power_loss();
-        if self.base.map.standing(self.base.me) == Some(Standing::Out) && !self.base.has_failed {
+        self.announce_barrier(now_ms);
+        let may_catch_up = !self.base.has_failed && !self.base.history.is_diverged();
+        if self.base.map.standing(self.base.me) == Some(Standing::Out) && may_catch_up {
             self.base.send(self.base.map.primary, Message::Here);
         }
     }

@@ -103,10 +103,13 @@ pub struct Report {
     pub is_older_copy: bool,
     /// Its host lost power, and it has been healed in part since: its keys are of different times.
     pub is_torn: bool,
-    /// The newest effect that it has applied and knows to be acked (`rollback`). Must stay the last field: older releases
-    /// end the message before it.
+    /// The newest effect that it has applied and knows to be acked (`rollback`). Release 0.1.0 ends the message before
+    /// this field.
     #[serde(deserialize_with = "position_if_sent")]
     pub last_acked: Position,
+    /// The last durable barrier that the primary has announced to it (`history`). Release 0.2.0 ends the message before this field.
+    #[serde(deserialize_with = "position_if_sent")]
+    pub primary_barrier: Position,
 }
 
 fn position_if_sent<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Position, D::Error> {
@@ -313,6 +316,15 @@ pub enum Message {
     RolledBack(Stream),
     /// A backup needed space from its reserve for an overwrite.
     CopiedOnWrite,
+    /// A replica announces its last durable barrier (`history`).
+    Barrier {
+        /// The replica's disk.
+        incarnation: u64,
+        /// The barrier's mark.
+        flushed: Position,
+    },
+    /// The report that a replica gave in this stream shows acknowledged changes which the set has lost (`rollback`).
+    Diverged(Stream),
 }
 
 /// Names a reply that waits with who drives the machine.

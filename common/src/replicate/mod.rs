@@ -18,6 +18,7 @@ pub mod change_index;
 pub mod compare;
 mod duties;
 pub mod healing;
+pub mod history;
 pub mod journal;
 pub mod key;
 mod late_flushes;

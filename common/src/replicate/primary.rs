@@ -60,12 +60,14 @@ pub struct Primary {
     pub(super) waiting: BTreeMap<BrickId, Report>,
     /// Who should lead instead.
     pub(super) better: Option<BrickId>,
-    /// Nobody should: what it has is an older copy, and so is what the others in sync have.
+    /// Nobody should: what it has is an older copy or partly healed, and so is what the others in sync have.
     pub(super) is_unfit: bool,
     /// What each member has flushed, as far as it was heard.
     pub(super) flushed: BTreeMap<BrickId, Position>,
     /// The last flush for replies that is done here.
     pub(super) own_flush: u64,
+    /// The number of the flush in `flush_as_source`.
+    pub(super) source_flush: Option<u64>,
     pub(super) late_flushes: LateFlushes,
     /// The same two for syncs.
     pub(super) own_sync: u64,
@@ -98,6 +100,7 @@ impl Primary {
             is_unfit: false,
             flushed: BTreeMap::new(),
             own_flush: 0,
+            source_flush: None,
             late_flushes: LateFlushes::default(),
             own_sync: 0,
             late_syncs: LateFlushes::default(),

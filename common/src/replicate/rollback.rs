@@ -2,10 +2,13 @@
 //!
 //! Every in-sync replica has every acked effect. So when a stream begins, each side's log must reach at least as far as the
 //! newest effect that the other side knows to be acked. The marks cannot be compared instead: they also rise without any
-//! effect, and each replica stores its mark at a different time.
+//! effect, and each replica stores its mark at a different time. A replica that has been away is compared with the
+//! primary's `history`.
 
+use super::base::Base;
 use super::message::{Report, Stream};
 use super::position::Position;
+use crate::ids::BrickId;
 
 /// Which replica went back in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,23 +19,38 @@ pub enum Rollback {
     Backup(Stream),
 }
 
+/// Judges the report with which a peer answers the start of a stream.
+pub(super) fn judge_report(base: &Base, peer: BrickId, report: &Report, stream: Stream) -> Option<Rollback> {
+    if !base.map.in_sync.contains(&peer) {
+        // Other in-sync replicas share this one's state, and would heal the peer in its place. They continue, and the peer
+        // is told to keep its contents.
+        let is_alone = base.lease.needed().next().is_none();
+        return (is_alone && is_behind(base, peer, report)).then_some(Rollback::Own);
+    }
+    if is_behind(base, peer, report) {
+        return Some(Rollback::Own);
+    }
+    compare_positions(&base.report(), Position::new(base.map.epoch, base.next_seq), report, stream).or(lacks(
+        report,
+        base.history.barrier_of(peer, &base.map),
+    )
+    .then_some(Rollback::Backup(stream)))
+}
+
+/// Whether this primary has lost changes that a peer knows of. If it has continued since, each has changes that the other lacks.
+pub(super) fn is_behind(base: &Base, peer: BrickId, report: &Report) -> bool {
+    // The contents of a replica that an operator gave up prove nothing.
+    !base.map.fresh.contains(&peer) && base.history.is_exceeded_by(peer, report)
+}
+
 /// Compares a primary's state with the report of an in-sync backup. `next` is the next position that the primary would assign.
-pub fn compare_positions(primary: &Report, next: Position, backup: &Report, stream: Stream) -> Option<Rollback> {
+fn compare_positions(primary: &Report, next: Position, backup: &Report, stream: Stream) -> Option<Rollback> {
     // The backup would acknowledge effects at or below its mark without applying them.
     let would_reuse_positions = next <= backup.mark && !primary.is_older_copy;
     if would_reuse_positions || lacks(primary, backup.last_acked) {
         return Some(Rollback::Own);
     }
     lacks(backup, primary.last_acked).then_some(Rollback::Backup(stream))
-}
-
-/// Whether a primary that went on without a replica has skipped an effect which that replica knows to be acked. The primary's
-/// log ended at `started_at` when its process started, and continued at `resumed_at`. Both replicas may now have changes that
-/// the other lacks, so neither may be healed from the other until an operator has chosen.
-pub fn has_skipped(started_at: Position, resumed_at: Option<Position>, returning: &Report) -> bool {
-    // The contents of a replica that an operator gave up are compared in full, and prove nothing.
-    let acked = returning.last_acked;
-    !returning.is_cut && started_at < acked && resumed_at.is_none_or(|resumed_at| acked < resumed_at)
 }
 
 /// The end of the log of a replica that claims to be complete. One that lost power makes no such claim.
@@ -81,12 +99,5 @@ mod tests {
         let lagging = report(0, &[(5, Did::Applied)]);
         let ahead = report(900, &[(5, Did::Applied), (6, Did::Void), (7, Did::Healed), (901, Did::Applied)]);
         assert_eq!((compare(&lagging, &ahead), compare(&ahead, &lagging)), (None, None));
-    }
-
-    #[test]
-    fn a_returning_replica_exposes_a_gap_in_the_log_of_the_primary() {
-        let returning = report(9, &[(7, Did::Applied)]);
-        assert!(has_skipped(at(5), None, &returning) && has_skipped(at(5), Some(at(8)), &returning));
-        assert!(!has_skipped(at(7), None, &returning) && !has_skipped(at(5), Some(at(6)), &returning));
     }
 }

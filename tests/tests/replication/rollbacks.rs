@@ -82,6 +82,10 @@ fn a_restored_replica_that_went_on_alone_does_not_overwrite_the_newer_one() {
         start(&mut safe, &[1, 3])?;
         // Nobody who is running can know what is missing.
         on_mount(&safe, WRITE, "alone")?;
+        // A restart must not make it forget where its log ended.
+        safe.nodes.kill(1)?;
+        start(&mut safe, &[1])?;
+        on_mount(&safe, WRITE, "restarted")?;
         start(&mut safe, &[2])?;
         eventually_ok("the restored brick is reported", HEALTHY_TIMEOUT, || {
             let status = safe.status(3)?;

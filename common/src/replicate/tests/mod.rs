@@ -1,5 +1,7 @@
 //! Members with a driver that does everything at once, without a store: what they decide and say.
 
+mod partly_healed;
+mod restored;
 mod set;
 mod syncs;
 

@@ -12,6 +12,7 @@ use crate::replicate::member::{Member, Start};
 use crate::replicate::message::{Action, Flusher, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use crate::replicate::position::Position;
 use crate::replicate::replies::Waits;
+use crate::replicate::rollback::Rollback;
 use crate::replicate::space::FreeSpace;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,10 +51,13 @@ pub struct Set {
     pub silent: BTreeSet<BrickId>,
     pub refuses: Option<BrickId>,
     pub hangs: Option<BrickId>,
+    pub holds_flushes: bool,
     pub hung: Vec<Action>,
     pub flushed: Vec<BrickId>,
     /// Syncs that were asked for; the test ends them.
     pub syncing: Vec<(BrickId, Flusher, Vec<Gfid>)>,
+    /// The rollbacks that each member has found. `None`: the members do not look for any.
+    pub rollbacks: Option<Vec<(BrickId, Rollback)>>,
     pub replies: Vec<u64>,
     pub dropped: Vec<u64>,
     pub asked: Vec<SetChange>,
@@ -74,9 +78,11 @@ impl Set {
             silent: BTreeSet::new(),
             refuses: None,
             hangs: None,
+            holds_flushes: false,
             hung: Vec::new(),
             flushed: Vec::new(),
             syncing: Vec::new(),
+            rollbacks: None,
             replies: Vec::new(),
             dropped: Vec::new(),
             asked: Vec::new(),
@@ -165,9 +171,13 @@ impl Set {
         let now_ms = self.now_ms;
         match action {
             Action::Send { to, message } if !self.silent.contains(&to) && !self.silent.contains(&me) => {
-                self.member(to).on_message(now_ms, me, message);
+                match self.member(to).find_rollback(me, &message).filter(|_| self.rollbacks.is_some()) {
+                    Some(rollback) => self.rollbacks.get_or_insert_default().push((to, rollback)),
+                    None => self.member(to).on_message(now_ms, me, message),
+                }
             }
             Action::Ask { change, .. } => self.asked.push(change),
+            Action::Flush { .. } if self.holds_flushes => self.hung.push(action),
             Action::Apply { .. } if self.hangs == Some(me) => self.hung.push(action),
             Action::Apply { stream, from, effect, is_dropped } => {
                 self.applied.push((me, effect.position.seq, is_dropped));

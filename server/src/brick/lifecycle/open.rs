@@ -13,6 +13,7 @@ use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::set::directories::inherited;
 use crate::brick::set::replication::granted::Granted;
+use crate::brick::set::replication::history_file::HistoryFile;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::set::replication::journal::{LogReading, begin_run, find_lost, last_run};
 use crate::brick::set::replication::keys::stands_on;
@@ -381,21 +382,17 @@ fn open_member(
     let lease_ms = lease_ms(&map.options);
     let granted = Granted::open(&dot_dir, lease_ms)?;
     let lease = Lease::new(me, lease_ms, run, now_ms, set).after_longer(granted.longest_ms());
-    let start = Start {
-        me,
-        run,
-        first_seq,
-        map: (applied, Arc::new(set.clone())),
-        lease,
-        journal,
-        options: Options::for_lease(lease_ms),
-    };
+    let (set_map, options) = ((applied, Arc::new(set.clone())), Options::for_lease(lease_ms));
+    let mut machine = ReplicaMember::start(Start { me, run, first_seq, map: set_map, lease, journal, options }, now_ms);
     let around = Arc::new(Member { volume: map.id, set: set.id, me, ways: ways.clone() });
     let (last, flushed_at, lost_at) = (reading.last(), reading.flushed_at, reading.lost_at);
     let overwrites = Overwrites::new(reading.overwritten.clone(), reading.lost_overwrites.clone());
     let process = (member.incarnation, run);
+    let (history_file, history) = HistoryFile::open(&dot_dir, ways.cluster_version.clone())
+        .with_context(|| format!("cannot read the replica's history in {}", dot_dir.display()))?;
+    machine.resume_history(history, reading.flushed());
     let found = Found { stored, recent, last, flushed_at, lost_at, overwrites, older, torn, granted, note, process };
-    engine.start_replica(Replica::new(me, ReplicaMember::start(start, now_ms), around, found), cut_write);
+    engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
 }

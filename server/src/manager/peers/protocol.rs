@@ -52,7 +52,7 @@ pub fn version_of_message(message: &Message) -> u32 {
     match message {
         Message::ToMember(..) | Message::ToPrimary(..) | Message::Request(_) | Message::Grant(_) | Message::Here => 1,
         Message::Disk(_) | Message::RolledBack(_) => 2,
-        Message::CopiedOnWrite => 3,
+        Message::CopiedOnWrite | Message::Barrier { .. } | Message::Diverged(_) => 3,
     }
 }
 

@@ -127,6 +127,16 @@ impl Replica {
 
     /// Why what is on the brick is not the set's.
     pub fn describe_older(&self) -> Option<String> {
+        if self.member.history().is_diverged() {
+            let text = "this brick has changes that its set lost when another node was restored from a snapshot, so it is \
+                        not healed: copy the files that you need from it, then run 'brickctl volume reset-brick'";
+            return Some(text.to_owned());
+        }
+        if self.older.is_none() && self.member.primary().is_some_and(|primary| primary.is_unfit()) {
+            let text = "this brick is only partly healed after a power loss, and cannot be the primary: start the \
+                        replica that was healing it, and choose that with 'brickctl volume reset-set'";
+            return Some(text.to_owned());
+        }
         self.older.as_ref().map(|_| {
             "this brick was emptied or restored from an older copy: it cannot be the primary until it is healed; \
              if no newer replica exists, 'brickctl volume reset-set' continues with it"

@@ -33,6 +33,7 @@ pub mod flush;
 mod flushes;
 pub mod granted;
 mod heal;
+pub mod history_file;
 pub mod index;
 pub mod inspect;
 pub mod journal;
@@ -76,6 +77,7 @@ use disk_check::DiskCheck;
 pub(super) use engine::Replication;
 use flushes::{Flushes, Syncs};
 use granted::Granted;
+use history_file::HistoryFile;
 use index::StoredIndex;
 use older::OlderCopy;
 use overwrites::{Overwrites, overwritten};
@@ -181,6 +183,7 @@ pub struct Replica {
     granted: Granted,
     /// What the node notes of the brick.
     note: BrickNote,
+    history_file: HistoryFile,
     /// See `Found::process`.
     process: (u64, u64),
     /// It has written data as the primary since the last barrier was requested.
@@ -275,7 +278,13 @@ pub fn lock(stored: &Mutex<StoredIndex>) -> MutexGuard<'_, StoredIndex> {
 
 impl Replica {
     /// A member that starts.
-    pub fn new(me: BrickId, member: Member, around: Arc<dyn Surroundings>, found: Found) -> Replica {
+    pub fn new(
+        me: BrickId,
+        member: Member,
+        history_file: HistoryFile,
+        around: Arc<dyn Surroundings>,
+        found: Found,
+    ) -> Replica {
         let recent = found.recent.into_iter().map(|effect| (effect.position, Arc::new(effect))).collect();
         let since_epoch = member.map().epoch;
         Replica {
@@ -316,6 +325,7 @@ impl Replica {
             disk_check: DiskCheck::default(),
             granted: found.granted,
             note: found.note,
+            history_file,
             process: found.process,
             has_written: false,
             interrupted_write: None,
@@ -543,6 +553,7 @@ impl Replica {
 
     /// Does what can be done without the volume; the rest stays, in its order.
     fn pump(&mut self) {
+        self.history_file.save(&mut self.member);
         self.queue.extend(self.member.take_actions());
         while let Some(action) = self.queue.pop_front() {
             match action {

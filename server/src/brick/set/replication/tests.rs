@@ -60,7 +60,8 @@ fn leading(dir: &Path, lost_at: Option<(Position, Timestamp)>) -> Replica {
         note: BrickNote::open(dir, me, 1).unwrap(),
         process: (1, 1),
     };
-    let mut replica = Replica::new(me, Member::start(start, 0), around.clone(), found);
+    let (history_file, _) = super::HistoryFile::open(dir, Arc::default()).unwrap();
+    let mut replica = Replica::new(me, Member::start(start, 0), history_file, around.clone(), found);
     around.now_ms.store(3 * LEASE_MS, Ordering::Relaxed);
     replica.tick();
     while let Some(action) = replica.next_action() {
@@ -108,5 +109,7 @@ fn a_report_of_a_release_without_the_last_acked_position_decodes() {
     let report = Journal::default().report();
     let bytes = postcard::to_allocvec(&report).unwrap();
     let added = postcard::to_allocvec(&report.last_acked).unwrap().len();
-    assert_eq!(postcard::from_bytes(&bytes[..bytes.len() - added]), Ok(report));
+    for missing in [added, 2 * added] {
+        assert_eq!(postcard::from_bytes(&bytes[..bytes.len() - missing]), Ok(report.clone()));
+    }
 }

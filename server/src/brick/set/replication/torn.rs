@@ -39,10 +39,12 @@ impl Torn {
         Ok(())
     }
 
-    /// What it was healed of is on its disk. Where this fails, it is healed by others once more after another loss of power.
+    /// What it was healed of is on its disk. The removal is synced, because a marker that came back after a power loss
+    /// would keep an intact brick from leading.
     pub fn end(&mut self) {
         if self.is_torn {
-            match fs::remove_file(&self.path) {
+            let dir = self.path.parent().unwrap_or(Path::new("/"));
+            match fs::remove_file(&self.path).and_then(|()| File::open(dir)?.sync_all()) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     tracing::warn!(path = %self.path.display(), "the brick is treated as partly healed: {error}");
                 }
