@@ -124,7 +124,7 @@ pub enum Change {
 }
 
 /// A file's data in memory and on the disk.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Data {
     pub cached: Content,
     durable: Content,

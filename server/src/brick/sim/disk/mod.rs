@@ -61,7 +61,7 @@ pub enum Failure {
 }
 
 /// One file system. Its bricks share the journal, the space and the power.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Device {
     /// The number of calls that have changed metadata, and how many of them are committed.
     entries: u64,
@@ -75,7 +75,7 @@ struct Device {
 }
 
 /// A node has at most one brick of each set.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Mounted {
     root: Number,
     /// The table of the change index, and how it was at its last sync.
@@ -175,6 +175,12 @@ impl Disks {
     /// Makes a device fail, or repairs it.
     pub fn fail(&mut self, device: u64, failure: Option<Failure>) {
         self.device_mut(device).failure = failure;
+    }
+
+    /// Takes a snapshot of all devices, and returns the function that restores it.
+    pub fn snapshot(&self) -> impl FnOnce(&mut Disks) + use<> {
+        let saved = (self.inodes.clone(), self.devices.clone(), self.bricks.clone(), self.log_writes.clone());
+        move |disks: &mut Disks| (disks.inodes, disks.devices, disks.bricks, disks.log_writes) = saved
     }
 
     /// syncfs(2).

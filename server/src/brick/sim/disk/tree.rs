@@ -29,7 +29,7 @@ pub struct Attrs {
     pub ctime: Timestamp,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Inode {
     pub device: u64,
     pub born: Timestamp,
@@ -50,6 +50,7 @@ impl Inode {
 }
 
 /// The value that something had before an uncommitted change.
+#[derive(Clone)]
 pub enum Undo {
     Attrs(Number, Attrs),
     Entry(Number, Vec<u8>, Option<Number>),
