@@ -2,7 +2,7 @@
 
 use crate::brick::host::Host;
 use crate::brick::session::Caller;
-use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::request::Outcome;
 use crate::brick::volume::sessions::handshake;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};

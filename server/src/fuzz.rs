@@ -4,10 +4,10 @@
 use crate::brick::records::effect::{
     Claim, Commitment, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step,
 };
-use crate::brick::records::format::{BrickIdentity, parse_identity};
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::brick::set::replication::payload::{decode_message, decode_payload, encode_message, without_data};
+use crate::brick::store::format::{BrickIdentity, parse_identity};
 use crate::brick::store::log::{HEADER_BYTES, parse_records};
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::backup::{Backup, with_checksum, write_backup};

@@ -2,7 +2,7 @@
 //! directory can be made or is empty, whose it is, and that no other brick is in or around it. Nothing
 //! here changes anything.
 
-use crate::brick::records::format::{DOT_DIR, read_identity};
+use crate::brick::store::format::{DOT_DIR, read_identity};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;

@@ -1,7 +1,7 @@
 //! Makes a volume: every check of every brick first, then a record of what is about to be made, then the
 //! bricks, then the command. What an interrupted or failed create leaves is put away by that record.
 
-use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
 use crate::manager::CommandId;
 use crate::manager::brick_path::{BrickPath, CheckedBrick, check_brick, check_each_other, parse_brick};
 use crate::manager::records::{PendingBrick, PendingCreate, Records};

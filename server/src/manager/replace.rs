@@ -4,13 +4,13 @@
 //! replace: refused? ─▶ the new brick is made on its node, with a record ─▶ ReplaceBrick ─▶ end of the record
 //!            the set fills it and lets it in by itself (`membership::replace`)
 //! reset:   refused? ─▶ an empty disk is made ready for the next incarnation ─▶ RenewBrick ─▶ its node opens it, or first
-//!            sets aside what the brick had there (`brick::lifecycle::renew`)
+//!            sets aside what the brick had there (`brick::store::renew`)
 //! ```
 //!
 //! What is refused is refused before a disk is touched. A record whose end nobody hears of is ended as that of a create. A
 //! disk that was made ready for a reset that never came is taken by the next one.
 
-use crate::brick::records::format::{BrickIdentity, read_identity};
+use crate::brick::store::format::{BrickIdentity, read_identity};
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::brick_path::{BrickPath, check_brick, check_brick_but, parse_brick};
 use crate::manager::create::{make_brick, node_names, undo};

@@ -10,9 +10,10 @@
 //!
 //! Each arrow is durable before the next one, and each start goes on where the last one ended.
 
-use crate::brick::host::world::{AskManager, AskResize, Ways};
 use crate::brick::lifecycle::open::LocalMachine;
+use crate::brick::lifecycle::ways::{AskManager, Ways};
 use crate::brick::set::replication::SetAsk;
+use crate::brick::volume::rebalance::driver::AskResize;
 use crate::config::Config;
 use crate::manager::ca_rotation::{self, staging::Staging};
 use crate::manager::care;

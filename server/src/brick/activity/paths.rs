@@ -4,7 +4,7 @@
 //! Otherwise the brick is searched for that inode, like `find -inum`, for a limited time.
 
 use super::Activity;
-use crate::brick::records::format::DOT_DIR;
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::posix::handle_path;
 use crate::brick::volume::Volume;
 use brickfs_common::ids::{Gfid, SetId};

@@ -40,7 +40,7 @@ pub use served::{Served, Unsettled};
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
-use crate::brick::host::world::Ways;
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};

@@ -2,11 +2,11 @@
 //! two ticks, and extends its clients' leases by that much.
 
 use super::{Served, Shard, lock};
-use crate::brick::lifecycle::slots;
+use crate::brick::lifecycle::{slots, upkeep};
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::{stripes, upkeep};
+use crate::brick::volume::stripes;
 use futures::executor::block_on;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -4,8 +4,8 @@
 //! fails a real request. So a set whose disks all fail while it is idle needs no reset afterwards.
 
 use super::lock;
-use crate::brick::records::format::DOT_DIR;
 use crate::brick::set::replication::status::report_if_emptied;
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};

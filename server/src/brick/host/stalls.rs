@@ -10,7 +10,7 @@
 //! in checks, not read from the clock, so a process that was suspended does not blame its disks.
 
 use super::{Served, lock};
-use crate::brick::host::world::AskManager;
+use crate::brick::lifecycle::ways::AskManager;
 use crate::brick::set::replication::SetAsk;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::NodeId;

@@ -1,10 +1,11 @@
 //! A host with real bricks and no other nodes.
 
-use super::world::Ways;
 use super::{Host, Unsettled, lock};
-use crate::brick::records::format::{BrickIdentity, initialise};
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::Stop;
-use crate::brick::volume::pipeline::{self, Request};
+use crate::brick::store::format::{BrickIdentity, initialise};
+use crate::brick::volume::pipeline;
+use crate::brick::volume::request::Request;
 use crate::brick::volume::tests::{CLIENT, HERE, make, open_volume, ways};
 use crate::brick::volume::{Ran, Volume};
 use crate::workers::EventLoop;
@@ -102,7 +103,7 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     let together = open_volume(1, map.clone(), HERE, &ways);
     run(&together, 1, 1, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).unwrap();
     run(&together, 0, 2, unlink.clone()).unwrap();
-    crate::brick::volume::upkeep::stop(&together);
+    crate::brick::lifecycle::upkeep::stop(&together);
 
     let events = EventLoop::start(None).unwrap();
     let host = start(&events, &map, ways);

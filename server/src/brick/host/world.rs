@@ -1,13 +1,12 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
-use crate::brick::lifecycle::open::{Machine, now};
+use crate::brick::lifecycle::open::now;
+use crate::brick::lifecycle::ways::{AskNode, Ways};
 use crate::brick::records::findings::{self, Finding};
 use crate::brick::set::Stop;
-use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{GrantKey, NodeId, SetId, VolumeId};
@@ -17,38 +16,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// Asks a set of a volume on another node.
-pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
-/// Sends a message to a member of a set on another node. It may be lost.
-pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
-/// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
-pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
-/// Proposes a step of a layout change or a run. The future is true if it was applied.
-pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> BoxFuture<bool> + Send + Sync>;
-
 /// See `World::serves`.
 pub type Serves = Box<dyn Fn(SetId) -> bool + Send + Sync>;
-
-/// The ways from the bricks of this node to others.
-#[derive(Clone)]
-pub struct Ways {
-    /// To sets.
-    pub ask: AskNode,
-    /// To members of the same set.
-    pub tell: TellMember,
-    /// To the manager.
-    pub manager: AskManager,
-    /// To the manager, for layout changes and runs.
-    pub resize: AskResize,
-    /// Where this node notes what it knows of its bricks (`notes`).
-    pub notes: PathBuf,
-    /// To its clocks and disks.
-    pub machine: Arc<dyn Machine>,
-    /// See `World::cluster_version`.
-    pub cluster_version: Arc<AtomicU32>,
-    /// See `World::lock_key`.
-    pub lock_key: Arc<OnceLock<GrantKey>>,
-}
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
 pub struct ThisNode {

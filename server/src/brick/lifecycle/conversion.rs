@@ -15,11 +15,8 @@
 //!
 //! `run` and the node's note stay, so process numbers keep growing and an old copy of the brick is still detected later.
 
-use crate::brick::lifecycle::notes::BrickNote;
 use crate::brick::lifecycle::open::{find_ending, now, void_lost};
-use crate::brick::lifecycle::renew::find_brick;
 use crate::brick::records::effect::{Effect, Note, Outcome, Step};
-use crate::brick::records::format::DOT_DIR;
 use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::set::replication::journal::{LogReading, last_run};
@@ -28,10 +25,13 @@ use crate::brick::set::replication::past;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::set::transactions::scan_record;
 use crate::brick::store::condition::BrickCondition as _;
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::{EffectLog, SEGMENT_BYTES};
+use crate::brick::store::notes::BrickNote;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::disk_error::DiskError;
+use crate::brick::store::renew::find_brick;
 use crate::brick::store::{BrickStore as _, WritableStore};
 use crate::brick::volume::recovery::replay::{make_whole, untold};
 use anyhow::{Context as _, anyhow, ensure};

@@ -1,8 +1,7 @@
-//! Checks, opens, converts and replaces the bricks of this node.
+//! Opens, converts and closes the bricks of a volume, and runs the volume's periodic work.
 
 pub mod conversion;
-pub mod notes;
 pub mod open;
-pub mod renew;
-pub mod requirements;
 pub mod slots;
+pub mod upkeep;
+pub mod ways;

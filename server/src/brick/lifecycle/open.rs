@@ -3,12 +3,9 @@
 //! For each brick: check its identity, read its log, and finish or void what the last process left half done. A replica then
 //! starts its state machine from the log. The store and the clocks come from a `Machine`, so the simulator runs this code too.
 
-use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::conversion::convert;
-use crate::brick::lifecycle::notes::BrickNote;
-use crate::brick::lifecycle::renew::find_brick;
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::records::effect::{Effect, Note, Step};
-use crate::brick::records::format::DOT_DIR;
 use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::set::directories::inherited;
@@ -24,10 +21,13 @@ use crate::brick::set::replication::payload::encode_payload;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::set::transactions::{power_loss, scan_record};
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::log::EffectLog;
+use crate::brick::store::notes::BrickNote;
 use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::store::posix::disk_error::DiskError;
+use crate::brick::store::renew::find_brick;
 use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::recovery::replay;
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
@@ -113,7 +113,7 @@ pub fn open_store(
     find_brick(map, set, member, now)?;
     let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
     check_copy(path)?;
-    crate::brick::records::format::note_layout(path, map)?;
+    crate::brick::store::format::note_layout(path, map)?;
     let disk_error = DiskError::recover(member, notes)?;
     let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());

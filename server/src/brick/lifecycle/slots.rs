@@ -10,19 +10,16 @@
 //! Closing comes first: a process that knows the new epoch would answer for a disk that is not the member's any more (R7).
 //! Opening waits for disks, and comes apart: sets that have lost a member wait for their map.
 
-use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::open::open_set;
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::replication::SetAsk;
 use crate::brick::set::replication::status::is_wiped;
-use crate::brick::volume::replication;
-use crate::brick::volume::{Slot, State, Volume};
+use crate::brick::volume::{Slot, Volume};
+use crate::brick::volume::{TO_OPEN, replication};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::membership::set::{LeaveReason, Standing};
 use brickfs_common::membership::transition::SetChange;
-
-/// Of a slot whose brick nobody has tried to open yet.
-pub const TO_OPEN: &str = "it is about to be opened";
 
 /// Of a slot whose brick was open.
 const WIPED: &str = "its directory was emptied while it was being served";
@@ -170,14 +167,6 @@ pub fn give_up_missing(volume: &Volume, node: NodeId, ways: &Ways) {
         let change = SetChange::RemoveMember { brick, reason: LeaveReason::Lost, successor };
         (ways.manager)(SetAsk { volume: state.map.id, set: set.id, epoch: set.epoch, change });
     }
-}
-
-/// Whether a set that is led here by a client's epoch of it, or by the map, is not led yet. Until then it is not known
-/// which clients are expected (PROTOCOL 16).
-pub fn is_about_to_lead(state: &State, node: NodeId, set: SetId, epoch: u64) -> bool {
-    let Some((map, slot)) = state.map.sets.iter().zip(&state.sets).nth(usize::from(set.0)) else { return false };
-    let is_primary = named(map, node).is_some_and(|(brick, _)| brick == map.primary);
-    epoch > map.epoch || is_primary && matches!(slot, Slot::Open(engine) if !engine.leads())
 }
 
 /// The volume, shared, has opened a brick: its member hears of what has been committed since.

@@ -8,12 +8,14 @@
 
 use crate::brick::records::handover::{HandoverStep, Role};
 use crate::brick::records::meta::Position;
-use crate::brick::store::TouchedAt;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::name::Name;
 use brickfs_common::replicate::key::Key;
 use serde::{Deserialize, Serialize};
+
+/// A place that is nowhere: of a file without a name.
+pub const NOWHERE: Place = Place { parent: [0; 16], name: Vec::new() };
 
 /// A directory entry's place: parent directory and name.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -359,6 +361,26 @@ impl std::fmt::Display for Step {
             Step::Handover(step) => ("hand over", step.gfid().0),
         };
         write!(f, "{what} {}", Gfid(id))
+    }
+}
+
+/// When entries of a directory changed on another set, as its home is told.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TouchedAt {
+    /// The decided time; `None` if nothing changed, and only the number of subdirectories is told.
+    pub time: Option<Timestamp>,
+    /// The home may have been told before, or of later changes since.
+    pub is_late: bool,
+}
+
+impl TouchedAt {
+    /// Nothing changed.
+    pub const NEVER: TouchedAt = TouchedAt { time: None, is_late: true };
+
+    /// The mtime that the directory gets, if any. What comes late is no news once somebody has set the times, or
+    /// entries have changed, after it: an archive's or rsync's times stay (PROTOCOL 28).
+    pub fn mtime_over(&self, ctime: Timestamp, mtime: impl FnOnce() -> Timestamp) -> Option<Timestamp> {
+        self.time.filter(|time| !self.is_late || (*time > ctime && *time > mtime()))
     }
 }
 

@@ -2,7 +2,6 @@
 
 pub mod effect;
 pub mod findings;
-pub mod format;
 pub mod handover;
 pub mod lock_term;
 pub mod meta;

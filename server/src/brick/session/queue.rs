@@ -6,7 +6,7 @@ use super::replies::{Replies, Room};
 use crate::brick::host::{Served, Shard};
 use crate::brick::set::Stop;
 use crate::brick::volume::BoxFuture;
-use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::request::Outcome;
 use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};

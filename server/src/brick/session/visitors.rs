@@ -16,12 +16,8 @@ use std::time::Instant;
 
 /// Sessions of one client at once: a mount has one with each node.
 pub const SESSIONS_MAX: usize = 16;
-/// Mounts of one client that a node knows at once, those included that have been silent for less than a lease.
-pub const MOUNTS_MAX: usize = 32;
 /// Objects that one mount may have open on a node: as many as its greeting can tell of.
 pub const OPENS_MAX: usize = 65_536;
-/// Results that are kept for one mount to ask again for: no more of its calls are under way at once.
-pub const RESULTS_MAX: usize = 16_384;
 /// Sessions that one client may begin in a second, and at once after a pause: each costs a look at the volume.
 const SESSIONS_PER_S: u32 = 20;
 const SESSIONS_AT_ONCE: u32 = 64;

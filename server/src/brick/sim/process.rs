@@ -7,7 +7,7 @@ use super::manager::{self, VersionedMap};
 use super::network::Host;
 use super::scenario::Scenario;
 use super::server::{self, Server};
-use crate::brick::records::format::{BrickIdentity, initialise};
+use crate::brick::store::format::{BrickIdentity, initialise};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{NodeId, SetId};
 use futures::FutureExt as _;

@@ -6,17 +6,20 @@
 
 pub mod condition;
 pub mod files;
+pub mod format;
 pub mod fs;
 pub mod heal;
 pub mod log;
+pub mod notes;
 pub mod posix;
+pub mod renew;
+pub mod requirements;
 mod write;
 pub mod xattrs;
 
 use crate::brick::records::effect::{Claim, Commitment, Effect, Item};
 use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{Meta, Position};
-use crate::brick::set::replication::overwrites::Overwriting;
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -24,7 +27,6 @@ use brickfs_common::replicate::space::{FreeSpace, Growth};
 use condition::BrickCondition;
 use files::FileStore;
 use heal::HealStore;
-use serde::{Deserialize, Serialize};
 pub use write::{WritableFile, WritableStore};
 
 /// Directories that a way up may lead through; a bound for damaged handles, not for users.
@@ -91,26 +93,6 @@ impl Space {
 
 /// Reads all names of a directory; may sleep.
 pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
-
-/// When entries of a directory changed on another set, as its home is told.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TouchedAt {
-    /// The decided time; `None` if nothing changed, and only the number of subdirectories is told.
-    pub time: Option<Timestamp>,
-    /// The home may have been told before, or of later changes since.
-    pub is_late: bool,
-}
-
-impl TouchedAt {
-    /// Nothing changed.
-    pub const NEVER: TouchedAt = TouchedAt { time: None, is_late: true };
-
-    /// The mtime that the directory gets, if any. What comes late is no news once somebody has set the times, or
-    /// entries have changed, after it: an archive's or rsync's times stay (PROTOCOL 28).
-    pub fn mtime_over(&self, ctime: Timestamp, mtime: impl FnOnce() -> Timestamp) -> Option<Timestamp> {
-        self.time.filter(|time| !self.is_late || (*time > ctime && *time > mtime()))
-    }
-}
 
 /// The store of one brick without the means to change its contents, which are in `WritableStore`. Lookups take
 /// `&mut self` because they fill caches.
@@ -232,4 +214,15 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     fn bears(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<bool, Errno> {
         Ok(self.entry(parent, name)?.is_some_and(|meta| meta.gfid == *gfid))
     }
+}
+
+/// What a write does to the data of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Overwriting {
+    /// There are none where it writes.
+    Nothing,
+    /// They are from after the last barrier, as the file is.
+    Young,
+    /// They may be on the disk as they were at the last barrier.
+    Old,
 }

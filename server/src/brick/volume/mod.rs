@@ -5,8 +5,8 @@
 //! answers the same code later.
 //!
 //! `Volume` is only a handle, and `State` only gives access to the sets. Start reading at `pipeline`, which takes a
-//! request to the functions in `namespace`, `data`, `sessions` and `stripes`. `upkeep` starts the background work in
-//! `replication` and `recovery`, and `rebalance` moves objects between sets.
+//! request to the functions in `namespace`, `data`, `sessions` and `stripes`. `lifecycle::upkeep` starts the background
+//! work in `replication` and `recovery`, and `rebalance` moves objects between sets.
 
 pub mod data;
 pub mod namespace;
@@ -17,12 +17,12 @@ pub mod pipeline;
 pub mod rebalance;
 pub mod recovery;
 pub mod replication;
+pub mod request;
 pub mod sessions;
 mod state;
 pub mod stripes;
 #[cfg(test)]
 pub mod tests;
-pub mod upkeep;
 mod world;
 
 use crate::brick::records::effect::Outcome;
@@ -34,8 +34,8 @@ use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 pub use peer_call::{PeerCall, PeerReply};
-pub use pipeline::{Ask, Ran};
-pub use state::{Slot, State};
+pub use request::{Ask, Ran};
+pub use state::{Slot, State, TO_OPEN};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub use world::{BoxFuture, World};

@@ -3,13 +3,12 @@
 
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
-use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place};
+use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place, TouchedAt};
 use crate::brick::records::meta::Position;
 use crate::brick::set::admission::rules::PeerAccess;
 use crate::brick::set::replication::disks::SetDisks;
 use crate::brick::set::transactions::coordinator::TxState;
 use crate::brick::set::transactions::power_loss::Phase;
-use crate::brick::store::TouchedAt;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};

@@ -6,12 +6,10 @@ use super::data::gaps::Gaps;
 use super::data::writeback::Writeback;
 use super::namespace::listing::Snapshots;
 use super::options::Options;
-use super::pipeline::running::RunningRequests;
 use super::rebalance::overflow::Overflow;
 use super::recovery::scan_schedule::ScanSchedule;
 use super::sessions::clients::{Clients, epoch_of};
 use super::sessions::node_locks::NodeLocks;
-use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::admission::space::Room;
 use crate::brick::set::commit::{Change, Results};
@@ -21,6 +19,7 @@ use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::set::transactions::{Context, power_loss};
 use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::request::running::RunningRequests;
 use brickfs_common::attr::Kind;
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
@@ -28,6 +27,9 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use std::sync::Arc;
+
+/// Of a slot whose brick nobody has tried to open yet.
+pub const TO_OPEN: &str = "it is about to be opened";
 
 /// A set of the volume as this node has it.
 pub enum Slot {

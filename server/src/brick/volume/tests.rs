@@ -1,15 +1,17 @@
 //! A volume with one set, of two copies or of one, of which the first is here, and nobody around it.
 
-use super::pipeline::{self, Outcome, Request, hold_until_replicated};
+use super::pipeline::{self, hold_until_replicated};
 use super::{BoxFuture, PeerCall, PeerReply, Volume};
-use crate::brick::host::world::{ThisNode, Ways};
+use crate::brick::host::world::ThisNode;
 use crate::brick::lifecycle::open;
 use crate::brick::lifecycle::slots;
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
-use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::set::Stop;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::volume::replication;
+use crate::brick::volume::request::{Outcome, Request};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;

@@ -7,7 +7,7 @@
 use super::line::{self, Frame};
 use super::protocol::version_of_message;
 use super::{Asking, Peers, lock};
-use crate::brick::host::world::TellMember;
+use crate::brick::lifecycle::ways::TellMember;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::payload::{decode_message, encode_message};
 use crate::security::accept::Connection;

@@ -2,7 +2,7 @@
 //! where no answer comes nobody knows. The transactions between sets are made for that.
 
 use crate::brick::host::Host;
-use crate::brick::host::world::AskNode;
+use crate::brick::lifecycle::ways::AskNode;
 use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::peers::Peers;

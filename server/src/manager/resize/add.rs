@@ -9,7 +9,7 @@
 
 use super::checks::{self, disk_at};
 use super::{check_replica, command_for};
-use crate::brick::records::format::BrickIdentity;
+use crate::brick::store::format::BrickIdentity;
 use crate::manager::brick_path::{BrickPath, check_brick};
 use crate::manager::create::{Site, make_brick, place_bricks, undo};
 use crate::manager::node::now_ms;

@@ -1,8 +1,8 @@
 //! The checks before a volume is resized that need an answer from its bricks: whether the sets are up, whether an old
 //! mount is connected, and which file systems the bricks use.
 
-use crate::brick::records::format::read_identity;
 use crate::brick::set::Stop;
+use crate::brick::store::format::read_identity;
 use crate::manager::{BrickOrder, Manager};
 use anyhow::{anyhow, bail};
 use brickfs_common::cluster::elastic::RunState;

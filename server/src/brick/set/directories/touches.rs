@@ -1,10 +1,9 @@
 //! The changes of entries that this set has yet to report to the directories' homes, which keep the times and link
 //! counts. Each directory has at most one report in flight, so that subdirectory counts arrive in order.
 
-use crate::brick::records::effect::{Effect, Step};
+use crate::brick::records::effect::{Effect, Step, TouchedAt};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::{SetEngine, Stop};
-use crate::brick::store::TouchedAt;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::{BTreeMap, HashSet};

@@ -4,12 +4,12 @@
 use super::older::OlderCopy;
 use super::shard::{Event, Shard, ShardState};
 use super::{Replica, Replicas as _, actions, disks, durability, flush, past};
-use crate::brick::records::format::DOT_DIR;
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 use crate::brick::set::transactions;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
+use crate::brick::store::format::DOT_DIR;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::message::Message;

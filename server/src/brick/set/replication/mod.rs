@@ -56,9 +56,9 @@ mod tests;
 pub mod torn;
 mod written;
 
-use crate::brick::lifecycle::notes::BrickNote;
 use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
+use crate::brick::store::notes::BrickNote;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;

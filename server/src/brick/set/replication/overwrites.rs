@@ -22,17 +22,6 @@ const BLOCK_BYTES: u64 = 4_096;
 /// Stands for any file.
 const ANY: Gfid = Gfid([0; 16]);
 
-/// What a write does to the data of a file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Overwriting {
-    /// There are none where it writes.
-    Nothing,
-    /// They are from after the last barrier, as the file is.
-    Young,
-    /// They may be on the disk as they were at the last barrier.
-    Old,
-}
-
 struct File {
     /// In which stretch between barriers it was written last.
     written: u64,

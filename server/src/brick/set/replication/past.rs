@@ -6,10 +6,10 @@
 //!   20 number of bricks in sync or catching up then    24 their ids   crc32c of all that
 //! ```
 
-use crate::brick::lifecycle::renew::find_brick;
-use crate::brick::records::format::{BrickIdentity, DOT_DIR, read_identity};
 use crate::brick::set::replication::journal::last_run;
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, read_identity};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::renew::find_brick;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};

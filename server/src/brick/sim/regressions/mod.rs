@@ -8,9 +8,9 @@ mod restarts;
 
 use super::manager::BLOCK_BYTES;
 use super::script::*;
+use crate::brick::lifecycle::upkeep;
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::volume::stripes::pieces::Action;
-use crate::brick::volume::upkeep;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::replicate::message::{Message, ToMember};
 

@@ -12,10 +12,9 @@ use super::{
 use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
-use crate::brick::set::replication::overwrites::Overwriting;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, Stat};
-use crate::brick::store::{BrickStore, PendingPart, Space, WritableFile, WritableStore};
+use crate::brick::store::{BrickStore, Overwriting, PendingPart, Space, WritableFile, WritableStore};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};

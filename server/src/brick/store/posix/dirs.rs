@@ -146,7 +146,7 @@ pub fn limbo_gfid() -> Gfid {
 mod tests {
     use super::*;
     use crate::brick::records::effect::{CopyOf, Stamp, Step};
-    use crate::brick::records::format::DOT_DIR;
+    use crate::brick::store::format::DOT_DIR;
     use crate::brick::store::posix::mount_record::tests::{open, scratch};
     use brickfs_common::ids::SetId;
 

@@ -7,7 +7,7 @@
 //! The marker is an empty file. It is stored in the node's state directory and on the brick, because either disk may refuse.
 
 use super::mount_record;
-use crate::brick::records::format::DOT_DIR;
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use anyhow::Context as _;
 use brickfs_common::cluster::map::MemberMap;

@@ -1,6 +1,6 @@
 //! Knows whether a brick's cluster has reached version 7, and records that in the brick's format.
 
-use crate::brick::records::format::{has_cluster_7, note_cluster_7};
+use crate::brick::store::format::{has_cluster_7, note_cluster_7};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;

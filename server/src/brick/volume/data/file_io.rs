@@ -2,20 +2,18 @@
 
 use super::writeback;
 use crate::brick::records::effect::{Outcome, Step};
-use crate::brick::set::admission::rules::change_counters::change_stamp;
 use crate::brick::set::commit::Change;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::files::DataFile;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::namespace::make;
-use crate::brick::volume::pipeline::Progress;
+use crate::brick::volume::request::Progress;
 use crate::brick::volume::sessions::orphans;
 use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
-use brickfs_common::ids::ClientId;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -62,14 +60,6 @@ pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: 
     }
     state.clients.count_open(ask.asker.client, object.gfid, object.home, 1);
     FopReply { descriptor, opened: true, ..found }
-}
-
-/// A reply about a file of this node, with `FopReply::others`.
-pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopReply {
-    let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
-    let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
-    let Some(engine) = state.brick(attr.home) else { return reply };
-    FopReply { others: change_stamp(engine, client, &attr.gfid, epoch), ..reply }
 }
 
 /// Whether all of a file may be the answer to its open.

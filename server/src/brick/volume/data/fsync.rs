@@ -7,7 +7,8 @@
 
 use crate::brick::set::Stop;
 use crate::brick::set::replication::durability::{self, Fsync, Pending};
-use crate::brick::volume::pipeline::{self, Outcome, Progress, Ran, Request, hold_until_replicated};
+use crate::brick::volume::pipeline::{self, hold_until_replicated};
+use crate::brick::volume::request::{Outcome, Progress, Ran, Request};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, State, Volume, done};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;

@@ -1,9 +1,9 @@
 //! The rights that a POSIX access ACL gives to a user of a `--squash-root` client. The server knows the groups of nobody, and
 //! of other users only that they are not in root's group. See "ACCESS CHECK ALGORITHM" in acl(5).
 
-use crate::brick::session::access::NOBODY;
 use crate::brick::store::BrickStore;
 use crate::brick::volume::PeerReply;
+use crate::brick::volume::namespace::permissions::NOBODY;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 

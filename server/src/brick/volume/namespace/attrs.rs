@@ -8,12 +8,12 @@ use crate::brick::set::directories::inherited::DEFAULT_ACL;
 use crate::brick::set::replication::capacity::check_xattr_total;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::xattrs;
-use crate::brick::volume::data::file_io::FILE_SIZE_MAX;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
+use brickfs_common::stripes::FILE_BYTES_MAX;
 use bytes::Bytes;
 
 const XATTR_CREATE: u32 = 1;
@@ -98,7 +98,7 @@ pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr
             Kind::Directory => return Err(Errno::EISDIR.into()),
             _ => return Err(Errno::EINVAL.into()),
         }
-        if size > FILE_SIZE_MAX {
+        if size > FILE_BYTES_MAX {
             return Err(Errno::EFBIG.into());
         }
         if set.kill_suidgid && perm.is_none() {

@@ -3,11 +3,10 @@
 
 use super::lookup;
 use super::transaction::ATTEMPTS_MAX;
-use crate::brick::records::effect::{Effect, Place};
+use crate::brick::records::effect::{Effect, Place, TouchedAt};
 use crate::brick::set::Stop;
 use crate::brick::set::directories::touches;
 use crate::brick::set::directories::touches::{Report, touched};
-use crate::brick::store::TouchedAt;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;

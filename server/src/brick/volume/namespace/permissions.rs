@@ -9,7 +9,6 @@
 
 use super::lookup::Seen;
 use super::{acl_rights, lookup};
-use crate::brick::session::access::NOBODY;
 use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply, Volume};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime};
@@ -17,6 +16,9 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
+
+/// Who root is for the volume where a client's root is nobody.
+pub const NOBODY: u32 = 65_534;
 
 const READ: u32 = 4;
 const WRITE: u32 = 2;

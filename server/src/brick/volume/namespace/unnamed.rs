@@ -3,11 +3,10 @@
 
 use super::make::{Order, choose_object};
 use super::{attrs, directories};
-use crate::brick::records::effect::{Place, Rest, Step};
+use crate::brick::records::effect::{NOWHERE, Place, Rest, Step};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::rebalance::overflow;
-use crate::brick::volume::recovery::scan::NOWHERE;
 use crate::brick::volume::{Ran, State, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;

@@ -1,7 +1,6 @@
 //! The first stage of the pipeline, in one section under the volume's lock. The request's set admits, parks or refuses it
 //! (`set::admission`). Then the session and the request's number are checked (PROTOCOL 10, 13; R2).
 
-use super::{Ran, Request};
 use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::admission::rules::Call;
 use crate::brick::set::admission::{Denied, Ticket};
@@ -11,6 +10,7 @@ use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check;
+use crate::brick::volume::request::{Ran, Request};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;

@@ -13,28 +13,24 @@
 
 pub mod admission;
 mod operations;
-mod outcome;
-mod request;
-pub mod running;
 
 use super::data::fsync;
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::read_check;
+use super::request::{Outcome, Progress, Ran, Request, from_reply, to_reply};
 use crate::brick::set::admission::{Denied, Ticket};
 use crate::brick::set::replication::shard::Shard as _;
 use crate::brick::set::replication::{driver, replies};
 use crate::brick::set::{Retry, SetEngine, Stop};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
-use crate::brick::volume::Volume;
 use crate::brick::volume::stripes::route::{self, Verdict};
+use crate::brick::volume::{BoxFuture, Volume};
 use admission::{Admission, Standing};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
-pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply};
-pub use request::{Ask, Request};
 use tokio::time::Instant;
 
 /// Runs a request as far as it can go without waiting.
@@ -57,6 +53,10 @@ pub fn refuse(request: Request, refusal: Stop) -> Outcome {
     reply(&request, with_loss(&request, progress))
 }
 
+fn run_to_end(request: Request) -> BoxFuture<Ran> {
+    Box::pin(async move { finish(&request.volume, run(&request)).await })
+}
+
 /// All stages except `reply`.
 pub fn run(request: &Request) -> Progress {
     match attempt(request, None) {
@@ -77,7 +77,7 @@ fn attempt(request: &Request, mut turn: Option<Ticket>) -> Result<Progress, Tick
     let progress = match admission::admit(request, &mut turn) {
         Ok(Admission::Run(standing)) => replicate(request, route(request, without_sync(request.fop.clone()), standing)),
         Ok(Admission::CompareFirst(part)) => {
-            Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part)))
+            Outcome::Waiting(Box::pin(read_check::run_compared(request.clone(), part, run_to_end)))
         }
         Err(Denied::Refused(stop)) => Outcome::Reply(Err(stop)),
         Err(Denied::Parked(ticket)) => return Err(ticket),

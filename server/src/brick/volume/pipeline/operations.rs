@@ -1,11 +1,12 @@
 //! The execute stage of the pipeline: maps each operation of the protocol to the function that performs it.
 
-use super::{Ask, Progress, Ran, Request, finish, from_reply, running};
+use super::finish;
 use crate::brick::records::effect::Outcome as StoredResult;
 use crate::brick::set::Retry;
 use crate::brick::volume::data::ranges::Span;
 use crate::brick::volume::data::{disks, file_io, fsync, ranges, truncation};
 use crate::brick::volume::namespace::{attrs, inheritance, link, listing, lookup, make, remove, rename};
+use crate::brick::volume::request::{Ask, Progress, Ran, Request, from_reply, running, with_others};
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::stripes::route;
 use crate::brick::volume::{Volume, done};
@@ -52,12 +53,13 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
     }
     let mut state = volume.lock();
     let result = match fop {
-        Fop::GetAttr { object } => attrs::get_attr(&mut state, request, *object)
-            .map(|reply| file_io::with_others(&mut state, asker.client, reply)),
+        Fop::GetAttr { object } => {
+            attrs::get_attr(&mut state, request, *object).map(|reply| with_others(&mut state, asker.client, reply))
+        }
         Fop::ReadLink { object } => attrs::read_link(&mut state, request, *object),
         Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
             let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
-            let opened = opened.map(|reply| file_io::with_others(&mut state, asker.client, reply));
+            let opened = opened.map(|reply| with_others(&mut state, asker.client, reply));
             opened.map(|reply| if *wants_content { file_io::with_content(&mut state, ask, reply) } else { reply })
         }
         Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
@@ -89,7 +91,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
             let found = lookup::lookup(volume, ask, parent, &name).await?;
             let mut state = volume.lock();
             let reply = file_io::open_found(&mut state, &ask, found, wants_content);
-            let reply = if reply.opened { file_io::with_others(&mut state, ask.asker.client, reply) } else { reply };
+            let reply = if reply.opened { with_others(&mut state, ask.asker.client, reply) } else { reply };
             Ok(if wants_content && reply.opened { file_io::with_content(&mut state, &ask, reply) } else { reply })
         }
         Fop::SetXattr { object, name, value, flags } => {
@@ -103,7 +105,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
             let made = run_names(volume, ask, make).await?;
             let mut state = volume.lock();
             let is_here = made.attr.as_ref().is_some_and(|attr| state.is_here(attr.home));
-            Ok(if is_here { file_io::with_others(&mut state, ask.asker.client, made) } else { made })
+            Ok(if is_here { with_others(&mut state, ask.asker.client, made) } else { made })
         }
         other => run_names(volume, ask, other).await,
     }

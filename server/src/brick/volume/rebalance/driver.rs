@@ -4,21 +4,23 @@
 use super::calls::{Call, Reply};
 use super::worker::{Pace, Worked, Worker};
 use super::{Site, arrival, ask, holders, is_upgraded, steps};
-use crate::brick::host::world::AskResize;
 use crate::brick::set::Stop;
-use crate::brick::volume::Volume;
 use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::{BoxFuture, Volume};
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::elastic::{Report, RunState};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::volume_spec;
 use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Proposes a step of a layout change or a run. The future is true if it was applied.
+pub type AskResize = Arc<dyn Fn(VolumeId, ResizeAction) -> BoxFuture<bool> + Send + Sync>;
 
 /// The name of the jobs' threads.
 const THREAD: &str = "brick-resize";

@@ -7,11 +7,10 @@
 
 use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
-use crate::brick::records::effect::{Claim, Old, Place, Step};
+use crate::brick::records::effect::{Claim, NOWHERE, Old, Place, Step, TouchedAt};
 use crate::brick::records::meta::Meta;
 use crate::brick::set::transactions::{outcome, participant, power_loss};
 use crate::brick::set::{Repair, SetEngine, Stop};
-use crate::brick::store::TouchedAt;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{inheritance, lookup};
 use crate::brick::volume::rebalance::calls::Call;
@@ -29,8 +28,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const PASSES_MAX: usize = 6;
 /// What is looked at again by itself because it was held; with more of them everything is.
 const LEFT_MAX: usize = 4_096;
-/// A place that is nowhere: of a file without a name.
-pub const NOWHERE: Place = Place { parent: [0; 16], name: Vec::new() };
 
 /// What looking through has come to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

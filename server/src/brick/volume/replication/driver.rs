@@ -1,6 +1,5 @@
 //! Passes messages and maps to the sets of a shard, and gives their replication what it needs (`set::replication::shard`).
 
-use crate::brick::lifecycle::slots::TO_OPEN;
 use crate::brick::records::effect::{Effect, Step};
 use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::replication::driver::{self, RolledBack};
@@ -14,7 +13,7 @@ use crate::brick::volume::recovery::replay::{healed_directories, untold};
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::sessions::clients::Clients;
 use crate::brick::volume::sessions::locks;
-use crate::brick::volume::{Slot, State, Volume};
+use crate::brick::volume::{Slot, State, TO_OPEN, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{BrickId, ClientId, SetId};

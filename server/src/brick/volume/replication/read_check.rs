@@ -2,8 +2,8 @@
 //! they are answered with the compared data.
 
 use crate::brick::set::replication::read_check::{PART_BYTES_MAX, Part, compare_part};
-use crate::brick::volume::State;
-use crate::brick::volume::pipeline::{self, Ran, Request, from_reply, to_reply};
+use crate::brick::volume::request::{Ran, Request, from_reply, to_reply};
+use crate::brick::volume::{BoxFuture, State};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop};
 use brickfs_common::volume_spec::ReadCheck;
@@ -33,7 +33,7 @@ pub fn to_compare(state: &State, request: &Request) -> Option<Part> {
 }
 
 /// Answers a call once what it reads is the same on all members, or known to be right here.
-pub async fn run_compared(request: Request, part: Part) -> Ran {
+pub async fn run_compared(request: Request, part: Part, run: fn(Request) -> BoxFuture<Ran>) -> Ran {
     let (volume, set) = (request.volume.clone(), request.set());
     let found = compare_part(&volume, set, part).await?;
     let seeks = match &request.fop {
@@ -41,7 +41,7 @@ pub async fn run_compared(request: Request, part: Part) -> Ran {
         _ => None,
     };
     let request = Request { is_compared: true, ..request };
-    let mut reply = to_reply(request.number(), pipeline::finish(&volume, pipeline::run(&request)).await);
+    let mut reply = to_reply(request.number(), run(request.clone()).await);
     if let Some((file, data)) = found.file {
         reply.result = match (reply.result, seeks) {
             // Not what is here now, which a hand may have changed since.

@@ -5,7 +5,6 @@ use super::lock_terms::LockTerms;
 use super::lost_writes::LostWrites;
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
-use crate::brick::session::visitors::{self, MOUNTS_MAX};
 use crate::brick::set::transactions::OpenObjects;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
@@ -16,6 +15,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Mounts of one remote client that a node knows at once, including those that have been silent for less than a lease.
+const MOUNTS_MAX: usize = 32;
+/// Stored results for one remote mount, which has no more calls in flight.
+const REMOTE_RESULTS_MAX: usize = 16_384;
 
 /// How long results are kept of a client that is not heard here. Its calls wait for longer than its lease lasts; or it is
 /// heard where another member leads, and asks again here once that one is lost.
@@ -416,7 +420,7 @@ impl Clients {
         } else {
             let kept = Kept { set, position: effect.position, outcome: effect.outcome.clone() };
             client.results.insert(effect.request, kept);
-            let results_max = if client.owner.is_some() { visitors::RESULTS_MAX } else { RESULTS_MAX };
+            let results_max = if client.owner.is_some() { REMOTE_RESULTS_MAX } else { RESULTS_MAX };
             if client.results.len() > results_max {
                 client.results.pop_first();
             }

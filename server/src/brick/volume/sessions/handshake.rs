@@ -3,9 +3,8 @@
 use super::clients::epoch_of;
 use super::reclaims::{self, Reclaim};
 use super::{lock_terms, locks, orphans};
-use crate::brick::lifecycle::slots;
 use crate::brick::volume::rebalance::holders;
-use crate::brick::volume::{State, Volume, stripes};
+use crate::brick::volume::{Slot, State, Volume, stripes};
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use std::collections::HashSet;
@@ -29,7 +28,7 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId
         let epoch_of = |set: SetId| hello.epochs.get(usize::from(set.0)).copied().unwrap_or(0);
         let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
         let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
-        if locked.map(|(object, _)| object.home).any(|set| slots::is_about_to_lead(&state, node, set, epoch_of(set))) {
+        if locked.map(|(object, _)| object.home).any(|set| is_about_to_lead(&state, node, set, epoch_of(set))) {
             return Err("this node is becoming the primary of a set in which the client holds locks".to_owned());
         }
         return Ok(Accepted { locks_lost: true, ..accepted });
@@ -129,4 +128,12 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>, recla
     for (gfid, home) in closed {
         orphans::delete_if_orphan(state, ObjectRef { gfid, home });
     }
+}
+
+/// Whether a set that is led here by a client's epoch of it, or by the map, is not led yet. Until then it is not known
+/// which clients are expected (PROTOCOL 16).
+fn is_about_to_lead(state: &State, node: NodeId, set: SetId, epoch: u64) -> bool {
+    let Some((map, slot)) = state.map.sets.iter().zip(&state.sets).nth(usize::from(set.0)) else { return false };
+    let is_primary = map.member_on(node).is_some_and(|member| member.brick == map.primary);
+    epoch > map.epoch || is_primary && matches!(slot, Slot::Open(engine) if !engine.leads())
 }

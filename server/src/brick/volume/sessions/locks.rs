@@ -3,8 +3,7 @@
 use super::lock_table::{Asked, LockOwner, Wanted};
 use super::{lock_terms, reclaims};
 use crate::brick::set::Stop;
-use crate::brick::volume::data::file_io;
-use crate::brick::volume::pipeline::Outcome;
+use crate::brick::volume::request::{Outcome, with_others};
 use crate::brick::volume::stripes::fencing;
 use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::errno::Errno;
@@ -114,7 +113,7 @@ fn locked(state: &mut State, request: u64, asking: Asking, result: Result<(), St
             let proof = kind.and_then(|_| reclaims::prove(state, object, owner, range));
             let result = Ok(proof.map_or(Answer::Done, |proof| Answer::Data(proof.encode())));
             let attr = state.attr_at_home(object).ok();
-            file_io::with_others(state, owner.client, FopReply { result, attr, ..done(request) })
+            with_others(state, owner.client, FopReply { result, attr, ..done(request) })
         }
         Err(errno) => errno.reply(request),
     }

@@ -10,7 +10,7 @@ use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::stripes::is_resizing;
 use crate::brick::store::files::Allocation;
 use crate::brick::volume::data::file_io;
-use crate::brick::volume::pipeline::{Outcome, Progress, running};
+use crate::brick::volume::request::{Outcome, Progress, running};
 use crate::brick::volume::{Ask, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;

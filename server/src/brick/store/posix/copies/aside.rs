@@ -1,7 +1,7 @@
 //! What a hand has put into a brick, or robbed of its record, out of the way of a heal: kept in `.brickfs/aside`, never deleted.
 
 use super::PosixStore;
-use crate::brick::records::format::DOT_DIR;
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::{ReadError, errno, handle_path, open_dir, proc_path};

@@ -2,9 +2,9 @@
 
 use crate::brick::records::effect::Effect;
 use crate::brick::records::effect::Step;
-use crate::brick::records::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::WritableStore as _;
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
 use brickfs_common::attr::Timestamp;

@@ -14,9 +14,7 @@
 //! .brickfs-next-<brick>, whole, `format` last ─▶ everything into its `former` ─▶ `.brickfs` too ─▶ it becomes `.brickfs`
 //! ```
 
-use crate::brick::records::format::{
-    BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format,
-};
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format};
 use crate::brick::store::fs::{self, File};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
@@ -110,7 +108,7 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::records::format::initialise;
+    use crate::brick::store::format::initialise;
     use brickfs_common::ids::{ClusterId, NodeId, SetId, VolumeId};
     use brickfs_common::layout::generation::Layout;
     use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,11 @@
 //! The states and the results of a request in the pipeline, and their encoding in replies.
 
 use crate::brick::set::Stop;
-use crate::brick::volume::BoxFuture;
+use crate::brick::set::admission::rules::change_counters::change_stamp;
+use crate::brick::volume::{BoxFuture, State};
+use brickfs_common::attr::Kind;
 use brickfs_common::fop::FopReply;
+use brickfs_common::ids::ClientId;
 
 /// The result of an operation. A reply can hold an error too, where it comes with attributes.
 pub type Ran = Result<FopReply, Stop>;
@@ -55,4 +58,12 @@ impl From<Ran> for Progress {
     fn from(ran: Ran) -> Progress {
         Outcome::Reply(ran)
     }
+}
+
+/// A reply about a file of this node, with `FopReply::others`.
+pub fn with_others(state: &mut State, client: ClientId, reply: FopReply) -> FopReply {
+    let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) else { return reply };
+    let epoch = state.map.sets.get(usize::from(attr.home.0)).map(|set| set.epoch);
+    let Some(engine) = state.brick(attr.home) else { return reply };
+    FopReply { others: change_stamp(engine, client, &attr.gfid, epoch), ..reply }
 }

@@ -2,15 +2,15 @@
 //! on timers and the simulator on its own schedule, as they do `recovery::transactions::pass_barriers`,
 //! `recovery::transactions::settle_unfinished`, `stripes::reaper::run` and `rebalance::driver::tick`.
 
-use super::{Slot, State, Volume};
-use crate::brick::host::world::Ways;
 use crate::brick::lifecycle::slots;
 use crate::brick::lifecycle::slots::tell_map;
-use crate::brick::records::format::note_layout;
+use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::replication::{disks, driver, durability};
+use crate::brick::store::format::note_layout;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
 use crate::brick::volume::sessions::{locks, orphans};
+use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;

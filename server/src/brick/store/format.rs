@@ -162,7 +162,7 @@ pub fn make_dot_dir(dot: &Path) -> anyhow::Result<()> {
     for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
         fs::create_dir(dot.join(name))?;
     }
-    crate::brick::lifecycle::requirements::check(&dot.join("tmp"))?;
+    crate::brick::store::requirements::check(&dot.join("tmp"))?;
     EffectLog::create(&dot.join("log"))
 }
 

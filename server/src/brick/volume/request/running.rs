@@ -1,7 +1,7 @@
 //! Requests that wait for other sets. A duplicate of one must not run beside it, so it waits for the same result.
 
-use super::{Outcome, Progress, Ran, from_reply};
 use crate::brick::set::Asker;
+use crate::brick::volume::request::{Outcome, Progress, Ran, from_reply};
 use crate::brick::volume::{BoxFuture, Volume};
 use brickfs_common::ids::ClientId;
 use std::collections::HashMap;

@@ -1,9 +1,13 @@
-//! The context of one request, which every stage of the pipeline gets.
+//! A request, its states and its results: what the pipeline shares with the operations that it calls.
+
+mod outcome;
+pub mod running;
 
 use crate::brick::set::Asker;
 use crate::brick::volume::Volume;
 use brickfs_common::fop::{CallHeader, Fop};
 use brickfs_common::ids::{ClientId, SetId};
+pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply, with_others};
 
 /// A client's request.
 #[derive(Clone)]

@@ -1,0 +1,41 @@
+//! What the host supplies to the bricks that it opens: routes to other nodes and to the manager, clocks and disks.
+
+use crate::brick::lifecycle::open::Machine;
+use crate::brick::set::Stop;
+use crate::brick::set::replication::{MemberMessage, SetAsk};
+use crate::brick::volume::rebalance::driver::AskResize;
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
+use brickfs_common::ids::{GrantKey, NodeId, SetId, VolumeId};
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
+
+/// Asks a set of a volume on another node.
+pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
+
+/// Sends a message to a member of a set on another node. It may be lost.
+pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
+
+/// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
+pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
+
+/// The ways from the bricks of this node to others.
+#[derive(Clone)]
+pub struct Ways {
+    /// To sets.
+    pub ask: AskNode,
+    /// To members of the same set.
+    pub tell: TellMember,
+    /// To the manager.
+    pub manager: AskManager,
+    /// To the manager, for layout changes and runs.
+    pub resize: AskResize,
+    /// Where this node notes what it knows of its bricks (`notes`).
+    pub notes: PathBuf,
+    /// To its clocks and disks.
+    pub machine: Arc<dyn Machine>,
+    /// See `World::cluster_version`.
+    pub cluster_version: Arc<AtomicU32>,
+    /// See `World::lock_key`.
+    pub lock_key: Arc<OnceLock<GrantKey>>,
+}
