@@ -8,6 +8,7 @@ use crate::brick::set::{Asker, Stop};
 use crate::brick::store::files::DataFile;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::namespace::make;
+use crate::brick::volume::options::Options;
 use crate::brick::volume::request::Progress;
 use crate::brick::volume::sessions::orphans;
 use crate::brick::volume::{Ask, State, done};
@@ -50,7 +51,7 @@ pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: 
         return found;
     }
     // A small file's bytes may go by a ring, which a descriptor cannot.
-    let is_sent_whole = wants_content && file.is_some_and(|attr| may_send_whole(state, ask, attr));
+    let is_sent_whole = wants_content && file.is_some_and(|attr| may_send_whole(&state.options, ask, attr));
     let descriptor = if is_sent_whole { None } else { descriptor(state, object) };
     // Without it the client reads through this node, which keeps the file open for that.
     let can_open = descriptor.is_some()
@@ -63,16 +64,16 @@ pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: 
 }
 
 /// Whether all of a file may be the answer to its open.
-fn may_send_whole(state: &State, ask: &Ask, attr: &Attr) -> bool {
+fn may_send_whole(options: &Options, ask: &Ask, attr: &Attr) -> bool {
     // Else each read is to be compared, or to be counted.
-    let is_plain = state.options.read_check == ReadCheck::Off && state.options.atime != Atime::Strict;
+    let is_plain = options.read_check == ReadCheck::Off && options.atime != Atime::Strict;
     // The reply waits for the set that was asked, and for no other one (R5, R10).
     is_plain && attr.home == ask.set && (1..=u64::from(CONTENT_MAX_BYTES)).contains(&attr.size)
 }
 
 /// The reply to an open, with all of the file if that is small and in the page cache.
 pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
-    let is_fit = |attr: &&Attr| reply.descriptor.is_none() && may_send_whole(state, ask, attr);
+    let is_fit = |attr: &&Attr| reply.descriptor.is_none() && may_send_whole(&state.options, ask, attr);
     let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
         let file = state.set(attr.home).ok()?.store().open_file(&attr.gfid).ok()?;
         // A lookup may have waited since it saw the size; one byte more shows a file that has grown.

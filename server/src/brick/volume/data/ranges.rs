@@ -8,6 +8,7 @@ use super::file_io::FILE_SIZE_MAX;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::commit::{Change, Content};
+use crate::brick::store::BrickStore;
 use crate::brick::store::files::{Allocation, OpenFile};
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -130,11 +131,17 @@ fn copy_logged(state: &mut State, ask: &Ask, target: Span, source: Span, length:
     Ok(effect.outcome.written.map_or(length, |(count, _)| count))
 }
 
-pub fn seek(state: &mut State, request: u64, object: ObjectRef, offset: u64, whence: i32) -> Result<FopReply, Stop> {
+pub fn seek(
+    store: &mut dyn BrickStore,
+    request: u64,
+    object: ObjectRef,
+    offset: u64,
+    whence: i32,
+) -> Result<FopReply, Stop> {
     // Beyond what lseek(2) takes there is nothing.
     if i64::try_from(offset).is_err() {
         return Err(Errno::ENXIO.into());
     }
-    let found = state.set(object.home)?.store().seek_in(&object.gfid, offset, whence)?;
+    let found = store.seek_in(&object.gfid, offset, whence)?;
     Ok(FopReply { result: Ok(Answer::Offset(found)), ..done(request) })
 }

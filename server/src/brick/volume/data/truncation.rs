@@ -10,6 +10,7 @@
 use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
 use crate::brick::set::commit::Change;
+use crate::brick::store::BrickStore;
 use crate::brick::volume::namespace::attrs::check_owner;
 use crate::brick::volume::{Ask, State, Volume, replication};
 use brickfs_common::attr::{Kind, without_suidgid};
@@ -48,7 +49,7 @@ pub fn long_truncation(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Truncati
         return None;
     }
     let truncation = Truncation { object, size, drops_suidgid };
-    next_size(&mut state, truncation).ok()?.map(|_| truncation)
+    next_size(state.set(truncation.object.home).ok()?.store(), truncation).ok()?.map(|_| truncation)
 }
 
 /// Shortens the file until the request itself has little left to free. An error means that the request must not run.
@@ -71,8 +72,8 @@ pub async fn shrink(volume: &Volume, ask: &Ask, truncation: Truncation) -> Resul
     Ok(())
 }
 
-fn next_size(state: &mut State, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Stop> {
-    Ok(state.set(object.home)?.store().next_truncation(&object.gfid, size)?)
+fn next_size(store: &mut dyn BrickStore, Truncation { object, size, .. }: Truncation) -> Result<Option<u64>, Stop> {
+    Ok(store.next_truncation(&object.gfid, size)?)
 }
 
 /// Commits some steps. Returns false if no more are needed.
@@ -92,7 +93,7 @@ fn shrink_for_a_turn(state: &mut State, ask: &Ask, truncation: Truncation) -> Re
 /// Commits one step. Returns false if none was needed.
 fn shrink_once(state: &mut State, ask: &Ask, truncation: Truncation) -> Result<bool, Stop> {
     let object = truncation.object;
-    let Some(size) = next_size(state, truncation)? else { return Ok(false) };
+    let Some(size) = next_size(state.set(truncation.object.home)?.store(), truncation)? else { return Ok(false) };
     let perm = without_suidgid(state.attr_at_home(object)?.perm).filter(|_| truncation.drops_suidgid);
     let (gfid, time) = (object.gfid.0, state.now());
     let step = Step::SetAttr { gfid, perm, uid: None, gid: None, size: Some(size), atime: None, mtime: Some(time) };

@@ -7,7 +7,7 @@ use crate::brick::set::directories::inherited;
 use crate::brick::set::directories::inherited::DEFAULT_ACL;
 use crate::brick::set::replication::capacity::check_xattr_total;
 use crate::brick::set::{Asker, Stop};
-use crate::brick::store::xattrs;
+use crate::brick::store::{BrickStore, xattrs};
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
@@ -128,8 +128,8 @@ pub fn get_attr(state: &mut State, request: u64, object: ObjectRef) -> Result<Fo
     Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(request) })
 }
 
-pub fn read_link(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
-    let target = state.set(object.home)?.store().read_link(&object.gfid)?;
+pub fn read_link(store: &mut dyn BrickStore, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
+    let target = store.read_link(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(target))), ..done(request) })
 }
 
@@ -176,19 +176,19 @@ pub fn set_xattr(
     Ok(FopReply { attr: Some(state.attr_at_home(object)?), ..done(asker.request) })
 }
 
-pub fn get_xattr(state: &mut State, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Stop> {
+pub fn get_xattr(store: &mut dyn BrickStore, request: u64, object: ObjectRef, name: &Bytes) -> Result<FopReply, Stop> {
     if name.starts_with(RESERVED_XATTR_PREFIX) || xattrs::is_xfs_acl(name) {
         return Err(Errno::ENODATA.into());
     }
     if xattrs::is_private(name) {
         return Err(Errno::EOPNOTSUPP.into());
     }
-    let value = state.set(object.home)?.store().xattr(&object.gfid, name)?;
+    let value = store.xattr(&object.gfid, name)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(value))), ..done(request) })
 }
 
-pub fn list_xattr(state: &mut State, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
-    let names = state.set(object.home)?.store().xattr_names(&object.gfid)?;
+pub fn list_xattr(store: &mut dyn BrickStore, request: u64, object: ObjectRef) -> Result<FopReply, Stop> {
+    let names = store.xattr_names(&object.gfid)?;
     Ok(FopReply { result: Ok(Answer::Data(Bytes::from(names))), ..done(request) })
 }
 

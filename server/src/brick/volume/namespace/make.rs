@@ -6,6 +6,7 @@ use super::transaction::ATTEMPTS_MAX;
 use super::{directories, lookup, unnamed};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
 use crate::brick::set::{Look, Retry, Stop};
+use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
@@ -162,7 +163,7 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
         }
         Look::Native(_) | Look::Claim(_) | Look::Held(_) => return Ok(Attempt::InTheWay),
     }
-    let object = choose_object(state, set, order)?;
+    let object = choose_object(state.set(set)?.store(), order)?;
     let made = ObjectRef { gfid: Gfid(object.gfid), home: set };
     let subdirs_delta = i32::from(object.kind == Kind::Directory);
     steps.push(Step::Make { place: Place::new(parent, name), object });
@@ -178,10 +179,9 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
 
 /// Decides a new object: what it inherits is computed here from the directory as this set has it,
 /// never by the client (PROTOCOL 27).
-pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result<NewObject, Stop> {
-    let engine = state.set(set)?;
-    let parent_attr = engine.store().attr(&order.parent.gfid)?;
-    let default_acl = engine.store().default_acl(&order.parent.gfid)?;
+pub fn choose_object(store: &mut dyn BrickStore, order: &Order<'_>) -> Result<NewObject, Stop> {
+    let parent_attr = store.attr(&order.parent.gfid)?;
+    let default_acl = store.default_acl(&order.parent.gfid)?;
     let (kind, target, rdev) = match order.making {
         Making::File { .. } | Making::UnnamedFile => (Kind::File, Vec::new(), 0),
         Making::Directory => (Kind::Directory, Vec::new(), 0),
@@ -198,7 +198,7 @@ pub fn choose_object(state: &mut State, set: SetId, order: &Order<'_>) -> Result
         inherited.perm |= SETGID;
     }
     Ok(NewObject {
-        gfid: engine.store().choose_gfid().0,
+        gfid: store.choose_gfid().0,
         kind,
         perm: inherited.perm,
         uid: order.ask.uid,

@@ -6,6 +6,7 @@ use super::{attrs, directories};
 use crate::brick::records::effect::{NOWHERE, Place, Rest, Step};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::set::{Retry, Stop};
+use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::{Ran, State, Volume};
 use brickfs_common::errno::Errno;
@@ -45,7 +46,7 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
         return Err(Retry::Unavailable.into());
     }
     state.settled(home)?;
-    let object = choose_object(&mut state, home, order)?;
+    let object = choose_object(state.set(home)?.store(), order)?;
     let (made, time) = (ObjectRef { gfid: Gfid(object.gfid), home }, state.now());
     // A step is redone only if its directory exists, and the file does not keep its own from being removed.
     let place = Place { parent: Gfid::ROOT.0, name: Vec::new() };
@@ -56,7 +57,7 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
 
 /// Checks that a file without a name may get one: it has never had one, and is still open.
 pub fn check_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
-    if is_unnamed(state, file)? && state.clients.opens().is_open(&file.gfid) {
+    if is_unnamed(state.set(file.home)?.store(), file)? && state.clients.opens().is_open(&file.gfid) {
         Ok(())
     } else {
         Err(Errno::ENOENT.into())
@@ -69,13 +70,13 @@ pub fn forbid_link(state: &mut State, file: ObjectRef) -> Result<(), Stop> {
     if !state.set(file.home)?.disk().is_orphan(&file.gfid) {
         return Err(Errno::EBUSY.into());
     }
-    if is_unnamed(state, file)? {
+    if is_unnamed(state.set(file.home)?.store(), file)? {
         let (unlink, time) = (Step::Unlink { gfid: file.gfid.0, place: NOWHERE, rest: Rest::Orphan }, state.now());
         state.commit(file.home, None, time, vec![unlink], Default::default())?;
     }
     Ok(())
 }
 
-fn is_unnamed(state: &mut State, file: ObjectRef) -> Result<bool, Stop> {
-    Ok(state.set(file.home)?.store().meta(&file.gfid)?.flags & IS_UNNAMED != 0)
+fn is_unnamed(store: &mut dyn BrickStore, file: ObjectRef) -> Result<bool, Stop> {
+    Ok(store.meta(&file.gfid)?.flags & IS_UNNAMED != 0)
 }

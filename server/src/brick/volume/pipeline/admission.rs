@@ -11,6 +11,7 @@ use crate::brick::volume::State;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check;
 use crate::brick::volume::request::{Ran, Request};
+use crate::brick::volume::sessions::clients::Clients;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
@@ -45,7 +46,7 @@ pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, 
     if state.is_stopped || matches!(request.fop, Fop::Renew | Fop::StatFs) {
         return Ok(Admission::Run(check_session(state, request)));
     }
-    let call = call_of(state, request);
+    let call = call_of(&state.clients, request);
     if let Some(client) = state.clients.by_id.get_mut(&request.client).filter(|_| turn.is_none())
         && client.session == request.session
         && !client.is_evicted
@@ -70,9 +71,9 @@ pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, 
     Ok(to_compare.map_or_else(|| Admission::Run(check_session(state, request)), Admission::CompareFirst))
 }
 
-fn call_of<'a>(state: &State, request: &'a Request) -> Call<'a> {
+fn call_of<'a>(clients: &Clients, request: &'a Request) -> Call<'a> {
     let Request { client, ref header, ref fop, .. } = *request;
-    let has_result = state.clients.set_of_result(client, header.request).is_some();
+    let has_result = clients.set_of_result(client, header.request).is_some();
     Call { client, header, fop, has_result, needs_lease: !request.volume.is_without_lease }
 }
 
@@ -141,7 +142,7 @@ fn check_address(state: &mut State, request: &Request) -> Result<(), Stop> {
 /// Parks a request that has ended with `Retry`, if a rule has delayed its change.
 pub fn park_delayed(request: &Request, turn: &mut Option<Ticket>, since: Instant) -> Option<Ticket> {
     let mut state = request.volume.lock();
-    let call = call_of(&state, request);
+    let call = call_of(&state.clients, request);
     let ticket = state.brick(request.set())?.park_delayed(&call, turn, since)?;
     flush::name_overwritten(&request.volume, &mut state, request.set());
     Some(ticket)

@@ -56,7 +56,9 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         Fop::GetAttr { object } => {
             attrs::get_attr(&mut state, request, *object).map(|reply| with_others(&mut state, asker.client, reply))
         }
-        Fop::ReadLink { object } => attrs::read_link(&mut state, request, *object),
+        Fop::ReadLink { object } => {
+            state.set(object.home).and_then(|home| attrs::read_link(home.store(), request, *object))
+        }
         Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
             let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
             let opened = opened.map(|reply| with_others(&mut state, asker.client, reply));
@@ -74,10 +76,16 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
             let target = Span { object: *object, offset: *offset };
             ranges::copy_range(&mut state, ask, target, Span { object: *source, offset: *source_offset }, *length)
         }
-        Fop::Seek { object, offset, whence } => ranges::seek(&mut state, request, *object, *offset, *whence),
+        Fop::Seek { object, offset, whence } => {
+            state.set(object.home).and_then(|home| ranges::seek(home.store(), request, *object, *offset, *whence))
+        }
         Fop::StatFs => disks::stat_fs(&mut state, request),
-        Fop::GetXattr { object, name } => attrs::get_xattr(&mut state, request, *object, name),
-        Fop::ListXattr { object } => attrs::list_xattr(&mut state, request, *object),
+        Fop::GetXattr { object, name } => {
+            state.set(object.home).and_then(|home| attrs::get_xattr(home.store(), request, *object, name))
+        }
+        Fop::ListXattr { object } => {
+            state.set(object.home).and_then(|home| attrs::list_xattr(home.store(), request, *object))
+        }
         Fop::Renew => Ok(done(request)),
         _ => return None,
     };

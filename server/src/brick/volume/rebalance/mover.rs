@@ -413,7 +413,7 @@ impl Handover {
         if !state.clients.holders_of(&self.what.gfid).iter().all(|client| self.holders.contains(client)) {
             return Err(Refused::Busy);
         }
-        placement::check_source(&mut state, site.set, &self.what)?;
+        placement::check_source(state.set(site.set)?, &self.what)?;
         let blame = |error: Stop| if error == Errno::ENOSPC { Refused::SourceFull } else { error.into() };
         let now = state.now();
         let engine = source(&mut state, site.set)?;

@@ -177,7 +177,7 @@ async fn prepare_and_commit(
     }
     power_loss::check_way(engine, &place, &[])?;
     let touches = engine.touch_steps(&[(parent, i32::from(matches!(order.making, Making::Directory)))])?;
-    let object = NewObject { gfid: gfid.0, ..make::choose_object(&mut state, home, order)? };
+    let object = NewObject { gfid: gfid.0, ..make::choose_object(state.set(home)?.store(), order)? };
     let made = ObjectRef { gfid: Gfid(object.gfid), home };
     let steps = std::iter::once(Step::Make { place, object }).chain(touches).collect();
     let outcome = Outcome { object: known(made), parent: known(order.parent), ..Outcome::default() };

@@ -3,10 +3,9 @@
 use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
 use crate::brick::records::effect::Place;
-use crate::brick::set::Stop;
 use crate::brick::set::admission::space::{Capacity, OBJECT_BYTES};
 use crate::brick::set::replication::capacity::can_store;
-use crate::brick::volume::State;
+use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
@@ -34,14 +33,13 @@ pub fn proper_set(layout: &Layout, attr: &Attr, place: &Place) -> Result<SetId, 
 
 /// Checks that the source has room for the claims of the names that it owns itself. Some of them are written after the
 /// commit, when running out of space would leave the file unusable.
-pub fn check_source(state: &mut State, set: SetId, what: &Candidate) -> Result<(), Refused> {
-    let engine = state.set(set)?;
-    let owned = what.places.iter().filter(|place| engine.transit().check_owner(set, place).is_ok());
+pub fn check_source(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refused> {
+    let owned = what.places.iter().filter(|place| engine.transit().check_owner(engine.id(), place).is_ok());
     let parents: Vec<Gfid> = owned.map(Place::parent).collect();
     let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store().has_claims(dir) != Ok(true));
     let (names, dirs) = (parents.len() as u64, new_dirs.count() as u64);
     let growth = Growth { bytes: names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + dirs };
-    if names == 0 || state.set(set)?.can_afford(growth)? { Ok(()) } else { Err(Refused::SourceFull) }
+    if names == 0 || engine.can_afford(growth)? { Ok(()) } else { Err(Refused::SourceFull) }
 }
 
 /// The room that the sets have for one batch.
@@ -80,7 +78,7 @@ impl Destinations {
     /// The proper set takes the object if it keeps `min-free-disk`, or stays emptier than the source. Otherwise a leaving
     /// set sends it to the set with the most room that can store it, and a rebalance leaves it.
     pub fn choose(&mut self, site: Site<'_>, what: &Candidate) -> Result<SetId, Refused> {
-        check_source(&mut site.volume.lock(), site.set, what)?;
+        check_source(site.volume.lock().set(site.set)?, what)?;
         let (proper, bytes) = (self.others.get(&what.to).ok_or(Refused::Unavailable)?, what.amount.bytes);
         let is_like_source = |it: &Capacity| it.limits.shared_with(self.own.limits) == self.own.limits;
         let image = match self.others.values().all(is_like_source) {

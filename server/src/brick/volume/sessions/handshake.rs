@@ -41,7 +41,7 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId
     let reclaim = match reclaims::verify(&mut state, hello) {
         Ok(reclaim) => reclaim,
         Err(refusal) => {
-            reclaims::refuse(&mut state, hello.client, refusal);
+            reclaims::refuse(&mut state.clients, hello.client, refusal);
             return Ok(Accepted { locks_lost: true, ..accepted });
         }
     };

@@ -8,6 +8,7 @@
 use super::clients::epoch_of;
 use super::lock_table::LockOwner;
 use super::lock_terms;
+use crate::brick::volume::sessions::clients::Clients;
 use crate::brick::volume::{Slot, State};
 use brickfs_common::fop::{Hello, ObjectRef, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid, SetId, VolumeId};
@@ -150,11 +151,11 @@ fn expects_reclaims(state: &mut State, object: ObjectRef) -> bool {
 }
 
 /// Fails a client's calls until it has made a handshake without the lock.
-pub fn refuse(state: &mut State, id: ClientId, refusal: Refusal) {
+pub fn refuse(clients: &mut Clients, id: ClientId, refusal: Refusal) {
     let (Refusal::Unproven(gfid) | Refusal::Taken(gfid) | Refusal::Missed(gfid)) = refusal;
     tracing::warn!(client = %id, "a client loses its locks: {refusal}");
     // A client can name any number of files, but one is enough to refuse a repetition of this handshake.
-    if let Some(client) = state.clients.by_id.get_mut(&id).filter(|client| client.lost_files.is_empty()) {
+    if let Some(client) = clients.by_id.get_mut(&id).filter(|client| client.lost_files.is_empty()) {
         client.lost_files.insert(gfid);
     }
 }

@@ -3,6 +3,7 @@
 use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::change_stamp;
+use crate::brick::store::BrickStore;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -28,7 +29,10 @@ pub fn run(
     if size > range.start {
         let epoch = state.map.sets.get(usize::from(piece.home.0)).map(|set| set.epoch);
         let is_changed = change_stamp(state.set(piece.home)?, ask.asker.client, &piece.gfid, epoch) != stamp;
-        if is_changed || size > range.end || mode == DISCARD_ZERO_TAIL && !is_zero_from(state, piece, range.start)? {
+        if is_changed
+            || size > range.end
+            || mode == DISCARD_ZERO_TAIL && !is_zero_from(state.set(piece.home)?.store(), piece, range.start)?
+        {
             return Err(Errno::EBUSY.into());
         }
         if ask.uid != 0 {
@@ -41,8 +45,7 @@ pub fn run(
     Ok(done(ask.asker.request))
 }
 
-fn is_zero_from(state: &mut State, piece: ObjectRef, mut offset: u64) -> Result<bool, Stop> {
-    let store = state.set(piece.home)?.store();
+fn is_zero_from(store: &mut dyn BrickStore, piece: ObjectRef, mut offset: u64) -> Result<bool, Stop> {
     for _ in 0..READS_MAX {
         offset = match store.seek_in(&piece.gfid, offset, libc::SEEK_DATA) {
             Err(Errno::ENXIO) => return Ok(true),

@@ -8,7 +8,7 @@ use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::admission::rules::part_permits;
 use crate::brick::set::replication::{disks, durability, flush};
-use crate::brick::set::{Asker, Stop};
+use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
@@ -189,7 +189,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
             // A part that has moved has its permit on another set.
             read(state, piece)?;
         }
-        return check(state, piece.home, *creates).map(|()| PeerReply::Done);
+        return check(state.set(piece.home)?, *creates).map(|()| PeerReply::Done);
     }
     if matches!(action, Action::Disks) {
         let set = &state.map.sets[usize::from(piece.home.0)];
@@ -205,7 +205,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
     match action {
         Action::Look => return Ok(PeerReply::Piece(Box::new(found))),
         Action::CheckCut { size } => {
-            check(state, piece.home, false)?;
+            check(state.set(piece.home)?, false)?;
             if cuts_synced_data(volume, state, &found, *size)? {
                 return Ok(PeerReply::Piece(Box::new(found)));
             }
@@ -261,8 +261,7 @@ pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found
     Ok(size < found.attr.size && !volume.shared.unsynced_tails.covers(&found.attr.gfid, term, size))
 }
 
-fn check(state: &mut State, set: SetId, creates: bool) -> Result<(), Stop> {
-    let engine = state.set(set)?;
+fn check(engine: &mut SetEngine, creates: bool) -> Result<(), Stop> {
     engine.check_available()?;
     if creates { engine.expect_object(0) } else { Ok(()) }
 }
