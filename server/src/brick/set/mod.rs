@@ -1,6 +1,5 @@
-//! The engine of one replica set on this node: its brick, its order of effects, what transactions hold on
-//! it and which of its own are not finished elsewhere. Decisions are made in `volume`; here they become
-//! effects: logged, then applied (R9; PROTOCOL 1).
+//! One replica set on this node: its brick and all state that belongs to it. Operations in `volume` read the brick and
+//! propose changes, which become effects here: logged, applied and replicated (R9; PROTOCOL 1).
 
 pub mod admission;
 pub mod commit;
@@ -8,7 +7,6 @@ pub mod directories;
 pub mod effects;
 pub mod replication;
 mod stop;
-mod store;
 pub mod transactions;
 
 use crate::brick::records::effect::{Claim, Effect, Note, Outcome, Place, Step};
@@ -16,12 +14,11 @@ use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::admission::transit::Transit;
 use crate::brick::set::directories::Directories;
 use crate::brick::set::transactions::Transactions;
-use crate::brick::store::WritableStore;
+use crate::brick::store::{BrickStore, WritableStore};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 pub use stop::{Retry, Stop};
-pub use store::Repair;
 
 /// Who asked for an effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +41,15 @@ pub enum Look {
     Held(TxId),
 }
 
-/// The engine of one set.
+/// A change of this brick alone, by a heal or by recovery. No rule sees it, and it is neither logged nor replicated.
+pub enum Repair<'a> {
+    /// Gives a file its handle back, from its directory and name.
+    FileHandle(&'a Gfid, &'a Gfid, &'a [u8]),
+    /// Removes the handle of a directory that is gone.
+    DanglingHandle(&'a Gfid),
+}
+
+/// The engine of one set. Its fields are private to this folder; other code reads it and calls its operations.
 pub struct SetEngine {
     id: SetId,
     transactions: Transactions,
@@ -78,6 +83,41 @@ impl SetEngine {
     /// The number of the set.
     pub fn id(&self) -> SetId {
         self.id
+    }
+
+    /// The brick, for reading.
+    pub fn store(&mut self) -> &mut dyn BrickStore {
+        &mut *self.store
+    }
+
+    /// The same, for the questions that fill no cache.
+    pub fn disk(&self) -> &dyn BrickStore {
+        &*self.store
+    }
+
+    /// Ends the engine and keeps its brick open.
+    pub fn into_store(self) -> Box<dyn WritableStore> {
+        self.store
+    }
+
+    /// Makes a repair.
+    pub fn repair(&mut self, repair: Repair<'_>) -> Result<(), Errno> {
+        match repair {
+            Repair::FileHandle(gfid, parent, name) => self.store.heal_file_handle(gfid, parent, name),
+            Repair::DanglingHandle(dir) => self.store.drop_dir_handle(dir),
+        }
+    }
+
+    /// Removes a file whose creation a power loss has interrupted. False if it is not such a file.
+    pub fn drop_unfinished(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        self.store.drop_unfinished(gfid)
+    }
+
+    /// Rotates the log, and keeps the `results` that clients may still ask for.
+    pub fn rotate_log(&mut self, results: Vec<Effect>) -> Result<(), Errno> {
+        let mut kept = self.kept_records();
+        kept.extend(results);
+        self.store.turn_log(&kept)
     }
 
     /// Writes into the log what has to be known of it after a restart.

@@ -181,76 +181,74 @@ fn percent_of(available_bytes: u64, total_bytes: u64) -> u64 {
     (u128::from(available_bytes) * 100).checked_div(u128::from(total_bytes)).map_or(100, |percent| percent as u64)
 }
 
-impl SetEngine {
-    /// The volume's `reserve` option.
-    pub fn reserve_percent(&self) -> u8 {
-        self.admission.reserve_percent
-    }
+/// The volume's `reserve` option.
+pub fn reserve_percent(set: &SetEngine) -> u8 {
+    set.admission.reserve_percent
+}
 
-    fn figures(&self) -> Result<Figures, Stop> {
-        let cached = self.admission.room.lock().get(&self.store.device()).copied();
-        cached.filter(Figures::is_fresh).map_or_else(|| self.measure(), Ok)
-    }
+fn figures(set: &SetEngine) -> Result<Figures, Stop> {
+    let cached = set.admission.room.lock().get(&set.store.device()).copied();
+    cached.filter(Figures::is_fresh).map_or_else(|| measure(set), Ok)
+}
 
-    fn measure(&self) -> Result<Figures, Stop> {
-        let space = self.store.space()?;
-        let free = space.free(self.admission.reserve_percent, false);
-        let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
-        let figures = Figures { at: Instant::now(), written: 0, inodes_left, space };
-        self.admission.room.lock().insert(self.store.device(), figures);
-        Ok(figures)
-    }
+fn measure(set: &SetEngine) -> Result<Figures, Stop> {
+    let space = set.store.space()?;
+    let free = space.free(set.admission.reserve_percent, false);
+    let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
+    let figures = Figures { at: Instant::now(), written: 0, inodes_left, space };
+    set.admission.room.lock().insert(set.store.device(), figures);
+    Ok(figures)
+}
 
-    /// The room of the set, from the cached figures.
-    pub fn capacity(&self) -> Result<Capacity, Stop> {
-        let Figures { space, written, .. } = self.figures()?;
-        let space = Space { available_bytes: space.available_bytes.saturating_sub(written), ..space };
-        Ok(Capacity::of(self, &space, self.admission.reserve_percent))
-    }
+/// The room of the set, from the cached figures.
+pub fn capacity(set: &SetEngine) -> Result<Capacity, Stop> {
+    let Figures { space, written, .. } = figures(set)?;
+    let space = Space { available_bytes: space.available_bytes.saturating_sub(written), ..space };
+    Ok(Capacity::of(set, &space, set.admission.reserve_percent))
+}
 
-    /// The same from new figures.
-    pub fn measure_capacity(&self) -> Result<Capacity, Stop> {
-        self.measure().and_then(|_| self.capacity())
-    }
+/// The same from new figures.
+pub fn measure_capacity(set: &SetEngine) -> Result<Capacity, Stop> {
+    measure(set).and_then(|_| capacity(set))
+}
 
-    /// Whether records that the set could do without would leave half of its reserve on every replica.
-    pub fn can_afford(&self, growth: Growth) -> Result<bool, Stop> {
-        let (own, capacity) = (self.measure()?.space.free(self.admission.reserve_percent, true), self.capacity()?);
-        Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
-            && (capacity.available_bytes >= growth.bytes + own.reserve_bytes / 2 || capacity.total_bytes == 0))
-    }
+/// Whether records that the set could do without would leave half of its reserve on every replica.
+pub fn can_afford(set: &SetEngine, growth: Growth) -> Result<bool, Stop> {
+    let (own, capacity) = (measure(set)?.space.free(set.admission.reserve_percent, true), capacity(set)?);
+    Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
+        && (capacity.available_bytes >= growth.bytes + own.reserve_bytes / 2 || capacity.total_bytes == 0))
+}
 
-    /// Checks and counts the space for an object that another set is about to put here in several steps.
-    pub fn expect_object(&self, bytes: u64) -> Result<(), Stop> {
-        let growth = Growth { bytes, inodes: 1 };
-        self.check_space(growth).map(|()| self.count_growth(growth))
-    }
+/// Checks and counts the space for an object that another set is about to put here in several steps.
+pub fn expect_object(set: &SetEngine, bytes: u64) -> Result<(), Stop> {
+    let growth = Growth { bytes, inodes: 1 };
+    check_space(set, growth).map(|()| count_growth(set, growth))
+}
 
-    /// Refuses growth that would leave less than the reserve on any replica.
-    pub(super) fn check_space(&self, Growth { bytes, inodes }: Growth) -> Result<(), Stop> {
-        let others_take = |growth| disks::others_have_room(self, growth);
-        let mut figures = self.figures()?;
-        if inodes > 0 && figures.inodes_left == 0 {
-            figures = self.measure()?;
+/// Refuses growth that would leave less than the reserve on any replica.
+pub(super) fn check_space(set: &SetEngine, Growth { bytes, inodes }: Growth) -> Result<(), Stop> {
+    let others_take = |growth| disks::others_have_room(set, growth);
+    let mut figures = figures(set)?;
+    if inodes > 0 && figures.inodes_left == 0 {
+        figures = measure(set)?;
+    }
+    if inodes > 0 && (figures.inodes_left == 0 || !others_take(Growth { bytes: 0, inodes })) {
+        let will_have_room = capacity(set)?.spare_inodes > 0 && frees_records(set);
+        return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
+    }
+    let fits = others_take(Growth { bytes: bytes.max(1), inodes: 0 })
+        && figures.takes(bytes, set.admission.reserve_percent, disks::has_least_reserve(set));
+    if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
+}
+
+/// Reduces the cached figures.
+pub(super) fn count_growth(set: &SetEngine, Growth { bytes, inodes }: Growth) {
+    if let Some(figures) = set.admission.room.lock().get_mut(&set.store.device()) {
+        // What does not fit was allowed because it takes no space.
+        if figures.takes(bytes, set.admission.reserve_percent, disks::has_least_reserve(set)) {
+            figures.written += bytes;
         }
-        if inodes > 0 && (figures.inodes_left == 0 || !others_take(Growth { bytes: 0, inodes })) {
-            let will_have_room = self.capacity()?.spare_inodes > 0 && frees_records(self);
-            return Err(if will_have_room { Stop::UNAVAILABLE } else { Errno::ENOSPC.into() });
-        }
-        let fits = others_take(Growth { bytes: bytes.max(1), inodes: 0 })
-            && figures.takes(bytes, self.admission.reserve_percent, disks::has_least_reserve(self));
-        if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
-    }
-
-    /// Reduces the cached figures.
-    pub(super) fn count_growth(&self, Growth { bytes, inodes }: Growth) {
-        if let Some(figures) = self.admission.room.lock().get_mut(&self.store.device()) {
-            // What does not fit was allowed because it takes no space.
-            if figures.takes(bytes, self.admission.reserve_percent, disks::has_least_reserve(self)) {
-                figures.written += bytes;
-            }
-            figures.inodes_left = figures.inodes_left.saturating_sub(inodes * OBJECT_INODES);
-        }
+        figures.inodes_left = figures.inodes_left.saturating_sub(inodes * OBJECT_INODES);
     }
 }
 

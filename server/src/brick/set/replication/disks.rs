@@ -1,6 +1,7 @@
 //! The free space and the limits of a set's disks, which the replicas report to each other.
 
 use crate::brick::records::effect::{Effect, Step};
+use crate::brick::set::admission::space::reserve_percent;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use crate::brick::store::files::Blocks;
@@ -46,7 +47,7 @@ pub fn has_least_reserve(engine: &SetEngine) -> bool {
 
 /// The free space of the brick, with its reserve.
 pub fn free_space(engine: &SetEngine, space: &Space) -> FreeSpace {
-    space.free(engine.reserve_percent(), has_least_reserve(engine))
+    space.free(reserve_percent(engine), has_least_reserve(engine))
 }
 
 /// The last reports of the other replicas, each with its node.
@@ -102,7 +103,7 @@ pub fn watch(engine: &mut SetEngine) {
     engine.store.refill_ballast();
     let Ok(space) = engine.store.space() else { return };
     let (report, is_full) =
-        (report_of(engine, &space), space.is_full(engine.reserve_percent(), has_least_reserve(engine)));
+        (report_of(engine, &space), space.is_full(reserve_percent(engine), has_least_reserve(engine)));
     let watch = &mut engine.replication.disk_watch;
     if is_full && take_due(&mut watch.warned_at, WARN_EVERY) {
         tracing::warn!(

@@ -2,6 +2,7 @@
 
 use super::{Replica, disks};
 use crate::brick::set::SetEngine;
+use crate::brick::set::admission::space::reserve_percent;
 use crate::brick::set::transactions::scan_record;
 use brickfs_common::health::{BrickStatus, Cause, Fault, Readiness};
 use brickfs_common::membership::set::Standing;
@@ -20,7 +21,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
         }),
         total_bytes: space.total_bytes,
         free_bytes: space.available_bytes,
-        is_full: space.is_full(engine.reserve_percent(), disks::has_least_reserve(engine)),
+        is_full: space.is_full(reserve_percent(engine), disks::has_least_reserve(engine)),
         reserve_bytes: disks::free_space(engine, &space).reserve_bytes,
         damage: engine.store.damage().to_vec(),
         is_mending: engine.store.lost_power() || needs_scan(engine),

@@ -7,6 +7,7 @@ use crate::brick::records::effect::{Item, Outcome, Place, Step};
 use crate::brick::records::handover::{Arrival, HandoverStep, Image, Piece, Role};
 use crate::brick::records::meta::Position;
 use crate::brick::set;
+use crate::brick::set::admission::space::expect_object;
 use crate::brick::set::commit::Change;
 use crate::brick::set::directories::touches;
 use crate::brick::set::effects::Write;
@@ -52,7 +53,7 @@ pub(super) fn stage(
         Ok(_) | Err(Errno::ESTALE) => {}
         Err(error) => return Err(error.into()),
     }
-    engine.expect_object(bytes)?;
+    expect_object(engine, bytes)?;
     steps::apply(engine, now, [HandoverStep::Stage { gfid, kind, from, target: target.to_vec() }])?;
     participant::hold_staged(engine, tx, from, gfid);
     engine.receive_round(gfid, 0);

@@ -5,7 +5,7 @@ use super::calls::{Call, Reply};
 use super::{Site, ask, is_upgraded, live_sets};
 use crate::brick::records::effect::{Claim, Effect, NewObject, Old, Outcome, Place, Step};
 use crate::brick::set::Stop;
-use crate::brick::set::admission::space::{Capacity, Level};
+use crate::brick::set::admission::space::{Capacity, Level, capacity, measure_capacity};
 use crate::brick::set::replication::disks;
 use crate::brick::set::transactions::power_loss;
 use crate::brick::volume::namespace::lookup::Seen;
@@ -58,7 +58,7 @@ fn note_full(state: &mut State, site: Site<'_>, full: Option<SetId>) {
 pub(super) fn answer_capacity(site: Site<'_>, full: Option<SetId>) -> Result<Capacity, Stop> {
     let mut state = site.volume.lock();
     note_full(&mut state, site, full);
-    state.set(site.set)?.measure_capacity()
+    measure_capacity(state.set(site.set)?)
 }
 
 pub(super) fn answer_facts(site: Site<'_>, full: Option<SetId>) -> Result<SetFacts, Stop> {
@@ -102,7 +102,7 @@ pub async fn choose(volume: &Volume, owner: SetId) -> Result<Option<SetId>, Stop
     let level = {
         let mut state = volume.lock();
         let least = volume_spec::min_free_percent(&state.map.options);
-        let level = if state.map.sets.len() == 1 { Level::Ample } else { state.set(owner)?.capacity()?.level(least) };
+        let level = if state.map.sets.len() == 1 { Level::Ample } else { capacity(state.set(owner)?)?.level(least) };
         if level == Level::Ample {
             return Ok(None);
         }

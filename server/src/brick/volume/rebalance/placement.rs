@@ -3,7 +3,7 @@
 use super::mover::{Candidate, Refused};
 use super::{Site, overflow};
 use crate::brick::records::effect::Place;
-use crate::brick::set::admission::space::{Capacity, OBJECT_BYTES};
+use crate::brick::set::admission::space::{Capacity, OBJECT_BYTES, can_afford};
 use crate::brick::set::replication::capacity::can_store;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Attr, Kind};
@@ -39,7 +39,7 @@ pub fn check_source(engine: &mut SetEngine, what: &Candidate) -> Result<(), Refu
     let new_dirs = BTreeSet::from_iter(&parents).into_iter().filter(|dir| engine.store().has_claims(dir) != Ok(true));
     let (names, dirs) = (parents.len() as u64, new_dirs.count() as u64);
     let growth = Growth { bytes: names * NAME_BYTES + dirs * OBJECT_BYTES, inodes: names + dirs };
-    if names == 0 || engine.can_afford(growth)? { Ok(()) } else { Err(Refused::SourceFull) }
+    if names == 0 || can_afford(engine, growth)? { Ok(()) } else { Err(Refused::SourceFull) }
 }
 
 /// The room that the sets have for one batch.

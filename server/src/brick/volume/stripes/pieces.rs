@@ -7,6 +7,7 @@ use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::admission::rules::part_permits;
+use crate::brick::set::admission::space::expect_object;
 use crate::brick::set::replication::{disks, durability, flush};
 use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::data::file_io;
@@ -263,7 +264,7 @@ pub(super) fn cuts_synced_data(volume: &Volume, state: &mut State, found: &Found
 
 fn check(engine: &mut SetEngine, creates: bool) -> Result<(), Stop> {
     engine.check_available()?;
-    if creates { engine.expect_object(0) } else { Ok(()) }
+    if creates { expect_object(engine, 0) } else { Ok(()) }
 }
 
 /// A piece that is homed on a set of this node. `Retry` while it is being handed over.

@@ -6,7 +6,7 @@
 
 use super::{PeerAccess, Rule, Verdict};
 use crate::brick::records::effect::{Item, Step};
-use crate::brick::set::admission::space::{OBJECT_BYTES, check_records, wait_for_inodes};
+use crate::brick::set::admission::space::{OBJECT_BYTES, check_records, check_space, count_growth, wait_for_inodes};
 use crate::brick::set::commit::Change;
 use crate::brick::set::replication::disks;
 use crate::brick::set::{SetEngine, Stop};
@@ -35,7 +35,7 @@ impl Rule for FreeSpace {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
         for step in change.steps() {
             if let Some(growth) = growth_of(set, change, step)
-                && let Err(full) = set.check_space(growth)
+                && let Err(full) = check_space(set, growth)
                 && !fits_in_place(set, step)?
             {
                 return Err(full.into());
@@ -49,7 +49,7 @@ impl Rule for FreeSpace {
 
     fn note_change(&self, set: &mut SetEngine, change: &Change) {
         let growths = change.steps().iter().filter_map(|step| growth_of(set, change, step));
-        growths.for_each(|growth| set.count_growth(growth));
+        growths.for_each(|growth| count_growth(set, growth));
     }
 }
 
