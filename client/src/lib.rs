@@ -12,6 +12,7 @@ mod outgoing;
 mod pending;
 mod placing;
 pub mod probe;
+mod retry;
 mod session;
 mod shared;
 pub mod signals;

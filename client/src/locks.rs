@@ -5,7 +5,7 @@
 //! A call that was given up while it waited for a lock may have got it all the same. Its answer tells; then the server
 //! is told again what this owner holds, once no other of its calls is on the way.
 
-use brickfs_common::errno::Errno;
+use crate::retry::is_retry;
 use brickfs_common::fop::{Answer, Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::lock_proofs::{FileProofs, LockProof};
@@ -135,7 +135,7 @@ impl HeldLocks {
     /// An answer came that nobody waits for. Answers what is to be asked now.
     pub fn answered_late(&mut self, reply: &FopReply) -> Vec<Fop> {
         let Some(call) = self.abandoned.remove(&reply.request) else { return Vec::new() };
-        if reply.result == Err(Errno::EHOSTDOWN) {
+        if is_retry(reply) {
             // It may have run or not, and nobody asks again.
             self.in_doubt.insert(call.key());
         }
@@ -256,6 +256,7 @@ impl HeldLocks {
 mod tests {
     use super::*;
     use LockKind::{Exclusive, Shared};
+    use brickfs_common::errno::Errno;
 
     const OBJECT: ObjectRef = ObjectRef { gfid: Gfid([1; 16]), home: SetId(0) };
 

@@ -4,6 +4,7 @@
 use super::{HOPS_MAX, NewCall, Shared, State, homes};
 use crate::opens::OpenEffect;
 use crate::pending::Limit;
+use crate::retry::is_retry;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
@@ -36,7 +37,7 @@ impl Shared {
     fn hand_out(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut reply: FopReply) {
         // The map with a new set is on its way.
         let is_early = reply.go_to.is_some_and(|set| self.told.place(set).epoch == 0);
-        if (is_early || reply.result == Err(Errno::EHOSTDOWN))
+        if (is_early || is_retry(&reply))
             && let Some(pending) = state.pending.get_mut(reply.request)
         {
             let since = pending.since;

@@ -2,10 +2,11 @@
 
 use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all, stand_in};
 use crate::pending::PendingCall;
+use crate::retry::retry_reply;
 use crate::signals;
 use crate::volume::Caller;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{FENCE_NO_LOCKS, Fop, FopReply};
+use brickfs_common::fop::{FENCE_NO_LOCKS, Fop};
 use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -123,7 +124,7 @@ impl Shared {
                 to_ask.extend(state.locks.abandon(request, call, was_sent));
                 if state.later.remove(&request) {
                     // Its answer has come already.
-                    to_ask.extend(state.locks.answered_late(&FopReply::failed(request, Errno::EHOSTDOWN)));
+                    to_ask.extend(state.locks.answered_late(&retry_reply(request)));
                 }
             }
         }
