@@ -34,7 +34,7 @@ const EDGES: &[(&str, &[&str])] = &[
 ];
 
 /// Every file of the project with one of these extensions.
-fn files_with(extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+pub fn files_with(extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let (mut found, mut waiting) = (Vec::new(), vec![project_dir()]);
     while let Some(directory) = waiting.pop() {
         for entry in fs::read_dir(&directory).at(&directory)? {
@@ -55,11 +55,11 @@ fn files_with(extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// A path as people say it.
-fn short(path: &Path) -> String {
+pub fn short(path: &Path) -> String {
     path.strip_prefix(project_dir()).unwrap_or(path).display().to_string()
 }
 
-fn must_be_empty(what: &str, wrong: &[String]) -> anyhow::Result<()> {
+pub fn must_be_empty(what: &str, wrong: &[String]) -> anyhow::Result<()> {
     ensure!(wrong.is_empty(), "{what}:\n  {}", wrong.join("\n  "));
     Ok(())
 }

@@ -1,0 +1,128 @@
+//! The boundaries inside the brick server that `docs/architecture.md` describes and the compiler cannot enforce.
+
+use crate::style::{files_with, must_be_empty, short};
+use anyhow::ensure;
+use std::fs;
+
+const BRICK: &str = "server/src/brick/";
+/// Each of these folders may use only those before it.
+const LAYERS: [&str; 8] = ["records", "store", "set", "volume", "lifecycle", "activity", "host", "session"];
+/// The files that translate between "send this again" and its code in the protocols.
+const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/retry.rs"];
+
+/// The path and the code of each source file below a folder, without tests and comments.
+fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {
+    let mut sources = Vec::new();
+    for path in files_with(&["rs"])? {
+        let name = short(&path);
+        if name.starts_with(folder) && !name.contains("tests") && !name.contains("/sim/") {
+            let text = fs::read_to_string(&path)?;
+            let lines = text.lines().take_while(|line| *line != "mod tests {");
+            let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
+            sources.push((name, code.join("\n")));
+        }
+    }
+    ensure!(!sources.is_empty(), "no source files below {folder}");
+    Ok(sources)
+}
+
+fn words(code: &str) -> impl Iterator<Item = &str> {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+/// Whether the code of a module that lies `depth` levels below `brick` names a layer.
+fn uses(code: &str, depth: usize, layer: &str) -> bool {
+    ["brick::".to_owned(), "super::".repeat(depth)].iter().any(|root| {
+        code.split(root.as_str()).skip(1).any(|rest| match rest.split_once(';') {
+            Some((group, _)) if group.starts_with('{') => words(group).any(|word| word == layer),
+            _ => words(rest).next() == Some(layer),
+        })
+    })
+}
+
+/// Whether a declaration can be visible outside `set`, if its module lies `depth` levels below `brick`.
+fn is_exported(line: &str, depth: usize) -> bool {
+    let is_internal = line.contains("pub(in crate::brick::set") || depth > 1 && line.contains("pub(super)");
+    line.trim_start().starts_with("pub") && !is_internal
+}
+
+/// The exported functions that take the engine and return, or pass to a callback, a mutable reference. `BrickStore` is
+/// the read-only view of the store, and needs `&mut` for its caches.
+fn mutable_accessors(code: &str, depth: usize) -> Vec<&str> {
+    let (mut found, mut is_engine, mut rest) = (Vec::new(), false, code);
+    while let Some((line, next)) = rest.split_once('\n') {
+        is_engine = line == "impl SetEngine {" || is_engine && line != "}";
+        if is_exported(line, depth) && line.contains("fn ") {
+            let signature = rest.split('{').next().unwrap_or_default().replace("&mut dyn BrickStore", "");
+            let returns = signature.rsplit_once("->").is_some_and(|(_, result)| result.contains("mut "));
+            let lends = ["Fn(&mut ", "FnMut(&mut ", "FnOnce(&mut "].iter().any(|it| signature.contains(it));
+            if (is_engine || signature.contains("mut SetEngine")) && (returns || lends) {
+                found.push(line.trim());
+            }
+        }
+        rest = next;
+    }
+    found
+}
+
+fn depth_of(name: &str) -> usize {
+    name.trim_start_matches(BRICK).trim_end_matches("/mod.rs").split('/').count()
+}
+
+#[test]
+fn brick_folders_use_only_the_layers_below_them() -> anyhow::Result<()> {
+    let mut wrong = Vec::new();
+    for (index, layer) in LAYERS.iter().enumerate() {
+        for (name, code) in sources(&format!("{BRICK}{layer}/"))? {
+            let above = LAYERS[index + 1..].iter().filter(|above| uses(&code, depth_of(&name), above));
+            wrong.extend(above.map(|above| format!("{name} uses {above}")));
+        }
+    }
+    must_be_empty("imports from a higher layer", &wrong)
+}
+
+#[test]
+fn only_the_set_can_change_the_state_of_its_engine() -> anyhow::Result<()> {
+    let (mut wrong, mut has_definition) = (Vec::new(), false);
+    for (name, code) in sources(BRICK)? {
+        let fields = code.lines().skip_while(|line| *line != "pub struct SetEngine {").skip(1);
+        let mut lines: Vec<&str> = fields.take_while(|line| *line != "}").collect();
+        has_definition |= !lines.is_empty();
+        lines.retain(|line| is_exported(line, depth_of(&name)));
+        match name.contains("/set/") {
+            true => lines.extend(mutable_accessors(&code, depth_of(&name))),
+            false => lines.extend(code.lines().filter(|line| *line == "impl SetEngine {")),
+        }
+        wrong.extend(lines.iter().map(|line| format!("{name}: {}", line.trim())));
+    }
+    ensure!(has_definition, "the definition of SetEngine was not found");
+    must_be_empty("ways to the engine's state from outside set/; add an operation to the set instead", &wrong)
+}
+
+#[test]
+fn only_codecs_know_the_errno_of_a_retry() -> anyhow::Result<()> {
+    let users = sources("")?.into_iter().filter(|(_, code)| code.contains("EHOSTDOWN")).map(|(name, _)| name);
+    let wrong: Vec<String> = users.filter(|name| !RETRY_CODECS.contains(&name.as_str())).collect();
+    must_be_empty("files that use EHOSTDOWN", &wrong)
+}
+
+#[test]
+fn violations_are_recognised() {
+    for code in ["use crate::brick::volume::State;", "use crate::brick::{store, volume};", "super::super::volume::f()"]
+    {
+        assert!(uses(code, 2, "volume"), "{code}");
+    }
+    assert!(!uses("use crate::brick::store::volume;\nuse super::volume;", 2, "volume"));
+    let code = "impl SetEngine {
+    pub fn returns(
+        &mut self,
+    ) -> Option<&mut Held> {}
+    pub fn reads(&mut self) -> &Held {}
+    pub(super) fn internal(&mut self) -> &mut Held {}
+}
+pub fn lends(set: &mut SetEngine, edit: impl FnOnce(&mut Held)) {}
+pub fn unrelated(held: &mut Held) -> &mut Holding {}
+";
+    let names: Vec<_> = mutable_accessors(code, 2).into_iter().filter_map(|line| words(line).nth(2)).collect();
+    assert_eq!(names, ["returns", "lends"]);
+}
