@@ -76,7 +76,7 @@ impl Placement {
     }
 
     /// Tells all shards which requests have run in the others. A name operation may have stored its result on any
-    /// unreplicated set that was served together with the addressed one, and its retry has to be redirected there.
+    /// unreplicated set that was served together with the addressed one, and its retry has to find that result.
     pub fn share_results(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
         for set in map.live_sets().filter(|set| set.members.len() == 1 && shards.len() > 1) {
             let own = &shards[self.index_of(set.id)];

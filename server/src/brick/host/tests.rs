@@ -2,7 +2,6 @@
 
 use super::{Host, Unsettled, lock};
 use crate::brick::lifecycle::ways::Ways;
-use crate::brick::set::Stop;
 use crate::brick::store::format::{BrickIdentity, initialise};
 use crate::brick::volume::pipeline;
 use crate::brick::volume::request::Request;
@@ -110,6 +109,5 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     assert_eq!(host.settle(None), None);
     let served = host.served(map.id).unwrap();
     assert_eq!(served.shards().len(), 2);
-    assert_eq!(run(&served.shards()[0].volume, 0, 2, unlink.clone()).err(), Some(Stop::Redirect(SetId(1))));
-    assert!(run(&served.shards()[1].volume, 1, 2, unlink).unwrap().result.is_ok());
+    assert!(run(&served.shards()[0].volume, 0, 2, unlink).unwrap().result.is_ok());
 }

@@ -96,11 +96,7 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
     known.session = session;
     known.seen(header.lowest_unanswered);
     if fop.is_mutation() {
-        if let Some((set, result)) = known.results.get(&header.request).map(|kept| (kept.set, kept.outcome.clone())) {
-            if !state.world.serves(set) && !state.map.is_retired(set) {
-                // See `host::placement::Placement::share_results`.
-                return Standing::Refused(Stop::Redirect(set));
-            }
+        if let Some(result) = known.results.get(&header.request).map(|kept| kept.outcome.clone()) {
             if let Some((gfid, home)) = result.object.filter(|_| fop.opens()) {
                 // The handshake before this retry announced only the files that the client knew to be open.
                 state.clients.count_open(client, Gfid(gfid), home, 1);
