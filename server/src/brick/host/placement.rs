@@ -8,6 +8,7 @@
 //! first shard, until the next time.
 
 use super::{Shard, lock};
+use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
@@ -73,6 +74,18 @@ impl Placement {
     /// The shard that answers for a set, also if that only means saying that the set is elsewhere.
     pub fn index_of(&self, set: SetId) -> usize {
         lock(&self.shards).get(usize::from(set.0)).copied().unwrap_or(0)
+    }
+
+    /// Tells all shards which unreplicated bricks have not opened. Those stay closed, so no fsync should wait for them.
+    pub fn share_failures(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
+        for set in map.live_sets().filter(|set| set.members.len() == 1) {
+            let at = usize::from(set.id.0);
+            let reason = match &shards[self.index_of(set.id)].volume.lock().sets[at] {
+                Slot::Failed(reason) => reason.clone(),
+                Slot::Open(_) | Slot::Elsewhere => continue,
+            };
+            shards.iter().for_each(|shard| shard.volume.lock().sets[at] = Slot::Failed(reason.clone()));
+        }
     }
 
     /// Tells all shards which requests have run in the others. A name operation may have stored its result on any

@@ -74,7 +74,9 @@ impl Host {
         let mut bricks: Vec<BrickStatus> =
             silent.filter_map(|set| brick_status(node, set, &Slot::Failed(String::new()))).collect();
         bricks.iter_mut().for_each(|brick| brick.take_offline(probes::not_responding()));
-        bricks.extend(answers.into_iter().flatten().flatten());
+        for (index, answer) in answers.into_iter().enumerate() {
+            bricks.extend(answer.into_iter().flatten().filter(|brick| served.index_of(brick.set) == index));
+        }
         for brick in bricks.iter_mut().filter(|brick| brick.online) {
             if let Some(fault) = served.shard_of(brick.set).probes.fault(brick.set) {
                 brick.take_offline(fault);

@@ -167,6 +167,7 @@ impl Served {
         placement.share_results(&map, &shards);
         shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
+        placement.share_failures(&map, &shards);
         let mut life = lock(&self.life);
         life.followers =
             vec![Follower { applied, busy_since: None, is_closed: false, has_panicked: false }; shards.len()];

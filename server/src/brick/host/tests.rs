@@ -82,8 +82,8 @@ fn run(volume: &Volume, set: u16, request: u64, fop: Fop) -> Ran {
     block_on(pipeline::finish(volume, pipeline::run(&Request::new(volume.clone(), CLIENT, 1, &header, fop))))
 }
 
-#[test] // R6
-fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
+/// A volume without replicas whose two bricks are on different file systems.
+fn two_disks() -> ([tempfile::TempDir; 2], VolumeMap, Ways) {
     let dirs = [tempfile::tempdir_in("/dev/shm").unwrap(), tempfile::tempdir_in("/var/tmp").unwrap()];
     let (mut map, ways) = (make(dirs[0].path()), ways(dirs[0].path(), &Arc::default()));
     let first = map.sets[0].members[0].clone();
@@ -92,6 +92,12 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     map.layout = Layout::first(&[1, 1]);
     map.options.clear();
     initialise(dirs[1].path(), &BrickIdentity::of(&map, &map.sets[1], &second), Timestamp::default()).unwrap();
+    (dirs, map, ways)
+}
+
+#[test] // R6
+fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
+    let (_dirs, map, ways) = two_disks();
     let mut names = (0..).map(|number| Name::new(format!("f{number}")).unwrap());
     let name = names.find(|name| map.layout.dentry_set(&Gfid::ROOT, name) == SetId(1)).unwrap();
     let parent = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
@@ -110,4 +116,15 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     let served = host.served(map.id).unwrap();
     assert_eq!(served.shards().len(), 2);
     assert!(run(&served.shards()[0].volume, 0, 2, unlink).unwrap().result.is_ok());
+}
+
+#[test]
+fn a_brick_that_cannot_be_opened_does_not_fail_an_fsync_on_another_disk() {
+    let ((dirs, map, ways), events) = (two_disks(), EventLoop::start(None).unwrap());
+    std::fs::remove_dir_all(dirs[1].path().join(".brickfs")).unwrap();
+    let host = start(&events, &map, ways);
+    assert_eq!(host.settle(None), None);
+    assert_eq!(host.volume_status(map.id).iter().map(|brick| brick.online).collect::<Vec<_>>(), [true, false]);
+    let fsync = Fop::Fsync { object: ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, data_only: false };
+    assert!(run(&host.served(map.id).unwrap().shards()[0].volume, 0, 1, fsync).unwrap().result.is_ok());
 }
