@@ -92,7 +92,7 @@ struct Follower {
     /// When its current step began, if a thread is working on it.
     busy_since: Option<Instant>,
     is_closed: bool,
-    /// Its last step has panicked, so the shard may be left between two maps.
+    /// A step has panicked, so the shard may be left between two maps.
     has_panicked: bool,
 }
 
@@ -231,6 +231,7 @@ impl Served {
             tracing::error!(volume = %wanted.map.name, "cannot apply a change of the cluster state to the bricks: restart brickd");
         }
         let mut life = lock(&self.life);
+        let has_panicked = has_panicked || life.followers[index].has_panicked && !is_stopped;
         life.followers[index] =
             Follower { applied: wanted.applied, busy_since: None, is_closed: is_stopped, has_panicked };
         let is_news = !is_stopped && wanted.applied > life.shown.applied;

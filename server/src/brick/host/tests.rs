@@ -48,6 +48,9 @@ fn a_panic_at_a_new_map_is_reported_and_takes_the_bricks_offline() {
     map.sets[0].epoch += 1;
     host.update_map(2, map.clone());
     assert_eq!(host.settle(None), Some(Unsettled::Panicked));
+    IS_PLANTED.store(false, Ordering::SeqCst);
+    host.update_map(3, map.clone());
+    assert_eq!(host.settle(None), Some(Unsettled::Panicked), "the next map repairs nothing");
     block_on(host.served(map.id).unwrap().shards()[0].health.unless_stalled(std::future::pending::<()>()));
     assert!(!host.volume_status(map.id)[0].online);
 }
