@@ -179,3 +179,22 @@ fn writes_wait_in_order_for_the_truncation_of_a_striped_file() {
         });
     }
 }
+
+#[test]
+fn a_held_change_that_another_set_asks_for_is_refused_and_repeated() {
+    for replicas in [1, 3] {
+        play(volume(2, replicas), |stage| {
+            let entry = stage.name(ROOT, 0);
+            let directory = stage.mkdir(entry);
+            let mtime = || stage.stat(entry).unwrap().mtime;
+            let (before, release) = (mtime(), hold_file(stage, directory));
+            let refusal = stage.hold(body!(PeerReply(PeerCall::Touch { .. }, Err(Stop::Retry(_)))));
+            stage.start(create(stage.name(directory, 1)));
+            assert_eq!((stage.hits(refusal), mtime()), (1, before));
+            release();
+            stage.release(refusal);
+            stage.rest();
+            assert!(mtime() > before);
+        });
+    }
+}
