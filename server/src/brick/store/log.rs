@@ -219,16 +219,19 @@ impl EffectLog {
 
 /// Reads the records of a segment into `effects`; answers the offset behind the last good one.
 fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<u64> {
-    let (known, mut bytes) = (effects.len(), vec![0u8; FIRST_READ_BYTES]);
-    let filled = file.read_up_to(&mut bytes, 0)?;
-    let end = parse_records(&bytes[..filled], effects);
-    if filled < FIRST_READ_BYTES || bytes[end as usize..].starts_with(&[0; 8]) {
-        return Ok(end);
+    let (known, mut bytes) = (effects.len(), Vec::with_capacity(FIRST_READ_BYTES));
+    // A read stops short of a bad sector, which does no harm if it lies beyond the end mark.
+    loop {
+        let offset = bytes.len() as u64;
+        let count = rustix::io::retry_on_intr(|| fs::pread_spare(file, &mut bytes, offset))?;
+        let end = parse_records(&bytes, effects);
+        let has_end_mark = bytes.get(end as usize..).is_some_and(|rest| rest.starts_with(&[0; 8]));
+        if has_end_mark || count == 0 || bytes.len() as u64 >= SEGMENT_BYTES {
+            return Ok(end);
+        }
+        effects.truncate(known);
+        bytes.reserve_exact(SEGMENT_BYTES as usize - bytes.len());
     }
-    effects.truncate(known);
-    bytes.resize(SEGMENT_BYTES as usize, 0);
-    let filled = filled + file.read_up_to(&mut bytes[filled..], filled as u64)?;
-    Ok(parse_records(&bytes[..filled], effects))
 }
 
 /// The same of the bytes of a segment.
@@ -315,6 +318,21 @@ mod tests {
         log.turn(&[]).unwrap();
         let (_, read) = EffectLog::open(&path).unwrap();
         assert_eq!(read.iter().map(|e| e.position.seq).collect::<Vec<_>>(), [2, 4]);
+    }
+
+    #[test]
+    fn a_full_segment_is_read_to_its_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        let (mut log, mut written) = EffectLog::open(&path).unwrap();
+        while !log.is_full() {
+            let next = effect(written.len() as u64);
+            written.push(Effect { steps: vec![next.steps[0].clone(); 100], ..next });
+            log.append(written.last().unwrap()).unwrap();
+        }
+        let (reopened, read) = EffectLog::open(&path).unwrap();
+        assert!(read == written && reopened.end == log.end);
     }
 
     #[test]

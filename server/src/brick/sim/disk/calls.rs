@@ -248,8 +248,13 @@ impl Descriptor {
     pub fn pread(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
         let disks = self.disks.lock();
         let inode = &disks.inodes[self.inode];
-        if disks.devices[&inode.device].failure == Some(Failure::Reads) && offset + buffer.len() as u64 > PAGE_BYTES {
-            return Err(Errno::IO);
+        if disks.devices[&inode.device].failure == Some(Failure::Reads) {
+            let readable = buffer.len().min(PAGE_BYTES.saturating_sub(offset) as usize);
+            return if readable == 0 {
+                Err(Errno::IO)
+            } else {
+                Ok(inode.data.cached.read_into(&mut buffer[..readable], offset))
+            };
         }
         Ok(inode.data.cached.read_into(buffer, offset))
     }

@@ -56,7 +56,7 @@ pub enum Failure {
     Changes,
     /// The same after so many more changes.
     ChangesAfter(usize),
-    /// Reads that reach beyond the first page of a file. Headers and small records stay readable.
+    /// Reads beyond the first page of a file. Headers and small records stay readable.
     Reads,
 }
 

@@ -95,11 +95,16 @@ fn a_crash_while_a_brick_opens_is_not_taken_for_a_power_loss() {
 }
 
 #[test]
-fn a_log_with_unreadable_records_is_not_taken_for_an_empty_one() {
+fn a_bad_sector_in_the_log_keeps_a_brick_closed_only_if_it_holds_records() {
     play(volume(1, 1), |stage| {
         let name = stage.name(ROOT, 0);
         stage.create(name);
         stage.fail_disk(0, 0, Some(Failure::Reads));
+        stage.restart(0);
+        assert!(stage.find(name).is_ok());
+        for name in stage.names(ROOT, [0; 50]) {
+            stage.create(name);
+        }
         stage.restart(0);
         assert_eq!(stage.find(name), Err(Errno::EIO));
         stage.fail_disk(0, 0, None);

@@ -5,7 +5,6 @@ use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
-use crate::brick::store::WritableStore as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
@@ -146,6 +145,7 @@ pub fn limbo_gfid() -> Gfid {
 mod tests {
     use super::*;
     use crate::brick::records::effect::{CopyOf, Stamp, Step};
+    use crate::brick::store::WritableStore as _;
     use crate::brick::store::format::DOT_DIR;
     use crate::brick::store::posix::mount_record::tests::{open, scratch};
     use brickfs_common::ids::SetId;
