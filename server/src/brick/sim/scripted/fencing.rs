@@ -3,6 +3,7 @@
 use crate::brick::sim::manager::BLOCK_BYTES;
 use crate::brick::sim::script::*;
 use crate::brick::volume::stripes::pieces::Action;
+use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Answer, FEATURE_NO_LOCKS, FopReply, OwnedLock, WriteFlags};
 use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
@@ -29,12 +30,16 @@ fn call_late(stage: &Stage, fence: u64, fop: Fop) -> Result<FopReply, Errno> {
 }
 
 #[track_caller]
-fn open_and_lock(stage: &Stage, client: usize, object: ObjectRef) {
+fn open(stage: &Stage, client: usize, object: ObjectRef) {
     *stage.clients[client].edit_hello.borrow_mut() = Box::new(move |hello| hello.open_objects = vec![(object, 1)]);
     let open = Fop::Open { object, truncate: false, writes: true, wants_descriptor: false, wants_content: false };
-    for fop in [open, lock(object, Some(LockKind::Exclusive))] {
-        assert_eq!(stage.errno(&stage.begin(client, fop)), None);
-    }
+    assert_eq!(stage.errno(&stage.begin(client, open)), None);
+}
+
+#[track_caller]
+fn open_and_lock(stage: &Stage, client: usize, object: ObjectRef) {
+    open(stage, client, object);
+    assert_eq!(stage.errno(&stage.begin(client, lock(object, Some(LockKind::Exclusive)))), None);
 }
 
 /// A file whose lock `LATE` holds and will reclaim. That client is cut off, and the backups believe that it has no locks.
@@ -141,6 +146,26 @@ fn the_record_of_a_term_is_healed_and_leaves_the_root_alone() {
             assert!(volume.lock().brick(set).unwrap().store().xattr(&ROOT.gfid, name).is_ok());
         }
         assert_eq!(ctime(), before);
+    });
+}
+
+#[test]
+fn an_exclusive_lock_that_waits_for_a_read_only_set_blocks_no_reader() {
+    play(volume(1, 3), |stage| {
+        let file = stage.create((ROOT, "file"));
+        stage.kill(0);
+        [NEXT, LATE].into_iter().for_each(|client| open(stage, client, file));
+        stage.command(Command::SetOption {
+            name: stage.map().name.clone(),
+            key: "min-in-sync".into(),
+            value: "3".into(),
+        });
+        stage.sleep(1_000);
+        let writer = stage.begin(LATE, lock(file, Some(LockKind::Exclusive)));
+        stage.settle();
+        stage.run(lock(file, Some(LockKind::Shared)));
+        stage.run(lock(file, None));
+        assert!(writer.waits());
     });
 }
 

@@ -98,6 +98,11 @@ fn ask_for_lock(state: &mut State, request: u64, asking: Asking) -> Asked {
     if state.map.has_moves() && state.set(object.home).is_ok_and(|engine| engine.transit().is_sealed(&object.gfid)) {
         return Asked::Now(Err(Stop::UNAVAILABLE));
     }
+    let is_read_only = state.map.sets.get(usize::from(object.home.0)).is_some_and(|set| set.is_read_only());
+    if is_read_only && kind.is_some_and(|kind| !lock_terms::is_synced(state, object.home, kind)) {
+        // It has to wait outside the table, where it would block the readers.
+        return Asked::Now(Err(Stop::UNAVAILABLE));
+    }
     state.clients.note_lock_request(owner.client, object.home);
     let Some(kind) = kind else {
         return Asked::Now(state.locks.with(|locks| locks.unlock(object.gfid, owner, range)));
