@@ -1,7 +1,10 @@
 //! Reclaims, writes, truncations and discards that come late.
 
 use crate::brick::sim::manager::BLOCK_BYTES;
+use crate::brick::sim::process::node_id;
 use crate::brick::sim::script::*;
+use crate::brick::volume::Slot;
+use crate::brick::volume::sessions::handshake;
 use crate::brick::volume::stripes::pieces::Action;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Answer, FEATURE_NO_LOCKS, FopReply, OwnedLock, WriteFlags};
@@ -166,6 +169,24 @@ fn an_exclusive_lock_that_waits_for_a_read_only_set_blocks_no_reader() {
         stage.run(lock(file, Some(LockKind::Shared)));
         stage.run(lock(file, None));
         assert!(writer.waits());
+    });
+}
+
+#[test] // PROTOCOL 16
+fn a_node_that_cannot_judge_a_reclaim_neither_accepts_it_nor_ends_the_locks() {
+    play_unchecked(volume(1, 3), |stage| {
+        locked_by_absent_client(stage, 0);
+        stage.promote(0, 1);
+        stage.sleep(1_000);
+        let (volume, epoch) = (stage.process(1).server().unwrap().volume, stage.map().sets[0].epoch);
+        let is_put_off = |epoch| {
+            let mut hello = stage.clients[LATE].hello();
+            hello.epochs = vec![epoch];
+            handshake::accept(&volume, node_id(1), &hello, None).is_err()
+        };
+        assert!(is_put_off(epoch + 1), "the node has an old map");
+        volume.lock().sets[0] = Slot::Failed("wiped".into());
+        assert!(is_put_off(epoch), "its brick is closed");
     });
 }
 

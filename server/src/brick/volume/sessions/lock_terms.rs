@@ -100,12 +100,17 @@ fn epochs_of(hello: &Hello, set: SetId) -> Option<(u64, u64)> {
     Some((*hello.reclaimed_in.get(usize::from(set.0))?, *hello.epochs.get(usize::from(set.0))?))
 }
 
-/// Whether a primary that the client has missed may still grant locks with this node's consent.
+/// Whether the handshake has to wait for another map: a primary that the client has missed may still grant locks with this
+/// node's consent, or the brick with the record is closed and another replica will take over.
 pub fn is_too_early(state: &State, hello: &Hello) -> bool {
     let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
     hello.open_objects.iter().filter(|(file, _)| locked.contains(&file.gfid)).any(|(file, _)| {
-        let known = state.map.sets.get(usize::from(file.home.0)).map_or(0, |set| set.epoch);
-        epochs_of(hello, file.home).is_some_and(|(accepted, epoch)| epoch > known && epoch - 1 > accepted)
+        let (set, Some((accepted, epoch))) = (usize::from(file.home.0), epochs_of(hello, file.home)) else {
+            return false;
+        };
+        let (known, in_sync) = state.map.sets.get(set).map_or((0, 0), |set| (set.epoch, set.in_sync.len()));
+        let fails_over = in_sync > 1 && matches!(state.sets.get(set), Some(Slot::Failed(_)));
+        epoch > known && epoch - 1 > accepted || fails_over && epoch > accepted
     })
 }
 
