@@ -259,6 +259,24 @@ fn a_write_that_was_given_up_is_refused_after_the_unlock() {
 }
 
 #[test]
+fn a_token_ends_even_if_the_request_for_a_new_one_is_sent_back() {
+    with_striped_file(|stage, file, part| {
+        open_and_lock(stage, LATE, file);
+        let old = token(stage, file, FENCE_GET_TOKEN);
+        let cut = stage.lose(peer!(Stripe(call) if matches!(call.action, Action::Resize { .. })));
+        let truncates = stage.start(truncate(file, 0));
+        let renews = begin_late(stage, FENCE_NEW_TOKEN, write(file, 0, b""));
+        stage.settle();
+        renews.abandon();
+        call_late(stage, 0, lock(file, None)).unwrap();
+        stage.discard(cut);
+        assert_eq!(stage.errno(&truncates), None);
+        open_and_lock(stage, NEXT, file);
+        assert_eq!(call_late(stage, old, write(part, 0, b"late")).err(), Some(Errno::ENOLCK));
+    });
+}
+
+#[test]
 fn a_part_ignores_an_append_whose_lock_has_gone_to_another_client() {
     with_striped_file(|stage, file, part| {
         open_and_lock(stage, LATE, file);

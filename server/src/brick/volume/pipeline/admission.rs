@@ -12,6 +12,7 @@ use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check;
 use crate::brick::volume::request::{Ran, Request};
 use crate::brick::volume::sessions::clients::Clients;
+use crate::brick::volume::stripes::fencing;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
@@ -46,6 +47,7 @@ pub fn admit(request: &Request, turn: &mut Option<Ticket>) -> Result<Admission, 
     if state.is_stopped || matches!(request.fop, Fop::Renew | Fop::StatFs) {
         return Ok(Admission::Run(check_session(state, request)));
     }
+    fencing::note_request(state, &request.fop, request.header.fence);
     let call = call_of(&state.clients, request);
     if let Some(client) = state.clients.by_id.get_mut(&request.client).filter(|_| turn.is_none())
         && client.session == request.session

@@ -43,13 +43,18 @@ fn current_token(state: &mut State, file: ObjectRef) -> Result<Token, Stop> {
     Ok(state.locks.with(|table| table.tokens().current(file.gfid, term, random)))
 }
 
+/// Ends a token if a request asks for a new one. This precedes admission, because the client's unlock can overtake a
+/// request that is sent back.
+pub fn note_request(state: &State, fop: &Fop, fence: u64) {
+    if let (Fop::Write { object, .. }, FENCE_NEW_TOKEN) = (fop, fence) {
+        state.locks.with(|table| table.tokens().retire(&object.gfid));
+    }
+}
+
 /// The token that an empty write asks for with its `fence`, if it does.
 pub(super) fn token_for_client(state: &mut State, file: ObjectRef, fence: u64) -> Result<Option<u64>, Stop> {
     if !matches!(fence, FENCE_GET_TOKEN | FENCE_NEW_TOKEN) || !is_supported(state) {
         return Ok(None);
-    }
-    if fence == FENCE_NEW_TOKEN {
-        state.locks.with(|table| table.tokens().retire(&file.gfid));
     }
     Ok(Some(current_token(state, file)?.value))
 }
