@@ -2,6 +2,7 @@
 
 use crate::brick::sim::disk::Failure;
 use crate::brick::sim::script::*;
+use brickfs_common::fop::RenameFlags;
 
 #[test]
 fn a_full_replica_refuses_growth_allows_removals_and_stays_in_sync() {
@@ -15,6 +16,7 @@ fn a_full_replica_refuses_growth_allows_removals_and_stays_in_sync() {
             stage.sleep(2_000);
             assert_eq!(stage.call(write(file, 8192, b"more")).err(), Some(Errno::ENOSPC));
             assert_eq!(stage.call(mkdir(new)).err(), Some(Errno::ENOSPC));
+            stage.run(rename_with(removed, (ROOT, "renamed"), RenameFlags { whiteout: true, ..Default::default() }));
             stage.run(unlink(removed));
             assert_eq!((stage.read(file), stage.in_sync(0).len()), (b"old".into(), replicas));
             stage.restart(replicas - 1);

@@ -61,6 +61,8 @@ fn growth_of(set: &SetEngine, change: &Change, step: &Step) -> Option<Growth> {
         Step::Make { object, .. } if matches!(object.kind, Kind::File | Kind::Directory | Kind::Symlink) => {
             (OBJECT_BYTES, 1)
         }
+        // Renames work on a full set, including those that leave a whiteout.
+        Step::Make { .. } if change.steps().iter().any(|step| matches!(step, Step::Move { .. })) => return None,
         Step::Make { .. } => (0, 1),
         Step::Write { length, .. } => (u64::from(*length), 0),
         Step::Fallocate { mode, length, .. } if Allocation::of(*mode).is_ok_and(Allocation::takes_space) => {
