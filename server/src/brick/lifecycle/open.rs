@@ -390,6 +390,8 @@ fn open_member(
     let process = (member.incarnation, run);
     let (history_file, history) = HistoryFile::open(&dot_dir, ways.cluster_version.clone())
         .with_context(|| format!("cannot read the replica's history in {}", dot_dir.display()))?;
+    // The peers are told that the last barrier is durable, and a crash may have left its record in the page cache.
+    engine.disk().log_flusher()().map_err(open_error)?;
     machine.resume_history(history, reading.flushed());
     let found = Found { stored, recent, last, flushed_at, lost_at, overwrites, older, torn, granted, note, process };
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);

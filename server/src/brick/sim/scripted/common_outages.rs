@@ -149,3 +149,21 @@ fn a_restored_node_that_restarts_does_not_overwrite_the_newer_replica() {
         });
     }
 }
+
+#[test] // R7
+fn a_crash_and_a_power_loss_do_not_pass_for_a_restore() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create((ROOT, "file"));
+        assert!(stage.block_on(stage.clients[0].call_at(SetId(0), Fop::SyncFs)).is_ok());
+        stage.restart(0);
+        stage.sleep(6_000);
+        stage.kill(1);
+        stage.until(|| stage.in_sync(0) == [0]);
+        stage.settle();
+        stage.lose_power(0, Kept::Nothing);
+        stage.boot(0);
+        stage.run(write_sync(file, 0, b"alone"));
+        stage.boot(1);
+        stage.until(|| stage.in_sync(0) == [0, 1]);
+    });
+}
