@@ -152,6 +152,15 @@ pub fn drive<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
 
 fn begin_term<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
     let Some(engine) = state.brick(set) else { return };
+    // Until its heal is durable, a power loss would leave it unfit to lead, with synced data that no other replica may have.
+    if !engine.has_failed()
+        && let Some(replica) = engine.replica_mut().filter(|replica| replica.torn.is_torn())
+    {
+        if replica.flushing_since_ms.is_none() {
+            replica.member.barrier();
+        }
+        return;
+    }
     let read = transactions::load(engine);
     #[cfg(test)]
     if Mistake::SkipsTransactions.is_planted() {

@@ -81,11 +81,7 @@ fn a_name_that_waits_for_a_rollback_is_not_missing_after_a_restart() {
 #[test] // R4
 fn a_partly_healed_replica_does_not_serve_when_min_in_sync_is_lowered() {
     play_unchecked(volume(1, 2), |stage| {
-        let set_minimum = |value: &str| {
-            let (name, key) = (stage.map().name.clone(), "min-in-sync".to_owned());
-            stage.command(Command::SetOption { name, key, value: value.to_owned() });
-        };
-        set_minimum("2");
+        set_minimum(stage, "2");
         let file = stage.create((ROOT, "file"));
         stage.run(write_sync(file, 0, b"synced"));
         // The heal removes the doubtful names, and stops before it adds them again.
@@ -99,7 +95,7 @@ fn a_partly_healed_replica_does_not_serve_when_min_in_sync_is_lowered() {
         stage.kill(0);
         stage.discard(adds_name);
         stage.until(|| stage.primary(0) == 1);
-        set_minimum("1");
+        set_minimum(stage, "1");
         let looks = stage.start(lookup((ROOT, "file")));
         stage.sleep(10_000);
         stage.boot(0);
@@ -110,6 +106,30 @@ fn a_partly_healed_replica_does_not_serve_when_min_in_sync_is_lowered() {
         assert_eq!(stage.errno(&looks), None);
         assert_eq!(stage.read(file), b"synced");
     });
+}
+
+#[test] // R4
+fn a_replica_that_has_served_after_its_heal_is_not_partly_healed() {
+    play(volume(1, 2), |stage| {
+        set_minimum(stage, "2");
+        let file = stage.create((ROOT, "file"));
+        stage.lose_power(1, Kept::Nothing);
+        stage.boot(1);
+        stage.run(write(file, 0, b"old"));
+        stage.sleep(1_000);
+        stage.kill(0);
+        stage.until(|| stage.primary(0) == 1);
+        set_minimum(stage, "1");
+        stage.run(write_sync(file, 0, b"new"));
+        stage.lose_power(1, Kept::Nothing);
+        stage.boot(1);
+        assert_eq!(stage.read(file), b"new");
+    });
+}
+
+fn set_minimum(stage: &Stage, value: &str) {
+    let (name, key) = (stage.map().name.clone(), "min-in-sync".to_owned());
+    stage.command(Command::SetOption { name, key, value: value.to_owned() });
 }
 
 fn reset_set(stage: &Stage, from: usize) {
