@@ -405,6 +405,7 @@ impl Clients {
 
     /// Keeps the result of an effect for retries of its request.
     pub fn remember(&mut self, set: SetId, effect: &Effect) {
+        let is_lost_write = self.lost_writes.note(set, effect);
         let Some(id) = effect.client() else { return };
         let client = self.by_id.entry(id).or_default();
         client.is_hearsay = effect.steps.is_empty() && (client.is_hearsay || client.is_silent(Instant::now()));
@@ -412,7 +413,7 @@ impl Clients {
             // It speaks to another node, whose effects come here.
             client.last_seen = Some(Instant::now());
         }
-        if self.lost_writes.note(set, effect) {
+        if is_lost_write {
             return;
         }
         if effect.outcome.aborted {

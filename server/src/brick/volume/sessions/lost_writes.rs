@@ -108,7 +108,11 @@ pub struct LostWrites {
 impl LostWrites {
     /// Takes note of an effect or a stored result. Returns whether it is the record of a lost write.
     pub fn note(&mut self, set: SetId, record: &Effect) -> bool {
-        let Some(client) = record.client() else { return false };
+        // A piece's share of a striped append has a result but no client. Repairs have neither.
+        if record.client().is_none() && record.outcome.written.is_none() {
+            return false;
+        }
+        let client = ClientId(record.client);
         if let Some(write) = LostWrite::from_record(record) {
             self.insert((client, record.request), write);
             return true;
@@ -179,5 +183,26 @@ impl LostWrites {
     /// The records of a set's lost writes, each client's newest first.
     pub fn records(&self, set: SetId) -> impl Iterator<Item = Effect> {
         self.by_request.iter().rev().filter(move |(_, write)| write.set == set).map(|(id, write)| write.to_record(*id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_striped_append_supersedes_a_lost_write_and_a_repair_does_not() {
+        let write = |seq, client, written| Effect {
+            position: Position { epoch: 1, seq },
+            time: Default::default(),
+            client: [client; 16],
+            request: 1,
+            steps: vec![Step::Write { gfid: [9; 16], offset: 0, length: 4, append: false }],
+            outcome: Outcome { written, ..Outcome::default() },
+        };
+        for written in [Some((4, 0)), None] {
+            let lost = find_in_log(SetId(0), &[write(1, 7, Some((4, 0))), write(2, 0, written)], true, true);
+            assert_eq!(LostWrite::from_record(&lost[0]).unwrap().is_superseded, written.is_some());
+        }
     }
 }
