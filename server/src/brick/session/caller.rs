@@ -72,7 +72,7 @@ impl Caller {
         }
         match permissions::judge(&self.volume_for(&fop), header.uid, &fop).await {
             Ok(()) => self.call(header, fop),
-            Err(errno) => self.refuse(header, fop, errno.into()),
+            Err(errno) => self.refuse(header, fop, errno),
         }
     }
 

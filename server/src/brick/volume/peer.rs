@@ -20,7 +20,7 @@ use crate::brick::volume::replication;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_transport::round_trips::{self, Leg, RoundTrip};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
@@ -125,7 +125,7 @@ impl Volume {
                 let context = state.peer_context();
                 match state.set(to) {
                     Ok(set) => match serve(set, &context, call) {
-                        Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(set.judge_error(error).into())),
+                        Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(set.judge_error(error))),
                         answer => answer,
                     },
                     Err(error) => Answer::Now(Err(error)),
@@ -192,10 +192,7 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
             }))
         }
         PeerCall::Look { place } => match set.look(&place.parent(), &place.name) {
-            Ok(Look::Held(tx)) => match participant::wait(set, &tx) {
-                Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::EAGAIN.into())),
-            },
+            Ok(Look::Held(tx)) => wait_or_fail(set, &tx, Errno::EAGAIN),
             Ok(look) => Answer::Now(Ok(PeerReply::Name { old: old_of(look), name_changes: set.name_changes() })),
             Err(error) => Answer::Now(Err(error)),
         },
@@ -213,10 +210,7 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
             }
         }
         PeerCall::HasDir { dir } => match set.takes_entries(dir) {
-            Ok(Err(tx)) => match participant::wait(set, &tx) {
-                Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::EAGAIN.into())),
-            },
+            Ok(Err(tx)) => wait_or_fail(set, &tx, Errno::EAGAIN),
             Ok(Ok(has_it)) => Answer::Now(Ok(PeerReply::HasDir { has_it, closings: set::directories::closings(set) })),
             Err(error) => Answer::Now(Err(error)),
         },
@@ -234,10 +228,7 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
             }
         }
         PeerCall::Describe { dir, .. } => match set.takes_entries(dir) {
-            Ok(Err(tx)) => match participant::wait(set, &tx) {
-                Some(receiver) => Answer::After(receiver),
-                None => Answer::Now(Err(Errno::ENOENT.into())),
-            },
+            Ok(Err(tx)) => wait_or_fail(set, &tx, Errno::ENOENT),
             Ok(Ok(true)) => Answer::Now(describe(set, context, dir)),
             Ok(Ok(false)) => Answer::Now(Err(Errno::ENOENT.into())),
             Err(error) => Answer::Now(Err(error)),
@@ -255,6 +246,10 @@ fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
         }
         other => Answer::Now(serve_now(set, context, other)),
     }
+}
+
+fn wait_or_fail(set: &mut SetEngine, tx: &TxId, errno: Errno) -> Answer {
+    participant::wait(set, tx).map_or(Answer::Now(Err(errno.into())), Answer::After)
 }
 
 /// The key of the volume's lock on directory renames: no object has this gfid.

@@ -258,7 +258,7 @@ fn ask_members(shard: &impl Shard, set: SetId, part: Part) -> Result<Asked, Stop
     let (seen, data) = match see(engine, part) {
         Here::Known(seen, data) => (seen, data),
         Here::NotCached(file) => return Ok(Asked::NotCached(file)),
-        Here::Failed(error) => return Err(error.into()),
+        Here::Failed(error) => return Err(error),
     };
     let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
     let (sender, answers) = mpsc::channel(usize::from(REPLICA_MAX));

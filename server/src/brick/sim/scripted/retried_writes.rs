@@ -44,7 +44,8 @@ fn outage(stage: &Stage, kept: Kept) {
 #[test]
 fn a_retry_does_not_overwrite_a_later_synced_write() {
     let eio = Some(Errno::EIO);
-    let changes: [(fn(ObjectRef) -> Fop, _, _); 3] =
+    type Change = fn(ObjectRef) -> Fop;
+    let changes: [(Change, _, _); 3] =
         [(overwrite, eio, "aabbbb"), (punch, eio, "\0\0bbbb"), (|file| truncate(file, 2), None, "..bbbb")];
     for replicas in 1..=3 {
         for (change, errno, contents) in changes {

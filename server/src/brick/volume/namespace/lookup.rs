@@ -176,7 +176,7 @@ pub async fn lookup(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) -
                 Some(attr) => Some(attr),
                 None => volume.sure_attr_of(found.object).await?,
             };
-            let Some(attr) = attr else { return Err(why_gone(volume, parent.gfid, name, &found).await.into()) };
+            let Some(attr) = attr else { return Err(why_gone(volume, parent.gfid, name, &found).await) };
             Ok(FopReply { attr: Some(attr), ..done(ask.asker.request) })
         }
         Seen::Absent(_) => {
@@ -287,7 +287,7 @@ pub async fn find(volume: &Volume, parent: ObjectRef, name: &Name) -> Result<Fou
     }
     match see(volume, parent.gfid, name, true).await? {
         Seen::Found(found) => Ok(found),
-        Seen::Absent(_) => Err(absent(volume, parent, name).await.into()),
+        Seen::Absent(_) => Err(absent(volume, parent, name).await),
     }
 }
 

@@ -96,7 +96,7 @@ pub async fn rmdir(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) ->
             Ok(effect) => effect,
             Err(error) => {
                 transaction::abort(volume, tx).await;
-                return Err(error.into());
+                return Err(error);
             }
         };
         transaction::finish(volume, found.object.home, id).await;

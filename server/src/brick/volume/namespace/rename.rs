@@ -130,7 +130,7 @@ async fn rename_once(volume: &Volume, it: &mut Move<'_>, attempt: usize) -> Resu
         // The lock may have been given and its answer lost.
         unlock_renames(volume, set, tx.id).await;
         transaction::abort(volume, tx).await;
-        return Err(error.into());
+        return Err(error);
     }
     let id = tx.id;
     let result = match rename_locked(volume, it, &mut tx, walks).await {

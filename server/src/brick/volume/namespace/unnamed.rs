@@ -52,7 +52,7 @@ async fn make_here(volume: &Volume, order: &Order<'_>) -> Ran {
     let place = Place { parent: Gfid::ROOT.0, name: Vec::new() };
     state.commit(home, Some(asker), time, vec![Step::Make { place, object }], attrs::of(made))?;
     state.clients.count_open(asker.client, made.gfid, home, 1);
-    Ok(attrs::get_attr(&mut state, asker.request, made)?)
+    attrs::get_attr(&mut state, asker.request, made)
 }
 
 /// Checks that a file without a name may get one: it has never had one, and is still open.

@@ -113,7 +113,7 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
             return Standing::Refused(Errno::EIO.into());
         }
     }
-    check_address(state, request).map_or_else(|errno| Standing::Refused(errno.into()), |()| Standing::New)
+    check_address(state, request).map_or_else(Standing::Refused, |()| Standing::New)
 }
 
 /// Refuses a new request that was sent by an old map, or that would change a read-only volume.

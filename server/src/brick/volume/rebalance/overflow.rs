@@ -146,7 +146,7 @@ pub(in crate::brick::volume) async fn make(
     let id = tx.id;
     let (effect, made) = match prepare_and_commit(volume, order, owner, &mut tx).await {
         Ok(done) => done,
-        Err(why) => return Ok(transaction::abort_and_wait(volume, tx, why).await.map(|()| None)?),
+        Err(why) => return transaction::abort_and_wait(volume, tx, why).await.map(|()| None),
     };
     transaction::finish(volume, home, id).await;
     let fresh = directories::send_touches(volume, home, &effect).await;

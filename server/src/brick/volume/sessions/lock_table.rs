@@ -267,7 +267,7 @@ impl LockTable {
         let has_ended = !ended.is_empty();
         for waiting in ended {
             let errno = error(&waiting).unwrap_or(Errno::EIO.into());
-            self.answer(gfid, waiting, Err(errno.into()));
+            self.answer(gfid, waiting, Err(errno));
         }
         has_ended
     }

@@ -182,5 +182,5 @@ fn send_to_parts(home: Home, ask: Ask, end: u64) -> Result<Progress, Stop> {
 }
 
 fn start(volume: &Volume, ask: Ask, work: impl Future<Output = Result<FopReply, Stop>> + Send + 'static) -> Progress {
-    running::start(volume, ask.asker, async move { Ok(work.await?) })
+    running::start(volume, ask.asker, work)
 }
