@@ -151,6 +151,16 @@ pub fn redo_lost(set: &mut SetEngine, context: &Context, mut lost: Vec<Lost>) ->
     Ok(())
 }
 
+/// `Retry` if a reported part is unfinished and its record lacks a move. The set has to keep asking: finished from that
+/// record alone, an exchange would look like a replacement and delete a file.
+pub fn check_records(set: &SetEngine, reported: &[Lost]) -> Result<(), Stop> {
+    let lacks_move = |(tx, _, items): &Lost| {
+        let mut moves = items.iter().filter(|item| matches!(item, Item::Move { .. }));
+        set.held().get(tx).is_some_and(|kept| !kept.is_finished && moves.any(|item| !kept.items.contains(item)))
+    };
+    if reported.iter().any(lacks_move) { Err(Stop::UNAVAILABLE) } else { Ok(()) }
+}
+
 fn is_ready(set: &mut SetEngine, items: &[Item]) -> Result<bool, Stop> {
     for item in items {
         let (gfid, place) = match item {

@@ -90,8 +90,10 @@ async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> 
         let mut state = volume.lock();
         let context = state.peer_context();
         let engine = state.set(set).map_err(here)?;
+        let reported = lost.clone();
         lost.retain(|(tx, other, _)| engine.held().get(tx).is_none() && context.needs_record(set, *other));
         power_loss::redo_lost(engine, &context, lost).map_err(here)?;
+        power_loss::check_records(engine, &reported).map_err(here)?;
         held.retain(|(_, tx)| !engine.coordinator().knows(tx));
     }
     for (other, tx) in held {
