@@ -1,6 +1,11 @@
 //! A disk keeps only the first part of a name operation in a power loss. The tests try every such part (PROTOCOL 8).
 
 use super::support::*;
+use crate::brick::set::admission::rules;
+use crate::brick::set::commit::Change;
+use crate::brick::set::{SetEngine, Stop};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// For each state that the disk of `node` can have after `change`, boots the node with it and runs `check`. `data` says
 /// whether the effect log survives. Returns the number of states.
@@ -194,28 +199,65 @@ fn the_scan_keeps_the_claims_of_a_directory_whose_handle_dangles() {
     assert!(has_dangled);
 }
 
+/// Exchanges two synced files so that set 1 may be unable to redo its move after a power loss.
+fn fragile_exchange(stage: &Stage, name_set: u16, is_blocked: bool) -> [ObjectRef; 2] {
+    let [first, second, obstacle, b] = stage.names(ROOT, [0, 1, 1, name_set]);
+    let (files, a) = (create_ordered(stage, [first, second]), stage.name(stage.mkdir(stage.name(ROOT, 0)), 0));
+    _ = files.map(|file| stage.run(write(file, 0, b"data")));
+    stage.run(rename(second, b));
+    // Set 1 can lose the unlink that makes room for the exchange, or else its copy of the directory.
+    if is_blocked {
+        _ = [create(obstacle), rename(obstacle, a)].map(|fop| stage.run(fop));
+    }
+    stage.rest();
+    assert_eq!(stage.call(unlink(a)).is_ok(), is_blocked);
+    _ = [rename(first, a), exchange(a, b)].map(|fop| stage.run(fop));
+    stage.sync_brick(0, 0);
+    files
+}
+
 #[test] // N3
 fn an_exchange_that_cannot_be_redone_loses_no_file_and_reports_no_damage() {
     for (name_set, is_blocked) in [(0, true), (1, true), (1, false)] {
-        let change = |stage: &Stage| {
-            let [first, second, obstacle, b] = stage.names(ROOT, [0, 1, 1, name_set]);
-            let (files, a) = (create_ordered(stage, [first, second]), stage.name(stage.mkdir(stage.name(ROOT, 0)), 0));
-            _ = files.map(|file| stage.run(write(file, 0, b"data")));
-            stage.run(rename(second, b));
-            // Set 1 can lose the unlink that makes room for the exchange, or else its copy of the directory.
-            if is_blocked {
-                _ = [create(obstacle), rename(obstacle, a)].map(|fop| stage.run(fop));
-            }
-            stage.rest();
-            assert_eq!(stage.call(unlink(a)).is_ok(), is_blocked);
-            _ = [rename(first, a), exchange(a, b)].map(|fop| stage.run(fop));
-            stage.sync_brick(0, 0);
-            files
-        };
+        let change = |stage: &Stage| fragile_exchange(stage, name_set, is_blocked);
         each_state(one_node(false), (0, false), change, |stage, files| {
             // The oracle requires a name for each, which may be in `lost+found`.
             stage.rest();
             assert_eq!(files.map(|file| stage.read(file)), [b"data"; 2]);
         });
+    }
+}
+
+/// Refuses all changes while the set asks for the transactions that it has lost, until it is switched off.
+struct RefuseRedo(Stop, AtomicBool);
+
+impl rules::Rule for RefuseRedo {
+    fn check_change(&self, set: &mut SetEngine, _: &Change) -> rules::Verdict {
+        if set.is_asking() && self.1.load(Relaxed) { Err(self.0.into()) } else { Ok(()) }
+    }
+}
+
+#[test] // N3
+fn half_a_recorded_exchange_loses_no_file_if_its_redo_is_refused_at_first() {
+    for refusal in [Stop::UNAVAILABLE, Errno::ENOSPC.into()] {
+        each_state(
+            volume(2, 1),
+            (1, false),
+            |stage| fragile_exchange(stage, 1, true),
+            |stage, files| {
+                let question = stage.lose(peer!(Outbox { .. }));
+                stage.until(|| stage.process(1).server().is_some());
+                let rule = Arc::new(RefuseRedo(refusal, true.into()));
+                let volume = stage.process(1).server().unwrap().volume;
+                volume.lock().bricks().filter(|set| !set.held().is_empty()).for_each(|set| set.add_rule(rule.clone()));
+                stage.release(question);
+                stage.sleep(10_000);
+                rule.1.store(false, Relaxed);
+                stage.rest();
+                // A redo that fails with an errno is reported.
+                assert!(stage.take_damage(1).iter().all(|line| !refusal.is_retry() && line.contains("cannot replay")));
+                assert_eq!(files.map(|file| stage.read(file)), [b"data"; 2]);
+            },
+        );
     }
 }
