@@ -13,6 +13,7 @@ use super::shard::Shard;
 use super::{Context, Silence, lock, periodic, queries, stalls};
 use crate::brick::activity::Activity;
 use crate::brick::lifecycle::upkeep;
+use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::leaseless_reads;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{SetId, VolumeId};
@@ -171,11 +172,16 @@ impl Served {
         let mut life = lock(&self.life);
         life.followers =
             vec![Follower { applied, busy_since: None, is_closed: false, has_panicked: false }; shards.len()];
-        life.shown = Version { applied, map };
+        life.shown = Version { applied, map: map.clone() };
         drop(life);
         for (index, shard) in self.shards.get_or_init(|| shards).iter().enumerate() {
             periodic::start(self, shard);
             self.context.scheduler.handle().spawn(stalls::watch(self.clone(), index));
+        }
+        let volumes: Vec<_> = self.shards().iter().map(|shard| shard.volume.clone()).collect();
+        match volumes.len() > 1 && map.live_sets().all(|set| set.members.len() == 1) {
+            true => pending_scan::scan_together(volumes),
+            false => volumes.iter().for_each(pending_scan::mend_beside),
         }
         Some(())
     }

@@ -11,7 +11,6 @@ use crate::brick::lifecycle::slots;
 use crate::brick::lifecycle::ways::{AskNode, Ways};
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
-use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::driver;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, stripes};
 use crate::workers::{Lane, Worker};
@@ -113,7 +112,6 @@ impl Shard {
         let serves = Box::new(move |set| placement.index_of(set) == index);
         let world = ThisNode::new(map, &ways, serves, worker.clone(), background.clone());
         let volume = block_on(open_volume(applied, map.clone(), context.node, &ways, world));
-        pending_scan::mend_beside(&volume);
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {
             unopened: Mutex::new(slots::unopened(&volume)),

@@ -16,9 +16,10 @@ use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
 use brickfs_common::name::Name;
 use futures::executor::block_on;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn start(events: &EventLoop, map: &VolumeMap, ways: Ways) -> Arc<Host> {
     let host = Host::new(map.cluster, HERE, String::new(), ways, events.scheduler());
@@ -93,7 +94,7 @@ fn two_disks() -> ([tempfile::TempDir; 2], VolumeMap, Ways) {
     let second = MemberMap { brick: BrickId([9; 16]), path: dirs[1].path().display().to_string(), ..first.clone() };
     map.sets = vec![SetMap::first(SetId(0), vec![first]), SetMap::first(SetId(1), vec![second.clone()])];
     map.layout = Layout::first(&[1, 1]);
-    map.options.clear();
+    map.options = [("min-free-disk".to_owned(), "0%".to_owned())].into();
     initialise(dirs[1].path(), &BrickIdentity::of(&map, &map.sets[1], &second), Timestamp::default()).unwrap();
     (dirs, map, ways)
 }
@@ -130,4 +131,27 @@ fn a_brick_that_cannot_be_opened_does_not_fail_an_fsync_on_another_disk() {
     assert_eq!(host.volume_status(map.id).iter().map(|brick| brick.online).collect::<Vec<_>>(), [true, false]);
     let fsync = Fop::Fsync { object: ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, data_only: false };
     assert!(run(&host.served(map.id).unwrap().shards()[0].volume, 0, 1, fsync).unwrap().result.is_ok());
+}
+
+#[test] // PROTOCOL 8
+fn a_power_loss_on_one_disk_has_the_other_disks_scanned_too() {
+    let ((dirs, map, ways), events) = (two_disks(), EventLoop::start(None).unwrap());
+    let set_of = |text: &String| map.layout.dentry_set(&Gfid::ROOT, &Name::new(text.clone()).unwrap());
+    let names: Vec<_> = (0..).map(|number| format!("f{number}")).filter(|it| set_of(it) == SetId(1)).take(2).collect();
+    let (volume, parent) = (open_volume(1, map.clone(), HERE, &ways), ObjectRef { gfid: Gfid::ROOT, home: SetId(0) });
+    for (request, text) in (1..).zip(&names) {
+        let (name, making) =
+            (Name::new(text.clone()).unwrap(), Making::File { open: false, exclusive: true, truncate: false });
+        run(&volume, 1, request, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).unwrap();
+    }
+    crate::brick::lifecycle::upkeep::stop(&volume);
+    // Only a scan removes the handle of a file without a name.
+    let nameless = std::fs::File::open(dirs[1].path().join(&names[0])).unwrap();
+    std::fs::remove_file(dirs[1].path().join(&names[0])).unwrap();
+    std::fs::write(dirs[0].path().join("b/.brickfs/mounted"), "another 7\n").unwrap();
+    let (_host, began) = (start(&events, &map, ways), Instant::now());
+    while nameless.metadata().unwrap().nlink() > 0 {
+        assert!(began.elapsed() < Duration::from_secs(30), "the second brick was not scanned");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }

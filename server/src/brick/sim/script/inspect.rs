@@ -63,7 +63,7 @@ impl Stage<'_> {
     /// Starts a recovery scan on a node, and settles.
     pub fn scan(&self, node: usize) {
         let volume = self.process(node).server().unwrap().volume;
-        self.process(node).spawn(async move { _ = scan::mend(&volume).await });
+        self.process(node).spawn(async move { _ = scan::mend(&[volume]).await });
         self.settle();
     }
 }

@@ -3,8 +3,9 @@
 //! writes the record when it opens after a power loss, and the heal then spreads or removes it. After `reset-set`, a mark on
 //! the primary's brick stands for the record until that is replicated.
 
-use super::scan;
 use super::scan::Mended;
+use super::scan_schedule::{PAUSE_FIRST, PAUSE_MAX};
+use super::{outbox, scan};
 use crate::brick::set::replication::status;
 use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::volume::{Volume, replication};
@@ -63,7 +64,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
             engine.store().note_unseen(false);
         }
     }
-    let Mended { total, is_done } = scan::mend(&volume).await;
+    let Mended { total, is_done } = scan::mend(std::slice::from_ref(&volume)).await;
     let mut state = volume.lock();
     state.scans.is_running = false;
     if !is_done {
@@ -85,5 +86,42 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
     }
     if !is_noted {
         state.scans.schedule_again(Instant::now());
+    }
+}
+
+/// Starts one scan over all shards of a volume without replicas, if any of their bricks may have lost power. The other
+/// bricks can hold files in directories that it has lost, so it keeps its mark until all are done.
+pub fn scan_together(shards: Vec<Volume>) {
+    let Some(first) = shards.iter().find(|it| it.lock().open_sets().any(|set| status::needs_scan(set))).cloned() else {
+        return;
+    };
+    first.world().run_apart("brick-mend", Box::pin(scan_until_done(shards)));
+}
+
+async fn scan_until_done(shards: Vec<Volume>) {
+    // The shards could not ask each other while they were opened.
+    for volume in &shards {
+        outbox::end_doubts(volume).await;
+    }
+    let mut pause = PAUSE_FIRST;
+    loop {
+        tracing::info!("power may have been lost: starting a recovery scan");
+        let Mended { total, is_done } = scan::mend(&shards).await;
+        if shards.iter().any(|volume| volume.lock().is_stopped) {
+            return;
+        }
+        if is_done {
+            tracing::info!(mended = total, "the recovery scan has finished");
+            break;
+        }
+        tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
+        shards[0].world().rest(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+    for volume in &shards {
+        for engine in volume.lock().open_sets().filter(|engine| status::needs_scan(engine)) {
+            engine.store().note_mended();
+            power_loss::end_scan(engine);
+        }
     }
 }

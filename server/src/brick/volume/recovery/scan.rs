@@ -71,34 +71,50 @@ impl Pass {
     }
 }
 
-/// Looks through the bricks of this node, until there is nothing to mend.
-pub async fn mend(volume: &Volume) -> Mended {
-    outbox::wait_until_settled(volume).await;
-    // One that is not led here any more is not done.
-    let sets: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
-    mend_sets(volume, sets).await
+/// Scans all sets that these shards lead, until there is nothing to repair.
+pub async fn mend(shards: &[Volume]) -> Mended {
+    let mut sets = Vec::new();
+    for volume in shards {
+        outbox::wait_until_settled(volume).await;
+        // One that is not led here any more is not done.
+        sets.push((volume, volume.lock().open_sets().map(|engine| engine.id()).collect()));
+    }
+    mend_shards(&sets).await
 }
 
 /// Runs the recovery scan on these sets.
 pub async fn mend_sets(volume: &Volume, sets: Vec<SetId>) -> Mended {
+    mend_shards(&[(volume, sets)]).await
+}
+
+async fn mend_shards(shards: &[(&Volume, Vec<SetId>)]) -> Mended {
     let mut total = 0;
     for number in 0..PASSES_MAX {
         // What transactions parked is given back or let go first.
         for _ in 0..3 {
-            transactions::pass_barriers(volume).await;
+            for (volume, _) in shards {
+                transactions::pass_barriers(volume).await;
+            }
         }
         let pass = Pass { again: number > 0, has_left: AtomicBool::new(false) };
-        let (mut mended, mut left, mut is_seen) = (0, Vec::new(), true);
-        for set in sets.iter().copied() {
-            mended += mend_set(volume, set, &pass, &mut left).await.unwrap_or_else(|error| {
-                tracing::warn!(%set, "the recovery scan of a brick failed: {error}");
-                is_seen = false;
-                0
-            });
+        let (mut mended, mut lefts, mut is_done) = (0, Vec::new(), true);
+        for (volume, sets) in shards {
+            let mut left = Vec::new();
+            for set in sets {
+                mended += mend_set(volume, *set, &pass, &mut left).await.unwrap_or_else(|error| {
+                    tracing::warn!(%set, "the recovery scan of a brick failed: {error}");
+                    is_done = false;
+                    0
+                });
+            }
+            lefts.push((*volume, left));
         }
         total += mended;
         if mended == 0 && pass.again {
-            return Mended { total, is_done: is_seen && left.len() < LEFT_MAX && mend_left(volume, left).await };
+            for (volume, left) in lefts {
+                is_done = is_done && left.len() < LEFT_MAX && mend_left(volume, left).await;
+            }
+            return Mended { total, is_done };
         }
     }
     Mended { total, is_done: false }

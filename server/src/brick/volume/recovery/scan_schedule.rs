@@ -4,9 +4,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The wait before a scan, so that sets which get their primaries at about the same time share one.
-const PAUSE_FIRST: Duration = Duration::from_secs(2);
+pub(super) const PAUSE_FIRST: Duration = Duration::from_secs(2);
 /// The wait doubles up to this while scans cannot finish.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The schedule of one volume.
 #[derive(Default)]
