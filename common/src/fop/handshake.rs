@@ -41,7 +41,7 @@ pub struct Hello {
     pub origin: Origin,
 }
 
-/// A lock as a greeting announces it.
+/// A lock as a session handshake announces it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OwnedLock {
     /// The file.
@@ -65,7 +65,7 @@ pub struct Welcome {
     pub lease_ms: u32,
     /// The client's lease had ended: the locks that it announced may be others' by now, and it has none.
     pub locks_lost: bool,
-    /// The node that greets.
+    /// The node that answers the handshake.
     pub node: NodeId,
     /// What there is to know of the volume.
     pub news: VolumeNews,
@@ -76,7 +76,7 @@ pub struct Welcome {
     pub root: Option<ObjectRef>,
 }
 
-/// What a client has to know of its volume: said at the greeting, and again whenever it changes.
+/// What a client has to know of its volume: sent in the handshake, and again whenever it changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeNews {
     /// How many commands have made the state of the cluster that this is of: the more, the newer.
@@ -95,7 +95,7 @@ pub struct VolumeNews {
 
 /// The protocol version of this build.
 pub const PROTOCOL_VERSION: u32 = 1;
-/// Feature of a client: it takes memory that is lent beside the greeting, and puts the data of large writes there.
+/// Feature of a client: it accepts a shared-memory buffer in the handshake, and puts large writes there.
 pub const FEATURE_LENT_DATA: u64 = 1;
 /// Feature of a session: its client reaches no other node, and takes what `VolumeNews::stands_in` offers.
 pub const FEATURE_STAND_IN: u64 = 2;

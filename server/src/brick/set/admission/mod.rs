@@ -1,5 +1,5 @@
 //! Decides whether a request may run and a change may be logged now, and keeps the requests that have to wait.
-//! `docs/internals/admission.md` describes the design.
+//! `docs/internals/admission.md` lists the rules and the order of waiting.
 //!
 //! | module | job |
 //! |---|---|
