@@ -85,6 +85,22 @@ fn a_rename_is_not_redone_before_the_lost_transaction_that_freed_its_name() {
     }
 }
 
+#[test] // PROTOCOL 20
+fn an_interrupted_create_in_the_middle_of_the_log_is_no_damage() {
+    let change = |stage: &Stage| {
+        stage.sync_disks();
+        let entries = stage.names(ROOT, [0; 3]);
+        (entries, entries.map(|entry| stage.create(entry)))
+    };
+    let states = each_state(volume(1, 1), (0, true), change, |stage, (entries, files)| {
+        for (found, file) in find_all(stage, entries).into_iter().zip(files) {
+            assert!(found == Ok(file) || found == Err(Errno::ENOENT), "{found:?}");
+        }
+        assert_eq!(stage.take_damage(0), Vec::<String>::new());
+    });
+    assert!(states > 6);
+}
+
 /// What happens to the object that has the new name.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Target {

@@ -97,9 +97,17 @@ impl PosixStore {
         }
     }
 
+    pub(super) fn drop_unfinished_file(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        let is_unfinished = self.is_unfinished_file(gfid)?;
+        if is_unfinished {
+            fs::unlinkat(&self.handles, handle_path(gfid), AtFlags::empty()).map_err(errno)?;
+        }
+        Ok(is_unfinished)
+    }
+
     /// A file is made as its handle, gets its record, then its name and data; each call is a change of its own
     /// for the journal of the brick's file system.
-    pub(super) fn drop_unfinished_file(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+    pub(super) fn is_unfinished_file(&self, gfid: &Gfid) -> Result<bool, Errno> {
         let path = handle_path(gfid);
         let stat = match fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
@@ -111,12 +119,7 @@ impl PosixStore {
             return Ok(false);
         }
         let mut no_bytes: [u8; 0] = [];
-        match fs::lgetxattr(proc_path(&self.handles, path.as_bytes()), META_XATTR, &mut no_bytes[..]) {
-            Err(Sys::NODATA) => {}
-            _ => return Ok(false),
-        }
-        fs::unlinkat(&self.handles, path.as_str(), AtFlags::empty()).map_err(errno)?;
-        Ok(true)
+        Ok(fs::lgetxattr(proc_path(&self.handles, path.as_bytes()), META_XATTR, &mut no_bytes[..]) == Err(Sys::NODATA))
     }
 
     pub(super) fn make_bucket(&mut self, gfid: &Gfid) -> Result<(), Errno> {

@@ -277,13 +277,16 @@ impl PosixStore {
 
     /// The record of a file by a handle or another path of ours.
     fn read_meta_of(&mut self, gfid: &Gfid, path: &[u8]) -> Result<Option<Meta>, Errno> {
-        self.read_meta_at(path).map_err(|error| match error {
-            ReadError::Errno(error) => error,
-            ReadError::Damaged(problem) => {
+        match self.read_meta_at(path) {
+            Ok(meta) => Ok(meta),
+            Err(ReadError::Errno(error)) => Err(error),
+            // A crash has interrupted its creation, so it does not exist.
+            Err(ReadError::Damaged(_)) if self.is_unfinished_file(gfid)? => Ok(None),
+            Err(ReadError::Damaged(problem)) => {
                 self.report_damage(format!("object {gfid}: {problem}"));
-                Errno::EIO
+                Err(Errno::EIO)
             }
-        })
+        }
     }
 
     /// What a process that died was making.
