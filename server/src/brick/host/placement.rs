@@ -10,10 +10,12 @@
 use super::{Shard, lock};
 use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::ids::{NodeId, SetId};
+use brickfs_common::fop::CallHeader;
+use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
+use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The shard of each set.
 #[derive(Default)]
@@ -22,6 +24,8 @@ pub(super) struct Placement {
     devices: Vec<u64>,
     /// The shard of each set. It only grows.
     shards: Mutex<Vec<usize>>,
+    /// The set of each result that the effect logs held when the volume was opened.
+    results: OnceLock<HashMap<(ClientId, u64), SetId>>,
 }
 
 /// The device of each set's brick from set `first` on, if this node has one. Waits for their disks.
@@ -88,21 +92,23 @@ impl Placement {
         }
     }
 
-    /// Tells all shards which requests have run in the others. A name operation may have stored its result on any
-    /// unreplicated set that was served together with the addressed one, and its retry has to find that result.
-    pub fn share_results(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
+    /// Notes where the earlier process has stored its results. A name operation may have run on any unreplicated set that
+    /// was served together with the addressed one.
+    pub fn find_results(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
+        let mut found = HashMap::new();
         for set in map.live_sets().filter(|set| set.members.len() == 1 && shards.len() > 1) {
-            let own = &shards[self.index_of(set.id)];
-            let mut results = own.volume.lock().clients.kept_results(set.id);
-            results.retain(|result| result.outcome.written.is_none());
-            for other in shards.iter().filter(|other| !Arc::ptr_eq(other, own)) {
-                let clients = &mut other.volume.lock().clients;
-                for result in &results {
-                    if result.client().and_then(|client| clients.set_of_result(client, result.request)).is_none() {
-                        clients.remember(set.id, result);
-                    }
-                }
-            }
+            let results = shards[self.index_of(set.id)].volume.lock().clients.kept_results(set.id);
+            let results = results.iter().filter(|result| result.outcome.written.is_none() && !result.outcome.aborted);
+            found.extend(results.filter_map(|result| Some(((result.client()?, result.request), set.id))));
+        }
+        self.results.get_or_init(|| found);
+    }
+
+    /// Readdresses a retry whose result is in another shard. Only that shard can count a created file as open.
+    pub fn follow_result(&self, client: ClientId, header: &mut CallHeader) {
+        let set = self.results.get().and_then(|results| results.get(&(client, header.request)));
+        if let Some(set) = set.filter(|set| self.index_of(**set) != self.index_of(SetId(header.set))) {
+            header.set = set.0;
         }
     }
 }

@@ -16,7 +16,8 @@ use crate::brick::lifecycle::upkeep;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication::leaseless_reads;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::ids::{SetId, VolumeId};
+use brickfs_common::fop::{CallHeader, Fop};
+use brickfs_common::ids::{ClientId, SetId, VolumeId};
 use futures::executor::block_on;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -165,7 +166,7 @@ impl Served {
             shards.iter().for_each(|shard| upkeep::stop(&shard.volume));
             return None;
         }
-        placement.share_results(&map, &shards);
+        placement.find_results(&map, &shards);
         shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         placement.share_failures(&map, &shards);
@@ -314,6 +315,14 @@ impl Served {
     /// The shards. There is at least one in every volume that the host hands out.
     pub fn shards(&self) -> &[Arc<Shard>] {
         self.shards.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// The index of the shard that runs a call. A retry is readdressed to the set that has its result.
+    pub fn route(&self, client: ClientId, header: &mut CallHeader, fop: &Fop) -> usize {
+        if let Some(placement) = self.placement.get().filter(|_| fop.is_mutation()) {
+            placement.follow_result(client, header);
+        }
+        self.index_of(SetId(header.set))
     }
 
     /// The index of the shard that answers for a set.

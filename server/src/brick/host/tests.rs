@@ -105,13 +105,13 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     let mut names = (0..).map(|number| Name::new(format!("f{number}")).unwrap());
     let name = names.find(|name| map.layout.dentry_set(&Gfid::ROOT, name) == SetId(1)).unwrap();
     let parent = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
-    let making = Making::File { open: false, exclusive: true, truncate: false };
-    let unlink = Fop::Unlink { parent, name: name.clone() };
+    let making = Making::File { open: true, exclusive: true, truncate: false };
+    let create = Fop::Make { parent, name, making, perm: 0o644, umask: 0 };
 
     // Earlier releases served all sets together.
     let together = open_volume(1, map.clone(), HERE, &ways);
-    run(&together, 1, 1, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).unwrap();
-    run(&together, 0, 2, unlink.clone()).unwrap();
+    let file = run(&together, 0, 1, create.clone()).unwrap().attr.unwrap();
+    assert_eq!(file.home, SetId(1));
     crate::brick::lifecycle::upkeep::stop(&together);
 
     let events = EventLoop::start(None).unwrap();
@@ -119,7 +119,10 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     assert_eq!(host.settle(None), None);
     let served = host.served(map.id).unwrap();
     assert_eq!(served.shards().len(), 2);
-    assert!(run(&served.shards()[0].volume, 0, 2, unlink).unwrap().result.is_ok());
+    let mut header = CallHeader { set: 0, request: 1, ..Default::default() };
+    let shard = &served.shards()[served.route(CLIENT, &mut header, &create)];
+    assert_eq!(run(&shard.volume, header.set, 1, create).unwrap().attr.map(|attr| attr.gfid), Some(file.gfid));
+    assert_eq!(served.shard_of(file.home).volume.lock().clients.holders_of(&file.gfid), [CLIENT]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::brick::host::{Heard, Served};
 use crate::brick::volume::Volume;
 use crate::brick::volume::sessions::handshake::{self, Accepted};
 use brickfs_common::fop::{Fop, Hello, OwnedLock};
-use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::ids::{ClientId, Gfid, NodeId};
 use futures::future::try_join_all;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl Routes {
     }
 
     /// Passes on a call that took `bytes` on the wire. Waits while its queue is full.
-    pub async fn push(&mut self, request: Request, bytes: usize) -> Result<(), Status> {
+    pub async fn push(&mut self, mut request: Request, bytes: usize) -> Result<(), Status> {
         if let [Some(queue)] = &self.queues[..] {
             queue.push(request, bytes).await;
             return Ok(());
@@ -78,7 +78,7 @@ impl Routes {
         if !self.served.leases.note(self.client, &mut self.heard, request.header.lowest_unanswered) {
             return Err(Status::unavailable("the client's lease may have expired: reconnect"));
         }
-        let addressed = self.served.index_of(SetId(request.header.set));
+        let addressed = self.served.route(self.client, &mut request.header, &request.fop);
         match request.fop {
             // It also says whether the client has locks, which every shard needs to know.
             Fop::Renew => self.push_to_several((0..self.queues.len()).collect(), Combine::First, request).await,
