@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How long the attempts go on while a set does not answer.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
+/// How often an attempt starts again because only the stamps of the pieces have changed.
+const STAMP_CHANGES_MAX: usize = 8;
 /// The geometry of a file that is not striped: all of it is in the head.
 const PLAIN: Stripes = Stripes { count: 0, block_bytes: FILE_BYTES_MAX };
 
@@ -67,8 +69,30 @@ async fn attempt(file: File<'_>, failure: &Failure, is_late: bool) -> Result<Opt
     }
     let is_striped = file.is_marked(&call(file, Fop::GetAttr { object: file.object }).await?);
     let geometry = if is_striped { file.striper.stripes } else { PLAIN };
-    let look = || try_join_all(geometry.pieces().map(|piece| look_at(file, piece)));
-    let seen = look().await?;
+    let mut seen = look(file, geometry).await?;
+    for _ in 0..STAMP_CHANGES_MAX {
+        match shorten(file, geometry, failure, is_late, &seen).await {
+            Err(Errno::EBUSY) => {}
+            ended => return ended,
+        }
+        // A failover, a restart or a chmod changes the stamps too, and is no reason to leave a gap.
+        let now = look(file, geometry).await?;
+        if now == seen || !now.iter().zip(&seen).all(|(now, before)| now.is_unwritten_since(before)) {
+            break;
+        }
+        seen = now;
+    }
+    Err(Errno::EBUSY)
+}
+
+/// As `attempt`, but EBUSY unless the pieces stay as they were `seen`.
+async fn shorten(
+    file: File<'_>,
+    geometry: Stripes,
+    failure: &Failure,
+    is_late: bool,
+    seen: &[Seen],
+) -> Result<Option<u64>, Errno> {
     let size = seen.iter().map(|piece| piece.file_size).max().unwrap_or(0);
     let end = failure.writes.iter().map(Write::end).max().unwrap_or(0);
     // Another client has written further on, or has taken over this one's locks.
@@ -76,7 +100,7 @@ async fn attempt(file: File<'_>, failure: &Failure, is_late: bool) -> Result<Opt
         return Ok(None);
     }
     let Some(gap) = find_gap(file, geometry, failure, is_late).await? else { return Ok(None) };
-    if look().await? != seen {
+    if look(file, geometry).await? != seen {
         return Err(Errno::EBUSY);
     }
     let stamps: Vec<u64> = seen.iter().map(|piece| piece.stamp).collect();
@@ -104,6 +128,17 @@ struct Seen {
     mtime: Timestamp,
     /// See `FopReply::others`.
     stamp: u64,
+}
+
+impl Seen {
+    /// The rollback's own discards change the mtime, but they also shorten the piece.
+    fn is_unwritten_since(&self, before: &Seen) -> bool {
+        self.file_size < before.file_size || (self.file_size, self.mtime) == (before.file_size, before.mtime)
+    }
+}
+
+async fn look(file: File<'_>, geometry: Stripes) -> Result<Vec<Seen>, Errno> {
+    try_join_all(geometry.pieces().map(|piece| look_at(file, piece))).await
 }
 
 async fn look_at(file: File<'_>, piece: Piece) -> Result<Seen, Errno> {

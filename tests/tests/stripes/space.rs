@@ -2,13 +2,17 @@
 
 use crate::striped::{BLOCK, PATIENCE, Striped, file_of, must_contain, pattern};
 use anyhow::{Context as _, ensure};
+use brickfs_common::fop::FEATURE_STRIPES;
+use brickfs_common::ids::Gfid;
+use brickfs_proto::v1::{Call, Op, SetAttr};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::close::close;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
-use brickfs_tests::nodes::{Nodes, brick_on};
+use brickfs_tests::nodes::{Nodes, VOLUME, brick_on};
 use brickfs_tests::run::shell;
+use brickfs_tests::wire::{Session, block_on, hello};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -98,6 +102,47 @@ fn a_failed_write_keeps_the_earlier_size_and_the_data_of_another_mount() {
         ahead.write_all_at(b"ahead", 6 * B).and_then(|()| close(ahead))?;
         must_be_full(copy(failing, &data, 2 * BLOCK, 3 * BLOCK))?;
         ensure!(fs::read(other.path().join(&shared))?.get(6 * BLOCK..) == Some(&b"ahead"[..]));
+        mount.unmount().and(other.unmount())
+    });
+}
+
+/// Changes the stamp of a head on the first set, as a new epoch does. A mount's chmod would need all sets.
+async fn change_head_stamp(volume: &Striped, name: &str) -> anyhow::Result<()> {
+    let mut handshake = hello(VOLUME, [7; 16]);
+    handshake.hello.iter_mut().for_each(|hello| hello.features = FEATURE_STRIPES);
+    let mut session = Session::open(&volume.nodes.socket(1), &handshake).await?;
+    let (gfid, name) = (Gfid::ROOT.0.to_vec().into(), name.to_owned().into());
+    let found = session.ask(Call { op: Op::Lookup.into(), gfid, name, ..Call::default() }).await?;
+    let gfid = found.attr.context("the file is missing")?.gfid;
+    let set_attr = Some(SetAttr { perm: Some(0o600), ..SetAttr::default() });
+    let reply = session.ask(Call { op: Op::Setattr.into(), gfid, set_attr, ..Call::default() }).await?;
+    ensure!(reply.errno == 0, "chmod has failed with error {}", reply.errno);
+    Ok(())
+}
+
+#[test]
+fn a_rollback_goes_on_after_a_change_that_wrote_nothing() {
+    case(MOUNT, |case| {
+        let volume = unequal_bricks(case)?;
+        let (mount, other) = (volume.mount_as("m", &[], "rw")?, volume.mount("other")?);
+        let data = pattern(1, 4 * BLOCK);
+        let name = volume.create_on(mount.path(), 0, &data[..2 * BLOCK])?;
+        let last_part = file_of(&volume.pieces(&name)?[3])?;
+        let failing = File::options().write(true).open(mount.path().join(&name))?;
+        fill_last_set(&volume, other.path())?;
+        // The write does not need this node, but the rollback waits for it after it has read the other stamps.
+        volume.nodes.pause(2)?;
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| copy(failing, &data, 2 * BLOCK, 2 * BLOCK));
+            let changed = eventually_ok("the block after the gap is stored", PATIENCE, || {
+                ensure!(fs::metadata(&last_part)?.len() == B);
+                Ok(())
+            });
+            let changed = changed.and_then(|()| block_on(change_head_stamp(&volume, &name)));
+            volume.nodes.resume(2).and(changed)?;
+            must_be_full(writer.join().unwrap())
+        })?;
+        eventually_ok("the gap is gone", PATIENCE, || must_contain(&other.path().join(&name), &data[..2 * BLOCK]))?;
         mount.unmount().and(other.unmount())
     });
 }
