@@ -115,8 +115,12 @@ async fn change_head_stamp(volume: &Striped, name: &str) -> anyhow::Result<()> {
     let found = session.ask(Call { op: Op::Lookup.into(), gfid, name, ..Call::default() }).await?;
     let gfid = found.attr.context("the file is missing")?.gfid;
     let set_attr = Some(SetAttr { perm: Some(0o600), ..SetAttr::default() });
-    let reply = session.ask(Call { op: Op::Setattr.into(), gfid, set_attr, ..Call::default() }).await?;
-    ensure!(reply.errno == 0, "chmod has failed with error {}", reply.errno);
+    let chmod = Call { op: Op::Setattr.into(), gfid, set_attr, ..Call::default() };
+    // The first few may come before the rollback has read the stamp.
+    for _ in 0..50 {
+        let errno = session.ask(chmod.clone()).await?.errno;
+        ensure!(errno == 0, "chmod has failed with error {errno}");
+    }
     Ok(())
 }
 
@@ -130,18 +134,12 @@ fn a_rollback_goes_on_after_a_change_that_wrote_nothing() {
         let last_part = file_of(&volume.pieces(&name)?[3])?;
         let failing = File::options().write(true).open(mount.path().join(&name))?;
         fill_last_set(&volume, other.path())?;
-        // The write does not need this node, but the rollback waits for it after it has read the other stamps.
+        // The write does not need this node. Each attempt to roll it back reads the other stamps, and then waits for it.
         volume.nodes.pause(2)?;
-        std::thread::scope(|scope| {
-            let writer = scope.spawn(|| copy(failing, &data, 2 * BLOCK, 2 * BLOCK));
-            let changed = eventually_ok("the block after the gap is stored", PATIENCE, || {
-                ensure!(fs::metadata(&last_part)?.len() == B);
-                Ok(())
-            });
-            let changed = changed.and_then(|()| block_on(change_head_stamp(&volume, &name)));
-            volume.nodes.resume(2).and(changed)?;
-            must_be_full(writer.join().unwrap())
-        })?;
+        must_be_full(copy(failing, &data, 2 * BLOCK, 2 * BLOCK))?;
+        ensure!(fs::metadata(&last_part)?.len() == B, "the block after the gap is not stored");
+        block_on(change_head_stamp(&volume, &name))?;
+        volume.nodes.resume(2)?;
         eventually_ok("the gap is gone", PATIENCE, || must_contain(&other.path().join(&name), &data[..2 * BLOCK]))?;
         mount.unmount().and(other.unmount())
     });
