@@ -28,6 +28,16 @@ pub const MIN_FREE_DISK: &str = "min-free-disk";
 pub const REBALANCE_THROTTLE: &str = "rebalance-throttle";
 /// The option that says whether a lock can be reclaimed without a proof.
 pub const LOCK_RECLAIM: &str = "lock-reclaim";
+/// The option that says whether mounts cache under leases.
+pub const CACHE_LEASES: &str = "cache-leases";
+/// The option that says whether bricks keep and verify checksums. New volumes are created with it set to `on`.
+pub const CHECKSUMS: &str = "checksums";
+/// The option that says how often a scrub starts by itself.
+pub const SCRUB_INTERVAL: &str = "scrub-interval";
+/// The option that says how much of its time a scrub leaves to applications.
+pub const SCRUB_THROTTLE: &str = "scrub-throttle";
+/// The options that need cluster version 7.
+pub const OPTIONS_0_3: [&str; 5] = [CACHE_LEASES, CHECKSUMS, LOCK_RECLAIM, SCRUB_INTERVAL, SCRUB_THROTTLE];
 /// The options that only volumes with replicas have.
 pub const SET_OPTIONS: [&str; 4] = [LEASE, MIN_IN_SYNC, READ_CHECK, READ_WITHOUT_LEASE];
 /// Lengths that a lease may have, in milliseconds. Below, a primary that asks for its grants each 0.5 s would lose them
@@ -37,6 +47,10 @@ pub const LEASE_RANGE_MS: RangeInclusive<u64> = 1_000..=10_000;
 pub const COMMENT_MAX_BYTES: usize = 256;
 /// Largest `reserve`.
 pub const RESERVE_MAX_PERCENT: u8 = 50;
+const THROTTLES: OptionKind = OptionKind::Choice(&["lazy", "normal", "aggressive"]);
+/// The units of a stored interval, longest first, in milliseconds.
+const INTERVAL_UNITS: [(char, u64); 4] = [('d', 86_400_000), ('h', 3_600_000), ('m', 60_000), ('s', 1_000)];
+const INTERVAL_RANGE_MS: RangeInclusive<u64> = 1_000..=3_650 * 86_400_000;
 
 /// What the values of an option look like.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +67,8 @@ pub enum OptionKind {
     CountOrAuto(u16),
     /// Whole milliseconds from and to these, written with or without `ms`.
     Milliseconds(u64, u64),
+    /// `off`, or a whole number followed by `s`, `m`, `h` or `d`.
+    IntervalOrOff,
 }
 
 /// One volume option.
@@ -75,6 +91,18 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Choice(&["relatime", "noatime", "strict"]),
         default: "relatime",
         help: "when a read updates a file's access time",
+    },
+    OptionSpec {
+        key: CACHE_LEASES,
+        kind: OptionKind::Switch,
+        default: "on",
+        help: "let mounts cache files and directories until a server recalls them",
+    },
+    OptionSpec {
+        key: CHECKSUMS,
+        kind: OptionKind::Switch,
+        default: "off",
+        help: "keep checksums of file data, verify reads and repair damage from a replica; on for new volumes",
     },
     OptionSpec {
         key: "comment",
@@ -128,7 +156,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         key: REBALANCE_THROTTLE,
-        kind: OptionKind::Choice(&["lazy", "normal", "aggressive"]),
+        kind: THROTTLES,
         default: "normal",
         help: "how much of the time rebalance and remove-brick move files: a tenth, a third, or all of it",
     },
@@ -137,6 +165,18 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Percent(RESERVE_MAX_PERCENT),
         default: "1%",
         help: "percentage of each brick's file system that new data must leave free",
+    },
+    OptionSpec {
+        key: SCRUB_INTERVAL,
+        kind: OptionKind::IntervalOrOff,
+        default: "30d",
+        help: "time from the end of one scrub to the automatic start of the next",
+    },
+    OptionSpec {
+        key: SCRUB_THROTTLE,
+        kind: THROTTLES,
+        default: "normal",
+        help: "how much of the time a scrub reads: a tenth, a third, or all of it",
     },
 ];
 
@@ -194,6 +234,7 @@ impl OptionKind {
             OptionKind::Percent(max) => format!("a whole percentage from 0% to {max}%"),
             OptionKind::CountOrAuto(max) => format!("auto, or a whole number from 1 to {max}"),
             OptionKind::Milliseconds(from, to) => format!("whole milliseconds from {from}ms to {to}ms"),
+            OptionKind::IntervalOrOff => "off, or a duration from 1s to 3650d, such as 12h or 30d".to_owned(),
         }
     }
 
@@ -218,8 +259,20 @@ impl OptionKind {
                 let number = parse_number(value.strip_suffix("ms").unwrap_or(value));
                 number.filter(|ms| (*from..=*to).contains(ms)).map(|ms| format!("{ms}ms"))
             }
+            OptionKind::IntervalOrOff if value == "off" => Some("off".to_owned()),
+            OptionKind::IntervalOrOff => parse_interval_ms(value).and_then(format_interval),
         }
     }
+}
+
+fn parse_interval_ms(value: &str) -> Option<u64> {
+    let in_unit = |(unit, unit_ms): &(char, u64)| parse_number(value.strip_suffix(*unit)?)?.checked_mul(*unit_ms);
+    INTERVAL_UNITS.iter().find_map(in_unit).filter(|ms| INTERVAL_RANGE_MS.contains(ms))
+}
+
+fn format_interval(ms: u64) -> Option<String> {
+    let (unit, unit_ms) = INTERVAL_UNITS.iter().find(|(_, unit_ms)| ms.is_multiple_of(*unit_ms))?;
+    Some(format!("{}{unit}", ms / unit_ms))
 }
 
 fn parse_percent(value: &str, max: u8) -> Option<u8> {
@@ -262,6 +315,14 @@ pub fn respell_value(key: &str, value: &str) -> Option<String> {
         OptionKind::Percent(_) => word.strip_suffix('%').map(|number| number.trim_end().to_owned()),
         OptionKind::CountOrAuto(_) => None,
         OptionKind::Milliseconds(..) => parse_duration_ms(&word).map(|ms| ms.to_string()),
+        OptionKind::IntervalOrOff => match word.as_str() {
+            "hourly" => Some("1h".to_owned()),
+            "daily" => Some("1d".to_owned()),
+            "weekly" => Some("7d".to_owned()),
+            "biweekly" => Some("14d".to_owned()),
+            "monthly" => Some("30d".to_owned()),
+            _ => parse_duration_ms(&word).and_then(format_interval).or_else(switch),
+        },
     };
     kind.normalise(&respelled.unwrap_or(word))
 }
@@ -312,11 +373,35 @@ pub fn min_free_percent(options: &BTreeMap<String, String>) -> u8 {
 
 /// How many times as long as it has worked a rebalance rests.
 pub fn rebalance_rest_factor(options: &BTreeMap<String, String>) -> u32 {
-    match options.get(REBALANCE_THROTTLE).map(String::as_str) {
+    rest_factor(options.get(REBALANCE_THROTTLE))
+}
+
+/// How many times as long as it has worked a scrub rests.
+pub fn scrub_rest_factor(options: &BTreeMap<String, String>) -> u32 {
+    rest_factor(options.get(SCRUB_THROTTLE))
+}
+
+fn rest_factor(throttle: Option<&String>) -> u32 {
+    match throttle.map(String::as_str) {
         Some("lazy") => 9,
         Some("aggressive") => 0,
         _ => 2,
     }
+}
+
+/// The time between two scrubs, or `None` if they only start on request.
+pub fn scrub_interval_ms(options: &BTreeMap<String, String>) -> Option<u64> {
+    parse_interval_ms(option_value(options, SCRUB_INTERVAL).ok()?)
+}
+
+/// Whether the bricks keep checksums and verify reads. This implies cluster version 7.
+pub fn has_checksums(options: &BTreeMap<String, String>) -> bool {
+    options.get(CHECKSUMS).is_some_and(|value| value == "on")
+}
+
+/// Whether the volume allows cache leases. This says nothing about the cluster version.
+pub fn has_cache_leases(options: &BTreeMap<String, String>) -> bool {
+    options.get(CACHE_LEASES).is_none_or(|value| value == "on")
 }
 
 /// The least size of in_sync that a value of `min-in-sync` asks for; none for what is usual.
@@ -411,6 +496,17 @@ mod tests {
         assert!(check_option("comment", "two\nlines").is_err());
         let unknown = check_option("colour", "red").unwrap_err().to_string();
         assert!(unknown.contains("'colour'") && unknown.contains("read-only"), "{unknown}");
+    }
+
+    #[test]
+    fn intervals_are_stored_in_their_longest_unit() {
+        for (typed, stored) in [("48h", "2d"), ("1.5 hours", "90m"), ("Weekly", "7d"), ("disable", "off")] {
+            assert_eq!(respell_value(SCRUB_INTERVAL, typed).unwrap(), stored);
+        }
+        for bad in ["", "30", "on", "0d", "1500ms", "3651d", "-1d", "999999999999999999d"] {
+            assert_eq!(respell_value(SCRUB_INTERVAL, bad), None, "{bad}");
+        }
+        assert_eq!(scrub_interval_ms(&BTreeMap::new()), Some(30 * 86_400_000));
     }
 
     #[test]

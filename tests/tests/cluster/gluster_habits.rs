@@ -268,7 +268,7 @@ fn options_take_gluster_names_and_other_spellings_of_values() {
             ensure!(line.contains(word), "{line}");
         }
         pool.ok("volume reset v all")?;
-        ensure!(pool.json("volume info v")?["options"] == json!({}));
+        ensure!(pool.json("volume info v")?["options"] == json!({"checksums": "on"}));
         Ok(())
     });
 }

@@ -30,7 +30,7 @@ use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, GrantKey, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
 use crate::volume_spec::{
-    LOCK_RECLAIM, MIN_FREE_DISK, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
+    MIN_FREE_DISK, OPTIONS_0_3, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
 };
 use serde::{Deserialize, Serialize};
 
@@ -174,7 +174,11 @@ impl Command {
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetLockKey(_) => 7,
-            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. } if key == LOCK_RECLAIM => 7,
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if OPTIONS_0_3.contains(&key.as_str()) =>
+            {
+                7
+            }
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == MIN_FREE_DISK || key == REBALANCE_THROTTLE =>
             {

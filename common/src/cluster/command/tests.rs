@@ -127,8 +127,8 @@ fn options_are_set_in_stored_form_and_reset() {
     assert!(matches!(apply(&state, &set("reserve", "99")), Err(Refusal::Option(_))));
     let reset = |key: Option<&str>| Command::ResetOption { name: named("demo"), key: key.map(named) };
     let one = apply(&state, &reset(Some("reserve"))).unwrap();
-    assert_eq!(one.volumes["demo"].map.options.keys().collect::<Vec<_>>(), ["comment"]);
-    assert!(apply(&state, &reset(None)).unwrap().volumes["demo"].map.options.is_empty());
+    assert_eq!(one.volumes["demo"].map.options.keys().collect::<Vec<_>>(), ["checksums", "comment"]);
+    assert!(apply(&state, &reset(None)).unwrap().volumes["demo"].map.options.keys().eq(["checksums"]));
     assert!(matches!(apply(&state, &reset(Some("colour"))), Err(Refusal::Option(_))));
 }
 

@@ -9,7 +9,8 @@ use crate::membership::left::note_left;
 use crate::membership::spread::choose_primaries;
 use crate::membership::transition::apply_least;
 use crate::stripes::{self, Stripes};
-use crate::volume_spec::{self, LEASE, MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, shorten};
+use crate::versions::CLUSTER_VERSION_0_3;
+use crate::volume_spec::{self, CHECKSUMS, LEASE, MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -163,6 +164,10 @@ pub(super) fn follow_options(volume: &mut VolumeState) {
 pub(super) fn reset_option(state: &mut ClusterState, name: &str, key: Option<&str>) -> Result<(), Refusal> {
     let volume = volume_mut(state, name)?;
     match key {
+        // As for a new volume. An absent value means `off`, for the volumes of earlier releases.
+        Some(CHECKSUMS) => {
+            volume.map.options.insert(CHECKSUMS.to_owned(), "on".to_owned());
+        }
         Some(key) => {
             check_lease_is_free(volume, key)?;
             volume.map.options.remove(volume_spec::find_option(key)?.key);
@@ -171,7 +176,8 @@ pub(super) fn reset_option(state: &mut ClusterState, name: &str, key: Option<&st
             if volume.map.options.contains_key(LEASE) {
                 check_lease_is_free(volume, LEASE)?;
             }
-            volume.map.options.clear();
+            // Resetting all options must not discard the checksums.
+            volume.map.options.retain(|key, _| key == CHECKSUMS);
         }
     }
     follow_options(volume);
@@ -205,6 +211,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_byte
     }
     check_bricks(state, create)?;
     let (sets, weights) = new_sets(state, create, 0);
+    let checksums = (state.cluster_version >= CLUSTER_VERSION_0_3).then(|| (CHECKSUMS.to_owned(), "on".to_owned()));
     let map = VolumeMap {
         cluster: state.cluster,
         id: create.id,
@@ -212,7 +219,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_byte
         root_home: SetId(0),
         sets,
         layout: Layout::first(&weights),
-        options: BTreeMap::new(),
+        options: BTreeMap::from_iter(checksums),
         elastic: None,
         stripes: (create.stripe > 1).then_some(Stripes { count: create.stripe, block_bytes }),
     };
