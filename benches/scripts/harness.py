@@ -45,15 +45,20 @@ def plain_path(text: str) -> Path:
     return path
 
 
-def add_common_arguments(parser: argparse.ArgumentParser, rounds: int, scale: float, work: str) -> None:
-    """Add the options that both drivers have."""
+def add_run_arguments(parser: argparse.ArgumentParser, rounds: int, work: str) -> None:
+    """Add the options that do not depend on the workload."""
     parser.add_argument("--rounds", type=int, default=rounds, help="runs of each system; medians are reported")
-    parser.add_argument("--scale", type=float, default=scale, help="workload size, see fsbench.py")
-    parser.add_argument("--only", help="comma-separated cases, see fsbench.py")
-    parser.add_argument("--tree", type=plain_path, default="/usr/include", help="source tree for the 'tree' cases")
     parser.add_argument("--bin", type=plain_path, default="target/release", help="directory of the BrickFS programs")
     parser.add_argument("--work", type=plain_path, default=work, help="directory for bricks and server state")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
+
+
+def add_common_arguments(parser: argparse.ArgumentParser, rounds: int, scale: float, work: str) -> None:
+    """Add the options of the drivers that run fsbench.py."""
+    add_run_arguments(parser, rounds, work)
+    parser.add_argument("--scale", type=float, default=scale, help="workload size, see fsbench.py")
+    parser.add_argument("--only", help="comma-separated cases, see fsbench.py")
+    parser.add_argument("--tree", type=plain_path, default="/usr/include", help="source tree for the 'tree' cases")
 
 
 def run_fsbench(label: str, mount: Path, remount: str, args: argparse.Namespace) -> Rates:

@@ -55,6 +55,9 @@ class Lab:
     # The administration command of GlusterFS or BrickFS, once the system has started.
     admin: str = ""
 
+    def __str__(self) -> str:
+        return f"{len(self.servers)} servers, replica {self.replica}, stripe {self.stripe}, {self.rtt_us} us added"
+
     @property
     def bricks(self) -> range:
         return self.servers[: len(self.servers) - self.spare]
@@ -229,26 +232,37 @@ def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, R
     return rows
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def add_lab_arguments(parser: argparse.ArgumentParser, known: list[str], systems: str) -> None:
+    """Add the options that choose the hosts, the volume's shape and the systems to compare."""
+
+    def system_list(text: str) -> list[str]:
+        if unknown := sorted(set(text.split(",")) - set(known)):
+            raise argparse.ArgumentTypeError(f"unknown system {', '.join(unknown)}: choose from {', '.join(known)}")
+        return text.split(",")
+
     parser.add_argument("--servers", type=int, default=3)
     parser.add_argument("--replica", type=int, default=3)
     parser.add_argument("--stripe", type=int, default=1)
     parser.add_argument("--rtt-us", type=int, default=500, help="added round-trip time in microseconds")
-    parser.add_argument("--systems", default="gluster,moosefs,brickfs", help=f"any of {', '.join(SYSTEMS)}")
+    parser.add_argument("--systems", type=system_list, default=systems, help=f"any of {', '.join(known)}")
+
+
+def lab_of(args: argparse.Namespace) -> Lab:
+    return Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add_lab_arguments(parser, known=list(SYSTEMS), systems="gluster,moosefs,brickfs")
     add_common_arguments(parser, rounds=1, scale=0.25, work="/dev/shm/brickfs-net")
     args = parser.parse_args()
-    systems = args.systems.split(",")
-    if unknown := set(systems) - set(SYSTEMS):
-        sys.exit(f"unknown system {', '.join(sorted(unknown))}: choose from {', '.join(SYSTEMS)}")
     for program, package in [("ip", "iproute2"), ("ping", "iputils-ping"), ("fio", "fio")]:
         require(program, package)
 
-    lab = Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin)
-    rounds = [{system: measure(lab, system, args) for system in systems} for _ in range(args.rounds)]
-    shape = f"{args.servers} servers, replica {args.replica}, stripe {args.stripe}"
-    print(f"\n{shape}, {args.rtt_us} us added, medians of {args.rounds}")
-    rows = summarise(systems, rounds)
+    lab = lab_of(args)
+    rounds = [{system: measure(lab, system, args) for system in args.systems} for _ in range(args.rounds)]
+    print(f"\n{lab}, medians of {args.rounds}")
+    rows = summarise(args.systems, rounds)
     if args.json:
         args.json.write_text(json.dumps({"settings": vars(args), "rows": rows}, indent=1, default=str))
 
