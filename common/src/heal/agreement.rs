@@ -15,7 +15,7 @@ fn contents(state: &KeyState) -> impl Iterator<Item = (&str, &str)> {
     aspects.map(|aspect| if aspect == ("object", "transaction") { ("object", NOTHING) } else { aspect })
 }
 
-fn is_nothing(state: &KeyState) -> bool {
+pub(super) fn is_nothing(state: &KeyState) -> bool {
     contents(state).next().is_some_and(|(_, value)| value == NOTHING)
 }
 

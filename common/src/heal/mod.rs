@@ -7,3 +7,4 @@ pub mod estimate;
 pub mod portion;
 pub mod read_check;
 pub mod verdict;
+pub mod vote;

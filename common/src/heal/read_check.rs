@@ -1,18 +1,9 @@
-//! `read-check`: what the members of a set have of a file, as far as a read depends on it, and who of them is right. It does
-//! not depend on who leads.
-//!
-//! ```text
-//!   of those that have the newest effect more than half agree, and they are at least half of all ─▶ they are right
-//!                                                                                            else ─▶ nobody can say
-//! ```
-//!
-//! So a high number alone outvotes nobody: an old copy of what was given up (`volume reset-set`) may have one. A file that is
-//! missing may have been removed, by an effect that is newer still: it counts against the others. What cannot be read counts
-//! for nothing.
+//! `read-check`: what each replica has of a file, as far as a read depends on it. `vote` decides which are right.
 //!
 //! Modification times are no proof: a heal beside writes may leave another one. Where they alone differ the data decide.
 
 use super::verdict::{Aspect, NONE};
+use super::vote::{Ballot, winners};
 use crate::attr::Timestamp;
 use crate::ids::BrickId;
 use crate::replicate::position::Position;
@@ -88,24 +79,19 @@ pub fn judge(told: &[Told]) -> Verdict {
         return Verdict::Equal { has_same_mtime: true };
     }
     let files = told.iter().filter_map(|(brick, seen)| Some((*brick, *seen.file()?)));
-    let mut files: Vec<(BrickId, FileSeen)> = files.collect();
+    let files: Vec<(BrickId, FileSeen)> = files.collect();
     let all_have = |is_same: fn(&FileSeen, &FileSeen) -> bool| {
         files.len() == told.len() && files.windows(2).all(|pair| is_same(&pair[0].1, &pair[1].1))
     };
     if all_have(|one, other| (one.effect, one.contents()) == (other.effect, other.contents())) {
         return Verdict::Equal { has_same_mtime: all_have(|one, other| one.mtime == other.mtime) };
     }
-    let newest = files.iter().map(|(_, file)| file.effect).max();
-    files.retain(|(_, file)| Some(file.effect) == newest);
-    let rivals = files.len() + count_missing;
-    for (_, file) in &files {
-        let agree = files.iter().filter(|(_, other)| other.contents() == file.contents());
-        let agree: Vec<BrickId> = agree.map(|(brick, _)| *brick).collect();
-        if agree.len() * 2 > rivals && agree.len() * 2 >= told.len() {
-            return Verdict::Right(agree);
-        }
-    }
-    Verdict::Undecided
+    let right = winners(told.iter().map(|(brick, seen)| match seen {
+        Seen::Damaged => (*brick, Ballot::Unreadable),
+        Seen::Nothing => (*brick, Ballot::Absent),
+        Seen::File(file) => (*brick, Ballot::Has(file.effect, file.contents())),
+    }));
+    if right.is_empty() { Verdict::Undecided } else { Verdict::Right(right) }
 }
 
 /// Whether all have the file, and differ in nothing but its data and times.
@@ -162,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_may_have_been_removed_and_what_is_damaged_says_nothing() {
-        assert_eq!(judge(&[(A, Seen::Nothing), (B, file(7, 2))]), Verdict::Undecided);
+    fn a_missing_file_is_restored_unless_most_replicas_lack_it_and_a_damaged_one_has_no_vote() {
+        assert_eq!(judge(&[(A, Seen::Nothing), (B, file(7, 2))]), Verdict::Right(vec![B]));
         assert_eq!(judge(&[(A, Seen::Nothing), (B, file(7, 2)), (C, file(7, 2))]), Verdict::Right(vec![B, C]));
         assert_eq!(judge(&[(A, Seen::Nothing), (B, Seen::Nothing), (C, file(7, 2))]), Verdict::Undecided);
         assert_eq!(judge(&[(A, Seen::Damaged), (B, file(7, 2))]), Verdict::Right(vec![B]));

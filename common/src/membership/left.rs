@@ -39,7 +39,7 @@ impl LeftReason {
             LeftReason::Failed => "its disk failed",
             LeftReason::Slow => "it was too slow",
             LeftReason::Full => "it ran out of space",
-            LeftReason::Differs => "it differed from the primary",
+            LeftReason::Differs => "it differed from the other replicas",
             LeftReason::Renewed => "its disk was replaced",
             LeftReason::Reset => "reset by an operator",
             LeftReason::Restored => "the cluster was restored from a backup",

@@ -9,7 +9,7 @@
 //! ```
 
 use super::base::Base;
-use super::compare::is_at;
+use super::compare::{Topic, is_at};
 use super::key::{Key, TO_END};
 use super::message::{Acked, Action, Did, Flusher, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use super::position::Position;
@@ -114,7 +114,11 @@ impl Backup {
 
     /// A message of the stream that it is in, or the beginning of a later one.
     fn take_message(&mut self, base: &mut Base, from: BrickId, stream: Stream, message: ToMember) {
-        let for_read = matches!(message, ToMember::See { .. });
+        let topic = match &message {
+            ToMember::See { .. } => Topic::Read,
+            ToMember::Repair { content, .. } => Topic::Repair(content.clone()),
+            _ => Topic::States,
+        };
         let asked = |number| Flusher::Primary(stream, from, number);
         match message {
             ToMember::Begin => {
@@ -168,9 +172,11 @@ impl Backup {
                 }
                 base.out.push(Action::List { stream, to: from, of: base.me, from: first });
             }
-            ToMember::Compare { number, position, after, keys } | ToMember::See { number, position, after, keys } => {
+            ToMember::Compare { number, position, after, keys }
+            | ToMember::See { number, position, after, keys }
+            | ToMember::Repair { number, position, after, keys, .. } => {
                 match is_at(&base.journal, position, &after, &keys) {
-                    true => base.out.push(Action::Compare { stream, from, number, keys, for_read }),
+                    true => base.out.push(Action::Compare { stream, from, number, keys, topic }),
                     false => answer(base, from, stream, ToPrimary::Compared { number, content: None }),
                 }
             }

@@ -18,7 +18,19 @@ use super::position::Position;
 use super::primary::{Primary, may_have_joined, others};
 use super::stream::Stage;
 use crate::ids::BrickId;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+/// What an ordered query asks for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Topic {
+    /// The whole state of the keys.
+    States,
+    /// Only what a read of a file depends on.
+    Read,
+    /// See `ToMember::Repair`.
+    Repair(Bytes),
+}
 
 /// What becomes of a member that differs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -36,7 +48,7 @@ pub enum Mending {
 impl Primary {
     /// Asks the members in sync what they have of these keys; who was asked. The caller reads its own state before
     /// anything else is decided. `None`: not now, one of them is not equal yet.
-    pub(super) fn compare(&self, base: &mut Base, number: u64, keys: &[Key], for_read: bool) -> Option<Vec<BrickId>> {
+    pub(super) fn compare(&self, base: &mut Base, number: u64, keys: &[Key], topic: &Topic) -> Option<Vec<BrickId>> {
         if !self.is_whole(base) || base.journal.lost_power() {
             return None;
         }
@@ -45,9 +57,10 @@ impl Primary {
         for brick in &asked {
             let id = self.streams.get(brick)?.id;
             let (after, keys) = (after.clone(), keys.to_vec());
-            let question = match for_read {
-                true => ToMember::See { number, position, after, keys },
-                false => ToMember::Compare { number, position, after, keys },
+            let question = match topic.clone() {
+                Topic::Repair(content) => ToMember::Repair { number, position, after, keys, content },
+                Topic::Read => ToMember::See { number, position, after, keys },
+                Topic::States => ToMember::Compare { number, position, after, keys },
             };
             base.send(*brick, Message::ToMember(id, question));
         }

@@ -14,6 +14,7 @@
 
 use super::base::{Admission, Base};
 use super::catch_up::HealStep;
+use super::conflict;
 use super::key::Key;
 use super::message::{Action, Message, Ordered, ToMember};
 use super::position::Position;
@@ -191,6 +192,9 @@ impl Primary {
         for brick in self.leaving(base) {
             base.ask(SetChange::RemoveMember { brick, reason: LeaveReason::Lost, successor: None });
         }
+        if let Some(removal) = conflict::resolve(base, &self.streams) {
+            return base.ask(removal);
+        }
         let may_lose = |brick: &BrickId| !map.in_sync.contains(brick) || map.in_sync.len() > map.min_in_sync();
         for (brick, stream) in &self.streams {
             let keeps = |at_ms: u64| now_ms.saturating_sub(at_ms.max(stream.begun_ms)) > base.options.slow_ms;
@@ -199,7 +203,9 @@ impl Primary {
                 || self.late_ms(*brick, now_ms) > base.options.slow_ms
                 || (base.map.in_sync.contains(brick)
                     && self.window.unacked().any(|e| keeps(e.since_ms) && stream.is_dirty(&e.effect.keys)));
-            let reason = if stream.has_failed {
+            let reason = if stream.lacks_something && may_lose(brick) {
+                LeaveReason::Differs
+            } else if stream.has_failed {
                 LeaveReason::Failed
             } else if now_ms.saturating_sub(stream.heard_ms) > base.options.lost_ms {
                 LeaveReason::Lost
@@ -210,7 +216,8 @@ impl Primary {
             } else {
                 continue;
             };
-            if matches!(reason, LeaveReason::Slow | LeaveReason::Failed) {
+            let has_heal_failed = stream.has_failed && !map.in_sync.contains(brick);
+            if has_heal_failed || matches!(reason, LeaveReason::Slow | LeaveReason::Failed) {
                 let pause = self.pauses.entry(*brick).or_default();
                 // Asked once in a pause, however often until the map shows it.
                 if now_ms >= pause.1 {

@@ -15,7 +15,7 @@ use super::adopt::Adopting;
 use super::backup::{Backup, answer};
 use super::base::{Admission, Base, Options};
 use super::change_index::Unstored;
-use super::compare::Mending;
+use super::compare::{Mending, Topic};
 use super::history::{Bound, History, Unsaved};
 use super::journal::Journal;
 use super::key::Key;
@@ -260,6 +260,8 @@ impl Member {
             }
             // The driver acts on it, see `find_rollback`.
             Message::RolledBack(_) => (),
+            // Repairs are the driver's too.
+            Message::Damaged(_) | Message::Differed => (),
             Message::ToMember(stream, message) => self.backup.on_message(&mut self.base, from, stream, message),
             Message::ToPrimary(stream, message) => {
                 if let Some(primary) = &mut self.primary {
@@ -502,10 +504,9 @@ impl Member {
     }
 
     /// Asks the others in sync what they have of these keys at this place of the order; who was asked. What is here of
-    /// them is to be read before anything else is decided. The answers are `Action::Compared`. `None`: not now. `for_read`:
-    /// see `ToMember::See`.
-    pub fn compare(&mut self, number: u64, keys: &[Key], for_read: bool) -> Option<Vec<BrickId>> {
-        self.primary.as_ref()?.compare(&mut self.base, number, keys, for_read)
+    /// them is to be read before anything else is decided. The answers are `Action::Compared`. `None`: not now.
+    pub fn compare(&mut self, number: u64, keys: &[Key], topic: &Topic) -> Option<Vec<BrickId>> {
+        self.primary.as_ref()?.compare(&mut self.base, number, keys, topic)
     }
 
     /// What these others have of a file is right, and what is here is not: one of them is to lead. False: none can, or this

@@ -1,5 +1,6 @@
 //! What the members of a set say to each other, and what a member asks of who drives it.
 
+use super::compare::Topic;
 use super::key::Key;
 use super::position::Position;
 use super::space::{DiskReport, FreeSpace};
@@ -230,6 +231,19 @@ pub enum ToMember {
         /// Those of this question, and of earlier ones that are not answered.
         objects: Vec<Gfid>,
     },
+    /// Like `Compare`, for a step in the repair of damaged data.
+    Repair {
+        /// The number of the query.
+        number: u64,
+        /// Its position in the order of effects.
+        position: Position,
+        /// The effects on the keys that precede it.
+        after: Vec<Position>,
+        /// The keys that must not have changed since.
+        keys: Vec<Key>,
+        /// The step, in the driver's encoding.
+        content: Bytes,
+    },
 }
 
 /// From a member to the primary.
@@ -325,6 +339,10 @@ pub enum Message {
     },
     /// The report that a replica gave in this stream shows acknowledged changes which the set has lost (`rollback`).
     Diverged(Stream),
+    /// A backup asks for the repair of these pieces, each given by its file and its number.
+    Damaged(Vec<(Gfid, u64)>),
+    /// An effect has shown that a brick was edited, so a backup asks for a comparison of the whole set (`conflict`).
+    Differed,
 }
 
 /// Names a reply that waits with who drives the machine.
@@ -490,8 +508,8 @@ pub enum Action {
         number: u64,
         /// The keys.
         keys: Vec<Key>,
-        /// It was `ToMember::See`.
-        for_read: bool,
+        /// What is asked.
+        topic: Topic,
     },
     /// A member's answer to `Member::compare`; `None`: it has to be asked again.
     Compared {

@@ -16,6 +16,7 @@ pub mod base;
 pub mod catch_up;
 pub mod change_index;
 pub mod compare;
+pub mod conflict;
 mod duties;
 pub mod healing;
 pub mod history;

@@ -17,6 +17,7 @@
 
 use super::adopt::Adopting;
 use super::base::{Admission, Base};
+use super::conflict;
 use super::duties::ask_listing;
 use super::key::{Key, KeySet};
 use super::late_flushes::LateFlushes;
@@ -286,7 +287,12 @@ impl Primary {
                         stream.answered(position, now_ms);
                         self.window.answered(from, position);
                     }
-                    MemberOutcome::Refused(_) => stream.has_failed = true,
+                    MemberOutcome::Refused(conflict::VETO) => {
+                        stream.vetoed.extend(stream.owed.contains_key(&position).then_some(position));
+                    }
+                    MemberOutcome::Refused(error) => {
+                        (stream.has_failed, stream.lacks_something) = (true, conflict::is_missing(error));
+                    }
                 }
             }
             ToPrimary::Healed { position, keys } => {

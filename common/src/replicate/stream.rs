@@ -100,6 +100,10 @@ pub struct MemberStream {
     pub steps_done: u64,
     /// It refused what others took: it has to leave (R8).
     pub has_failed: bool,
+    /// The cause is a missing name or object, not its disk (`conflict`).
+    pub lacks_something: bool,
+    /// The owed effects that it has vetoed.
+    pub vetoed: BTreeSet<Position>,
     /// The last question for a flush: number, and when it was sent.
     pub flush_asked: (u64, u64),
     /// The last such question that it answered.
@@ -139,6 +143,8 @@ impl MemberStream {
             held_back_ms: None,
             steps_done: 0,
             has_failed: false,
+            lacks_something: false,
+            vetoed: BTreeSet::new(),
             flush_asked: (0, 0),
             flush_done: 0,
             sync_asked: (0, 0),
@@ -185,6 +191,7 @@ impl MemberStream {
     /// It has answered an effect.
     pub fn answered(&mut self, position: Position, now_ms: u64) {
         self.unsent.remove(&position);
+        self.vetoed.remove(&position);
         self.in_flight.remove(position);
         let sent_ms = self.owed.remove(&position).and_then(|owed| owed.sent_ms);
         self.answered = (now_ms, self.answered.1.max(sent_ms.unwrap_or(0)));

@@ -127,6 +127,7 @@ impl Manager {
     /// Serves the bricks of the volumes that are started, and lets them follow the state from then on. A brick that
     /// does not open is reported and the others are served. May wait for disks.
     pub fn serve_bricks(&self) {
+        self.bricks.host().restore_with(heal::restore::on_request(self.asker()));
         self.bricks.start();
         if let Some(state) = self.node.member.state() {
             self.bricks.follow(&state);

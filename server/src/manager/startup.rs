@@ -321,6 +321,7 @@ impl Opened {
             notes,
             cluster_version: Arc::default(),
             lock_key: Arc::default(),
+            restore: Arc::default(),
         }
     }
 

@@ -5,6 +5,7 @@ use super::load::{Load, Out};
 use super::node::Node;
 use super::store::Content;
 use crate::ids::BrickId;
+use crate::replicate::compare::Topic;
 use crate::replicate::key::Key;
 use crate::replicate::message::{Message, Stream, ToPrimary};
 use bytes::Bytes;
@@ -42,7 +43,7 @@ impl Node {
         let at = |i: usize| all.get(count - 1 - (ticks as usize * 31 + i * i) % count.min(12)).cloned();
         let keys: Vec<Key> = (0..3).filter_map(at).collect();
         let number = member.map().epoch << 32 | ticks;
-        let Some(asked) = member.compare(number, &keys, false) else { return };
+        let Some(asked) = member.compare(number, &keys, &Topic::States) else { return };
         if let Some(brick) = asked.first().filter(|_| ticks.is_multiple_of(TICKS * MENDS_ONE_IN)) {
             member.mend(*brick, &keys);
         }

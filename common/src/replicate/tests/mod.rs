@@ -11,7 +11,7 @@ use crate::membership::set::LeaveReason;
 use crate::membership::transition::SetChange;
 use crate::replicate::base::Admission;
 use crate::replicate::change_index::ChangeIndex;
-use crate::replicate::compare::Mending;
+use crate::replicate::compare::{Mending, Topic};
 use crate::replicate::journal::Journal;
 use crate::replicate::message::{Action, Message, Ordered, Stream, ToMember, ToPrimary};
 use crate::replicate::position::Position;
@@ -319,10 +319,10 @@ fn nobody_who_lost_power_is_healed_while_it_may_be_made_to_lead() {
 fn a_member_that_differs_leaves_and_is_healed_of_it() {
     let mut set = Set::new(2);
     set.write(1, 1);
-    assert_eq!(set.member(P).compare(7, &[key(1)], false), Some(vec![A]));
+    assert_eq!(set.member(P).compare(7, &[key(1)], &Topic::States), Some(vec![A]));
     set.pump();
     assert_eq!(set.compared, [(A, 7, true)]);
-    assert_eq!(set.member(A).compare(8, &[key(1)], true), None, "it does not lead");
+    assert_eq!(set.member(A).compare(8, &[key(1)], &Topic::Read), None, "it does not lead");
     assert_eq!(set.member(P).mend(A, &[key(7)]), Mending::Begun);
     set.tick();
     let removed = removal(A, LeaveReason::Differs, None);

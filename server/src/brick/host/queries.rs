@@ -3,6 +3,7 @@
 
 use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
+use crate::brick::lifecycle::ways::AskRestore;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::inspect;
 use crate::brick::set::replication::inspect::{Answer, Question};
@@ -38,6 +39,11 @@ impl Host {
     /// Whether a volume is read here without a lease.
     pub fn stands_in(&self, id: VolumeId) -> bool {
         self.served(id).is_some_and(|served| served.stands_in())
+    }
+
+    /// Tells the bricks where to request comparisons.
+    pub fn restore_with(&self, restore: AskRestore) {
+        self.context.ways.restore.get_or_init(|| restore);
     }
 
     /// Answers what `volume heal` asks of a brick of this node. May take seconds.

@@ -1,7 +1,7 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
 use crate::brick::lifecycle::open::now;
-use crate::brick::lifecycle::ways::{AskNode, Ways};
+use crate::brick::lifecycle::ways::{AskNode, AskRestore, Ways};
 use crate::brick::records::findings::{self, Finding};
 use crate::brick::set::Stop;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
@@ -9,12 +9,13 @@ use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{GrantKey, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use futures::executor::block_on;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// See `World::serves`.
 pub type Serves = Box<dyn Fn(SetId) -> bool + Send + Sync>;
@@ -26,6 +27,7 @@ pub struct ThisNode {
     /// The node of who leads each set.
     nodes: Mutex<Vec<Option<NodeId>>>,
     ask: AskNode,
+    restore: Arc<OnceLock<AskRestore>>,
     serves: Serves,
     worker: Arc<Worker>,
     blocking: Lane,
@@ -48,6 +50,7 @@ impl ThisNode {
             volume: map.id,
             nodes,
             ask,
+            restore: ways.restore.clone(),
             serves,
             worker,
             blocking,
@@ -74,6 +77,12 @@ impl World for ThisNode {
     fn note_finding(&self, set: SetId, finding: &Finding) {
         if let Err(error) = findings::store(&self.notes, self.volume, set, finding) {
             tracing::warn!(%set, "cannot store the result of a comparison: {error}");
+        }
+    }
+
+    fn restore(&self, set: SetId, file: Option<Gfid>, done: oneshot::Sender<bool>) {
+        if let Some(restore) = self.restore.get() {
+            restore(self.volume, set, file, done);
         }
     }
 

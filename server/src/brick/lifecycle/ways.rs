@@ -5,10 +5,11 @@ use crate::brick::set::Stop;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::rebalance::driver::AskResize;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
-use brickfs_common::ids::{GrantKey, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
+use tokio::sync::oneshot;
 
 /// Asks a set of a volume on another node.
 pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
@@ -18,6 +19,9 @@ pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;
 
 /// Asks the manager for a change of a set's membership. It may come to nothing; who wants it still asks again.
 pub type AskManager = Arc<dyn Fn(SetAsk) + Send + Sync>;
+
+/// See `World::restore`.
+pub type AskRestore = Box<dyn Fn(VolumeId, SetId, Option<Gfid>, oneshot::Sender<bool>) + Send + Sync>;
 
 /// The ways from the bricks of this node to others.
 #[derive(Clone)]
@@ -30,6 +34,8 @@ pub struct Ways {
     pub manager: AskManager,
     /// To the manager, for layout changes and runs.
     pub resize: AskResize,
+    /// To the manager, for comparisons. It starts later than the host.
+    pub restore: Arc<OnceLock<AskRestore>>,
     /// Where this node notes what it knows of its bricks (`notes`).
     pub notes: PathBuf,
     /// To its clocks and disks.

@@ -11,6 +11,7 @@ use super::{Asker, SetEngine};
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::count_change;
+use crate::brick::set::replication::conflicts;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
@@ -18,6 +19,7 @@ use crate::brick::store::files::ShortWrite;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::conflict::is_missing;
 use brickfs_common::replicate::message::Ordered;
 use bytes::Bytes;
 
@@ -155,6 +157,7 @@ impl SetEngine {
             record.steps.insert(0, Step::Note(Note::Dropped));
             self.store.append(&record)?;
         } else {
+            conflicts::make_way(self, &effect, &ordered.keys)?;
             self.store.append(&effect)?;
         }
         self.note_position(effect.position);
@@ -162,6 +165,9 @@ impl SetEngine {
         if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
+            if is_missing(error) {
+                conflicts::note(self);
+            }
             return Err(error);
         }
         self.count_unflushed();

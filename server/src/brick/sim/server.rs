@@ -75,6 +75,7 @@ impl Simulated {
             machine: self.clone(),
             cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
             lock_key: Arc::default(),
+            restore: Arc::default(),
         }
     }
 }

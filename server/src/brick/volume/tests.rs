@@ -73,6 +73,7 @@ pub fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         notes: notes.to_owned(),
         cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
         lock_key: Arc::default(),
+        restore: Arc::default(),
     }
 }
 

@@ -6,10 +6,11 @@ use crate::brick::set::Stop;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::CLUSTER_VERSION;
-use brickfs_common::ids::{GrantKey, SetId};
+use brickfs_common::ids::{Gfid, GrantKey, SetId};
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// A future that another set's answer or a background task is.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -51,6 +52,8 @@ pub trait World: Send + Sync + 'static {
     }
     /// Sets are asked where this map says from now on.
     fn follow(&self, _map: &VolumeMap) {}
+    /// Passes `Shard::restore` on to the manager.
+    fn restore(&self, _set: SetId, _file: Option<Gfid>, _done: oneshot::Sender<bool>) {}
     /// Records a finding for the verdict on health. A new one waits for the state directory's disk.
     fn note_finding(&self, _set: SetId, _finding: &Finding) {}
 }

@@ -31,6 +31,11 @@ const EXACT_PIECES: usize = 4;
 /// What all members in sync have of a key.
 pub(super) type States = Vec<(BrickId, KeyState)>;
 
+/// Whether a name is the `lost+found` of a brick that is the root of its file system.
+fn belongs_to_file_system(key: &Key, states: &States) -> bool {
+    matches!(key, Key::Entry { parent: Gfid::ROOT, name } if name == b"lost+found") && holders(states).is_empty()
+}
+
 /// See the file's head.
 pub struct Comparing {
     pub(super) asker: Asker,
@@ -97,6 +102,12 @@ impl Comparing {
     /// Says whether the operator has named the source.
     pub fn named(mut self, is_named: bool) -> Comparing {
         self.mends.is_named = is_named;
+        self
+    }
+
+    /// Heals only what is certain, because no operator has chosen a source.
+    pub fn unattended(mut self) -> Comparing {
+        self.mends.is_unattended = true;
         self
     }
 
@@ -176,6 +187,14 @@ impl Comparing {
         self.note_others()?;
         super::publish::differences(&self.asker, &self.now()?, &self.report, self.change.is_none());
         Ok(self.report)
+    }
+
+    /// The same for the attributes and the data of some files. It publishes nothing.
+    pub fn run_on(mut self, files: &BTreeSet<Gfid>) -> anyhow::Result<SetCompare> {
+        for gfid in files {
+            self.look_into(&Suspect { gfid: *gfid, is_object: true, has_data: true, names: None })?;
+        }
+        self.mend_all().map(|()| self.report)
     }
 
     pub(super) fn now(&self) -> anyhow::Result<SetNow> {
@@ -350,7 +369,9 @@ impl Comparing {
             let keys: Vec<Key> = names.into_iter().map(|name| Key::Entry { parent: dir, name }).collect();
             for keys in keys.chunks(EXACT_KEYS_MAX) {
                 for (key, states) in keys.iter().zip(self.compare_exactly(keys)?) {
-                    self.take(key, &states)?;
+                    if !(self.mends.is_unattended && belongs_to_file_system(key, &states)) {
+                        self.take(key, &states)?;
+                    }
                 }
             }
             if until.is_some() {

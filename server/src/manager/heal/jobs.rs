@@ -24,12 +24,16 @@ const KEPT: Duration = Duration::from_secs(300);
 #[derive(Default)]
 pub struct Jobs(Mutex<BTreeMap<u64, Arc<Job>>>);
 
+/// Tells a comparison whether to continue.
+pub type IsWanted = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// One of them.
 pub struct Job {
     volume: String,
     /// It ends when nobody has asked for it for this long.
     patience: Duration,
     asked_at: Mutex<Instant>,
+    is_wanted: IsWanted,
     now: Mutex<HealJob>,
 }
 
@@ -42,7 +46,18 @@ impl Job {
     pub(super) fn new(volume: &str, patience: Duration) -> Job {
         let now =
             HealJob { set: SetId(0), done_permille: 0, differences_count: 0, doing: None, result: None, error: None };
-        Job { volume: volume.to_owned(), patience, asked_at: Mutex::new(Instant::now()), now: Mutex::new(now) }
+        Job {
+            volume: volume.to_owned(),
+            patience,
+            asked_at: Mutex::new(Instant::now()),
+            is_wanted: Arc::new(|| true),
+            now: Mutex::new(now),
+        }
+    }
+
+    /// A job that no client polls.
+    pub(super) fn unattended(is_wanted: IsWanted) -> Job {
+        Job { is_wanted, ..Job::new("", Duration::MAX) }
     }
 
     fn is_over(&self) -> bool {
@@ -62,6 +77,7 @@ impl Job {
     /// Notes how it stands. An error: nobody wants to know.
     pub(super) fn note(&self, change: impl FnOnce(&mut HealJob)) -> anyhow::Result<()> {
         change(&mut lock(&self.now));
+        anyhow::ensure!((self.is_wanted)(), "the comparison was stopped");
         if self.is_abandoned() {
             bail!("no client asked for its progress for {} s", self.patience.as_secs());
         }

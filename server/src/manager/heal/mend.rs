@@ -10,10 +10,11 @@ use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
 use brickfs_common::heal::agreement::{choose_source, exists_anywhere};
 use brickfs_common::heal::verdict::find_differences;
-use brickfs_common::ids::BrickId;
+use brickfs_common::heal::vote::{correct_replicas, effect_of};
+use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::compare::Mending;
 use brickfs_common::replicate::key::{Key, TO_END};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,10 @@ pub struct Mends {
     /// See `Comparing::source`.
     preferred: BrickId,
     has_undecided: bool,
+    /// The preferred brick breaks no ties.
+    pub(super) is_unattended: bool,
+    /// Copies of files that are known to be outdated or damaged. They lose the ties about the rest of that file.
+    distrusted: BTreeSet<(Gfid, BrickId)>,
     /// The operator has named the preferred brick, so nothing that it holds is overwritten.
     pub(super) is_named: bool,
     /// A majority holds another version than the named brick.
@@ -65,6 +70,8 @@ impl Mends {
             of: BTreeMap::new(),
             preferred,
             has_undecided: false,
+            is_unattended: false,
+            distrusted: BTreeSet::new(),
             is_named: false,
             is_outvoted: false,
             is_blocked: false,
@@ -73,30 +80,57 @@ impl Mends {
 
     /// Takes a key in which members differ.
     pub fn add(&mut self, key: &Key, states: &States, count: u64, shown: Range<usize>) {
-        if self.choose(key, states) && !matches!(key, Key::Data { end: TO_END, .. }) {
+        if let Key::Object { gfid } = key {
+            let right = correct_replicas(states);
+            let newest = states.iter().find(|(brick, _)| right.contains(brick)).and_then(|(_, state)| effect_of(state));
+            self.distrust(*gfid, states.iter().filter(|(_, state)| effect_of(state) < newest).map(|(brick, _)| *brick));
+        }
+        self.choose(key, states);
+        // A key without a source may become equal too: a restored directory brings its name along.
+        if !matches!(key, Key::Data { end: TO_END, .. }) {
             self.wanted.push(Wanted { key: key.clone(), count, shown });
         }
     }
 
-    fn choose(&mut self, key: &Key, states: &States) -> bool {
+    /// Notes that these bricks have a bad copy of a file.
+    pub fn distrust(&mut self, file: Gfid, bricks: impl IntoIterator<Item = BrickId>) {
+        self.distrusted.extend(bricks.into_iter().map(|brick| (file, brick)));
+    }
+
+    /// A brick that is certainly right, and those that differ from it.
+    fn certain_source(&self, key: &Key, states: &States) -> Option<(BrickId, Vec<BrickId>)> {
+        let mut right = correct_replicas(states);
+        if let (Key::Object { gfid } | Key::Data { gfid, .. }, []) = (key, &right[..])
+            && holders(states).len() == states.len()
+        {
+            let trusted = states.iter().filter(|(brick, _)| !self.distrusted.contains(&(*gfid, *brick)));
+            right = correct_replicas(&trusted.cloned().collect::<States>());
+        }
+        let source = right.into_iter().min_by_key(|brick| (*brick != self.preferred, *brick))?;
+        let (_, version) = states.iter().find(|(brick, _)| *brick == source)?;
+        Some((source, states.iter().filter(|(_, state)| state != version).map(|(brick, _)| *brick).collect()))
+    }
+
+    fn choose(&mut self, key: &Key, states: &States) {
         let holders = holders(states);
         let chosen = match holders.iter().find(|(brick, _)| self.is_named && *brick == self.preferred) {
-            None => choose_source(self.preferred, states),
+            None if self.is_unattended => self.certain_source(key, states),
+            None if self.is_named => choose_source(self.preferred, states),
+            None => self.certain_source(key, states).or_else(|| choose_source(self.preferred, states)),
             // Bricks that lack the name or object have no vote against the named brick.
             Some((named, own)) if choose_source(*named, &holders).is_some_and(|(source, _)| source == *named) => {
                 Some((*named, states.iter().filter(|(_, state)| state != own).map(|(brick, _)| *brick).collect()))
             }
             Some(_) => {
                 self.is_outvoted = true;
-                return false;
+                return;
             }
         };
         let Some((source, bricks)) = chosen else {
             self.has_undecided = true;
-            return false;
+            return;
         };
         bricks.into_iter().for_each(|brick| self.of.entry((source, brick)).or_default().push(key.clone()));
-        true
     }
 
     /// Some brick lacks a file, and the bricks that have it differ in its data.
@@ -134,6 +168,9 @@ impl Comparing {
         }
         self.mends.of.clear();
         self.mends.wanted.clear();
+        // Files are compared in ascending order, and only the last one may be unfinished.
+        let last = self.mends.distrusted.last().map(|(file, _)| *file);
+        self.mends.distrusted.retain(|(file, _)| Some(*file) == last);
         Ok(())
     }
 
@@ -146,7 +183,7 @@ impl Comparing {
                 "the repair was stopped: a brick lacks a file, and the others differ in its data. {again}"
             ));
         }
-        if self.mends.has_undecided {
+        if self.mends.has_undecided && self.report.healed_count < self.report.differences_count {
             notes.push(format!(
                 "{preferred} holds the wrong version or the only copy, or has dropped out: those differences were left. {again}"
             ));

@@ -7,6 +7,7 @@
 //! jobs.rs     compares that go on, and who asks for them
 //! compare.rs  one set: portions, then what is inside, then keys in the order of effects
 //! mend.rs     what differs is healed
+//! restore.rs  comparisons that no operator has asked for: of the scrub, of reads, and after conflicts
 //! precheck.rs the comparison before a command gives up a replica
 //! publish.rs  results go into the verdict on health
 //! ```
@@ -17,6 +18,7 @@ pub(super) mod jobs;
 mod mend;
 pub(super) mod precheck;
 mod publish;
+pub mod restore;
 
 use crate::brick::host::closed::answer_any;
 use crate::brick::set::replication::inspect::{Answer, Question};

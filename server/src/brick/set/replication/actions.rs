@@ -15,6 +15,7 @@ use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
+use brickfs_common::replicate::compare::Topic;
 use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::replicate::space::FreeSpace;
@@ -94,9 +95,10 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
             let begun = replica.syncs.ask(asked, objects);
             flush::begin_sync(shard, engine, begun);
         }
-        Action::Compare { stream, from, number, keys, for_read } => match for_read {
-            true => read_check::tell_seen(shard, engine, (stream, from), number, &keys),
-            false => ordered_query::answer(shard, engine, (stream, from), number, &keys),
+        Action::Compare { stream, from, number, keys, topic } => match topic {
+            Topic::Repair(_) => {}
+            Topic::Read => read_check::tell_seen(shard, engine, (stream, from), number, &keys),
+            Topic::States => ordered_query::answer(shard, engine, (stream, from), number, &keys),
         },
         Action::Compared { from, number, content } => replica.compares.answer(from, number, content),
         // `Replica::pump` performs these.

@@ -46,6 +46,8 @@ pub struct Compares {
     pub last_failure: Option<HealFailure>,
     /// Files in which members were found to differ.
     pub differing: Differing,
+    /// When an effect last showed that a brick was edited, until the comparison has been requested.
+    pub conflict_at_ms: Option<u64>,
 }
 
 impl Compares {

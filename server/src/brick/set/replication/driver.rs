@@ -3,7 +3,7 @@
 
 use super::older::OlderCopy;
 use super::shard::{Event, Shard, ShardState};
-use super::{Replica, Replicas as _, actions, disks, durability, flush, past};
+use super::{Replica, Replicas as _, actions, conflicts, disks, durability, flush, past};
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 use crate::brick::set::transactions;
@@ -40,6 +40,7 @@ pub fn on_message<S: Shard>(
     }
     replica.early.keep(replica.member.map().epoch, from, &message);
     match replica.member.find_rollback(from, &message) {
+        None if matches!(message, Message::Differed) => conflicts::note(engine),
         None => {
             replica.member.on_message(replica.now_ms(), from, message);
             drive(shard, state, set);
@@ -114,6 +115,7 @@ pub fn tick(shard: &impl Shard) {
             // It asks until the map shows another primary or a read-only set.
             replica.member.fail();
         }
+        conflicts::tick(shard, engine);
     });
 }
 

@@ -126,10 +126,9 @@ fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<
 /// On the replica: makes a key equal to the primary's state.
 pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) -> Result<(), Errno> {
     let Heal { peer, stream, position } = heal;
-    if matches!(key, Key::Entry { .. })
-        && has_lost_power(engine)
-        && let Some((gfid, _)) = engine.store.object_in(content)
-        && engine.store.lacks_object(&gfid)
+    if let Key::Entry { parent, .. } = key
+        && let Some((named, _)) = engine.store.object_in(content)
+        && let Some(gfid) = missing_object(engine.store(), named, *parent)
         && engine.replica_mut().is_some_and(|replica| replica.object_requests.may_ask(gfid))
     {
         // Nothing is logged, so a repeated message gets the same answer and the name does not count as healed.
@@ -152,6 +151,11 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
         replica.member.healed((stream, peer), position, answered);
     }
     Ok(())
+}
+
+/// The object or the directory that a name needs, if a power loss or an edit has removed it from this brick.
+fn missing_object(store: &mut dyn BrickStore, named: Gfid, parent: Gfid) -> Option<Gfid> {
+    [named, parent].into_iter().find(|gfid| *gfid != Gfid::ROOT && store.lacks_object(gfid))
 }
 
 /// The keys that the heal of a key changes, and those that the primary is answered (`HealPlan::done`).

@@ -5,7 +5,7 @@
 
 use super::Replicas as _;
 use super::driver;
-use super::ordered_query::{self, Query};
+use super::ordered_query;
 use super::shard::{Shard, ShardState as _};
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
@@ -251,7 +251,7 @@ fn tell_names(brick: &mut impl Brick, dir: &Gfid, (part, parts): (u64, u64)) -> 
 fn compare_exactly(shard: &impl Shard, set: SetId, keys: &[Key]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
     let keys = keys.get(..keys.len().min(EXACT_KEYS_MAX))?;
     let (sender, answers) = mpsc::channel();
-    let mut query = Query::send(shard, set, keys, move |answer| drop(sender.send(answer)))?;
+    let mut query = ordered_query::send_for_states(shard, set, keys, move |answer| drop(sender.send(answer)))?;
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let next = || answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     while !query.is_complete() && next().is_ok_and(|answer| query.take(answer)) {}

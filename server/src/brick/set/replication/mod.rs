@@ -16,11 +16,13 @@
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
 //! | `heal`, `key_listing` | catching up |
 //! | `inspect`, `ordered_query`, `read_check` | comparing replicas for `volume heal`, for moves and before reads |
+//! | `conflicts` | effects that meet an edit which was made directly on a brick |
 //! | `journal`, `kept`, `index`, `overwrites` | what a replica knows after a restart |
 
 mod actions;
 pub mod capacity;
 pub mod compare;
+pub(super) mod conflicts;
 mod differing;
 mod disk_check;
 pub mod disks;

@@ -1,5 +1,5 @@
 //! Asks all in-sync replicas for the state of some keys at one position in the order of effects, and answers that query on
-//! a backup (`common::replicate::compare`). `volume heal` and moves use it.
+//! a backup (`common::replicate::compare`). Comparisons, moves, `read-check` and repairs all use it.
 
 use super::Replicas as _;
 use super::driver;
@@ -12,10 +12,12 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::heal::verdict::KeyState;
 use brickfs_common::ids::{BrickId, SetId};
+use brickfs_common::replicate::compare::Topic;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
 use brickfs_common::volume_spec::REPLICA_MAX;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -31,34 +33,37 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Each in-sync replica with its state of each key. The primary comes first.
 pub type Answers = Vec<(BrickId, Vec<KeyState>)>;
 
-/// A query that has been sent. It must be ended with `finish`.
-pub struct Query {
+/// A query that has been sent, with answers of type `T`. It must be ended with `finish` or `wait`.
+pub(super) struct Query<T> {
     number: u64,
     missing: BTreeSet<BrickId>,
-    answers: Answers,
+    answers: Vec<(BrickId, T)>,
 }
 
-impl Query {
-    /// Sends the query; `receive` gets the answers. `None` if it cannot be sent now.
+/// The two ends of the answers' way to a task: for `Query::send` and for `Query::wait`.
+pub(super) fn mailbox() -> (impl Fn(Compared) + Send + 'static, mpsc::Receiver<Compared>) {
+    let (sender, receiver) = mpsc::channel(usize::from(REPLICA_MAX));
+    (move |answer| drop(sender.try_send(answer)), receiver)
+}
+
+impl<T: DeserializeOwned> Query<T> {
+    /// Sends a query, and takes the primary's `own` answer before the next effect is decided. `receive` gets the other
+    /// answers. `None` if it cannot be sent now.
     pub fn send(
-        shard: &impl Shard,
-        set: SetId,
-        keys: &[Key],
+        engine: &mut SetEngine,
+        (keys, topic): (&[Key], &Topic),
+        own: impl FnOnce(&mut SetEngine) -> T,
         receive: impl Fn(Compared) + Send + 'static,
-    ) -> Option<Query> {
-        let mut state = shard.lock();
+    ) -> Option<Query<T>> {
         // The backups have not got the bytes of a write that a crash interrupted here.
-        let engine = state.brick(set)?;
         let replica = engine.replica_mut().filter(|replica| replica.interrupted_write.is_none())?;
-        let number = replica.compares.begin(false, receive)?;
-        let Some(asked) = replica.member.compare(number, keys, false) else {
+        let number = replica.compares.begin(*topic == Topic::Read, receive)?;
+        let Some(asked) = replica.member.compare(number, keys, topic) else {
             replica.compares.end(number);
             return None;
         };
-        // Read before the next effect is decided.
-        let own = (replica.me, describe(engine.store(), keys));
-        driver::drive(shard, &mut state, set);
-        Some(Query { number, missing: asked.into_iter().collect(), answers: vec![own] })
+        replica.pump();
+        Some(Query { number, missing: asked.into_iter().collect(), answers: vec![(replica.me, own(engine))] })
     }
 
     /// Whether all replicas have answered.
@@ -68,19 +73,47 @@ impl Query {
 
     /// Records an answer. False if the query has to be repeated.
     pub fn take(&mut self, (from, content): Compared) -> bool {
-        let states = content.and_then(|content| postcard::from_bytes::<Vec<KeyState>>(&content).ok());
-        let Some(states) = states.filter(|states| states.len() == self.answers[0].1.len()) else { return false };
+        let Some(answer) = content.and_then(|content| postcard::from_bytes(&content).ok()) else { return false };
         if self.missing.remove(&from) {
-            self.answers.push((from, states));
+            self.answers.push((from, answer));
         }
         true
     }
 
-    /// Stops waiting. Returns the answers if they are complete.
-    pub fn finish(self, shard: &impl Shard, set: SetId) -> Option<Answers> {
+    /// Stops waiting. Returns the answers if they are complete, the primary's first.
+    pub fn finish(self, shard: &impl Shard, set: SetId) -> Option<Vec<(BrickId, T)>> {
         shard.lock().replica(set).into_iter().for_each(|replica| replica.compares.end(self.number));
         self.is_complete().then_some(self.answers)
     }
+
+    /// Waits for the answers for a second and `extra`, and finishes.
+    pub async fn wait(
+        mut self,
+        shard: &impl Shard,
+        set: SetId,
+        mut answers: mpsc::Receiver<Compared>,
+        extra: Duration,
+    ) -> Option<Vec<(BrickId, T)>> {
+        driver::drive(shard, &mut shard.lock(), set);
+        let hear =
+            async { while !self.is_complete() && answers.recv().await.is_some_and(|answer| self.take(answer)) {} };
+        timeout(ANSWER_TIMEOUT + extra, hear).await.ok();
+        self.finish(shard, set)
+    }
+}
+
+/// Sends a query for the states of keys.
+pub(super) fn send_for_states(
+    shard: &impl Shard,
+    set: SetId,
+    keys: &[Key],
+    receive: impl Fn(Compared) + Send + 'static,
+) -> Option<Query<Vec<KeyState>>> {
+    let mut state = shard.lock();
+    let query =
+        Query::send(state.brick(set)?, (keys, &Topic::States), |engine| describe(engine.store(), keys), receive);
+    driver::drive(shard, &mut state, set);
+    query
 }
 
 /// Repeats a query until all replicas answer it. EAGAIN if they have not within `patience`. The work runs on the volume's
@@ -104,15 +137,12 @@ async fn repeat(shard: &impl Shard, set: SetId, keys: &[Key], patience: Duration
     loop {
         let waited = begun.elapsed();
         shard.lock().set(set)?;
-        let (sender, mut answers) = mpsc::channel(usize::from(REPLICA_MAX));
-        if let Some(mut query) = Query::send(shard, set, keys, move |answer| drop(sender.try_send(answer))) {
-            let hear = async {
-                while !query.is_complete() && answers.recv().await.is_some_and(|answer| query.take(answer)) {}
-            };
-            timeout(ANSWER_TIMEOUT + waited, hear).await.ok();
-            if let Some(answers) = query.finish(shard, set) {
-                return Ok(answers);
-            }
+        let (receive, answers) = mailbox();
+        if let Some(query) = send_for_states(shard, set, keys, receive)
+            && let Some(answers) = query.wait(shard, set, answers, waited).await
+            && answers.iter().all(|(_, states)| states.len() == keys.len())
+        {
+            return Ok(answers);
         }
         if waited >= patience {
             return Err(Errno::EAGAIN.into());

@@ -10,17 +10,15 @@
 //!                                                      └─▶ undecidable: EIO, and a line in `volume heal`
 //! ```
 //!
-//! After a difference, the whole file is compared in the background. Only a replica that is right throughout becomes the
-//! source of a heal or the primary, so that damage elsewhere in the file is not copied.
+//! After a difference, the manager restores the whole file with the comparison of `volume heal` (`Shard::restore`).
 //!
 //! A waiting request blocks no other, because uncached data is read without the shard's lock. A silent replica is asked
 //! again until it is removed. Only reads are compared, not attributes or names.
 //! On a file system without RWF_NOWAIT, all data is read under the lock.
 
 use super::Replicas as _;
-use super::driver;
+use super::ordered_query::{Query, mailbox};
 use super::shard::{Shard, ShardState as _};
-use crate::brick::set::replication::compare::Compared;
 use crate::brick::set::replication::differing::Looking;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::files::OpenFile;
@@ -29,25 +27,17 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, PIECE_BYTES};
 use brickfs_common::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::compare::Mending;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_common::replicate::compare::Topic;
+use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
-use brickfs_common::volume_spec::REPLICA_MAX;
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Most bytes that are compared at once: of one read, and of one copy.
 pub const PART_BYTES_MAX: u64 = 2 * PIECE_BYTES as u64;
-/// Largest file that is compared in full because of a read: some minutes. Of larger ones an operator decides.
-const FILE_BYTES_MAX: u64 = 64 << 30;
-/// How long the members may take to answer; then they are asked again.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two questions.
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_LAST: Duration = Duration::from_millis(100);
@@ -72,27 +62,6 @@ enum Here {
     Failed(Stop),
 }
 
-/// What came of a question.
-enum Asked {
-    /// It is on its way.
-    Members(Question),
-    /// The bytes are not in memory here.
-    NotCached(OpenFile),
-    /// It cannot be asked now.
-    Later,
-}
-
-/// A question that is on its way.
-struct Question {
-    number: u64,
-    answers: mpsc::Receiver<Compared>,
-    missing: BTreeSet<BrickId>,
-    /// What was here at its place.
-    own: Told,
-    data: Bytes,
-    epoch: u64,
-}
-
 /// What all members in sync have of a part, this one first.
 struct Looked {
     told: Vec<Told>,
@@ -108,13 +77,6 @@ pub struct Found {
     pub file: Option<(FileSeen, Bytes)>,
     /// All of the file is the same on all members, in this epoch.
     pub known_in: Option<u64>,
-}
-
-/// Who has what is right in all of a file, and who has something else anywhere in it.
-struct Sides {
-    me: BrickId,
-    right: BTreeSet<BrickId>,
-    wrong: BTreeSet<BrickId>,
 }
 
 impl Part {
@@ -153,21 +115,6 @@ impl Here {
     /// What a disk cannot read is there, and nobody's source.
     fn failed(error: Errno) -> Here {
         if error.is_of_disk() { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error.into()) }
-    }
-}
-
-impl Question {
-    /// What all members have; `None`: one of them was not at that place, and is to be asked again.
-    async fn hear(&mut self) -> Option<Vec<Told>> {
-        let mut told = vec![self.own];
-        while !self.missing.is_empty() {
-            let (from, content) = self.answers.recv().await?;
-            let seen: Seen = postcard::from_bytes(&content?).ok()?;
-            if self.missing.remove(&from) {
-                told.push((from, seen));
-            }
-        }
-        Some(told)
     }
 }
 
@@ -227,51 +174,35 @@ pub async fn compare_part(shard: &impl Shard, set: SetId, part: Part) -> Result<
 
 /// Asks all members in sync once. `None`: not now, but in a moment.
 async fn look(shard: &impl Shard, set: SetId, part: Part) -> Result<Option<Looked>, Stop> {
-    let mut question = match ask_members(shard, set, part)? {
-        Asked::Members(question) => question,
-        Asked::Later => return Ok(None),
-        Asked::NotCached(file) => {
-            let read = move || file.read(part.offset, part.size as usize);
-            let read = shard.blocking(read).await.unwrap_or(Err(Errno::EIO));
-            let Err(error) = read else { return Ok(None) };
-            let mut state = shard.lock();
-            let engine = state.brick(set).ok_or(error)?;
-            engine.read_error().note(error);
-            return Err(engine.disk_failed("a read", error));
+    let (receive, answers) = mailbox();
+    let sent = {
+        let mut state = shard.lock();
+        let engine = state.brick(set).filter(|engine| engine.leads()).ok_or(Stop::UNAVAILABLE)?;
+        match see(engine, part) {
+            Here::Known(seen, data) => {
+                Ok((Query::send(engine, (&part.keys(), &Topic::Read), |_| seen, receive), data, engine.epoch()))
+            }
+            Here::NotCached(file) => Err(file),
+            Here::Failed(error) => return Err(error),
         }
     };
-    let told = timeout(ANSWER_TIMEOUT, question.hear()).await.ok().flatten();
-    let Question { number, data, epoch, .. } = question;
-    let mut state = shard.lock();
-    let replica = state.replica(set);
-    replica.into_iter().for_each(|replica| replica.compares.end(number));
-    Ok(told.map(|told| Looked { told, data, epoch }))
+    match sent {
+        Ok((Some(query), data, epoch)) => {
+            Ok(query.wait(shard, set, answers, Duration::ZERO).await.map(|told| Looked { told, data, epoch }))
+        }
+        Ok((None, ..)) => Ok(None),
+        Err(file) => prefetch(shard, set, part, file).await.map(|()| None),
+    }
 }
 
-fn ask_members(shard: &impl Shard, set: SetId, part: Part) -> Result<Asked, Stop> {
+/// Reads a part into the page cache.
+async fn prefetch(shard: &impl Shard, set: SetId, part: Part, file: OpenFile) -> Result<(), Stop> {
+    let read = move || file.read(part.offset, part.size as usize);
+    let Err(error) = shard.blocking(read).await.unwrap_or(Err(Errno::EIO)) else { return Ok(()) };
     let mut state = shard.lock();
-    let engine = state.brick(set).filter(|engine| engine.leads()).ok_or(Stop::UNAVAILABLE)?;
-    if engine.replica().is_some_and(|replica| replica.interrupted_write.is_some()) {
-        // Of these bytes the others are told with one of the next events.
-        return Ok(Asked::Later);
-    }
-    let (seen, data) = match see(engine, part) {
-        Here::Known(seen, data) => (seen, data),
-        Here::NotCached(file) => return Ok(Asked::NotCached(file)),
-        Here::Failed(error) => return Err(error),
-    };
-    let replica = state.replica(set).ok_or(Stop::UNAVAILABLE)?;
-    let (sender, answers) = mpsc::channel(usize::from(REPLICA_MAX));
-    let Some(number) = replica.compares.begin(true, move |answer| drop(sender.try_send(answer))) else {
-        return Ok(Asked::Later);
-    };
-    let Some(asked) = replica.member.compare(number, &part.keys(), true) else {
-        replica.compares.end(number);
-        return Ok(Asked::Later);
-    };
-    let (own, epoch) = ((replica.me, seen), replica.member.map().epoch);
-    driver::drive(shard, &mut state, set);
-    Ok(Asked::Members(Question { number, answers, missing: asked.into_iter().collect(), own, data, epoch }))
+    let engine = state.brick(set).ok_or(error)?;
+    engine.read_error().note(error);
+    Err(engine.disk_failed("a read", error))
 }
 
 /// What follows for who reads. `None`: it is to be compared again. Else what is here may be read, and whether all of the
@@ -308,91 +239,12 @@ fn judge_part(shard: &impl Shard, set: SetId, part: Part, told: &[Told]) -> Resu
     }
 }
 
-/// Compares all of a file in which members differ, and has it healed from one who is right everywhere.
+/// Has a file restored in which the replicas differ.
 async fn settle_difference(shard: impl Shard, set: SetId, gfid: Gfid, wait: Duration) {
     sleep(wait).await;
-    let is_done = match find_sides(&shard, set, gfid).await {
-        // It could not be compared to its end: who reads next begins anew.
-        Err(_) => true,
-        Ok(None) => false,
-        Ok(Some(sides)) if sides.wrong.is_empty() => true,
-        Ok(Some(sides)) if sides.right.contains(&sides.me) => heal_wrong(&shard, set, gfid, &sides),
-        Ok(Some(sides)) => give_lead(&shard, set, gfid, &sides).await,
-    };
-    let mut state = shard.lock();
-    let replica = state.replica(set);
-    replica.into_iter().for_each(|replica| replica.compares.differing.end(Instant::now(), gfid, !is_done));
-}
-
-/// Compares all of a file. `None`: nobody can say who is right, or it is too large.
-async fn find_sides(shard: &impl Shard, set: SetId, gfid: Gfid) -> Result<Option<Sides>, Stop> {
-    let (mut sides, mut first_epoch) = (None::<Sides>, None);
-    let (mut part, mut asked_at) = (Part { gfid, offset: 0, size: PART_BYTES_MAX as u32 }, Instant::now());
-    loop {
-        // Others want the shard's lock, too.
-        sleep(PAUSE_FIRST).await;
-        let Some(Looked { told, epoch, .. }) = look(shard, set, part).await? else {
-            if asked_at.elapsed() > PATIENCE {
-                return Err(Stop::UNAVAILABLE);
-            }
-            continue;
-        };
-        if *first_epoch.get_or_insert(epoch) != epoch {
-            return Err(Stop::UNAVAILABLE);
-        }
-        let all: BTreeSet<BrickId> = told.iter().map(|(brick, _)| *brick).collect();
-        let right = match judge(&told) {
-            Verdict::Equal { .. } => all.clone(),
-            Verdict::Right(right) => right.into_iter().collect(),
-            Verdict::Undecided => return Ok(None),
-        };
-        let sides = sides.get_or_insert_with(|| Sides { me: told[0].0, right: all.clone(), wrong: BTreeSet::new() });
-        sides.wrong.extend(all.difference(&right));
-        sides.right.retain(|brick| right.contains(brick));
-        let end = told.iter().filter_map(|(_, seen)| Some(seen.file()?.size)).max().unwrap_or(0);
-        (part.offset, asked_at) = (part.offset + PART_BYTES_MAX, Instant::now());
-        if end > FILE_BYTES_MAX {
-            return Ok(None);
-        }
-        if part.offset >= end {
-            break;
-        }
-    }
-    Ok(sides)
-}
-
-/// Has the others healed of a file. False: the set needs one of them as it is.
-fn heal_wrong(shard: &impl Shard, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
-    let mut state = shard.lock();
-    let Some(replica) = state.replica(set) else { return true };
-    let keys = [Key::Object { gfid }, Key::Data { gfid, start: 0, end: TO_END }];
-    let mending: Vec<Mending> = sides.wrong.iter().map(|brick| replica.member.mend(*brick, &keys)).collect();
-    tracing::warn!(%set, %gfid, ?mending, "a file differs on other replicas; this replica is correct");
-    driver::drive(shard, &mut state, set);
-    !mending.contains(&Mending::Needed)
-}
-
-/// Asks for a primary who is right, until there is another one than this. False: there cannot be.
-async fn give_lead(shard: &impl Shard, set: SetId, gfid: Gfid, sides: &Sides) -> bool {
-    tracing::warn!(%set, %gfid, right = ?sides.right, "a file differs on this replica; other replicas are correct");
-    let (begun, right) = (Instant::now(), sides.right.iter().copied().collect::<Vec<_>>());
-    while begun.elapsed() < PATIENCE {
-        match ask_to_lead(shard, set, &right) {
-            Some(true) => sleep(PAUSE_LAST).await,
-            Some(false) => return false,
-            None => return true,
-        }
-    }
-    false
-}
-
-/// Whether one of these can lead, and was asked for; `None`: this member does not lead any more.
-fn ask_to_lead(shard: &impl Shard, set: SetId, right: &[BrickId]) -> Option<bool> {
-    let mut state = shard.lock();
-    let replica = state.replica(set);
-    let is_asked = replica.filter(|replica| replica.is_primary())?.member.hand_over(right);
-    driver::drive(shard, &mut state, set);
-    Some(is_asked)
+    tracing::warn!(%set, %gfid, "a read has found that the replicas of a file differ");
+    let is_done = shard.restore(set, Some(gfid)).await.unwrap_or(false);
+    shard.lock().replica(set).into_iter().for_each(|it| it.compares.differing.end(Instant::now(), gfid, !is_done));
 }
 
 /// Forgets the files in which the replicas were found to differ.
@@ -403,6 +255,7 @@ pub fn forget_differences(engine: &mut SetEngine) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use brickfs_common::replicate::key::TO_END;
 
     #[test]
     fn a_part_of_a_file_is_asked_for_by_its_keys() {

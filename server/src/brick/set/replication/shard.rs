@@ -5,7 +5,7 @@ use crate::brick::set::commit::Results;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::ids::{ClientId, SetId};
+use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::replicate::position::Position;
 use std::sync::MutexGuard;
 use tokio::sync::oneshot;
@@ -40,8 +40,11 @@ pub trait Shard: Clone + Send + Sync + 'static {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
     /// Starts work that waits for a disk on another thread.
     fn run_blocking(&self, work: impl FnOnce(&Self) + Send + 'static);
+    /// Has the replicas of one file, or of the whole set, compared and restored. The receiver learns whether they are equal
+    /// afterwards. It may be called under the lock.
+    fn restore(&self, set: SetId, file: Option<Gfid>) -> oneshot::Receiver<bool>;
 
-    /// Starts such work for its result. The receiver fails if the work was dropped or has panicked.
+    /// Starts blocking work for its result. The receiver fails if the work was dropped or has panicked.
     fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
         let (sender, receiver) = oneshot::channel();
         self.run_blocking(move |_| drop(sender.send(work())));

@@ -4,6 +4,7 @@ mod common_outages;
 mod crashes;
 mod directories;
 mod disks;
+mod edited_bricks;
 mod failover;
 mod fencing;
 mod inheritance;

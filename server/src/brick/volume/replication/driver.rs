@@ -16,10 +16,11 @@ use crate::brick::volume::sessions::locks;
 use crate::brick::volume::{Slot, State, TO_OPEN, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::ids::{BrickId, ClientId, SetId};
+use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
 use brickfs_common::replicate::message::Message;
 use brickfs_common::replicate::position::Position;
 use std::sync::MutexGuard;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Waits until the present state of a set that is led here cannot be lost in a failover. If it returns false, nothing that
@@ -116,6 +117,12 @@ impl Shard for Volume {
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.world().spawn(Box::pin(task));
+    }
+
+    fn restore(&self, set: SetId, file: Option<Gfid>) -> oneshot::Receiver<bool> {
+        let (done, result) = oneshot::channel();
+        self.world().restore(set, file, done);
+        result
     }
 
     fn run_blocking(&self, work: impl FnOnce(&Volume) + Send + 'static) {

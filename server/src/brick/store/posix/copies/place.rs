@@ -24,6 +24,12 @@ pub(super) fn any_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<
         return open_dir(&store.parked, &name).map(|dir| Some(Arc::new(dir)));
     }
     match store.dir(gfid) {
+        // The cached descriptor has outlived a directory that was deleted directly on the brick.
+        Ok(dir) if *gfid != Gfid::ROOT && fs::fstat(&dir).is_ok_and(|stat| stat.st_nlink == 0) => {
+            store.dirs.pop(gfid);
+            store.metas.pop(gfid);
+            Ok(None)
+        }
         Ok(dir) => Ok(Some(dir)),
         Err(Errno::ENOENT) => Ok(None),
         Err(error) => Err(error),

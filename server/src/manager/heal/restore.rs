@@ -1,0 +1,83 @@
+//! Runs the comparison of `heal full` without an operator: at the end of a scrub, for a file in which a read has found a
+//! difference, and after an effect has met an edit on a brick. It restores only what is certain (`common::heal::vote`).
+
+use super::Asker;
+use super::compare::Comparing;
+use super::jobs::{IsWanted, Job, lock};
+use crate::brick::lifecycle::ways::AskRestore;
+use brickfs_common::cluster::heal_report::{HealAction, SetCompare};
+use brickfs_common::ids::{Gfid, SetId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex};
+use tokio::sync::oneshot;
+
+/// Most requests in one queue. Further ones fail.
+const QUEUED_MAX: usize = 256;
+
+/// A set, and whether all of it is compared. Single files have their own queue, because reads wait for them.
+type Queue = (VolumeId, SetId, bool);
+type Requests = Vec<(Option<Gfid>, oneshot::Sender<bool>)>;
+/// A queue is listed while a thread serves it. No other lock is taken under this one.
+type Queues = Mutex<BTreeMap<Queue, Requests>>;
+
+fn begin(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<Comparing> {
+    let (primary, job) = (asker.set_now(volume, set)?.set.primary, Arc::new(Job::unattended(is_wanted)));
+    Ok(Comparing::new(asker, volume, (set, primary), HealAction::Full, job).unattended())
+}
+
+/// Compares and restores a set, and publishes the differences that remain. It blocks until then.
+pub fn compare_set(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<SetCompare> {
+    begin(asker, volume, set, is_wanted)?.run()
+}
+
+/// The function with which this node's bricks request comparisons.
+pub fn on_request(asker: Asker) -> AskRestore {
+    let queues = Arc::new(Queues::default());
+    Box::new(move |volume, set, file, done| {
+        let (queue, mut all) = ((volume, set, file.is_none()), lock(&queues));
+        if !all.contains_key(&queue) {
+            let (asker, queues) = (asker.clone(), queues.clone());
+            let thread = std::thread::Builder::new().name("heal-compare".into());
+            if let Err(error) = thread.spawn(move || serve(&asker, &queues, queue)) {
+                return tracing::warn!(%set, "cannot start a thread to compare the replicas: {error}");
+            }
+        }
+        let requests = all.entry(queue).or_default();
+        if requests.len() < QUEUED_MAX {
+            requests.push((file, done));
+        }
+    })
+}
+
+/// Takes all requests of a queue, or closes it if it is empty.
+fn take(queues: &Queues, queue: Queue) -> Option<Requests> {
+    let mut all = lock(queues);
+    all.remove(&queue).filter(|requests| !requests.is_empty()).inspect(|_| drop(all.insert(queue, Vec::new())))
+}
+
+fn serve(asker: &Asker, queues: &Queues, queue: Queue) {
+    let (volume, set, is_whole_set) = queue;
+    while let Some(requests) = take(queues, queue) {
+        let files: BTreeSet<Gfid> = requests.iter().filter_map(|(file, _)| *file).collect();
+        let compare = || {
+            let comparing = begin(asker.clone(), volume, set, Arc::new(|| true))?;
+            if is_whole_set { comparing.run() } else { comparing.run_on(&files) }
+        };
+        let is_equal = match catch_unwind(AssertUnwindSafe(compare)) {
+            Ok(Ok(SetCompare { differences_count, healed_count, notes, .. })) => {
+                tracing::info!(%volume, %set, differences_count, healed_count, ?notes, "the replicas were compared");
+                differences_count == healed_count
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(%volume, %set, "cannot compare the replicas: {error:#}");
+                false
+            }
+            // The panic has been logged.
+            Err(_) => false,
+        };
+        for (_, done) in requests {
+            done.send(is_equal).ok();
+        }
+    }
+}
