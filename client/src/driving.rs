@@ -13,7 +13,8 @@
 //! ```
 //! A lock that somebody else has may be waited for for ever. Once such a call has waited for a while it no longer keeps
 //! the wheel from becoming free: threads that submit other calls drive as ever, and hear of a grant as well; when nobody
-//! has for 2 ms, the session's thread watches, until it has served another call.
+//! has for 2 ms, the session's thread watches, until it has served another call. A session that holds cache leases is
+//! watched in the same way, because other mounts wait for its answer to a recall.
 //!
 //! Who polls (`Links::poll`) has the wheel for one turn at a time, and leaves it free in between, though calls wait. Only
 //! then may replies come by a ring (`ring`); who is going to sleep on the session says so first.

@@ -243,6 +243,11 @@ impl Links {
         &self.at(0).shared
     }
 
+    /// The session with a set's primary.
+    pub fn of_set(&self, set: SetId) -> &Arc<Shared> {
+        &self.at(self.client.told.lead(set).place).shared
+    }
+
     fn at(&self, place: usize) -> &Link {
         self.all[place].get().expect("sets are led from places that have sessions")
     }

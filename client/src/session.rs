@@ -11,7 +11,7 @@ use crate::security::connect::{connect_to_any, describe};
 use crate::security::identity::Identity;
 use crate::security::revocation::Revocations;
 use crate::security::tls::{ClientTls, Credentials};
-use crate::shared::{Rings, Shared};
+use crate::shared::{Rings, Shared, leases};
 use crate::volume::{ConnectError, Target};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Descriptor, FopReply, GREETING_MAX_BYTES, MESSAGE_MAX_BYTES};
@@ -125,6 +125,7 @@ async fn keep_sessions(shared: &Arc<Shared>, session: Option<Session>) {
             let (serving, stop) = abortable(serve(shared, &mut session));
             if shared.is_served_by(stop) { serving.await.unwrap_or_default() } else { String::new() }
         };
+        leases::end_session(shared);
         session = if shared.is_to_greet() {
             greet_anew(shared, session.channel).await
         } else {
@@ -362,6 +363,10 @@ pub(crate) fn finish_from_ring(shared: &Arc<Shared>, rings: &Rings) {
 }
 
 fn finish(shared: &Arc<Shared>, mut reply: Reply, file: Option<OwnedFd>) {
+    if let Some(recall) = reply.recall.take() {
+        return leases::on_recall(shared, recall);
+    }
+    let grants = std::mem::take(&mut reply.grants);
     if reply.lent_length > 0 {
         reply.answer = shared.take_lent(reply.request, reply.lent_length).map(Answer::Data);
     }
@@ -386,7 +391,7 @@ fn finish(shared: &Arc<Shared>, mut reply: Reply, file: Option<OwnedFd>) {
             FopReply::failed(malformed.request, Errno::EIO)
         }
     };
-    shared.finish(reply);
+    leases::with_grants(shared, reply.request, grants, || shared.finish(reply));
 }
 
 #[cfg(test)]

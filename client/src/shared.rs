@@ -8,6 +8,7 @@ mod care;
 mod elsewhere;
 mod greeting;
 mod homes;
+pub(crate) mod leases;
 mod moves;
 mod rings;
 #[cfg(test)]
@@ -62,6 +63,7 @@ struct State {
     pending: PendingTable,
     opens: Opens,
     locks: HeldLocks,
+    leases: leases::SessionLeases,
     outgoing: Outgoing,
     /// Why there is no session.
     trouble: String,
@@ -345,7 +347,8 @@ impl Shared {
             gid: caller.gid,
             fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { fence },
         };
-        let call = call_to_wire(&header, self.without_descriptor(fop, lead));
+        let mut call = call_to_wire(&header, self.without_descriptor(fop, lead));
+        call.lease = state.leases.next_request(&self.told.leases);
         state.outgoing.push(call.clone());
         state.last_sent = Some(since);
         let deadline = timeout.map(|t| since + t);

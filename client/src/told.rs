@@ -5,6 +5,7 @@
 use crate::lock_use::LockUse;
 use crate::placing::{Lead, choose_set};
 use crate::security::tls::Credentials;
+use crate::shared::leases::Leases;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Fop, ObjectRef, VolumeNews};
 use brickfs_common::ids::Gfid;
@@ -28,6 +29,8 @@ pub(crate) struct Told {
     losses_count: AtomicU64,
     /// Whether the client has locks.
     pub lock_use: LockUse,
+    /// Its cache leases.
+    pub leases: Leases,
 }
 
 #[derive(Default)]

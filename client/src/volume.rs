@@ -3,17 +3,21 @@
 use crate::away::Away;
 use crate::links::Links;
 pub use crate::pending::Done;
-use crate::shared::OnLocksLost;
+use crate::shared::{OnLocksLost, leases};
 use crate::stripes::Striper;
 use brickfs_common::activity::operations;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{NodeId, SetId};
+use brickfs_common::leases::{Lease, LeaseEvent};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
+
+/// How long a shutdown waits for the servers to take back the cache leases.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Logs the operation's round trip when its reply arrives, if such events are enabled.
 fn traced(fop: &Fop, done: Done) -> Done {
@@ -279,8 +283,48 @@ impl Volume {
         self.on_locks_lost.set(Arc::new(on_locks_lost)).ok();
     }
 
-    /// Ends the session; calls that wait fail with EIO.
+    /// Makes all later calls ask for cache leases. `on_event` runs on the thread that drives the session, in order with
+    /// the set's replies, and must not block. A recall is acknowledged when it returns. The first callback stays.
+    ///
+    /// The client's own changes do not recall its leases on the objects and directories that they name.
+    pub fn use_leases(&self, on_event: impl Fn(LeaseEvent) + Send + Sync + 'static) {
+        self.links.first().told.leases.enable(Box::new(on_event));
+    }
+
+    /// The leases that came with a reply. They are available only inside its `done`.
+    pub fn leases_of(&self, reply: &FopReply) -> Vec<Lease> {
+        leases::granted_with(reply.request)
+    }
+
+    /// Asks a set for a new term; call `drive` afterwards. `done` runs after `LeaseEvent::Term`, or without it if the set
+    /// refuses or is silent for about a term.
+    pub fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>) {
+        leases::renew(self.links.of_set(set), set, done);
+    }
+
+    /// Opens a file for reading without a request. The caller must have a usable lease on it, and hold the lock that its
+    /// `on_event` takes. The server learns of the open when the lease ends.
+    pub fn open_locally(&self, object: ObjectRef) {
+        self.links.first().told.leases.local_opens().open(object);
+    }
+
+    /// Ends one `open_locally`. It submits a release if the server has learnt of the open.
+    pub fn close_locally(&self, object: ObjectRef) {
+        let was_reported = self.links.first().told.leases.local_opens().close(&object.gfid);
+        if was_reported {
+            self.submit(Caller::default(), Fop::Release { object }, Box::new(drop));
+        }
+    }
+
+    /// Ends the session; calls that wait fail with EIO. After `use_leases`, the session's callbacks must not call this.
     pub fn shutdown(&self) {
+        let (sent, answered) = mpsc::channel();
+        self.links.all().for_each(|link| leases::give_up(&link.shared, &sent));
+        drop(sent);
+        if answered.try_recv() == Err(mpsc::TryRecvError::Empty) {
+            self.drive();
+            answered.recv_timeout(GIVE_UP_TIMEOUT).ok();
+        }
         self.links.shut_down();
     }
 }

@@ -16,6 +16,7 @@ pub mod heal;
 pub mod health;
 pub mod ids;
 pub mod layout;
+pub mod leases;
 pub mod lock_proofs;
 pub mod locks;
 pub mod membership;

@@ -1,6 +1,6 @@
 //! What is looked after several times a second: calls that wait for long, threads with signals, the lease.
 
-use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all, stand_in};
+use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all, leases, stand_in};
 use crate::pending::PendingCall;
 use crate::retry::retry_reply;
 use crate::signals;
@@ -32,6 +32,7 @@ impl Shared {
         if let Some(siblings) = self.siblings().filter(|_| self.place == 0) {
             siblings.look_at_locks(now);
         }
+        leases::tick(self, now);
         self.renew(now);
         if let Some(on_tick) = self.on_tick.get() {
             on_tick(now);
@@ -132,6 +133,7 @@ impl Shared {
             self.quiet.notify_one();
         }
         self.ask_for_locks(state, to_ask);
+        leases::abandon(self, given_up);
     }
 
     /// Whether this session holds a lock or asks for one.

@@ -1,6 +1,6 @@
 //! The beginning and the end of a session: what a greeting says, and what its answer changes.
 
-use super::{Rings, Shared, State, answer_all, stand_in};
+use super::{Rings, Shared, State, answer_all, leases, stand_in};
 use crate::lent::Borrowed;
 use crate::volume::ConnectError;
 use brickfs_common::activity::Origin;
@@ -11,6 +11,7 @@ use brickfs_common::fop::{
     Hello, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
+use brickfs_common::leases::FEATURE_LOCAL_OPENS;
 use brickfs_common::lock_proofs::{FEATURE_LOCK_PROOFS, FEATURE_UNPROVEN_LOCKS};
 use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
 use brickfs_common::versions::MOUNT_VERSIONS;
@@ -44,7 +45,7 @@ impl Shared {
     /// The next greeting: one session number higher, with all that is open.
     pub(crate) fn hello(&self) -> (u64, v1::Call) {
         let map = self.told.map();
-        let mut state = self.lock();
+        let mut state = leases::lock_for_handshake(self);
         let session = self.session.fetch_add(1, Ordering::AcqRel) + 1;
         state.outgoing.greet(session);
         state.is_to_greet = false;
@@ -54,6 +55,7 @@ impl Shared {
         let no_locks = if state.has_told_locks { 0 } else { FEATURE_NO_LOCKS };
         let locks = state.locks.announce();
         let unproven = if locks.iter().all(|lock| lock.proof.is_some()) { 0 } else { FEATURE_UNPROVEN_LOCKS };
+        let local_opens = if self.told.leases.local_opens().is_empty() { 0 } else { FEATURE_LOCAL_OPENS };
         let hello = Hello {
             protocol_min: MOUNT_VERSIONS.min,
             protocol_max: MOUNT_VERSIONS.max,
@@ -64,6 +66,7 @@ impl Shared {
                 | FEATURE_UNSYNCED_TRUNCATION
                 | FEATURE_LOCK_PROOFS
                 | unproven
+                | local_opens
                 | stand_in
                 | no_locks,
             cluster: map.as_ref().map(|map| map.cluster),

@@ -21,6 +21,11 @@ pub(super) enum Wheel {
     Left,
 }
 
+/// Whether an urgent message may arrive at any time: the grant of a lock, or the recall of a cache lease.
+fn needs_watching(state: &State) -> bool {
+    state.pending.has_settled() || state.leases.expects_recalls()
+}
+
 impl Shared {
     /// Takes the wheel for a thread that waits for calls, if there are any and nobody has it.
     pub(crate) fn take_wheel(&self) -> bool {
@@ -56,7 +61,7 @@ impl Shared {
     /// hear that one is granted.
     pub(crate) fn leave_wheel_when_quiet(&self) -> bool {
         let mut state = self.lock();
-        let watches = state.pending.has_settled() && !state.has_served;
+        let watches = needs_watching(&state) && !state.has_served;
         let is_quiet = state.is_shut_down || (state.pending.due_len() == 0 && !watches);
         if is_quiet {
             state.wheel = Wheel::Free;
@@ -95,9 +100,11 @@ impl Shared {
     pub(crate) fn wait_for_wheel(&self, patience: Duration) -> bool {
         let mut state = self.lock();
         loop {
-            let watches = state.pending.has_settled();
+            let watches = needs_watching(&state);
             let patience = if watches { WATCH_AFTER } else { patience };
-            let waits = |state: &mut State| state.wheel != Wheel::Left && !state.is_shut_down;
+            let waits = |state: &mut State| {
+                state.wheel != Wheel::Left && !state.is_shut_down && (watches || !needs_watching(state))
+            };
             let waited = self.wheel_left.wait_timeout_while(state, patience, waits);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
             if state.is_shut_down {
@@ -106,7 +113,9 @@ impl Shared {
             let is_due = match state.wheel {
                 Wheel::Taken => false,
                 Wheel::Left => true,
-                Wheel::Free => !watches || state.free_since.is_none_or(|since| since.elapsed() >= WATCH_AFTER),
+                Wheel::Free => {
+                    !needs_watching(&state) || state.free_since.is_none_or(|since| since.elapsed() >= WATCH_AFTER)
+                }
             };
             if is_due {
                 (state.wheel, state.has_served) = (Wheel::Taken, false);

@@ -222,6 +222,12 @@ impl Lease {
         self.primary == self.me && self.own_grants_are_over(now_ms) && self.holds_grants(now_ms)
     }
 
+    /// For how long the grants that this member holds will last. `u64::MAX` if it needs none.
+    pub fn remaining_ms(&self, now_ms: u64) -> u64 {
+        let left = |brick| self.held_until_ms.get(brick).map_or(0, |until_ms| until_ms.saturating_sub(now_ms));
+        self.others.iter().map(left).min().unwrap_or(u64::MAX)
+    }
+
     /// Whether every other member that is needed has granted. True where there is none: nobody else can be promoted.
     pub fn holds_grants(&self, now_ms: u64) -> bool {
         self.others.iter().all(|brick| self.held_until_ms.get(brick).is_some_and(|until_ms| *until_ms > now_ms))

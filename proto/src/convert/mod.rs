@@ -2,4 +2,5 @@
 
 mod attr;
 pub mod fops;
+mod leases;
 mod replies;

@@ -80,6 +80,8 @@ impl From<FopReply> for v1::Reply {
             welcome: None,
             refused: String::new(),
             news: None,
+            grants: Vec::new(),
+            recall: None,
         }
     }
 }

@@ -1,0 +1,93 @@
+//! Cache leases on the wire. They travel beside calls and replies, whose own conversions ignore them.
+
+use super::attr::{gfid, set_id};
+use crate::v1;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::leases::{Cause, Grant, LeaseKey, LeaseRequest, Recall, Report};
+use bytes::Bytes;
+use std::time::Duration;
+
+/// A byte for the kind, and the gfid.
+const KEY_BYTES: usize = 17;
+
+fn pack(keys: &[LeaseKey]) -> Bytes {
+    let mut bytes = Vec::with_capacity(keys.len() * KEY_BYTES);
+    for key in keys {
+        bytes.push(matches!(key, LeaseKey::Names(_)).into());
+        bytes.extend_from_slice(&key.gfid().0);
+    }
+    bytes.into()
+}
+
+fn unpack(bytes: &[u8]) -> Result<Vec<LeaseKey>, Errno> {
+    let read = |key: &[u8]| match key {
+        [0, id @ ..] => gfid(id).map(LeaseKey::Object),
+        [1, id @ ..] => gfid(id).map(LeaseKey::Names),
+        _ => Err(Errno::EINVAL),
+    };
+    bytes.chunks(KEY_BYTES).map(read).collect()
+}
+
+impl From<Grant> for v1::LeaseGrant {
+    fn from(Grant { set, last_recall, term, keys }: Grant) -> Self {
+        Self { set: set.0.into(), last_recall, term_ms: term.as_millis() as u32, keys: pack(&keys) }
+    }
+}
+
+impl TryFrom<v1::LeaseGrant> for Grant {
+    type Error = Errno;
+    fn try_from(wire: v1::LeaseGrant) -> Result<Grant, Errno> {
+        let term = Duration::from_millis(wire.term_ms.into());
+        Ok(Grant { set: set_id(wire.set)?, last_recall: wire.last_recall, term, keys: unpack(&wire.keys)? })
+    }
+}
+
+impl From<Recall> for v1::Reply {
+    fn from(Recall { set, number, keys, cause }: Recall) -> Self {
+        let cause = match cause {
+            Cause::Change => 0,
+            Cause::OwnChange => 1,
+            Cause::Limit => 2,
+        };
+        let recall = v1::LeaseRecall { set: set.0.into(), number, keys: keys.as_deref().map(pack), cause };
+        Self { recall: Some(recall), ..Self::default() }
+    }
+}
+
+impl TryFrom<v1::LeaseRecall> for Recall {
+    type Error = Errno;
+    fn try_from(wire: v1::LeaseRecall) -> Result<Recall, Errno> {
+        let cause = match wire.cause {
+            1 => Cause::OwnChange,
+            2 => Cause::Limit,
+            _ => Cause::Change,
+        };
+        let keys = wire.keys.as_deref().map(unpack).transpose()?;
+        Ok(Recall { set: set_id(wire.set)?, number: wire.number, keys, cause })
+    }
+}
+
+impl From<LeaseRequest> for v1::LeaseRequest {
+    fn from(LeaseRequest { last_abandoned, report }: LeaseRequest) -> Self {
+        let open = |(id, count): (Gfid, u32)| v1::OpenObject { gfid: Bytes::copy_from_slice(&id.0), home: 0, count };
+        let report = report.map(|Report { session, acknowledged, opened, wants_term }| v1::LeaseReport {
+            session,
+            acknowledged,
+            opened: opened.into_iter().map(open).collect(),
+            wants_term,
+        });
+        Self { last_abandoned, report }
+    }
+}
+
+impl TryFrom<v1::LeaseRequest> for LeaseRequest {
+    type Error = Errno;
+    fn try_from(wire: v1::LeaseRequest) -> Result<LeaseRequest, Errno> {
+        let read = |v1::LeaseReport { session, acknowledged, opened, wants_term }| {
+            let opened: Result<_, Errno> = opened.iter().map(|open| Ok((gfid(&open.gfid)?, open.count))).collect();
+            opened.map(|opened| Report { session, acknowledged, opened, wants_term })
+        };
+        Ok(LeaseRequest { last_abandoned: wire.last_abandoned, report: wire.report.map(read).transpose()? })
+    }
+}
