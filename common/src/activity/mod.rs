@@ -72,6 +72,31 @@ impl std::ops::AddAssign for Traffic {
     }
 }
 
+/// The cache leases of one mount or of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeaseCounts {
+    /// Leases that are held now.
+    pub held: u64,
+    /// Leases that were granted.
+    pub granted: u64,
+    /// Leases that were recalled.
+    pub recalled: u64,
+    /// Recalls that the holder did not acknowledge before its term ended.
+    pub timed_out: u64,
+}
+
+impl std::iter::Sum for LeaseCounts {
+    fn sum<I: Iterator<Item = LeaseCounts>>(parts: I) -> LeaseCounts {
+        parts.fold(LeaseCounts::default(), |sum, part| LeaseCounts {
+            held: sum.held + part.held,
+            granted: sum.granted + part.granted,
+            recalled: sum.recalled + part.recalled,
+            timed_out: sum.timed_out + part.timed_out,
+        })
+    }
+}
+
 /// One mount of a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MountReport {
