@@ -308,6 +308,12 @@ impl Links {
         self.submit_by(self.client.told.lead(set), (set, Limit::NONE), caller, fop, done);
     }
 
+    /// As `submit_to`, for a request that no program has made yet.
+    pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        let limit = Limit { is_prefetch: true, ..Limit::NONE };
+        self.submit_by(self.client.told.lead(set), (set, limit), caller, fop, done);
+    }
+
     /// As `submit`, with a limit.
     pub fn submit_within(&self, limit: Limit, caller: Caller, fop: Fop, done: Done) {
         let (set, lead) = self.client.told.choose(&fop);

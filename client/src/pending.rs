@@ -23,11 +23,13 @@ pub struct Limit {
     pub resend_until: Option<Instant>,
     /// See `CallHeader::fence`.
     pub fence: u64,
+    /// See `CallHeader::is_prefetch`.
+    pub is_prefetch: bool,
 }
 
 impl Limit {
     /// No limit.
-    pub const NONE: Limit = Limit { patience: None, resend_until: None, fence: 0 };
+    pub const NONE: Limit = Limit { patience: None, resend_until: None, fence: 0, is_prefetch: false };
 }
 
 /// A call without an answer.

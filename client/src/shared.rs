@@ -332,7 +332,7 @@ impl Shared {
     /// Numbers and keeps a call; answers whom to wake to have it sent.
     fn push(&self, state: &mut State, new: NewCall, limit: Limit, done: Done) -> Option<Waker> {
         let NewCall { set, placed: Placed { generation, epoch, lead, .. }, caller, fop } = new;
-        let Limit { patience: timeout, resend_until, fence } = limit;
+        let Limit { patience: timeout, resend_until, fence, is_prefetch } = limit;
         let (open_effect, lock) = (OpenEffect::of(&fop), LockCall::of(&fop));
         let since = Instant::now();
         let (request, lowest_unanswered) = state.pending.next_numbers();
@@ -345,6 +345,7 @@ impl Shared {
             deadline_ms: timeout.map_or(0, |t| t.as_millis() as u32),
             uid: caller.uid,
             gid: caller.gid,
+            is_prefetch,
             fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { fence },
         };
         let mut call = call_to_wire(&header, self.without_descriptor(fop, lead));

@@ -219,6 +219,15 @@ impl Volume {
         }
     }
 
+    /// Sends a read or a listing that no program has asked for yet (`CallHeader::is_prefetch`). Servers before 0.3.0 treat it
+    /// as an ordinary one. Striped files are listed without attributes, and reading one gives EREMOTE.
+    pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        match &self.striper {
+            Some(striper) => striper.prefetch(set, caller, fop, done),
+            None => self.links.prefetch(set, caller, fop, done),
+        }
+    }
+
     /// Whether small operations share a set's session with bulk, so that writes to it should be sent in pieces of
     /// `write_behind::CROWDED_PIECE_BYTES`.
     pub fn is_crowded(&self, set: SetId) -> bool {

@@ -62,6 +62,23 @@ impl Striper {
         }
     }
 
+    /// As `Volume::prefetch`. It asks only one set, so whatever describes the head of a striped file is left out.
+    pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: crate::pending::Done) {
+        let told = self.links.first().told.clone();
+        let without_heads = move |mut reply: FopReply| {
+            if reply.attr.take_if(|attr| is_partial(attr)).is_some() {
+                reply.result = Err(Errno::EREMOTE);
+            }
+            if let Ok(Answer::Entries { entries, .. }) = &mut reply.result {
+                for entry in entries {
+                    entry.attr.take_if(|attr| is_partial(attr));
+                }
+            }
+            done(FopReply { loss: told.losses_count(), answered_by: None, ..reply });
+        };
+        self.links.prefetch(set, caller, fop, Box::new(without_heads));
+    }
+
     async fn complete_entries(&self, caller: Caller, entries: &mut [DirEntry]) {
         let mut striped: Vec<&mut Option<Attr>> =
             entries.iter_mut().map(|entry| &mut entry.attr).filter(|it| it.as_ref().is_some_and(is_partial)).collect();

@@ -49,6 +49,9 @@ pub struct CallHeader {
     /// 0, `FENCE_NO_LOCKS` in a renewal, or on a striped volume the condition of a change (`stripes::FENCE_GET_TOKEN`,
     /// `stripes::DISCARD_TAIL`).
     pub fence: u64,
+    /// No program has asked for this read or listing yet. It leaves the access time alone, and the listing of a large
+    /// directory is refused with EFBIG.
+    pub is_prefetch: bool,
 }
 
 /// What `Fop::Make` makes.

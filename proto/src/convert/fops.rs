@@ -161,6 +161,7 @@ pub fn call_to_wire(header: &CallHeader, fop: Fop) -> v1::Call {
         uid: header.uid,
         gid: header.gid,
         fence: header.fence,
+        is_prefetch: header.is_prefetch,
         ..v1::Call::default()
     };
     let op = put_fop(&mut c, fop);
@@ -336,6 +337,7 @@ impl TryFrom<v1::Call> for ClientMessage {
             uid: c.uid,
             gid: c.gid,
             fence: c.fence,
+            is_prefetch: c.is_prefetch,
         };
         read_fop(c).map(|fop| ClientMessage::Call(header, fop)).map_err(malformed)
     }

@@ -109,7 +109,7 @@ pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
 
 pub fn read(
     state: &mut State,
-    request: u64,
+    ask: &Ask,
     object: ObjectRef,
     (offset, size): (u64, u32),
     wants_descriptor: bool,
@@ -123,7 +123,8 @@ pub fn read(
         Err(error) => return Err(error).into(),
     };
     let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
-    let (atime, size) = (state.options.atime, size as usize);
+    let atime = if ask.is_prefetch { Atime::Noatime } else { state.options.atime };
+    let (request, size) = (ask.asker.request, size as usize);
     let read = move |file: &dyn DataFile, data| {
         match &descriptor {
             Some(passed) => read_through(passed, offset),

@@ -6,7 +6,7 @@ use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::store::NameReader;
 use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::{State, Volume, done};
+use crate::brick::volume::{Ask, State, Volume, done};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef};
@@ -140,12 +140,12 @@ impl Snapshots {
 /// here is waited for: a name is listed once.
 pub async fn read_dir(
     volume: &Volume,
-    request: u64,
-    set: SetId,
+    ask: Ask,
     directory: ObjectRef,
     after: u64,
     page: (u32, bool),
 ) -> Result<FopReply, Stop> {
+    let (request, set) = (ask.asker.request, ask.set);
     let holders = {
         let mut state = volume.lock();
         let engine = state.settled(set)?;
@@ -166,7 +166,7 @@ pub async fn read_dir(
         // Nothing comes behind it: a mount only wants to hear from this set.
         return Ok(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done(request) });
     }
-    let names = sorted_names(volume, set, directory.gfid, after).await?;
+    let names = sorted_names(volume, ask, directory.gfid, after).await?;
     let next = names.partition_point(|(cookie, _)| *cookie <= after);
     let mut listing =
         Page { set, directory: directory.gfid, names, next, limit: page.0, plus: page.1, bytes: 0, has_gaps: false };
@@ -188,15 +188,15 @@ pub async fn read_dir(
 }
 
 /// The names of a directory in the order of their cookies. A large one is read and sorted on another thread.
-async fn sorted_names(volume: &Volume, set: SetId, directory: Gfid, after: u64) -> Result<Sorted, Stop> {
-    let (read, reader) = match find_names(&mut volume.lock(), set, directory, after)? {
+async fn sorted_names(volume: &Volume, ask: Ask, directory: Gfid, after: u64) -> Result<Sorted, Stop> {
+    let (read, reader) = match find_names(&mut volume.lock(), ask, directory, after)? {
         Names::Ready(names) => return Ok(names),
         Names::ToRead(read, reader) => (read, reader),
     };
     let (sender, receiver) = tokio::sync::oneshot::channel();
     volume.world().run_blocking(Box::new(move || drop(sender.send(reader().map(sort_by_cookie)))));
     let names = receiver.await.map_err(|_| Errno::EIO)??;
-    volume.lock().snapshots.put_late((set, directory), read, names.clone());
+    volume.lock().snapshots.put_late((ask.set, directory), read, names.clone());
     Ok(names)
 }
 
@@ -207,8 +207,8 @@ pub fn forget_grown(state: &mut State, set: SetId) {
 }
 
 /// A first page (`after` 0) reads the directory; later pages go on in what that found.
-fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Result<Names, Stop> {
-    let key = (set, directory);
+fn find_names(state: &mut State, ask: Ask, directory: Gfid, after: u64) -> Result<Names, Stop> {
+    let (set, key) = (ask.set, (ask.set, directory));
     forget_grown(state, set);
     if after != 0
         && let Some(kept) = state.snapshots.cache.get(&key)
@@ -219,10 +219,15 @@ fn find_names(state: &mut State, set: SetId, directory: Gfid, after: u64) -> Res
     let read = next_read();
     let store = state.set(set)?.store();
     if let Some(reader) = store.large_dir_reader(&directory)? {
+        if ask.is_prefetch {
+            // Sorting a million names for the sake of a few lookups would cost more than it can save.
+            return Err(Errno::EFBIG.into());
+        }
         state.snapshots.oldest_valid.get_or_insert(key, || read);
         return Ok(Names::ToRead(read, reader));
     }
-    let sorted = sort_by_cookie(store.names(&directory)?);
+    let names = if ask.is_prefetch { store.scan_names(&directory) } else { store.names(&directory) };
+    let sorted = sort_by_cookie(names?);
     state.snapshots.put(key, read, sorted.clone());
     Ok(Names::Ready(sorted))
 }

@@ -66,7 +66,7 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         }
         Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
         Fop::Read { object, offset, size, wants_descriptor } => {
-            return Some(file_io::read(&mut state, request, *object, (*offset, *size), *wants_descriptor));
+            return Some(file_io::read(&mut state, ask, *object, (*offset, *size), *wants_descriptor));
         }
         Fop::Write { object, offset, data, flags } => file_io::write(&mut state, asker, *object, *offset, data, *flags),
         Fop::Fallocate { object, mode, offset, length } => {
@@ -107,7 +107,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
         }
         Fop::RemoveXattr { object, name } => attrs::change_xattr(volume, ask, object, &name, None, 0).await,
         Fop::ReadDir { directory, after, limit, plus } => {
-            Ok(listing::read_dir(volume, ask.asker.request, ask.set, directory, after, (limit, plus)).await?)
+            Ok(listing::read_dir(volume, ask, directory, after, (limit, plus)).await?)
         }
         make @ Fop::Make { making: Making::File { open: true, .. } | Making::UnnamedFile, .. } => {
             let made = run_names(volume, ask, make).await?;

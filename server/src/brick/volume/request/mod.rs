@@ -37,6 +37,8 @@ pub struct Ask {
     pub uid: u32,
     /// The group.
     pub gid: u32,
+    /// See `CallHeader::is_prefetch`.
+    pub is_prefetch: bool,
 }
 
 impl Request {
@@ -58,6 +60,6 @@ impl Request {
     /// See `Ask`.
     pub fn ask(&self) -> Ask {
         let asker = Asker { client: self.client, request: self.number() };
-        Ask { asker, set: self.set(), uid: self.header.uid, gid: self.header.gid }
+        Ask { asker, set: self.set(), uid: self.header.uid, gid: self.header.gid, is_prefetch: self.header.is_prefetch }
     }
 }
