@@ -111,7 +111,7 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
         }
     });
     let shifts = Arc::new(Shifts::new(volume.clone()));
-    let filesystem = Mount::new(fs.clone(), shifts.clone(), plan);
+    let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
     let session = point.mount(filesystem, &source, &plan.kernel)?;
     drop(lock);
     let serve = || -> anyhow::Result<fuser::BackgroundSession> {

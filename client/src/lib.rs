@@ -3,6 +3,7 @@
 
 pub mod away;
 mod driving;
+pub mod inode_search;
 mod links;
 mod lock_use;
 mod locks;

@@ -13,7 +13,7 @@ use brickfs_common::ids::{NodeId, SetId};
 use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// See the file's head.
@@ -27,6 +27,8 @@ pub(crate) struct Told {
     asked_again: AtomicU64,
     /// How often a set has named another loss of power than before.
     losses_count: AtomicU64,
+    /// Whether a server has offered `FEATURE_FILE_HANDLES`.
+    pub has_file_handles: AtomicBool,
     /// Whether the client has locks.
     pub lock_use: LockUse,
     /// Its cache leases.

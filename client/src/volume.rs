@@ -13,6 +13,7 @@ use brickfs_common::ids::{NodeId, SetId};
 use brickfs_common::leases::{Lease, LeaseEvent};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -162,6 +163,10 @@ impl Volume {
     /// The directory that is the root for this client: the volume's own, unless it was given another one.
     pub fn root(&self) -> ObjectRef {
         self.links.root()
+    }
+
+    pub(crate) fn has_file_handles(&self) -> bool {
+        self.links.first().told.has_file_handles.load(Ordering::Relaxed)
     }
 
     /// Whether a node stands in for the only voter: what is read may be old, and changes are refused with EROFS. Writes

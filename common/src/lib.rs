@@ -11,6 +11,7 @@ pub mod activity;
 pub mod attr;
 pub mod cluster;
 pub mod errno;
+pub mod file_handles;
 pub mod fop;
 pub mod heal;
 pub mod health;

@@ -1,6 +1,7 @@
 //! The FUSE adapter: decodes, calls the file system, replies. fuser's types stop here.
 
 mod convert;
+mod file_handles;
 mod lock_waits;
 mod replies;
 mod short_offsets;
@@ -8,12 +9,14 @@ mod short_offsets;
 use crate::cli::MountPlan;
 use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, Writing, sync_all};
 use crate::shifts::Shifts;
+use brickfs_client::volume::Volume;
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, PIECE_BYTES, RenameFlags};
 use brickfs_common::locks::{LockKind, LockRange};
 use bytes::Bytes;
 use convert::{caller, checked_caller, creator, fuse_errno, set_time};
+use file_handles::FileHandles;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
@@ -50,17 +53,20 @@ pub struct Mount {
     maps_direct_files: bool,
     /// With `enable-ino32`.
     short_offsets: Option<ShortOffsets>,
+    /// If the mount can be exported.
+    file_handles: Option<Arc<FileHandles>>,
     lock_waits: LockWaits,
 }
 
 impl Mount {
     /// A mount that the kernel has not initialised yet.
-    pub fn new(fs: Arc<Fs>, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
+    pub fn new(fs: Arc<Fs>, volume: &Volume, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
         if plan.ino32 {
             fs.use_32_bit_inodes();
         }
         let short_offsets = plan.ino32.then(ShortOffsets::default);
         Mount {
+            file_handles: FileHandles::new(&fs, volume, plan),
             fs,
             shifts,
             async_dio: plan.async_dio,
@@ -73,9 +79,10 @@ impl Mount {
 
     fn list(&self, req: &Request, fh: FileHandle, (offset, plus): (u64, bool), reply: Box<dyn Listing>) {
         let fs = self.fs();
-        let request = match &self.short_offsets {
-            Some(offsets) => offsets.translate(fh.0, offset, reply),
-            None => Some((offset, reply)),
+        let request = match (&self.short_offsets, &self.file_handles) {
+            (Some(offsets), _) => offsets.translate(fh.0, offset, reply),
+            (None, Some(handles)) => handles.intercept_listing(req.pid(), fh.0, plus, reply).map(|it| (offset, it)),
+            (None, None) => Some((offset, reply)),
         };
         if let Some((offset, reply)) = request {
             fs.list(caller(req), fh.0, (offset, plus), reply);
@@ -141,8 +148,8 @@ impl Filesystem for Mount {
             | InitFlags::FUSE_POSIX_LOCKS
             | InitFlags::FUSE_FLOCK_LOCKS
             | FUSE_HAS_SYNCFS;
-        // A file handle would go stale as soon as its inode leaves the kernel's cache, so an NFS export is refused up front.
-        wanted.insert(InitFlags::FUSE_NO_EXPORT_SUPPORT);
+        wanted.set(InitFlags::FUSE_EXPORT_SUPPORT, self.file_handles.is_some());
+        wanted.set(InitFlags::FUSE_NO_EXPORT_SUPPORT, self.file_handles.is_none());
         wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);
         wanted.set(InitFlags::FUSE_ALLOW_IDMAP, self.idmap);
         for flag in wanted.iter() {
@@ -160,7 +167,11 @@ impl Filesystem for Mount {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.fs().look_up(caller(req), parent.0, name.as_bytes(), replies::entry(reply));
+        let (fs, name, done) = (self.fs(), name.as_bytes(), replies::entry(reply));
+        match &self.file_handles {
+            Some(handles) => handles.look_up(caller(req), parent.0, name, done),
+            None => fs.look_up(caller(req), parent.0, name, done),
+        }
     }
 
     fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), fuser::Errno> {
@@ -472,10 +483,13 @@ impl Filesystem for Mount {
         self.fs().fsync(caller(req), (ino.0, fh.0), datasync, replies::empty(reply));
     }
 
-    fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let fs = self.fs();
         match fs.open_dir(ino.0) {
-            Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
+            Ok(handle) => {
+                self.file_handles.iter().for_each(|handles| handles.note_open_dir(req.pid(), ino.0, flags.0, handle));
+                reply.opened(FileHandle(handle), FopenFlags::empty());
+            }
             Err(errno) => reply.error(fuse_errno(errno)),
         }
     }

@@ -2,8 +2,9 @@
 
 use super::convert::{file_attr, file_type, fuse_errno};
 use crate::fs::{Item, Listing, Opened, Reply, Told};
-use brickfs_common::attr::{Kind, StatFs};
+use brickfs_common::attr::{Attr, Kind, StatFs};
 use brickfs_common::errno::Errno;
+use brickfs_common::file_handles;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use bytes::Bytes;
 use fuser::{
@@ -14,16 +15,19 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, SystemTime};
 
-/// Generation of inode numbers: gfids are never used again.
-const GENERATION: Generation = Generation(0);
 /// Size of the blocks that statfs(2) counts in, in bytes.
 const STAT_BLOCK_BYTES: u32 = 4096;
 /// Longest name, in bytes.
 const NAME_MAX: u32 = 255;
 
+/// Keeps a file handle from leading to another object with the same inode number. The kernel gives the root 0.
+fn generation(ino: u64, attr: &Attr) -> Generation {
+    Generation(if INodeNo(ino) == INodeNo::ROOT { 0 } else { file_handles::generation(attr.gfid).into() })
+}
+
 pub fn entry(reply: ReplyEntry) -> Reply<Told> {
     Box::new(move |result| match result {
-        Ok(told) => reply.entry(&told.ttl, &file_attr(told.ino, &told.attr), GENERATION),
+        Ok(told) => reply.entry(&told.ttl, &file_attr(told.ino, &told.attr), generation(told.ino, &told.attr)),
         Err(errno) => reply.error(fuse_errno(errno)),
     })
 }
@@ -114,7 +118,7 @@ pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> Reply<(Told, Open
             reply.created(
                 &told.ttl,
                 &attr,
-                GENERATION,
+                generation(told.ino, &told.attr),
                 FileHandle(opened.handle),
                 open_flags(&opened, maps_direct_files),
             );
@@ -162,8 +166,9 @@ impl Listing for NamesPlus {
             Some((attr, ttl)) => (file_attr(item.ino, attr), ttl),
             None => (no_attr(item.ino, item.kind), Duration::ZERO),
         };
+        let generation = item.attr.map_or(Generation(0), |(attr, _)| generation(item.ino, attr));
         let ino = INodeNo(item.ino);
-        self.0.add(ino, item.offset, OsStr::from_bytes(item.name), &ttl, &attr, GENERATION)
+        self.0.add(ino, item.offset, OsStr::from_bytes(item.name), &ttl, &attr, generation)
     }
 
     fn finish(self: Box<Self>, result: Result<(), Errno>) {

@@ -377,6 +377,11 @@ impl Fs {
         lock(&self.tables).learn(attr, asked);
     }
 
+    /// Counts a lookup of an object that the kernel reaches by a file handle. Returns its inode number.
+    pub fn count_lookup(&self, object: ObjectRef) -> u64 {
+        lock(&self.tables).enter_bare(object)
+    }
+
     /// The kernel forgets `count` lookups of an inode.
     pub fn forget(&self, ino: u64, count: u64) {
         let has_shrunk = {

@@ -6,6 +6,7 @@ use crate::volume::ConnectError;
 use brickfs_common::activity::Origin;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
+use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{
     FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_NO_LOCKS, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply,
     Hello, VolumeNews, Welcome,
@@ -99,6 +100,7 @@ impl Shared {
         if !welcome.locks_lost {
             self.note_reclaimed();
         }
+        self.told.has_file_handles.fetch_or(welcome.features & FEATURE_FILE_HANDLES != 0, Ordering::Relaxed);
         self.hear(&welcome.news)?;
         if let Some(root) = welcome.root {
             self.told.set_root(root);

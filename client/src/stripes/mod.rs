@@ -15,7 +15,7 @@ mod file;
 mod growth;
 mod order;
 mod rollback;
-mod task;
+pub(crate) mod task;
 
 use crate::links::Links;
 use crate::pending::Limit;

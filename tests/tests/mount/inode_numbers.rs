@@ -1,16 +1,14 @@
-//! How objects are identified to programs: 32-bit numbers with `enable-ino32`, and no file handles for NFS.
+//! How objects are identified to programs: 32-bit numbers with `enable-ino32`.
 
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
-use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::needs::MOUNT;
 use rustix::fs::{RawDir, SeekFrom};
 use std::collections::HashSet;
-use std::ffi::CString;
 use std::fs::{self, File};
 use std::mem::MaybeUninit;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 
 /// The name, inode number and offset of each entry from `offset` on.
@@ -42,31 +40,5 @@ fn with_enable_ino32_inode_numbers_and_directory_offsets_fit_32_bits() {
         ensure!(list_from(&dir, entries[99].2)? == entries[100..], "a listing does not resume at its offset");
         drop(dir);
         mount.unmount()
-    });
-}
-
-#[test]
-#[allow(unsafe_code)]
-fn file_handles_for_an_nfs_export_are_refused() {
-    case(&[Need::Root, Need::Fuse, Need::Linux(6, 9)], |case| {
-        let cluster = Cluster::in_memory(case)?;
-        let path = CString::new(cluster.mount().as_os_str().as_bytes())?;
-        // `struct file_handle`: the size of the handle in bytes, its type, and the handle.
-        let (mut handle, mut mount_id) = ([0u32; 34], 0i32);
-        handle[0] = 128;
-        // SAFETY: the path ends in NUL, and both buffers are as large as the call is told.
-        let result = unsafe {
-            libc::syscall(
-                libc::SYS_name_to_handle_at,
-                libc::AT_FDCWD,
-                path.as_ptr(),
-                &raw mut handle,
-                &raw mut mount_id,
-                0,
-            )
-        };
-        let error = std::io::Error::last_os_error();
-        ensure!(result == -1 && error.raw_os_error() == Some(libc::EOPNOTSUPP), "{result}: {error}");
-        Ok(())
     });
 }

@@ -47,6 +47,12 @@ impl Access {
         self.cipher.is_some()
     }
 
+    /// Whether the client may find objects by inode number. That bypasses the directories above an object, which confine
+    /// a client with a subdirectory or a squashed root.
+    pub fn allows_file_handles(&self) -> bool {
+        !self.is_enciphered() && !self.grant.client.squash_root
+    }
+
     /// A greeting's mount and what it announces, as the bricks name them. One is refused that asks for another volume.
     pub fn admit_hello(&self, hello: &mut Hello) -> Result<(), String> {
         let Grant { name, client } = &*self.grant;

@@ -8,6 +8,7 @@ use crate::brick::session::visitors::Visitor;
 use crate::brick::set::Stop;
 use crate::brick::volume::namespace::lookup;
 use brickfs_common::errno::Errno;
+use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::NodeId;
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
@@ -67,6 +68,9 @@ pub(super) async fn open(
     };
     let mut opened = accept(service, hello, Some(visitor.id), ender).await?;
     opened.welcome.root = root.map(|root| access.show_object(root));
+    if !access.allows_file_handles() {
+        opened.welcome.features &= !FEATURE_FILE_HANDLES;
+    }
     access.show_news(&mut opened.welcome.news);
     Ok(opened)
 }
@@ -87,7 +91,7 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, end
     }
     let welcome = Welcome {
         protocol,
-        features: 0,
+        features: FEATURE_FILE_HANDLES,
         lease_ms: client_lease().as_millis() as u32,
         locks_lost: accepted.locks_lost,
         node: host.node(),

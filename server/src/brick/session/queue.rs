@@ -9,6 +9,7 @@ use crate::brick::volume::BoxFuture;
 use crate::brick::volume::request::Outcome;
 use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;
+use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::NodeId;
 use brickfs_proto::convert::fops::ServerMessage;
@@ -180,6 +181,9 @@ impl Runner {
     async fn run(self: &Arc<Self>, Request { mut header, fop, admitted, reply_to }: Request) {
         let mut refusal = admitted.err().map(Stop::from);
         if let Some(access) = &reply_to.replies.access {
+            if !access.allows_file_handles() && queried_inode(&fop).is_some() {
+                refusal = Some(Errno::EPERM.into());
+            }
             refusal = refusal.or_else(|| self.caller.check_opens(&fop));
             if refusal.is_none() && access.is_enciphered() {
                 refusal = self.caller.place(&mut header, &fop);

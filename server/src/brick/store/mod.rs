@@ -91,6 +91,16 @@ impl Space {
     }
 }
 
+/// The result of `BrickStore::find_inode`.
+pub enum InodeSearch {
+    /// The gfids that have the number and a handle on this brick.
+    Complete(Vec<Gfid>),
+    /// The caller has to run this long scan outside of all locks, and ask again.
+    NeedsScan(Box<dyn FnOnce() + Send>),
+    /// That scan has not finished.
+    Scanning,
+}
+
 /// Reads all names of a directory; may sleep.
 pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
 
@@ -131,6 +141,8 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
     fn entry(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno>;
     /// The record of an object, ESTALE if this brick has none of that gfid.
     fn meta(&mut self, gfid: &Gfid) -> Result<Meta, Errno>;
+    /// Searches the handles for an inode number. Orphans are left out.
+    fn find_inode(&mut self, ino: u64) -> Result<InodeSearch, Errno>;
     /// Attributes of an object.
     fn attr(&mut self, gfid: &Gfid) -> Result<Attr, Errno>;
     /// The claim of a name.

@@ -127,6 +127,11 @@ impl Held {
         self.items_on(gfid).any(|item| matches!(item, Item::Handover { .. }))
     }
 
+    /// The objects that transactions hold.
+    pub fn objects(&self) -> impl Iterator<Item = Gfid> {
+        self.objects.keys().copied().map(Gfid)
+    }
+
     fn items_on(&self, gfid: &Gfid) -> impl Iterator<Item = &Item> {
         self.object_holder(gfid).and_then(|tx| self.txs.get(&tx)).into_iter().flat_map(|holding| &holding.items)
     }

@@ -14,7 +14,7 @@ use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, Stat};
-use crate::brick::store::{BrickStore, Overwriting, PendingPart, Space, WritableFile, WritableStore};
+use crate::brick::store::{BrickStore, InodeSearch, Overwriting, PendingPart, Space, WritableFile, WritableStore};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
@@ -169,7 +169,7 @@ impl BrickStore for PosixStore {
     }
 
     /// Objects of one brick share the first two bytes by the hundred, so that handles do not each need a
-    /// directory of their own; the other 112 bits are random.
+    /// directory of their own. The inode number repeats these bytes (`inode_numbers`), and 90 bits are random.
     fn choose_gfid(&mut self) -> Gfid {
         let mut id = fs::random(&self.root).to_be_bytes();
         if self.bucket.1.is_multiple_of(BUCKET_OBJECTS) {
@@ -177,6 +177,7 @@ impl BrickStore for PosixStore {
         }
         self.bucket.1 += 1;
         id[..2].copy_from_slice(&self.bucket.0);
+        id[8..10].copy_from_slice(&self.bucket.0);
         brickfs_common::stripes::with_piece(Gfid(id), 0)
     }
 
@@ -229,6 +230,10 @@ impl BrickStore for PosixStore {
         };
         self.metas.put(*gfid, meta.clone());
         Ok(meta)
+    }
+
+    fn find_inode(&mut self, ino: u64) -> Result<InodeSearch, Errno> {
+        self.inode_index.find(&self.handles, ino)
     }
 
     fn attr(&mut self, gfid: &Gfid) -> Result<Attr, Errno> {

@@ -123,6 +123,7 @@ impl PosixStore {
     }
 
     pub(super) fn make_bucket(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.inode_index.note_handle(gfid);
         let bucket = [gfid.0[0], gfid.0[1]];
         if self.made_buckets.contains(&bucket) {
             return Ok(());

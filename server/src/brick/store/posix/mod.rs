@@ -36,6 +36,7 @@ mod files;
 mod freeing;
 mod fs_limits;
 mod healing;
+mod inode_numbers;
 mod mount_record;
 mod moves;
 mod objects;
@@ -148,6 +149,7 @@ pub struct PosixStore {
     striped_orphans: BTreeSet<Gfid>,
     /// Striped files that have an intent, as far as that has been noticed.
     resizing: BTreeSet<Gfid>,
+    inode_index: inode_numbers::InodeIndex,
     made_buckets: HashSet<[u8; 2]>,
     bucket: ([u8; 2], u32),
     /// The ctime that the root directory had when `was_emptied` found it empty last.
@@ -232,6 +234,7 @@ impl PosixStore {
             orphaned: HashSet::new(),
             striped_orphans: BTreeSet::new(),
             resizing: BTreeSet::new(),
+            inode_index: Default::default(),
             made_buckets: HashSet::new(),
             bucket: Default::default(),
             empty_at: Default::default(),

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `lookup` | resolves a name to its object |
+//! | `file_handles` | resolves an inode number to its object |
 //! | `make`, `link`, `remove`, `rename` | the operations that change names |
 //! | `unnamed` | files that are created without a name |
 //! | `attrs` | attributes and extended attributes |
@@ -14,6 +15,7 @@
 pub mod acl_rights;
 pub mod attrs;
 pub mod directories;
+pub mod file_handles;
 pub mod inheritance;
 pub mod link;
 pub mod listing;

@@ -7,6 +7,7 @@ use crate::brick::set::Stop;
 use crate::brick::volume::{State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
+use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use futures::future::join_all;
@@ -38,8 +39,9 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), St
     if matches!(fop, Fop::Release { .. }) {
         return Ok(());
     }
-    // A listing merges pages of all sets, which must be of one layout and one run.
-    if matches!(fop, Fop::ReadDir { .. }) && header.generation != map.layout.generation {
+    // A listing merges pages of all sets, which must be of one layout and one run. So must the answers for a file handle.
+    let is_query = queried_inode(fop).is_some();
+    if (is_query || matches!(fop, Fop::ReadDir { .. })) && header.generation != map.layout.generation {
         return Err(Stop::UNAVAILABLE);
     }
     let is_stale = |object: &ObjectRef| match object.gfid == Gfid::ROOT {
@@ -53,7 +55,7 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), St
     if header.epoch == 0 || fop.goes_to_home() && !state.is_here(first.home) {
         return Err(Stop::UNAVAILABLE);
     }
-    if !fop.goes_to_home() || first.gfid == Gfid::ROOT || !map.has_moves() {
+    if is_query || !fop.goes_to_home() || first.gfid == Gfid::ROOT || !map.has_moves() {
         return Ok(());
     }
     let second = fop.objects()[1].filter(|object| matches!(fop, Fop::CopyRange { .. }) && object.home == first.home);
