@@ -23,7 +23,9 @@ RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
   xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3 \
-  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap
+  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils
+# The NFS and SMB servers, which are unpacked instead of installed.
+GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -142,7 +144,7 @@ define install_tools
 endef
 
 # The tools that need no compiler.
-downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine
+downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways
 
 tools: nextest deb-tools downloads
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
@@ -164,6 +166,18 @@ $(TOOLS)/bin/promtool:
 	    apt-get download -qq -o APT::Sandbox::User=root prometheus; } && \
 	  dpkg-deb -x *.deb . && mv usr/bin/promtool ../bin/
 	@rm -rf $(TOOLS)/promtool
+
+# Debian's packages would start these servers on this machine, so only their libraries are installed. Samba's programs
+# work only with the same version of its libraries, so those are unpacked too.
+$(TOOLS)/gateways:
+	@echo "unpacking: $(GATEWAY_PACKAGES) (in $@)"
+	@apt-get update -qq && $(APT_INSTALL) --no-upgrade \
+	  $$(apt-cache depends $(GATEWAY_PACKAGES) samba-libs | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u) >/dev/null
+	@set -e; rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
+	apt-get download -qq -o APT::Sandbox::User=root $(GATEWAY_PACKAGES) samba-libs libldb2 libwbclient0; \
+	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done; \
+	[ ! -d sbin ] || mv sbin/* usr/sbin/
+	@mv $@.new $@
 
 # The system that the container tests boot: this machine's release from its configured mirror, and packages to install.
 # debootstrap mounts /proc in the new root, so it gets a mount namespace of its own.
@@ -304,13 +318,14 @@ install: $(if $(INSTALL_FROM),,release)
 	  sed 's|/usr/local/share/brickfs/lxc|$(LXC_FILES)|' "$$snippet" > "$(DESTDIR)$(LXC_FILES)/$${snippet##*/}" || exit 1; done
 	install -D -m 0644 -t "$(SHARE)/brickfs/prometheus" deploy/prometheus/*
 	install -D -m 0644 -t "$(SHARE)/brickfs/grafana" deploy/grafana/*
+	install -D -m 0644 -t "$(SHARE)/brickfs/export" deploy/export/*
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs" *.md
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs" docs/*.*
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs/internals" docs/internals/*
 	ln -sfn ../../brickfs "$(SHARE)/doc/brickfs/deploy"
 
 uninstall:
-	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana"
+	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
 	rm -f "$(DESTDIR)/sbin/mount.brickfs" "$(DESTDIR)/etc/systemd/system/brickd.service"

@@ -13,6 +13,7 @@ pub mod copies;
 pub mod crowd;
 pub mod data;
 pub mod eventually;
+pub mod file_handles;
 pub mod fsx;
 pub mod impostor;
 pub mod install;

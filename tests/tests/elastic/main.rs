@@ -8,6 +8,7 @@ mod conformance;
 mod crew;
 mod differing_replicas;
 mod difficult_files;
+mod file_handles;
 mod inodes;
 mod many_bricks;
 mod open_files;

@@ -1,4 +1,5 @@
-//! A cluster and bricks that commit 9d31237 wrote open whole, and that volume grows and shrinks.
+//! A cluster and bricks that commit 9d31237 wrote open whole, and that volume grows and shrinks. Its objects keep their
+//! inode numbers, and have file handles.
 
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
@@ -6,6 +7,7 @@ use brickfs_tests::bricks::{Bricks, settled};
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME, brick_argument};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::file_handles::TreeHandles;
 use brickfs_tests::needs::Need;
 use brickfs_tests::run::{project_dir, shell};
 use std::fs;
@@ -33,8 +35,12 @@ fn a_volume_of_the_previous_release_opens_grows_and_shrinks() {
         let cluster = Cluster::empty(&dir)?;
         let volume = |args: &[&str]| cluster.brickctl(&[&["volume"], args].concat())?.ok();
         let expected = fs::read_to_string(fixture.join("listing.txt")).at(&fixture)?;
+        let first = cluster.second_mount("handles", &[])?;
+        let handles = TreeHandles::of(first.path())?;
+        first.unmount()?;
         let must_be_whole = |when: &str| {
             let mount = cluster.second_mount(when, &["-o", "strict"])?;
+            handles.check(mount.path())?;
             let listing = shell(r#"sh "$1" list "$2""#, &[&fixture.join("make.sh"), &mount.path()])?.ok()?;
             let difference = listing.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
             ensure!(listing == expected, "{when}: the listing differs, first in {difference:?}");

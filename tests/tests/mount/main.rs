@@ -8,6 +8,8 @@ mod consistency;
 mod copy_up;
 mod directory_times;
 mod failed_mounts;
+mod file_handles;
+mod gateways;
 mod gluster_fstab;
 mod helper_conventions;
 mod inode_numbers;

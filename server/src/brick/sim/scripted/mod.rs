@@ -7,6 +7,7 @@ mod disks;
 mod edited_bricks;
 mod failover;
 mod fencing;
+mod file_handles;
 mod inheritance;
 mod lost_transactions;
 mod parking;

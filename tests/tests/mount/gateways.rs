@@ -1,0 +1,180 @@
+//! NFS-Ganesha and Samba export a replicated volume, with the files in `deploy/export` and their real clients.
+
+use anyhow::{Context as _, ensure};
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::copies::Copies;
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::file_handles::evict_inodes;
+use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::Need;
+use brickfs_tests::net::Net;
+use brickfs_tests::process::Process;
+use brickfs_tests::run::{project_dir, run};
+use brickfs_tests::tree::{Detail, Tree, make_tree};
+use std::fs::{self, File, Permissions};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+const NEEDS: &[Need] = &[
+    Need::Root,
+    Need::Fuse,
+    Need::NetNamespaces,
+    Need::Overlay,
+    Need::Program("ip"),
+    Need::Program("python3"),
+    Need::Program("nfs-ls"),
+    Need::Program("smbclient"),
+    Need::Path(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/gateways")),
+];
+const OPTIONS: &[&str] = &["-o", "timeout=0"];
+const SCRIPTS: &str = "tests/tests/mount/gateways";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A child that is killed with the value.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // A gateway is the child of `unshare`, and its ports are free only when it has ended.
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.0.id())).unwrap_or_default();
+        for pid in children.split_whitespace().flat_map(str::parse) {
+            Process::open(pid).and_then(|process| process.kill()).ok();
+        }
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+impl Running {
+    /// Sends a command to `nfs_client.py`. The answer must contain `expected`.
+    fn expect(&mut self, command: &str, expected: &str) -> anyhow::Result<()> {
+        writeln!(self.0.stdin.as_ref().context("no input")?, "{command}")?;
+        let mut answer = String::new();
+        BufReader::new(self.0.stdout.as_mut().context("no output")?).read_line(&mut answer)?;
+        ensure!(answer.contains(expected), "{command}: {answer:?} instead of {expected:?}");
+        Ok(())
+    }
+}
+
+/// The network namespace of a gateway and its clients.
+struct Host(Net);
+
+impl Host {
+    fn new(volume: &Copies) -> anyhow::Result<Host> {
+        Net::make(&volume.dir, 1).map(Host)
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
+        let enter = self.0.place(1).words_before;
+        let mut command = Command::new(&enter[0]);
+        command.args(&enter[1..]).args(words);
+        command
+    }
+
+    fn serve(&self, protocol: &str, mount: &Mount) -> anyhow::Result<Running> {
+        let mut command = self.command(&["unshare", "--mount", "--pid", "--kill-child"]);
+        command.arg(project_dir().join(SCRIPTS).join("serve.sh")).arg(protocol).arg(mount.path());
+        let gateway = Running(command.stdin(Stdio::null()).spawn()?);
+        eventually_ok("the gateway answers", START_TIMEOUT, || match protocol {
+            "nfs" => run(&mut self.command(&["nfs-ls", "nfs://127.0.0.1/mnt/data"]))?.ok(),
+            _ => self.smbclient(Path::new("/"), "ls"),
+        })?;
+        Ok(gateway)
+    }
+
+    fn open(&self, version: &str, path: &str) -> anyhow::Result<Running> {
+        let mut command = self.command(&["python3"]);
+        command.arg(project_dir().join(SCRIPTS).join("nfs_client.py")).args([version, path]);
+        Ok(Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?))
+    }
+
+    fn smbclient(&self, dir: &Path, commands: &str) -> anyhow::Result<String> {
+        let words = ["smbclient", "-s", "/dev/null", "//127.0.0.1/data", "-U", "daemon%secret", "-c", commands];
+        run(self.command(&words).current_dir(dir))?.ok()
+    }
+}
+
+/// A volume with `dir/file`, and two mounts of it.
+fn start(case: &Case) -> anyhow::Result<(Copies, [Mount; 2])> {
+    let volume = Copies::start(case, 2, 3)?;
+    let mounts = [volume.mount_with(3, "first", OPTIONS)?, volume.mount_with(3, "second", OPTIONS)?];
+    let dir = mounts[0].path().join("dir");
+    fs::create_dir(&dir)?;
+    fs::write(dir.join("file"), "start")?;
+    for path in [dir.join("file"), dir] {
+        fs::set_permissions(path, Permissions::from_mode(0o777))?;
+    }
+    Ok((volume, mounts))
+}
+
+#[test]
+fn a_file_that_is_open_over_nfs_survives_dropped_caches_a_killed_server_and_a_new_gateway() {
+    case(NEEDS, |case| {
+        let (mut volume, [first, second]) = start(case)?;
+        let host = Host::new(&volume)?;
+        let gateway = host.serve("nfs", &first)?;
+        let (mut v3, mut v4) = (host.open("3", "/dir/file")?, host.open("4", "/dir/file")?);
+        v3.expect("write 5 -a", "ok")?;
+        v4.expect("write 7 -b", "ok")?;
+
+        let home = usize::from(volume.members(1)[0].1.join("dir/file").exists());
+        let primary = volume.primary(home, 3)?.0;
+        evict_inodes(first.path())?;
+        volume.nodes.kill(primary)?;
+        v3.expect("write 9 -c", "ok")?;
+        v4.expect("write 11 -d", "ok")?;
+        v3.expect("read", "start-a-b-c-d\n")?;
+        v4.expect("read", "start-a-b-c-d\n")?;
+
+        // Ganesha has kept the file open so far. A new one, on a mount that has never seen the file, has only the handle.
+        drop((v4, gateway));
+        fs::rename(first.path().join("dir/file"), first.path().join("dir/renamed"))?;
+        let _gateway = host.serve("nfs", &second)?;
+        v3.expect("write 13 -e", "ok")?;
+        v3.expect("read", "start-a-b-c-d-e\n")?;
+        let cold = volume.mount(primary % 3 + 1, "cold")?;
+        ensure!(fs::read(cold.path().join("dir/renamed"))? == b"start-a-b-c-d-e");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_nfs_lock_excludes_a_second_gateway_and_a_mount() {
+    case(NEEDS, |case| {
+        let (volume, [first, second]) = start(case)?;
+        let hosts = [Host::new(&volume)?, Host::new(&volume)?];
+        let _gateways = [hosts[0].serve("nfs", &first)?, hosts[1].serve("nfs", &second)?];
+        let (mut one, mut other) = (hosts[0].open("4", "/dir/file")?, hosts[1].open("4", "/dir/file")?);
+        other.expect("read", "start\n")?;
+        one.expect("lock", "ok")?;
+        other.expect("lock", "NFS4ERR_DENIED")?;
+        let direct = File::open(second.path().join("dir/file"))?;
+        ensure!(locks::is_refused(&locks::set(&direct, Lock::Shared, (0, 100))));
+        one.expect("write 0 changed", "ok")?;
+        one.expect("unlock", "ok")?;
+        other.expect("lock", "ok")?;
+        other.expect("read", "changed\n")
+    });
+}
+
+#[test]
+fn a_tree_is_copied_through_samba_and_back() {
+    case(NEEDS, |case| {
+        let (volume, [first, second]) = start(case)?;
+        let (host, source, copy) = (Host::new(&volume)?, case.in_memory()?, case.in_memory()?);
+        let _gateway = host.serve("smb", &first)?;
+        make_tree(&source)?;
+        let large: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).collect();
+        fs::write(source.join("dir-0/größere Datei"), &large)?;
+        host.smbclient(&source, "cd dir; mkdir new; cd new; recurse; prompt; mput *; cd ..; rename new tree")?;
+        let stored = second.path().join("dir/tree/dir-0/größere Datei");
+        ensure!(fs::read(&stored)? == large && fs::metadata(&stored)?.uid() != 0);
+        evict_inodes(first.path())?;
+        host.smbclient(&copy, "cd dir/tree; recurse; prompt; mget *")?;
+        Tree::of(&source, Detail::Contents)?.must_equal(&Tree::of(&copy, Detail::Contents)?)
+    });
+}
