@@ -139,6 +139,13 @@ pub enum BrickOrder {
         /// How many commands made that state.
         applied: u64,
     },
+    /// Make the checksums of a volume's bricks durable. Since cluster version 7.
+    StoreChecksums {
+        /// The volume.
+        volume: VolumeId,
+        /// The least Raft index of the state whose options count.
+        applied: u64,
+    },
     /// Answers the `Contacts` of a volume, if it is served.
     Contacts {
         /// The volume.
@@ -167,6 +174,7 @@ impl BrickOrder {
     pub fn describe(&self) -> Option<String> {
         match self {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
+            BrickOrder::StoreChecksums { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
@@ -243,6 +251,11 @@ impl Manager {
                 let state = self.state_of(applied)?;
                 anyhow::ensure!(state.applied >= applied, "it lags behind the cluster; see 'brickctl cluster status'");
                 serde_json::to_vec(&self.bricks.follow_for(&state, volume))?
+            }
+            BrickOrder::StoreChecksums { volume, applied } => {
+                self.bricks.follow_for(&*self.state_of(applied)?, volume);
+                self.bricks.host().store_checksums(volume);
+                serde_json::to_vec(&())?
             }
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);

@@ -3,16 +3,20 @@
 
 use crate::brick::volume::data::fsync;
 use crate::manager::Manager;
+use crate::manager::brick_orders::BrickOrder;
 use anyhow::{Context as _, bail};
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::SetId;
+use brickfs_common::volume_spec::has_checksums;
 use futures::executor::block_on;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// A set that does not answer is asked again for this long, like a mount's default `timeout`. That outlasts a failover.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// Returns when every set has flushed its in-sync bricks.
+/// Returns when every set has flushed its in-sync bricks, and they have stored their checksums.
 pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
     let volume = manager.volume(name)?;
     manager.bricks.follow_for(&*manager.state()?, volume.map.id);
@@ -34,6 +38,7 @@ pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
             Some(_) => std::thread::sleep(RETRY_EVERY),
         }
     }
+    store_checksums(manager, &volume)?;
     // The kernel reports a write-back error once, so an earlier flush may have been the one to fail. A replica that
     // fails leaves its set; the only brick of a set stays in it.
     let is_alone = |set: SetId| volume.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() == 1);
@@ -42,4 +47,19 @@ pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
         Some((set, error)) => bail!(not_synced(set, &format!("has a failed brick: {error}"))),
         None => Ok(()),
     }
+}
+
+/// The data is durable already, so a node that fails here does not fail the command. It computes the checksums again.
+fn store_checksums(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
+    if !has_checksums(&volume.map.options) {
+        return Ok(());
+    }
+    let order = BrickOrder::StoreChecksums { volume: volume.map.id, applied: manager.state()?.applied };
+    let nodes: BTreeSet<_> = volume.bricks().map(|member| member.node).collect();
+    let away = manager.unreachable_among(nodes.clone())?;
+    let answers = manager.give::<()>(nodes.difference(&away).map(|node| (*node, order.clone())).collect())?;
+    for error in answers.into_iter().filter_map(Result::err) {
+        tracing::warn!(volume = volume.map.name, "the newest checksums may not be stored yet: {error:#}");
+    }
+    Ok(())
 }

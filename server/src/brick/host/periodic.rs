@@ -2,7 +2,8 @@
 //! two ticks, and extends its clients' leases by that much.
 
 use super::{Served, Shard, lock};
-use crate::brick::lifecycle::{slots, upkeep};
+use crate::brick::lifecycle::{checksums, slots, upkeep};
+use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;
@@ -23,6 +24,8 @@ const FLUSH_TICK: Duration = Duration::from_secs(5);
 const SETTLE_PAUSES_MS: [u64; 4] = [30, 50, 80, 160];
 /// Bricks that failed to open are tried again after this many ticks.
 const RETRY_TICKS: u64 = 5;
+/// Checksums are stored after this many ticks. Each checkpoint flushes the brick once more.
+const CHECKPOINT_TICKS: u64 = 15;
 
 /// Starts the timers. They end when the volume is stopped.
 pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
@@ -35,6 +38,9 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
     timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
+    timers.every_or_at_new_map(TICK, |_, shard, round| {
+        checksums::tick(&shard.volume, Checkpoint::in_round(round, CHECKPOINT_TICKS));
+    });
     timers.every_or_at_new_map(TICK, |served, shard, count| {
         let _reopening = lock(&shard.reopening);
         upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS));

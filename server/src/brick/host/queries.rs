@@ -3,10 +3,12 @@
 
 use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
+use crate::brick::lifecycle::checksums;
 use crate::brick::lifecycle::ways::AskRestore;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::inspect;
 use crate::brick::set::replication::inspect::{Answer, Question};
+use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::{Slot, Volume};
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
@@ -54,6 +56,14 @@ impl Host {
         match is_short || shard.health.is_stalled() {
             true => block_on(shard.ask(answer)).unwrap_or(Err(Stop::UNAVAILABLE)),
             false => answer(&shard.volume),
+        }
+    }
+
+    /// Makes the checksums of a volume's bricks durable. May take seconds.
+    pub fn store_checksums(&self, id: VolumeId) {
+        let Some(served) = self.served(id) else { return };
+        for shard in served.shards().iter().filter(|shard| !shard.health.is_stalled()) {
+            checksums::tick(&shard.volume, Checkpoint::Complete);
         }
     }
 

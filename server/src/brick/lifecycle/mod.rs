@@ -1,5 +1,6 @@
 //! Opens, converts and closes the bricks of a volume, and runs the volume's periodic work.
 
+pub mod checksums;
 pub mod conversion;
 pub mod open;
 pub mod slots;

@@ -49,6 +49,8 @@ pub struct Scenario {
     pub shares_device: bool,
     /// Small segments make the effect log rotate.
     pub segment_records: Option<usize>,
+    /// The seconds between two checkpoints of the checksums. With `None`, the bricks keep no checksums.
+    pub checkpoint_ticks: Option<u64>,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -74,6 +76,7 @@ impl Scenario {
             faults,
             shares_device: rng.is_one_in(2),
             segment_records: rng.pick(&[None, None, Some(100)]),
+            checkpoint_ticks: rng.pick(&[None, Some(1), Some(2), Some(4), Some(15)]),
             is_scripted: false,
         }
     }

@@ -9,13 +9,14 @@ use super::manager::{self, VersionedMap};
 use super::network;
 use super::process::{Process, node_id, node_index};
 use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
-use crate::brick::lifecycle::upkeep;
 use crate::brick::lifecycle::ways::Ways;
+use crate::brick::lifecycle::{checksums, upkeep};
 use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::store::WritableStore;
+use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::pipeline;
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::request::{Outcome, Request};
@@ -28,7 +29,7 @@ use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -226,6 +227,13 @@ pub async fn run(process: Arc<Process>) {
             upkeep::flush(&server.volume);
         }
     });
+    if let Some(ticks) = process.cluster.scenario.checkpoint_ticks {
+        let rounds = AtomicU64::new(1);
+        every(&process, 1_000, move |server| {
+            let checkpoint = Checkpoint::in_round(rounds.fetch_add(1, Ordering::Relaxed), ticks);
+            async move { checksums::tick(&server.volume, checkpoint) }
+        });
+    }
     // Raft repeats what a node has missed.
     loop {
         sleep(process.cluster.up_to(600)).await;

@@ -2,6 +2,7 @@
 
 use crate::brick::records::effect::Effect;
 use crate::brick::records::meta::Position;
+use crate::brick::store::checksums::Checksums;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
 use brickfs_common::replicate::space::FsLimits;
@@ -19,6 +20,10 @@ pub trait BrickCondition {
     fn refill_ballast(&mut self);
     /// Allows the formats of cluster version 7. Call it regularly once the cluster has that version.
     fn finish_upgrade(&mut self) {}
+    /// Whether `finish_upgrade` has marked the brick, so that no older release opens it.
+    fn refuses_older_releases(&self) -> bool;
+    /// The checksums of the brick's file data.
+    fn checksums(&self) -> &Checksums;
 
     /// Whether power may have been lost before the brick was opened.
     fn lost_power(&self) -> bool;

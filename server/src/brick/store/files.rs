@@ -24,6 +24,12 @@ pub struct ShortWrite {
     pub error: Errno,
 }
 
+impl From<Errno> for ShortWrite {
+    fn from(error: Errno) -> ShortWrite {
+        ShortWrite { written: 0, error }
+    }
+}
+
 /// What fallocate(2) is asked to do with a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allocation {
@@ -96,7 +102,7 @@ pub enum Blocks {
     Missing,
 }
 
-/// The operations on an open file.
+/// The operations on an open file. Reads fail with `checksums::DAMAGED` if the data does not match its checksums.
 pub trait DataFile: Send + Sync {
     /// The size in bytes.
     fn size(&self) -> Result<u64, Errno>;

@@ -4,7 +4,9 @@
 //!
 //! A store looks things up and applies effects. It decides nothing, and one thread uses it at a time.
 
+pub mod checksums;
 pub mod condition;
+mod feed;
 pub mod files;
 pub mod format;
 pub mod fs;

@@ -7,6 +7,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The whole store of one brick.
@@ -35,6 +36,9 @@ pub trait WritableStore: BrickStore {
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno>;
     /// Copies up to `length` bytes between two positions in files, and returns how many it copied.
     fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno>;
+    /// Overwrites the pieces of a range that are marked as damaged, restores the file's size, and returns the number of
+    /// pieces. `data` begins at the range's start. The file keeps its attributes, and the result is durable.
+    fn repair_data(&mut self, gfid: &Gfid, range: Range<u64>, data: &[u8]) -> Result<u64, Errno>;
     /// Makes a key equal to the state that another replica has read. Idempotent.
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno>;
     /// Removes names before others are put in their place. The objects stay.

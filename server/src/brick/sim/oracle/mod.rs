@@ -2,6 +2,7 @@
 
 pub(super) mod answers;
 pub mod bricks;
+mod checksums;
 pub mod tree;
 
 use super::cluster::{Cluster, lock};
@@ -34,11 +35,15 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
             }
         }
     }
+    if let Some(missing) = checksums::unrest(cluster) {
+        return Some(missing);
+    }
     (!map.awaited_sets().is_empty()).then(|| format!("the resizing is not finished: {:?}", map.awaited_sets()))
 }
 
 /// Checks that the replicas of each set are equal, undamaged, and hold exactly the objects of the tree.
 pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps: bool) {
+    checksums::check(cluster);
     let (map, mut findings) = (cluster.manager.map().1, Vec::new());
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
     for set in map.live_sets() {

@@ -83,6 +83,7 @@ pub fn volume(sets: usize, replicas: usize) -> Scenario {
         faults: Vec::new(),
         shares_device: false,
         segment_records: None,
+        checkpoint_ticks: None,
         is_scripted: true,
         ..Scenario::of(0)
     }

@@ -6,8 +6,8 @@ use super::copies::{self, handover};
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
 use super::{
-    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, ranges, read_meta,
-    records, redo,
+    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
+    redo, tracked,
 };
 use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::records::handover::{Image, PieceReader};
@@ -31,7 +31,7 @@ const BUCKET_OBJECTS: u32 = 512;
 
 impl WritableStore for PosixStore {
     fn open_writable(&mut self, gfid: &Gfid) -> Result<Arc<dyn WritableFile>, Errno> {
-        Ok(self.file(gfid)?)
+        Ok(Arc::new(tracked::open(self, gfid)?))
     }
 
     fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
@@ -62,10 +62,9 @@ impl WritableStore for PosixStore {
     fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
         let dir = self.dir(parent)?;
         self.make_bucket(gfid)?;
-        match fs::linkat(&dir, name, &self.handles, handle_path(gfid)) {
-            Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
-            Err(error) => Err(errno(error)),
-        }
+        apply::unless(fs::linkat(&dir, name, &self.handles, handle_path(gfid)), rustix::io::Errno::EXIST)?;
+        self.checksums.revisit(gfid);
+        Ok(())
     }
 
     fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
@@ -83,14 +82,19 @@ impl WritableStore for PosixStore {
         self.files.pop(gfid);
         self.metas.pop(gfid);
         apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
+        self.checksums.note_deleted(gfid);
         self.orphaned.remove(gfid);
         self.striped_orphans.remove(gfid);
         Ok(())
     }
 
     fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
-        let (from, to) = (self.file(source.0)?, self.file(target.0)?);
-        ranges::copy_range((&from, source.1), (&to, target.1), length)
+        let from = tracked::open(self, source.0)?;
+        tracked::open(self, target.0)?.copy_from((&from, source.1), target.1, length)
+    }
+
+    fn repair_data(&mut self, gfid: &Gfid, range: std::ops::Range<u64>, data: &[u8]) -> Result<u64, Errno> {
+        copies::repair_data(self, gfid, range, data)
     }
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
@@ -238,7 +242,10 @@ impl BrickStore for PosixStore {
 
     fn attr(&mut self, gfid: &Gfid) -> Result<Attr, Errno> {
         let meta = self.meta(gfid)?;
-        let stat = self.stat_raw(gfid, &meta)?;
+        let mut stat = self.stat_raw(gfid, &meta)?;
+        if meta.kind == Kind::File {
+            stat.st_size = self.checksums.size_of(gfid, stat.st_size as u64) as i64;
+        }
         let change = if meta.kind == Kind::Directory { self.changes.of(gfid) } else { 0 };
         Ok(compute_attr(&meta, &stat, names_of(self, gfid, &stat), change))
     }

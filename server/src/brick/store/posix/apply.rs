@@ -7,12 +7,13 @@ use super::copies::handover;
 use super::dirs::limbo_gfid;
 use super::freeing::unlink_last;
 use super::records::dir_handle_text;
-use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path, unnamed};
+use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path, tracked, unnamed};
 use crate::brick::records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step, TouchedAt};
 use crate::brick::records::lock_term::LOCK_TERM_XATTR;
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
 use crate::brick::records::stripe_record::{IS_STRIPED, flags_after};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableFile as _;
 use crate::brick::store::WritableStore as _;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, File};
@@ -65,8 +66,7 @@ impl PosixStore {
             Step::Xattr { gfid, name, value } => self.set_xattr(Gfid(*gfid), name, value.as_deref(), at),
             Step::Write { .. } => Ok(()), // its data come with the call
             Step::Fallocate { gfid, mode, offset, length } => {
-                let file = self.file(&Gfid(*gfid))?;
-                self.allocator.allocate(&file, *mode, *offset, *length)
+                tracked::allocate(self, &Gfid(*gfid), *mode, *offset, *length)
             }
             Step::DropClaim { .. } | Step::Prepare { .. } | Step::Finish { .. } => self.apply_transaction(step, at),
             Step::Release { .. } | Step::Commit { .. } | Step::Flushed { .. } | Step::Forget { .. } => {
@@ -202,7 +202,9 @@ impl PosixStore {
         let path = handle_path(&meta.gfid);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NOATIME;
         let mode = Mode::from_raw_mode(object.perm);
-        let fd = fs::openat(&self.handles, path.as_str(), flags, mode).map_err(errno)?;
+        let fd = self
+            .checksums
+            .create(&meta.gfid, || fs::openat(&self.handles, path.as_str(), flags, mode).map_err(errno))?;
         if object.uid != 0 || object.gid != 0 {
             chown(&fd, object.uid, object.gid)?;
             if object.perm & 0o6000 != 0 {
@@ -331,7 +333,7 @@ impl PosixStore {
             Rest::Gone => {
                 self.files.pop(gfid);
                 self.metas.pop(gfid);
-                unless(unlink_last(&self.handles, &path), Sys::NOENT)
+                unless(unlink_last(&self.handles, &path).map(|()| self.checksums.note_deleted(gfid)), Sys::NOENT)
             }
         }
     }
@@ -460,8 +462,7 @@ impl PosixStore {
 
     fn set_attr(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
         let Step::SetAttr { gfid, size: Some(size), .. } = step else { return self.set_other_attr(step, at) };
-        let file = self.file(&Gfid(*gfid))?;
-        fs::ftruncate(&file, *size).map_err(errno)?;
+        tracked::open(self, &Gfid(*gfid))?.truncate(*size)?;
         // Cut it is, whatever becomes of the rest: half done, and no refusal that changed nothing.
         self.set_other_attr(step, at).map_err(|error| {
             tracing::error!(gfid = %Gfid(*gfid), "a file was truncated, but its attributes were not changed: {error}");

@@ -1,8 +1,10 @@
 //! The condition of a POSIX brick. `mount_record` and `wiped` do the work.
 
+use super::upgrade::Upgrade;
 use super::{PosixStore, apply, own_names, redo, wiped};
 use crate::brick::records::effect::Effect;
 use crate::brick::records::meta::Position;
+use crate::brick::store::checksums::Checksums;
 use crate::brick::store::condition::BrickCondition;
 use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
@@ -31,6 +33,14 @@ impl BrickCondition for PosixStore {
     fn finish_upgrade(&mut self) {
         self.upgrade.finish(&self.path);
         self.claims.allow_packs();
+    }
+
+    fn refuses_older_releases(&self) -> bool {
+        matches!(self.upgrade, Upgrade::Recorded)
+    }
+
+    fn checksums(&self) -> &Checksums {
+        &self.checksums
     }
 
     fn lost_power(&self) -> bool {
@@ -63,6 +73,7 @@ impl BrickCondition for PosixStore {
 
     fn note_clean(&mut self) {
         if super::syncing::flusher(self)().is_ok() {
+            self.checksums.shut_down(super::syncing::flusher(self));
             self.mount.note_clean();
         }
     }

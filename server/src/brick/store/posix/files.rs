@@ -1,17 +1,18 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
-use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, syncing};
+use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, syncing, tracked};
 use crate::brick::records::stripe_record::IS_RESIZING;
-use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved, ShortWrite};
+use crate::brick::store::BrickStore as _;
+use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::xattrs;
-use crate::brick::store::{BrickStore as _, WritableFile};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
 use rustix::fs::{OFlags, SeekFrom};
+use std::sync::Arc;
 
 impl DataFile for File {
     fn size(&self) -> Result<u64, Errno> {
@@ -100,35 +101,9 @@ impl DataFile for File {
     }
 }
 
-impl WritableFile for File {
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite> {
-        let mut written = 0;
-        while written < data.len() {
-            match fs::pwrite(self, &data[written..], offset + written as u64) {
-                Ok(0) => return Err(ShortWrite { written, error: Errno::EIO }),
-                Ok(n) => written += n,
-                Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(ShortWrite { written, error: errno(error) }),
-            }
-        }
-        Ok(())
-    }
-
-    fn truncate(&self, size: u64) -> Result<(), Errno> {
-        fs::ftruncate(self, size).map_err(errno)
-    }
-
-    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {
-        let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
-        let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
-        let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
-        fs::futimens(self, &times).map_err(errno)
-    }
-}
-
 impl FileStore for PosixStore {
     fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
-        Ok(self.file(gfid)?)
+        Ok(Arc::new(tracked::open(self, gfid)?))
     }
 
     fn fsyncer(&mut self, gfid: &Gfid, data_only: bool) -> Result<Flush, Errno> {
@@ -137,6 +112,8 @@ impl FileStore for PosixStore {
 
     fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<std::os::fd::OwnedFd>, Errno> {
         let noatime = match policy {
+            // The client would read without verifying.
+            _ if self.checksums.is_on() => return Ok(None),
             Atime::Noatime => OFlags::NOATIME,
             Atime::Relatime if self.keeps_relatime => OFlags::empty(),
             Atime::Relatime | Atime::Strict => return Ok(None),

@@ -3,7 +3,7 @@
 use super::PosixStore;
 use super::copies::look::{self, Looker};
 use super::copies::{self, digest, walk};
-use crate::brick::store::files::OpenFile;
+use crate::brick::store::files::{FileStore as _, OpenFile};
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -57,7 +57,7 @@ impl HealStore for PosixStore {
     }
 
     fn inspect_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno> {
-        Ok(digest::see_file(self, gfid)?.map(|(seen, file)| (seen, file as OpenFile)))
+        digest::see_file(self, gfid)?.map(|(seen, _)| Ok((seen, self.open_file(gfid)?))).transpose()
     }
 
     fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir) {

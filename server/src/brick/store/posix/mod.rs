@@ -11,6 +11,7 @@
 //! - `tmp/<gfid>.next` is the next handle of a directory that is being moved;
 //! - `ballast` holds space back for a full disk;
 //! - `disk-error` says that a sync has failed;
+//! - `ledger` has the checksums, see `store::checksums`;
 //! - `mounted` says under which mount the brick is used.
 //!
 //! `PosixStore` holds the open directories and the caches. Its methods find objects (`dirs`, `objects`) and apply steps
@@ -46,6 +47,7 @@ mod redo;
 mod seen;
 mod syncing;
 mod times;
+mod tracked;
 mod transactions;
 mod tx_records;
 mod unnamed;
@@ -53,7 +55,7 @@ mod upgrade;
 mod wiped;
 
 use super::fs::proc_path;
-use super::{BrickStore, NameReader};
+use super::{BrickStore, NameReader, checksums};
 use crate::brick::records::effect::Stamp;
 use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
 use crate::brick::store::format::{DOT_DIR, has_compact_meta};
@@ -69,7 +71,8 @@ use descriptors::{Budget, DescriptorCache};
 use disk_error::DiskError;
 use lru::LruCache;
 use mount_record::MountRecord;
-use ranges::{Allocator, Disk};
+use ranges::Allocator;
+pub(super) use ranges::Disk;
 use rustix::fs::{AtFlags, Mode, OFlags, StatVfsMountFlags};
 use seen::Seen;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -113,6 +116,7 @@ pub struct PosixStore {
     has_compact_meta: bool,
     upgrade: upgrade::Upgrade,
     mount: MountRecord,
+    checksums: checksums::Owner,
     /// Reading a file sets its access time as with the mount option `relatime`.
     keeps_relatime: bool,
     disk: Disk,
@@ -182,7 +186,7 @@ impl PosixStore {
     pub fn open(path: &Path, set: SetId, log: EffectLog, disk_error: DiskError) -> Result<PosixStore, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = Arc::new(fs::open(path, flags, Mode::empty()).map_err(errno)?);
-        let dot = open_dir(&root, DOT_DIR.as_bytes())?;
+        let dot = Arc::new(open_dir(&root, DOT_DIR.as_bytes())?);
         let ballast = ballast::Ballast::open(&dot)?;
         let mut missing = Vec::new();
         let mut sub = |name: &'static str| match open_dir(&dot, name.as_bytes()) {
@@ -224,6 +228,7 @@ impl PosixStore {
             tmp,
             // After all else that can fail to open: it records that the brick is in use.
             mount: MountRecord::open(path, root.clone())?,
+            checksums: checksums::Owner::new(path, dot.clone()),
             root,
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
@@ -239,20 +244,27 @@ impl PosixStore {
             bucket: Default::default(),
             empty_at: Default::default(),
         };
-        if store.mount.follows_crash() {
-            store.syncing.note_crash();
+        store.recover(&missing)?;
+        Ok(store)
+    }
+
+    /// Takes over what the last process has left. `missing` are the directories that had to be created.
+    fn recover(&mut self, missing: &[&str]) -> Result<(), Errno> {
+        self.checksums.load(self.mount.lost_power());
+        if self.mount.follows_crash() {
+            self.syncing.note_crash();
         }
         for name in missing {
             // Looked through, everything gets its handle and its claim again.
-            store.mount.assume_power_loss();
-            store.report_damage(format!("{DOT_DIR}/{name} was missing and has been re-created"));
+            self.mount.assume_power_loss();
+            self.report_damage(format!("{DOT_DIR}/{name} was missing and has been re-created"));
         }
-        store.count_parked_links()?;
-        store.heal_limbo()?;
-        store.heal_moved()?;
-        store.clear_tmp()?;
-        store.orphaned = store.orphans()?.into_iter().collect();
-        Ok(store)
+        self.count_parked_links()?;
+        self.heal_limbo()?;
+        self.heal_moved()?;
+        self.clear_tmp()?;
+        self.orphaned = self.orphans()?.into_iter().collect();
+        Ok(())
     }
 
     /// Makes log rotations and cache misses frequent, and the caches independent of other tests in the process.

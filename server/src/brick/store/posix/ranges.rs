@@ -38,7 +38,7 @@ pub enum Disk {
 
 impl Disk {
     /// The one that a file lies on.
-    pub(super) fn of(file: &File) -> Result<Disk, Errno> {
+    pub fn of(file: &File) -> Result<Disk, Errno> {
         Ok(match fs::fstatfs(file).map_err(errno)?.f_type {
             libc::EXT4_SUPER_MAGIC => Disk::Ext,
             libc::XFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => Disk::Extents,
@@ -49,7 +49,7 @@ impl Disk {
     /// Looks for data or a hole. ext4 overlooks data that it has not written back yet in files without extents (those
     /// of a disk that was made as ext3): they are said to be without holes. And where there are no more data, it now and
     /// then answers the file's size, in place of ENXIO.
-    pub(super) fn seek(self, file: &File, to: SeekFrom) -> Result<u64, Errno> {
+    pub fn seek(self, file: &File, to: SeekFrom) -> Result<u64, Errno> {
         let is_blind = self == Disk::Ext
             && file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.bits() & EXTENT_FLAG == 0);
         let (SeekFrom::Data(at) | SeekFrom::Hole(at)) = to else {

@@ -5,13 +5,14 @@
 //! position than the effect has been changed since, and nothing is done to it. Transactions are not redone
 //! from the log: their records below `.brickfs` say what is left to do.
 
-use super::{PosixStore, errno};
+use super::{PosixStore, errno, tracked};
 use crate::brick::records::effect::{Change, Effect, Item, Place, Stamp, Step};
 use crate::brick::records::lock_term;
 use crate::brick::records::meta::Meta;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableFile as _;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -204,7 +205,7 @@ fn redo_write(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, E
         return Ok(true);
     }
     if size > *offset {
-        fs::ftruncate(&file, *offset).map_err(errno)?;
+        tracked::open(store, &Gfid(*gfid))?.truncate(*offset)?;
     }
     Ok(false)
 }

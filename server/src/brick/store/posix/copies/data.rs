@@ -3,11 +3,13 @@
 
 use super::{KEPT_CAPABILITY, PosixStore, object};
 use crate::brick::store::BrickStore as _;
-use crate::brick::store::files::{DataFile as _, Reserved};
+use crate::brick::store::WritableFile as _;
+use crate::brick::store::feed::Edit;
+use crate::brick::store::files::{Allocation, DataFile as _, Reserved};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
-use crate::brick::store::posix::errno;
 use crate::brick::store::posix::ranges::Disk;
+use crate::brick::store::posix::{errno, tracked};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -219,34 +221,50 @@ pub(super) fn take_data(
     let capability = keep_capability(&file)?;
     let mut at = start;
     for extent in &state.extents {
-        punch(store, &file, at, extent.offset)?;
-        file.write_all_at(&extent.bytes, extent.offset)?;
+        punch(store, gfid, at, extent.offset)?;
+        tracked::open(store, gfid)?.write(extent.offset, &extent.bytes).map_err(|short| short.error)?;
         at = extent.offset + extent.bytes.len() as u64;
     }
-    punch(store, &file, at, end)?;
+    punch(store, gfid, at, end)?;
     if let Some(reserved) = reserved {
         take_reservations(store, &file, start..end, state, reserved)?;
     }
+    restore_attributes(&file, capability, state.mtime)
+}
+
+/// See `WritableStore::repair_data`.
+pub fn repair_data(store: &mut PosixStore, gfid: &Gfid, range: Range<u64>, data: &[u8]) -> Result<u64, Errno> {
+    let file = store.file(gfid)?;
+    let (mtime, capability) = (file.mtime()?, keep_capability(&file)?);
+    let repaired = store.checksums.repair(gfid, &file, range, data);
+    restore_attributes(&file, capability, mtime).and(repaired)
+}
+
+/// Sets the attributes that writing has changed.
+fn restore_attributes(file: &File, capability: Option<Vec<u8>>, mtime: Timestamp) -> Result<(), Errno> {
     if let Some(capability) = capability {
-        fs::fsetxattr(&file, CAPABILITY, &capability).map_err(errno)?;
-        unless(fs::fremovexattr(&file, KEPT_CAPABILITY), Sys::NODATA)?;
+        fs::fsetxattr(file, CAPABILITY, &capability).map_err(errno)?;
+        unless(fs::fremovexattr(file, KEPT_CAPABILITY), Sys::NODATA)?;
     }
-    let mtime = Timespec { tv_sec: state.mtime.sec, tv_nsec: state.mtime.nsec as _ };
+    let mtime = Timespec { tv_sec: mtime.sec, tv_nsec: mtime.nsec as _ };
     let times = Timestamps { last_access: UTIME_OMIT, last_modification: mtime };
-    fs::futimens(&file, &times).map_err(errno)
+    fs::futimens(file, &times).map_err(errno)
 }
 
 /// Makes what there is of a range a hole.
-fn punch(store: &mut PosixStore, file: &File, start: u64, end: u64) -> Result<(), Errno> {
-    let end = end.min(fs::fstat(file).map_err(errno)?.st_size as u64);
+fn punch(store: &mut PosixStore, gfid: &Gfid, start: u64, end: u64) -> Result<(), Errno> {
+    let file = tracked::open(store, gfid)?;
+    let end = end.min(file.size()?);
     if start >= end {
         return Ok(());
     }
-    let from = next(store.disk, file, SeekFrom::Data(start), end)?;
-    if from == end {
-        return Ok(());
-    }
-    store.allocator.allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, from, end - from)
+    file.edit(Edit::Allocate(Allocation::Punch, start, end - start), |file| {
+        let from = next(store.disk, file, SeekFrom::Data(start), end)?;
+        if from == end {
+            return Ok(());
+        }
+        store.allocator.allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, from, end - from)
+    })
 }
 
 /// Reserves the `wanted` ranges of a piece, and frees what is reserved here where the primary has nothing.

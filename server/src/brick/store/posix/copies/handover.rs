@@ -9,6 +9,7 @@ use crate::brick::records::meta::{META_XATTR, Meta, Position};
 use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::WritableStore as _;
+use crate::brick::store::checksums::DAMAGED;
 use crate::brick::store::fs;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};
@@ -92,7 +93,9 @@ fn stage_file(
     unless(fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
     store.files.pop(&gfid);
     store.orphaned.insert(gfid);
-    fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno)?;
+    store
+        .checksums
+        .create(&gfid, || fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno))?;
     store.metas.put(gfid, meta);
     Ok(())
 }
@@ -175,13 +178,24 @@ pub(in crate::brick::store::posix) fn read_image(store: &mut PosixStore, gfid: &
     let state = object::read_object(store, gfid)?.ok_or(Errno::ESTALE)?;
     let ObjectState { record, perm, uid, gid, size, atime, mtime, target, mut xattrs, .. } = state;
     xattrs.retain(|(name, _)| !is_reserved(name));
+    let size = store.checksums.size_of(gfid, size);
     Ok(Image { record, perm, uid, gid, size, atime, mtime, target, xattrs })
 }
 
 pub(in crate::brick::store::posix) fn piece_reader(store: &mut PosixStore, gfid: &Gfid) -> Result<PieceReader, Errno> {
-    let (file, disk) = (store.file(gfid)?, store.disk);
+    let (file, disk, checksums, gfid) = (store.file(gfid)?, store.disk, store.checksums.clone(), *gfid);
     Ok(Box::new(move |start, end| {
-        let (end, extents) = read_extents(disk, &file, (start, end), PIECE_BYTES)?;
+        let (end, extents) = loop {
+            let repairs = checksums.repaired_pieces();
+            let (end, extents) = read_extents(disk, &file, (start, end), PIECE_BYTES)?;
+            if !checksums.verify(&gfid, start..end)?.is_empty() {
+                return Err(DAMAGED);
+            }
+            // Otherwise the data may have been read before a repair and verified after it.
+            if checksums.repaired_pieces() == repairs {
+                break (end, extents);
+            }
+        };
         let extents = extents.into_iter().map(|extent| (extent.offset, extent.bytes.into())).collect();
         Ok(Piece { start, end, extents })
     }))

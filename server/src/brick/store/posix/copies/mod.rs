@@ -20,6 +20,7 @@
 //! and where the copy of a directory lies that is in the way of something (PROTOCOL 26).
 
 mod aside;
+mod damage;
 mod data;
 pub(super) mod digest;
 mod entry;
@@ -41,7 +42,9 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
 use brickfs_common::replicate::key::{Key, TO_END};
 use bytes::Bytes;
+use damage::Damage;
 use data::DataState;
+pub(super) use data::repair_data;
 use entry::EntryState;
 use object::ObjectContent;
 use serde::{Deserialize, Serialize};
@@ -70,21 +73,34 @@ impl Content {
         postcard::to_extend(self, vec![VERSION]).map(Bytes::from).map_err(|_| Errno::EIO)
     }
 
-    /// Appends the reserved ranges of a file. Older releases ignore what follows the content.
-    fn encode_with(&self, reserved: &Reservations) -> Result<Bytes, Errno> {
-        postcard::to_extend(&(self, reserved), vec![VERSION]).map(Bytes::from).map_err(|_| Errno::EIO)
+    /// Appends the reserved and the damaged ranges of a file. Older releases ignore what follows the content.
+    fn encode_with(&self, reserved: &Reservations, damage: &[Damage]) -> Result<Bytes, Errno> {
+        let encoded = match damage {
+            [] => postcard::to_extend(&(self, reserved), vec![VERSION]),
+            _ => postcard::to_extend(&(self, reserved, damage), vec![VERSION]),
+        };
+        encoded.map(Bytes::from).map_err(|_| Errno::EIO)
     }
 
     fn decode(bytes: &[u8]) -> Result<Content, Errno> {
-        Content::decode_with(bytes).map(|(content, _)| content)
+        Content::decode_with(bytes).map(|(content, ..)| content)
     }
 
-    fn decode_with(bytes: &[u8]) -> Result<(Content, Option<Reservations>), Errno> {
-        let Some((&VERSION, bytes)) = bytes.split_first() else { return Err(Errno::EPROTO) };
-        let (content, rest) = postcard::take_from_bytes(bytes).map_err(|_| Errno::EPROTO)?;
-        let reserved = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose();
-        Ok((content, reserved.map_err(|_| Errno::EPROTO)?))
+    fn decode_with(bytes: &[u8]) -> Result<(Content, Option<Reservations>, Vec<Damage>), Errno> {
+        let Some((&VERSION, mut rest)) = bytes.split_first() else { return Err(Errno::EPROTO) };
+        let content = take_field(&mut rest)?.ok_or(Errno::EPROTO)?;
+        Ok((content, take_field(&mut rest)?, take_field(&mut rest)?.unwrap_or_default()))
     }
+}
+
+/// Decodes the next field of a payload, unless it ends here.
+fn take_field<T: serde::de::DeserializeOwned>(bytes: &mut &[u8]) -> Result<Option<T>, Errno> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let (field, rest) = postcard::take_from_bytes(bytes).map_err(|_| Errno::EPROTO)?;
+    *bytes = rest;
+    Ok(Some(field))
 }
 
 /// Ranges of a file that fallocate(2) has reserved.
@@ -102,17 +118,22 @@ pub fn read_key(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(
     let content = match key {
         Key::Entry { parent, name } => Content::Entry(entry::read_entry(store, parent, name)?),
         Key::Object { gfid } | Key::Touch { gfid } => {
-            let content = Content::Object(Box::new(object::read_object_content(store, gfid)?));
+            let mut content = object::read_object_content(store, gfid)?;
+            if let Some(object) = &mut content.object {
+                object.size = store.checksums.size_of(gfid, object.size);
+            }
+            let content = Content::Object(Box::new(content));
             // Nothing else would tell a replica that an empty file has something to heal.
             if let Some(reserved) = reservations_if_empty(store, gfid, &content)? {
-                return Ok((key.clone(), content.encode_with(&reserved)?));
+                return Ok((key.clone(), content.encode_with(&reserved, &[])?));
             }
             content
         }
         Key::Data { gfid, start, end } => {
             let (reserved, state) = data::read_piece(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
             let piece = Key::Data { gfid: *gfid, start: *start, end: reserved.end };
-            return Ok((piece, Content::Data(state).encode_with(&reserved.ranges)?));
+            let damage = damage::find(store, gfid, *start..reserved.end)?;
+            return Ok((piece, Content::Data(state).encode_with(&reserved.ranges, &damage)?));
         }
     };
     Ok((key.clone(), content.encode()?))
@@ -170,21 +191,23 @@ pub fn lacks_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
 
 /// Whether a content is that of a file with a size or with reserved space, of which not one byte is here.
 pub fn lacks_data(store: &mut PosixStore, gfid: &Gfid, content: &[u8]) -> bool {
-    let Ok((Content::Object(content), reserved)) = Content::decode_with(content) else { return false };
+    let Ok((Content::Object(content), reserved, _)) = Content::decode_with(content) else { return false };
     content.object.is_some_and(|object| object.size > 0 || reserved.is_some())
         && !matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
 }
 
 /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.
 pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<(), Errno> {
-    let (content, reserved) = Content::decode_with(content)?;
+    let (content, reserved, damage) = Content::decode_with(content)?;
     match (key, content) {
         (Key::Entry { parent, name }, Content::Entry(state)) => entry::take_entry(store, parent, name, &state),
         (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => {
             object::take_object(store, gfid, &content)
         }
-        (Key::Data { gfid, start, end }, Content::Data(state)) => {
-            data::take_data(store, gfid, (*start, *end), state.as_ref(), reserved.as_deref())
+        (Key::Data { gfid, start, end }, Content::Data(mut state)) => {
+            let damaged = state.as_mut().map(|state| damage::salvage(store, (gfid, *start..*end), state, damage));
+            data::take_data(store, gfid, (*start, *end), state.as_ref(), reserved.as_deref())?;
+            damaged.into_iter().flatten().try_for_each(|range| store.checksums.mark_damaged(gfid, range))
         }
         _ => Err(Errno::EPROTO),
     }

@@ -4,11 +4,12 @@ use super::{GONE_XATTR, KEPT_CAPABILITY, PosixStore, aside, place};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::WritableFile as _;
 use crate::brick::store::fs::{self, File, Stat};
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;
 use crate::brick::store::posix::tx_records::TxState;
-use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path};
+use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path, tracked};
 use crate::brick::store::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -227,7 +228,8 @@ fn put_file(store: &mut PosixStore, meta: &Meta, state: &ObjectState, is_here: b
             fs::symlinkat(&store.handles, path.as_str(), &state.target[..]).map_err(errno)?;
         } else {
             let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            fs::openat(&store.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno)?;
+            let create = || fs::openat(&store.handles, path.as_str(), flags, Mode::RUSR | Mode::WUSR).map_err(errno);
+            store.checksums.create(gfid, create)?;
         }
         write_record(store, &proc_path(&store.handles, path.as_bytes()), meta)?;
     }
@@ -280,8 +282,9 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
         let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));
         fs::lchown(path, Some(uid), Some(gid)).map_err(errno)?;
     }
-    if meta.kind == Kind::File && before.st_size as u64 != state.size {
-        fs::ftruncate(&*store.file(gfid)?, state.size).map_err(errno)?;
+    let size = before.st_size as u64;
+    if meta.kind == Kind::File && (size != state.size || store.checksums.size_of(gfid, size) != size) {
+        tracked::open(store, gfid)?.truncate(state.size)?;
     }
     unless(fs::lremovexattr(path, KEPT_CAPABILITY), Sys::NODATA)?;
     let mut here = read_xattrs(path)?;
@@ -331,6 +334,7 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     store.metas.pop(gfid);
     let dir = if is_orphan { &store.orphans } else { &store.handles };
     unless(unlink_last(dir, &name), Sys::NOENT)?;
+    store.checksums.note_deleted(gfid);
     store.orphaned.remove(gfid);
     Ok(())
 }

@@ -232,6 +232,7 @@ pub(super) fn take_out_physical(store: &mut PosixStore, dir: &File, name: &[u8])
     {
         store.make_bucket(&meta.gfid)?;
         fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid)).map_err(errno)?;
+        store.checksums.revisit(&meta.gfid);
     }
     store.seen.clear();
     unless(fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)

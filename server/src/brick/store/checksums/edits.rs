@@ -1,0 +1,240 @@
+//! Keeps the checksums up to date while files change.
+//!
+//! Whole pieces are hashed from the writer's buffer. A piece that keeps some of its old bytes is verified before the change
+//! and hashed after it, so a small write never gives rotten bytes a valid checksum.
+
+use super::ledger::{Ledger, Verdict, hash_piece};
+use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_at, sum_of};
+use super::{Checksums, Mode, verify};
+use crate::brick::store::feed::Edit;
+use crate::brick::store::files::DataFile as _;
+use crate::brick::store::fs::{self, File};
+use crate::brick::store::posix::errno;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use std::ops::Range;
+
+/// An edit that the ledger has been prepared for.
+struct Prepared {
+    pieces: Range<u64>,
+    /// The first and the last of them, if they keep old bytes.
+    edges: Vec<(u64, Verdict)>,
+    new_size: u64,
+}
+
+impl Checksums {
+    /// Runs `perform`, which makes this edit, or any part of it if it fails.
+    pub(in crate::brick::store) fn edit<E: From<Errno>>(
+        &self,
+        gfid: &Gfid,
+        file: &File,
+        edit: Edit<'_>,
+        perform: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut slot = self.lock();
+        let prepared = slot.before_change(|ledger| prepare(ledger, gfid, file, edit))?.flatten();
+        let result = perform();
+        if let Some(prepared) = prepared {
+            // The row is loaded, so a transient error can only delay the saving of marks.
+            let finished = slot.run(|ledger| match result {
+                Ok(()) => finish(ledger, gfid, file, edit, &prepared),
+                Err(_) => give_up(ledger, gfid, file, &prepared),
+            });
+            finished.ok();
+        }
+        result
+    }
+
+    /// Runs a change that is costly to describe, unless there is a ledger that needs the description.
+    pub(in crate::brick::store) fn if_off<T>(&self, change: impl FnOnce() -> T) -> Option<T> {
+        let slot = self.lock();
+        matches!(slot.mode, Mode::Off).then(change)
+    }
+
+    /// Runs `create`, which makes a new file with this gfid.
+    pub(in crate::brick::store) fn create<T>(
+        &self,
+        gfid: &Gfid,
+        create: impl FnOnce() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        let mut slot = self.lock();
+        slot.before_change(|ledger| ledger.remove(gfid).and_then(|()| ledger.announce_new(gfid)))?;
+        create()
+    }
+
+    /// A file was deleted.
+    pub(in crate::brick::store) fn note_deleted(&self, gfid: &Gfid) {
+        if self.run(|ledger| ledger.remove(gfid)).is_err() {
+            self.revisit(gfid);
+        }
+    }
+
+    /// Has the background work compare a file with its row.
+    pub(in crate::brick::store) fn revisit(&self, gfid: &Gfid) {
+        self.with(|ledger| ledger.backlog.revisit(*gfid));
+    }
+
+    /// See `WritableStore::repair_data`.
+    pub(in crate::brick::store) fn repair(
+        &self,
+        gfid: &Gfid,
+        file: &File,
+        range: Range<u64>,
+        data: &[u8],
+    ) -> Result<u64, Errno> {
+        if !range.start.is_multiple_of(PIECE_BYTES) {
+            return Err(Errno::EINVAL);
+        }
+        let (mut slot, pieces) = (self.lock(), pieces_of(&range));
+        let Some((size, actual)) = slot.run(|ledger| verify::check_size(ledger, gfid, file))?.flatten() else {
+            return Ok(0);
+        };
+        let end = size.div_ceil(PIECE_BYTES);
+        let marked = |ledger: &mut Ledger| {
+            Ok([pieces.start..pieces.end.min(end), end..ALL.end].map(|it| ledger.marked(gfid, it)))
+        };
+        let [marked, mut repaired] = slot.run(marked)?.unwrap_or_default();
+        if size != actual {
+            fs::ftruncate(file, size).map_err(errno)?;
+        }
+        for piece in marked.within(ALL).flatten() {
+            let (start, length) = ((piece - pieces.start) as usize * PIECE, length_in(&only(piece), size) as usize);
+            let Some(good) = data.get(start..start + length) else { break };
+            slot.before_change(|ledger| expect(ledger, gfid, piece, sum_of(good)))?;
+            // A hole stays one.
+            if good.iter().any(|byte| *byte != 0) || hash_piece(file, piece, size) != sum_of(good) {
+                file.write_all_at(good, piece * PIECE_BYTES)?;
+            }
+            repaired.insert(only(piece));
+        }
+        let count = repaired.all().iter().map(|pieces| pieces.end - pieces.start).sum();
+        slot.run(|ledger| {
+            ledger.repaired_pieces += count;
+            ledger.unmark_rewritten(gfid, &repaired)
+        })?;
+        Ok(count)
+    }
+
+    /// Declares a range damaged although it matches its checksums, because it was copied from damaged data.
+    pub fn mark_damaged(&self, gfid: &Gfid, range: Range<u64>) -> Result<(), Errno> {
+        // A heal can reach a new brick before its first upkeep.
+        self.turn_on()?;
+        let Some(file) = self.open(gfid)? else { return Ok(()) };
+        let marked = self.run(|ledger| {
+            let size = ledger.size_for_reader(gfid, &file)?.unwrap_or(0);
+            let pieces = pieces_of(&(range.start..range.end.min(size)));
+            if pieces.is_empty() {
+                return Ok(());
+            }
+            ledger.announce(gfid, pieces.clone())?;
+            ledger.mark(gfid, pieces.clone());
+            match ledger.header.state.marks.count(gfid, pieces.clone()) == pieces.end - pieces.start {
+                true => ledger.rows.update(gfid, |row| row.forget(pieces))?,
+                false => pieces.into_iter().try_for_each(|piece| expect(ledger, gfid, piece, POISON))?,
+            }
+            ledger.header.save()
+        });
+        marked.map(drop)
+    }
+
+    /// Takes the present size of a file and the content of its marked pieces as right.
+    pub fn accept(&self, gfid: &Gfid) -> Result<(), Errno> {
+        let Some(file) = self.open(gfid)? else { return Ok(()) };
+        let accepted = self.run(|ledger| {
+            let Some((size, actual)) = verify::check_size(ledger, gfid, &file)? else { return Ok(()) };
+            let mut marked = ledger.marked(gfid, ALL);
+            if size != actual {
+                marked.insert(size.min(actual) / PIECE_BYTES..ALL.end);
+            }
+            for pieces in marked.all() {
+                ledger.announce(gfid, pieces.clone())?;
+                ledger.rows.update(gfid, |row| row.forget(pieces.clone()))?;
+            }
+            ledger.unmark_rewritten(gfid, &marked)?;
+            ledger.size_for_reader(gfid, &file).map(drop)
+        });
+        accepted.map(drop)
+    }
+}
+
+/// Replaces a piece's checksum. A repair that restores the checksummed content needs no intent.
+fn expect(ledger: &mut Ledger, gfid: &Gfid, piece: u64, sum: Sum) -> Result<(), Errno> {
+    if ledger.expected(gfid, &only(piece))? == [sum] {
+        return Ok(());
+    }
+    ledger.announce(gfid, only(piece))?;
+    ledger.sums.make_room()?;
+    ledger.rows.update(gfid, |row| ledger.sums.set(gfid, row, piece, &[sum]))
+}
+
+/// `None` if the edit changes no byte.
+fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Result<Option<Prepared>, Errno> {
+    ledger.activate()?;
+    ledger.sums.make_room()?;
+    if ledger.known_size(gfid, || file.size().unwrap_or(u64::MAX))?.is_none() {
+        ledger.adopt_size(gfid, file, file.size()?)?;
+    }
+    let (size, stored_size) = ledger.rows.get(gfid)?.map_or((0, 0), |row| (row.size, row.stored_size));
+    let changed = edit.changed(size);
+    if changed.is_empty() {
+        return Ok(None);
+    }
+    let (pieces, mut edges) = (pieces_of(&changed), Vec::new());
+    for border in [Some(changed.start), Some(changed.end).filter(|end| *end < size)].into_iter().flatten() {
+        let piece = border / PIECE_BYTES;
+        if !border.is_multiple_of(PIECE_BYTES) && edges.iter().all(|(other, _)| *other != piece) {
+            edges.push((piece, ledger.check_piece(gfid, file, piece, size)?));
+        }
+    }
+    if changed.start < stored_size {
+        ledger.announce(gfid, pieces.clone())?;
+    }
+    Ok(Some(Prepared { pieces, edges, new_size: edit.size_after(size) }))
+}
+
+/// The checksums of the pieces that a write touches, with zeros around the data.
+fn written_sums(offset: u64, data: &[u8]) -> Vec<Sum> {
+    let skipped = (offset % PIECE_BYTES) as usize;
+    let (first, rest) = data.split_at(((PIECE - skipped) % PIECE).min(data.len()));
+    (skipped > 0).then(|| sum_at(skipped, first)).into_iter().chain(rest.chunks(PIECE).map(sum_of)).collect()
+}
+
+fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepared: &Prepared) -> Result<(), Errno> {
+    let Prepared { pieces, edges, new_size } = prepared;
+    let (mut rewritten, sums) = (ledger.marked(gfid, pieces.clone()), &mut ledger.sums);
+    ledger.rows.update(gfid, |row| {
+        row.size = *new_size;
+        match edit {
+            Edit::Write(offset, data) => {
+                sums.clear(gfid, row, pieces.start..offset / PIECE_BYTES);
+                sums.set(gfid, row, offset / PIECE_BYTES, &written_sums(offset, data));
+            }
+            Edit::Allocate(..) | Edit::Resize(_) => sums.clear(gfid, row, pieces.clone()),
+        }
+        for &(piece, verdict) in edges {
+            let sum = match verdict {
+                Verdict::Good => hash_piece(file, piece, *new_size),
+                Verdict::Damaged => POISON,
+                Verdict::Unknown => UNKNOWN,
+            };
+            match sum {
+                UNKNOWN => row.unknown.insert(only(piece)),
+                _ => sums.set(gfid, row, piece, &[sum]),
+            }
+            if verdict == Verdict::Damaged {
+                rewritten.remove(only(piece));
+            }
+        }
+        row.limit_unknown();
+    })?;
+    ledger.unmark_rewritten(gfid, &rewritten)
+}
+
+/// After a failed edit, its pieces may have the old content, the new one or a mixture.
+fn give_up(ledger: &mut Ledger, gfid: &Gfid, file: &File, prepared: &Prepared) -> Result<(), Errno> {
+    ledger.rows.update(gfid, |row| match prepared.new_size == row.size {
+        true => row.forget(prepared.pieces.clone()),
+        false => row.forget(prepared.pieces.start..ALL.end),
+    })?;
+    ledger.size_for_reader(gfid, file).map(drop)
+}

@@ -1,0 +1,49 @@
+//! A bounded set of pieces of several files.
+
+use super::pieces::{ALL, Ranges};
+use brickfs_common::ids::Gfid;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Further damage gets no mark. Reads of it still fail, because its checksums do not match.
+const RANGES_MAX: usize = 4096;
+
+/// The marked pieces, by gfid.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Marks(BTreeMap<[u8; 16], Ranges>);
+
+impl Marks {
+    pub fn files(&self) -> impl Iterator<Item = Gfid> {
+        self.0.keys().copied().map(Gfid)
+    }
+
+    pub fn within(&self, gfid: &Gfid, pieces: Range<u64>) -> Vec<Range<u64>> {
+        self.0.get(&gfid.0).map(|marked| marked.within(pieces).collect()).unwrap_or_default()
+    }
+
+    pub fn count(&self, gfid: &Gfid, pieces: Range<u64>) -> u64 {
+        self.within(gfid, pieces).iter().map(|marked| marked.end - marked.start).sum()
+    }
+
+    /// Returns the number of new marks.
+    pub fn insert(&mut self, gfid: &Gfid, pieces: Range<u64>) -> u64 {
+        if pieces.is_empty() || self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX {
+            return 0;
+        }
+        let before = self.count(gfid, ALL);
+        self.0.entry(gfid.0).or_default().insert(pieces);
+        self.count(gfid, ALL) - before
+    }
+
+    /// Returns whether any of the pieces was marked.
+    pub fn remove(&mut self, gfid: &Gfid, pieces: Range<u64>) -> bool {
+        let Some(marked) = self.0.get_mut(&gfid.0) else { return false };
+        let was_marked = marked.within(pieces.clone()).next().is_some();
+        marked.remove(pieces);
+        if marked.is_empty() {
+            self.0.remove(&gfid.0);
+        }
+        was_marked
+    }
+}

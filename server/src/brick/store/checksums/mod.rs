@@ -1,0 +1,274 @@
+//! The checksums of a brick's file data, and the *ledger* that stores them. `docs/internals/checksums.md` has the design.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
+//! | `upkeep`, `backlog` | checkpoints, the walk after a crash, and hashing in the background |
+//! | `ledger` | the open ledger and its recovery |
+//! | `rows`, `sums`, `header`, `journal` | its four kinds of files |
+//!
+//! The order of locks is: the shard's, `Shared::upkeep`, `Shared::slot`.
+
+mod backlog;
+mod directory;
+mod edits;
+mod header;
+mod journal;
+mod ledger;
+mod marks;
+mod objects;
+mod pieces;
+mod rows;
+mod sums;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+mod verify;
+
+use crate::brick::store::fs::{self, File};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use header::Header;
+use ledger::Ledger;
+use pieces::{ALL, bytes_of, only, pieces_of};
+pub use pieces::{PIECE_BYTES, Sum, sum_of};
+use rustix::fs::{AtFlags, OFlags};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub use upkeep::Checkpoint;
+pub use verify::{Scrubbed, Source};
+
+/// The error for data that does not match its checksums. Unlike EIO, it does not mean that the disk has failed.
+pub const DAMAGED: Errno = Errno(libc::EILSEQ);
+
+/// The state of a brick's checksums.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Status {
+    /// The brick has a ledger.
+    pub is_on: bool,
+    /// The figures do not include all files yet.
+    pub is_rebuilding: bool,
+    /// Why the ledger cannot be used or saved.
+    pub problem: Option<String>,
+    /// The files that have had data.
+    pub files: u64,
+    /// The sum of their sizes.
+    pub data_bytes: u64,
+    /// The part of it that has checksums.
+    pub covered_bytes: u64,
+    /// The pieces that were found damaged since the ledger was opened.
+    pub found_pieces: u64,
+    /// The pieces that were repaired in that time.
+    pub repaired_pieces: u64,
+}
+
+/// A handle of one brick's checksums. It works without the shard's lock. Ranges are in bytes.
+#[derive(Clone)]
+pub struct Checksums(Arc<Shared>);
+
+struct Shared {
+    dot: Arc<File>,
+    /// Held for a round of upkeep.
+    upkeep: Mutex<()>,
+    /// Also held while file data changes, so its holder sees data and checksums agree.
+    slot: Mutex<Slot>,
+}
+
+/// ```text
+/// Off ── created ─▶ On ── turned off, or failed ─▶ Revoking ── the stamp is gone ─▶ Off        any ─▶ Closed
+/// ```
+enum Mode {
+    Off,
+    On(Box<Ledger>),
+    /// The disk may have a valid ledger that nobody maintains, so no data may change.
+    Revoking,
+    /// The store is gone, and another may have opened the brick.
+    Closed,
+}
+
+/// The place of a ledger, which decides what its failures mean.
+struct Slot {
+    brick: PathBuf,
+    dot: Arc<File>,
+    mode: Mode,
+    problem: Option<String>,
+}
+
+impl Slot {
+    /// Works on the ledger; `None` if there is none. A ledger that fails is given up, and only a transient error is returned.
+    fn run<T>(&mut self, work: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<Option<T>, Errno> {
+        let Mode::On(ledger) = &mut self.mode else { return Ok(None) };
+        match work(ledger) {
+            Err(error) if !directory::is_transient(error) => {
+                self.give_up(error);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    /// The same, but it also fails if data must not change.
+    fn before_change<T>(&mut self, work: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<Option<T>, Errno> {
+        let result = self.run(work)?;
+        if matches!(self.mode, Mode::Revoking) {
+            self.revoke()?;
+        }
+        Ok(result)
+    }
+
+    fn revoke(&mut self) -> Result<(), Errno> {
+        match self.mode {
+            Mode::Off => Ok(()),
+            Mode::Closed => Err(Errno::ESTALE),
+            Mode::On(_) | Mode::Revoking => {
+                self.mode = Mode::Revoking;
+                header::revoke(&self.dot).map(|()| self.mode = Mode::Off)
+            }
+        }
+    }
+
+    fn give_up(&mut self, error: Errno) {
+        if matches!(self.mode, Mode::On(_)) {
+            self.mode = Mode::Revoking;
+            self.note_problem("has failed and will be rebuilt", error);
+        }
+    }
+
+    fn note_problem(&mut self, what: &str, error: Errno) {
+        let problem = format!("the checksum ledger {what}: {}", std::io::Error::from_raw_os_error(error.0));
+        if self.problem.is_none() && !matches!(self.mode, Mode::Closed) {
+            tracing::warn!(brick = %self.brick.display(), "{problem}");
+        }
+        self.problem = Some(problem);
+    }
+}
+
+/// The store's own handle. Dropping it detaches all others from the brick.
+pub(super) struct Owner(Checksums);
+
+impl Owner {
+    /// `dot` is the brick's `.brickfs`. Call `load` next.
+    pub fn new(brick: &Path, dot: Arc<File>) -> Owner {
+        let slot = Mutex::new(Slot { brick: brick.to_owned(), dot: dot.clone(), mode: Mode::Revoking, problem: None });
+        Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), slot })))
+    }
+
+    /// Opens the brick's ledger, if it has one.
+    pub fn load(&self, lost_power: bool) {
+        let Slot { brick, dot, mode, .. } = &mut *self.lock();
+        match Header::read(dot).and_then(|header| Ledger::open(header, lost_power).ok()) {
+            Some(ledger) => *mode = Mode::On(Box::new(ledger)),
+            None if header::has_stamp(dot) || fs::statat(dot, directory::LEDGER, AtFlags::empty()).is_ok() => {
+                tracing::warn!(brick = %brick.display(), "discarding an incomplete, damaged or outdated checksum ledger");
+            }
+            None => *mode = Mode::Off,
+        }
+    }
+}
+
+impl std::ops::Deref for Owner {
+    type Target = Checksums;
+
+    fn deref(&self) -> &Checksums {
+        &self.0
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.lock().mode = Mode::Closed;
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Checksums {
+    fn lock(&self) -> MutexGuard<'_, Slot> {
+        lock(&self.0.slot)
+    }
+
+    fn run<T>(&self, work: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<Option<T>, Errno> {
+        self.lock().run(work)
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
+        self.run(|ledger| Ok(work(ledger))).ok()?
+    }
+
+    /// Opens a file, unless there is no ledger to compare it with.
+    fn open(&self, gfid: &Gfid) -> Result<Option<File>, Errno> {
+        if self.is_on() { objects::open(&self.0.dot, gfid, OFlags::empty()) } else { Ok(None) }
+    }
+
+    /// Whether the brick has a ledger.
+    pub fn is_on(&self) -> bool {
+        matches!(self.lock().mode, Mode::On(_))
+    }
+
+    /// The present state.
+    pub fn status(&self) -> Status {
+        let slot = self.lock();
+        let problem = slot.problem.clone();
+        let Mode::On(ledger) = &slot.mode else { return Status { problem, ..Status::default() } };
+        let totals = ledger.rows.totals();
+        Status {
+            is_on: true,
+            is_rebuilding: !ledger.backlog.is_complete(),
+            problem,
+            files: totals.files,
+            data_bytes: totals.bytes,
+            covered_bytes: totals.bytes.saturating_sub(totals.unknown_bytes),
+            found_pieces: ledger.found_pieces,
+            repaired_pieces: ledger.repaired_pieces,
+        }
+    }
+
+    /// `Status::repaired_pieces`, without the cost of the other figures.
+    pub fn repaired_pieces(&self) -> u64 {
+        self.with(|ledger| ledger.repaired_pieces).unwrap_or(0)
+    }
+
+    /// The ranges that are marked as damaged or unreadable, in ascending order.
+    pub fn damaged(&self) -> Vec<(Gfid, Range<u64>)> {
+        let mut all = Vec::new();
+        self.with(|ledger| {
+            for gfid in BTreeSet::from_iter(ledger.header.state.marks.files().chain(ledger.unreadable.files())) {
+                all.extend(ledger.marked(&gfid, ALL).all().iter().map(|pieces| (gfid, bytes_of(pieces))));
+            }
+        });
+        all
+    }
+
+    /// Whether any part of a range is marked.
+    pub fn is_damaged(&self, gfid: &Gfid, range: Range<u64>) -> bool {
+        self.with(|ledger| !ledger.marked(gfid, pieces_of(&range)).is_empty()) == Some(true)
+    }
+
+    /// Whether all of a range has checksums.
+    pub fn covers(&self, gfid: &Gfid, range: Range<u64>) -> bool {
+        let covers = |row: &rows::Row| row.unknown.within(pieces_of(&range)).next().is_none();
+        self.run(|ledger| Ok(ledger.rows.get(gfid)?.is_some_and(covers))) == Ok(Some(true))
+    }
+
+    /// The size that a file should have, if the ledger knows it.
+    pub fn expected_size(&self, gfid: &Gfid) -> Option<u64> {
+        let file = self.open(gfid).ok()??;
+        self.run(|ledger| ledger.size_for_reader(gfid, &file)).ok()??
+    }
+
+    /// The size to report for a file of this `actual` size. If a file that was truncated on the brick looked short, nobody
+    /// would read the missing part and notice the damage.
+    pub(super) fn size_of(&self, gfid: &Gfid, actual: u64) -> u64 {
+        self.run(|ledger| ledger.known_size(gfid, || actual)).ok().flatten().flatten().unwrap_or(actual)
+    }
+
+    /// The stored checksum of the piece at an offset. If it is not known, the result matches no data.
+    pub fn stored_sum(&self, gfid: &Gfid, offset: u64) -> Sum {
+        let sums = self.run(|ledger| ledger.expected(gfid, &only(offset / PIECE_BYTES)));
+        sums.ok().flatten().map_or(pieces::UNKNOWN, |sums| sums[0])
+    }
+}

@@ -1,0 +1,166 @@
+//! The periodic work on a ledger: creating and deleting it, its backlog, and checkpoints. All of it waits for the disk.
+//!
+//! ```text
+//! checkpoint: encode the changed tables ─▶ write them and the changed pages ─▶ flush the file system
+//!             ─▶ rename the tables into place ─▶ sync the directory ─▶ retire intents
+//! ```
+//!
+//! The flush precedes the renames, so a stored row never describes data that a power loss can still take.
+
+use super::directory::{Directory, LEDGER, is_transient};
+use super::ledger::{Ledger, UNFINISHED};
+use super::rows::{CACHE_BYTES, Encoded, table_name};
+use super::{Checksums, Mode, backlog, lock};
+use crate::brick::store::files::Flush;
+use crate::brick::store::fs;
+use crate::brick::store::posix::errno;
+use brickfs_common::errno::Errno;
+use rustix::fs::AtFlags;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An unused intent outlasts so many periodic checkpoints, so a file that is overwritten regularly needs no further sync.
+const INTENT_PERIODS: u64 = 3;
+/// A ledger that cannot store so many bytes of changed rows is given up.
+const DIRTY_BYTES_MAX: u64 = 3 * CACHE_BYTES;
+
+/// Whether a round of upkeep ends with a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Checkpoint {
+    /// Only if the changed rows take much memory.
+    IfLarge,
+    /// Yes.
+    Periodic,
+    /// Yes, and no crash can drop the checksums that exist now.
+    Complete,
+}
+
+impl Checkpoint {
+    /// The checkpoint of a round, if one is due `every` so many rounds.
+    pub fn in_round(round: u64, every: u64) -> Checkpoint {
+        if round.is_multiple_of(every) { Checkpoint::Periodic } else { Checkpoint::IfLarge }
+    }
+}
+
+impl Checksums {
+    /// Creates the ledger if there is none, works on its backlog for up to `budget`, and takes a checkpoint. `flush`
+    /// flushes the brick. Failures show in `status`.
+    pub fn keep_up(&self, budget: Duration, checkpoint: Checkpoint, flush: Flush) {
+        let _turn = lock(&self.0.upkeep);
+        match self.step(|ledger| ledger.activate().and_then(|()| ledger.header.write_changes())) {
+            Err(error) if error != Errno::ENOSPC && !is_transient(error) => self.lock().give_up(error),
+            _ => {}
+        }
+        let has_problem = self.lock().problem.is_some();
+        if has_problem && checkpoint == Checkpoint::IfLarge {
+            return;
+        }
+        if !self.is_on()
+            && let Err(error) = self.create_ledger()
+        {
+            return self.lock().note_problem("cannot be created", error);
+        }
+        let dirty_memory = || self.with(|ledger| ledger.rows.dirty_memory()).unwrap_or(0);
+        if dirty_memory() < CACHE_BYTES {
+            backlog::work(self, Instant::now() + budget);
+        }
+        if checkpoint == Checkpoint::IfLarge && dirty_memory() < CACHE_BYTES {
+            return;
+        }
+        match self.checkpoint(checkpoint, flush) {
+            Ok(()) => self.lock().problem = None,
+            Err(error) if dirty_memory() > DIRTY_BYTES_MAX => self.lock().give_up(error),
+            Err(error) => self.lock().note_problem("cannot be saved", error),
+        }
+    }
+
+    /// Creates the ledger, if there is none.
+    pub(super) fn turn_on(&self) -> Result<(), Errno> {
+        if self.is_on() {
+            return Ok(());
+        }
+        let _turn = lock(&self.0.upkeep);
+        if self.is_on() { Ok(()) } else { self.create_ledger() }
+    }
+
+    /// Deletes the ledger, if there is one.
+    pub fn turn_off(&self) {
+        let _turn = lock(&self.0.upkeep);
+        match self.delete_ledger() {
+            Ok(()) => self.lock().problem = None,
+            Err(error) => self.lock().note_problem("cannot be deleted", error),
+        }
+    }
+
+    /// Stores everything before the brick is closed.
+    pub(in crate::brick::store) fn shut_down(&self, flush: Flush) {
+        let _turn = lock(&self.0.upkeep);
+        if self.checkpoint(Checkpoint::Complete, flush).is_ok() {
+            self.run(Ledger::deactivate).ok();
+        }
+    }
+
+    fn delete_ledger(&self) -> Result<(), Errno> {
+        self.lock().revoke()?;
+        match fs::unlinkat(&self.0.dot, LEDGER, AtFlags::empty()).map_err(errno) {
+            Ok(()) | Err(Errno::ENOENT) => Ok(()),
+            Err(_) => fs::remove_tree(fs::proc_path(&self.0.dot, LEDGER.as_bytes())).map_err(errno),
+        }
+    }
+
+    fn create_ledger(&self) -> Result<(), Errno> {
+        self.delete_ledger()?;
+        let dot = self.0.dot.clone();
+        fs::mkdirat(&dot, LEDGER, rustix::fs::Mode::RWXU).map_err(errno)?;
+        // Files may change meanwhile, because a ledger without rows says nothing about them.
+        let ledger = Ledger::create(Directory { id: fs::random(&dot) as u64, dot })?;
+        let mut slot = self.lock();
+        if matches!(slot.mode, Mode::Off) {
+            slot.mode = Mode::On(Box::new(ledger));
+        }
+        Ok(())
+    }
+
+    /// Runs a step of a checkpoint. Its failure leaves the ledger valid.
+    fn step<T>(&self, step: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<T, Errno> {
+        self.with(step).unwrap_or(Err(Errno::ESTALE))
+    }
+
+    fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
+        let (dir, tables, pages) = self.step(|ledger| {
+            ledger.activate()?;
+            ledger.begin_period();
+            Ok((ledger.dir.clone(), ledger.rows.snapshot()?, ledger.sums.dirty_pages()))
+        })?;
+        pages.into_iter().try_for_each(|page| self.step(|ledger| ledger.sums.write_page(page)))?;
+        if !tables.is_empty() {
+            self.store_tables(&dir, &tables, flush)?;
+        }
+        let is_complete = checkpoint == Checkpoint::Complete;
+        let header = self.step(|ledger| {
+            ledger.note_checkpoint(if is_complete { 0 } else { INTENT_PERIODS })?;
+            ledger.header.write_changes()
+        })?;
+        if is_complete { Ok(header.sync_data()?) } else { Ok(()) }
+    }
+
+    fn store_tables(&self, dir: &Directory, tables: &[Encoded], flush: Flush) -> Result<(), Errno> {
+        // The brick may be closed and opened again meanwhile, so each checkpoint has its own names.
+        let attempt = fs::random(&dir.dot) as u32;
+        let unfinished = |table: &u16| format!("{table:04x}-{attempt:08x}{UNFINISHED}");
+        let store = || {
+            for (table, bytes) in tables {
+                bytes.iter().try_for_each(|bytes| dir.write(&unfinished(table), 0, bytes).map(drop))?;
+            }
+            flush()?;
+            for (table, bytes) in tables {
+                self.step(|_| match bytes {
+                    Some(_) => dir.rename(&unfinished(table), &table_name(*table)),
+                    None => dir.remove(&table_name(*table)),
+                })?;
+            }
+            dir.sync()
+        };
+        store().inspect_err(|_| tables.iter().for_each(|(table, _)| _ = dir.remove(&unfinished(table))))
+    }
+}

@@ -1,0 +1,226 @@
+//! Compares file data with its checksums.
+//!
+//! Data is read and hashed without the ledger's lock, so a concurrent write can make it differ. Whatever differs is read
+//! again under the lock, which excludes writes, and only that second reading marks a piece.
+
+use super::ledger::{Ledger, Verdict};
+use super::objects::{self, Read};
+use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
+use super::{Checksums, DAMAGED, sums};
+use crate::brick::store::files::DataFile as _;
+use crate::brick::store::fs::{self, File};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use bytes::Bytes;
+use rustix::fs::OFlags;
+use std::ops::Range;
+
+/// The pieces in one read of a scrub: 4 MiB.
+const STEP_PIECES: u64 = 1024;
+/// No file reaches this offset, and rounding a read beyond it could overflow.
+const OFFSET_MAX: u64 = 1 << 62;
+
+/// How far a call of `scrub` got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Scrubbed {
+    /// The bytes that it read.
+    pub bytes: u64,
+    /// The offset at which to continue, unless the file is finished.
+    pub next: Option<u64>,
+}
+
+/// Data for the repair of another replica.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// It is short at the end of the file.
+    pub data: Bytes,
+    /// All of it has checksums.
+    pub is_covered: bool,
+}
+
+/// A file that is being verified.
+#[derive(Clone, Copy)]
+struct Subject<'a> {
+    gfid: &'a Gfid,
+    file: &'a File,
+    read: Read,
+}
+
+impl Checksums {
+    /// Reads and verifies. `read` gets an offset and a length, and may decline.
+    pub(in crate::brick::store) fn read(
+        &self,
+        (gfid, file): (&Gfid, &File),
+        (offset, size): (u64, usize),
+        read: impl FnOnce(u64, usize) -> Result<Option<Bytes>, Errno>,
+    ) -> Result<Option<Bytes>, Errno> {
+        if size == 0 || offset >= OFFSET_MAX || !self.is_on() {
+            return read(offset, size);
+        }
+        let pieces = pieces_of(&(offset..offset + size as u64));
+        let bytes = bytes_of(&pieces);
+        let Some(data) = read(bytes.start, (bytes.end - bytes.start) as usize)? else { return Ok(None) };
+        let (data, damaged) = self.check(Subject { gfid, file, read: objects::read }, &pieces, data)?;
+        let start = ((offset - bytes.start) as usize).min(data.len());
+        if damaged.is_empty() { Ok(Some(data.slice(start..data.len().min(start + size)))) } else { Err(DAMAGED) }
+    }
+
+    /// Returns the data that was judged, which may be newer than the given, and its damaged pieces.
+    fn check(&self, subject: Subject<'_>, pieces: &Range<u64>, data: Bytes) -> Result<(Bytes, Ranges), Errno> {
+        let (Subject { gfid, file, read }, found) = (subject, sums_of(&data));
+        self.prefetch(gfid, pieces)?;
+        let mut slot = self.lock();
+        let is_suspect = slot.run(|ledger| {
+            let differs = !compare(ledger, subject, pieces, data.len(), &found)?.is_empty();
+            let is_suspect = differs || !ledger.marked(gfid, pieces.clone()).is_empty();
+            Ok(is_suspect && objects::is_current(&ledger.dir.dot, gfid, file) != Some(false))
+        })?;
+        if is_suspect != Some(true) {
+            return Ok((data, Ranges::default()));
+        }
+        let data = read(file, pieces)?;
+        let damaged = slot.run(|ledger| {
+            let damaged = compare(ledger, subject, pieces, data.len(), &sums_of(&data))?;
+            let mut recovered = ledger.marked(gfid, pieces.clone());
+            for pieces in damaged.all() {
+                ledger.mark(gfid, pieces.clone());
+                recovered.remove(pieces.clone());
+            }
+            ledger.unmark_rewritten(gfid, &recovered).map(|()| damaged)
+        })?;
+        Ok((data, damaged.ok_or(Errno::EIO)?))
+    }
+
+    /// Brings checksum pages into the page cache, so that no writer waits while a reader waits for the disk.
+    fn prefetch(&self, gfid: &Gfid, pieces: &Range<u64>) -> Result<(), Errno> {
+        if pieces.end <= sums::HEAD_PIECES {
+            return Ok(());
+        }
+        let uncached = self.run(|ledger| {
+            Ok(ledger.rows.get(gfid)?.map(|row| (ledger.dir.clone(), ledger.sums.uncached(gfid, row, pieces))))
+        })?;
+        if let Some((dir, pages)) = uncached.flatten() {
+            pages.into_iter().for_each(|page| drop(sums::read_page(&dir, page)));
+        }
+        Ok(())
+    }
+
+    /// Adds the damaged and the unreadable among some pieces to `bad`.
+    fn examine(&self, subject: Subject<'_>, pieces: &Range<u64>, bad: &mut Ranges) -> Result<(), Errno> {
+        match (subject.read)(subject.file, pieces).and_then(|data| self.check(subject, pieces, data)) {
+            Ok((_, damaged)) => damaged.within(ALL).for_each(|pieces| bad.insert(pieces)),
+            Err(error) if !error.is_of_disk() => return Err(error),
+            Err(_) if pieces.end - pieces.start > 1 => {
+                pieces.clone().try_for_each(|piece| self.examine(subject, &only(piece), bad))?;
+            }
+            Err(_) => {
+                bad.insert(pieces.clone());
+                self.run(|ledger| {
+                    if ledger.rows.get(subject.gfid)?.is_some() {
+                        ledger.found_pieces += ledger.unreadable.insert(subject.gfid, pieces.clone());
+                    }
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Examines a file's size and some of its pieces. Skips the holes that should be holes.
+    fn scan(&self, subject: Subject<'_>, pieces: Range<u64>, max_bytes: u64) -> Result<(Scrubbed, Ranges), Errno> {
+        let (Subject { gfid, file, .. }, mut done, mut bad) = (subject, Scrubbed::default(), Ranges::default());
+        let Some((size, actual)) = self.run(|ledger| check_size(ledger, gfid, file))?.flatten() else {
+            return Ok((done, bad));
+        };
+        let misfit = pieces_of(&(size.min(actual)..size.max(actual)));
+        bad.insert(misfit.start.max(pieces.start)..misfit.end.min(pieces.end));
+        let (mut at, end) = (pieces.start, pieces.end.min(size.min(actual).div_ceil(PIECE_BYTES)));
+        while at < end {
+            if done.bytes >= max_bytes {
+                done.next = Some(at * PIECE_BYTES);
+                break;
+            }
+            let expected = self.run(|ledger| {
+                let marked = ledger.marked(gfid, at..end).all().first().map_or(end, |marked| marked.start);
+                Ok(ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, at)).unwrap_or(end).min(marked))
+            })?;
+            if expected != Some(at) {
+                at = objects::next_data(file, at).unwrap_or(end).min(expected.unwrap_or(end));
+            }
+            let step = at..end.min(at + STEP_PIECES.min((max_bytes - done.bytes).div_ceil(PIECE_BYTES)));
+            if !step.is_empty() {
+                self.examine(subject, &step, &mut bad)?;
+            }
+            (at, done.bytes) = (step.end, done.bytes + length_in(&step, actual));
+        }
+        Ok((done, bad))
+    }
+
+    /// Verifies about `max_bytes` of a file from an offset on, as the disk has them, and updates its marks.
+    pub fn scrub(&self, gfid: &Gfid, from: u64, max_bytes: u64) -> Result<Scrubbed, Errno> {
+        let scrub = |flags: OFlags, read: Read| {
+            let Some(file) = objects::open(&self.0.dot, gfid, flags)? else { return Ok(Scrubbed::default()) };
+            let subject = Subject { gfid, file: &file, read };
+            let (done, bad) = self.scan(subject, from / PIECE_BYTES..ALL.end, max_bytes.max(1))?;
+            if !bad.is_empty() {
+                // A good copy in the page cache would clear the mark, and leave the disk as it is.
+                fs::drop_cache(&file).ok();
+            }
+            Ok(done)
+        };
+        match scrub(OFlags::DIRECT, objects::read_direct) {
+            Err(Errno::EINVAL) => scrub(OFlags::empty(), objects::read),
+            scrubbed => scrubbed,
+        }
+    }
+
+    /// Verifies a range through the page cache and updates its marks. Returns the damaged and unreadable ranges.
+    pub fn verify(&self, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
+        let Some(file) = self.open(gfid)? else { return Ok(Vec::new()) };
+        let (_, bad) = self.scan(Subject { gfid, file: &file, read: objects::read }, pieces_of(&range), u64::MAX)?;
+        Ok(bad.all().iter().map(bytes_of).collect())
+    }
+
+    /// Reads a range for a repair. Fails with `DAMAGED` if any of it is damaged.
+    pub fn read_source(&self, gfid: &Gfid, range: Range<u64>) -> Result<Source, Errno> {
+        let file = objects::open(&self.0.dot, gfid, OFlags::empty())?.ok_or(Errno::ESTALE)?;
+        let length = range.end.min(self.size_of(gfid, file.size()?)).saturating_sub(range.start) as usize;
+        let data = self.read((gfid, &file), (range.start, length), |at, size| file.read(at, size).map(Some))?;
+        Ok(Source { data: data.unwrap_or_default(), is_covered: self.covers(gfid, range) })
+    }
+}
+
+/// The damaged ones among some pieces, of which a read gave `length` bytes with the checksums `found`.
+fn compare(
+    ledger: &mut Ledger,
+    Subject { gfid, file, .. }: Subject<'_>,
+    pieces: &Range<u64>,
+    length: usize,
+    found: &[Sum],
+) -> Result<Ranges, Errno> {
+    let mut damaged = Ranges::default();
+    let Some(size) = ledger.size_for_reader(gfid, file)? else { return Ok(damaged) };
+    let [end, due_end] = [length as u64, length_in(pieces, size)].map(|length| pieces.start * PIECE_BYTES + length);
+    damaged.insert(pieces_of(&(end.min(due_end)..end.max(due_end))));
+    let expected = ledger.expected(gfid, &(pieces.start..due_end.div_ceil(PIECE_BYTES)))?;
+    if expected != found {
+        for (index, (piece, expected)) in pieces.clone().zip(expected).enumerate() {
+            if ledger.judge(gfid, piece, expected, found.get(index).copied().unwrap_or(ZEROS)) == Verdict::Damaged {
+                damaged.insert(only(piece));
+            }
+        }
+    }
+    Ok(damaged)
+}
+
+/// Returns a file's expected and actual sizes, and marks the pieces between them.
+pub fn check_size(ledger: &mut Ledger, gfid: &Gfid, file: &File) -> Result<Option<(u64, u64)>, Errno> {
+    let (Some(size), Ok(actual)) = (ledger.size_for_reader(gfid, file)?, file.size()) else { return Ok(None) };
+    if size != actual && objects::is_current(&ledger.dir.dot, gfid, file) != Some(true) {
+        return Ok(None);
+    }
+    ledger.mark(gfid, pieces_of(&(size.min(actual)..size.max(actual))));
+    let beyond = ledger.marked(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
+    ledger.unmark_rewritten(gfid, &beyond)?;
+    Ok(Some((size, actual)))
+}

@@ -1,0 +1,71 @@
+//! Damaged data in a heal. The heal has to finish, so the bytes are sent as they are, with a list of the damaged ranges.
+//! The receiver marks these, except for the pieces that it already has with the right content.
+
+use super::PosixStore;
+use super::data::{DataState, Extent};
+use crate::brick::store::checksums::{PIECE_BYTES, Sum, sum_of};
+use crate::brick::store::files::DataFile as _;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// So many damaged pieces of one payload are sent with their checksums.
+const SUMS_MAX: usize = 1024;
+
+/// A damaged range. A single piece comes with the checksum that it should have.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Damage {
+    range: Range<u64>,
+    sum: Option<Sum>,
+}
+
+/// Verifies a range that is about to be sent.
+pub(super) fn find(store: &PosixStore, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Damage>, Errno> {
+    let mut found = Vec::new();
+    for mut range in store.checksums.verify(gfid, range)? {
+        while !range.is_empty() && found.len() < SUMS_MAX {
+            let sum = Some(store.checksums.stored_sum(gfid, range.start));
+            found.push(Damage { range: range.start..range.start + PIECE_BYTES, sum });
+            range.start += PIECE_BYTES;
+        }
+        found.extend((!range.is_empty()).then_some(Damage { range, sum: None }));
+    }
+    Ok(found)
+}
+
+/// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the ranges
+/// that remain damaged.
+pub(super) fn salvage(
+    store: &mut PosixStore,
+    (gfid, sent): (&Gfid, Range<u64>),
+    state: &mut DataState,
+    damage: Vec<Damage>,
+) -> Vec<Range<u64>> {
+    let mut left: Vec<Range<u64>> = Vec::new();
+    for Damage { range, sum } in damage {
+        let own = store.file(gfid).and_then(|file| file.read(range.start, PIECE_BYTES as usize));
+        match (own, left.last_mut()) {
+            (Ok(own), _) if sum == Some(sum_of(&own)) => {
+                patch(state, part(&Extent { offset: range.start, bytes: own.to_vec() }, sent.clone()));
+            }
+            (_, Some(last)) if last.end == range.start => last.end = range.end,
+            _ => left.push(range),
+        }
+    }
+    left
+}
+
+/// The part of an extent that lies in a range.
+fn part(extent: &Extent, range: Range<u64>) -> Extent {
+    let index = |offset: u64| offset.saturating_sub(extent.offset).min(extent.bytes.len() as u64) as usize;
+    let bytes = extent.bytes.get(index(range.start)..index(range.end)).unwrap_or_default().to_vec();
+    Extent { offset: extent.offset.max(range.start), bytes }
+}
+
+fn patch(state: &mut DataState, new: Extent) {
+    let (start, end) = (new.offset, new.offset.saturating_add(new.bytes.len() as u64));
+    let before = state.extents.iter().map(|extent| part(extent, 0..start));
+    let after = state.extents.iter().map(|extent| part(extent, end..u64::MAX));
+    state.extents = before.chain([new]).chain(after).filter(|extent| !extent.bytes.is_empty()).collect();
+}

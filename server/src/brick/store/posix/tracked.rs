@@ -1,0 +1,127 @@
+//! An open file whose reads are verified and whose changes enter the change feed. All file data changes through it.
+
+use super::{PosixStore, errno, ranges};
+use crate::brick::store::WritableFile;
+use crate::brick::store::checksums::Checksums;
+use crate::brick::store::feed::Edit;
+use crate::brick::store::files::{Allocation, Blocks, DataFile, Reserved, ShortWrite};
+use crate::brick::store::fs::{self, File};
+use brickfs_common::attr::Timestamp;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::volume_spec::Atime;
+use bytes::Bytes;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// See the file's header.
+pub(super) struct TrackedFile {
+    gfid: Gfid,
+    file: Arc<File>,
+    checksums: Checksums,
+}
+
+pub(super) fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<TrackedFile, Errno> {
+    Ok(TrackedFile { gfid: *gfid, file: store.file(gfid)?, checksums: store.checksums.clone() })
+}
+
+/// fallocate(2).
+pub(super) fn allocate(store: &mut PosixStore, gfid: &Gfid, mode: i32, offset: u64, length: u64) -> Result<(), Errno> {
+    let edit = Edit::Allocate(Allocation::of(mode)?, offset, length);
+    open(store, gfid)?.edit(edit, |file| store.allocator.allocate(file, mode, offset, length))
+}
+
+impl TrackedFile {
+    /// Runs `perform`, which makes this edit.
+    pub fn edit<E: From<Errno>>(&self, edit: Edit<'_>, perform: impl FnOnce(&File) -> Result<(), E>) -> Result<(), E> {
+        self.checksums.edit(&self.gfid, &self.file, edit, || perform(&self.file))
+    }
+
+    /// Copies up to `length` bytes to the offset `to`, and returns how many. The source is read to verify it, but the file
+    /// system makes the copy, so that it can share the blocks.
+    pub fn copy_from(&self, (source, from): (&TrackedFile, u64), to: u64, length: u64) -> Result<u64, Errno> {
+        let copy = |length| ranges::copy_range((&source.file, from), (&self.file, to), length);
+        if let Some(copied) = self.checksums.if_off(|| copy(length)) {
+            return copied;
+        }
+        let (data, mut copied) = (source.read(from, length as usize)?, 0);
+        let result = self.edit(Edit::Write(to, &data), |_| {
+            copied = copy(data.len() as u64)?;
+            if copied == data.len() as u64 { Ok(()) } else { Err(Errno::EIO) }
+        });
+        if copied > 0 { Ok(copied) } else { result.map(|()| 0) }
+    }
+
+    fn verified(
+        &self,
+        span: (u64, usize),
+        read: impl FnOnce(&File, u64, usize) -> Result<Option<Bytes>, Errno>,
+    ) -> Result<Option<Bytes>, Errno> {
+        self.checksums.read((&self.gfid, &self.file), span, |offset, size| read(&self.file, offset, size))
+    }
+}
+
+impl DataFile for TrackedFile {
+    fn size(&self) -> Result<u64, Errno> {
+        Ok(self.checksums.size_of(&self.gfid, self.file.size()?))
+    }
+
+    fn blocks(&self, range: Range<u64>) -> Result<Blocks, Errno> {
+        self.file.blocks(range)
+    }
+
+    fn mtime(&self) -> Result<Timestamp, Errno> {
+        self.file.mtime()
+    }
+
+    fn reserved(&self, range: Range<u64>) -> Result<Reserved, Errno> {
+        self.file.reserved(range)
+    }
+
+    fn note_read(&self, policy: Atime, ctime: Timestamp) {
+        self.file.note_read(policy, ctime);
+    }
+
+    fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
+        self.verified((offset, size), File::read_cached)
+    }
+
+    fn read_unless_uncached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
+        self.verified((offset, size), File::read_unless_uncached)
+    }
+
+    fn read(&self, offset: u64, size: usize) -> Result<Bytes, Errno> {
+        Ok(self.verified((offset, size), |file, offset, size| file.read(offset, size).map(Some))?.unwrap_or_default())
+    }
+
+    fn start_writeback(&self) {
+        self.file.start_writeback();
+    }
+}
+
+impl WritableFile for TrackedFile {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), ShortWrite> {
+        self.edit(Edit::Write(offset, data), |file| {
+            let mut written = 0;
+            while written < data.len() {
+                match fs::pwrite(file, &data[written..], offset + written as u64) {
+                    Ok(0) => return Err(ShortWrite { written, error: Errno::EIO }),
+                    Ok(n) => written += n,
+                    Err(rustix::io::Errno::INTR) => {}
+                    Err(error) => return Err(ShortWrite { written, error: errno(error) }),
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn truncate(&self, size: u64) -> Result<(), Errno> {
+        self.edit(Edit::Resize(size), |file| fs::ftruncate(file, size).map_err(errno))
+    }
+
+    fn set_mtime(&self, mtime: Timestamp) -> Result<(), Errno> {
+        let mtime = rustix::fs::Timespec { tv_sec: mtime.sec, tv_nsec: i64::from(mtime.nsec) };
+        let times = rustix::fs::Timestamps { last_access: super::apply::UTIME_OMIT, last_modification: mtime };
+        fs::futimens(&self.file, &times).map_err(errno)
+    }
+}
