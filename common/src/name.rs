@@ -42,6 +42,11 @@ impl Name {
         self.0
     }
 
+    /// A copy that does not keep a larger buffer alive, such as that of a message.
+    pub fn unshared(&self) -> Name {
+        Name(Bytes::copy_from_slice(&self.0))
+    }
+
     /// Whether this is the name that no client may use in the root directory (PROTOCOL 39).
     pub fn is_reserved_in_root(&self) -> bool {
         self.as_bytes() == RESERVED_ROOT_NAME
