@@ -110,6 +110,12 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
             fs.lose_locks(objects);
         }
     });
+    let caching = Arc::downgrade(&fs);
+    volume.use_leases(move |event| {
+        if let Some(fs) = caching.upgrade() {
+            fs.handle_lease_event(&event);
+        }
+    });
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
     let session = point.mount(filesystem, &source, &plan.kernel)?;

@@ -1,9 +1,9 @@
 //! Attributes, extended attributes, link targets and space.
 
-use super::{Asked, Fs, Reply, Told, lock, losses, pages};
+use super::{Asked, Fs, Reply, Told, caching, lock, losses, pages};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
-use brickfs_common::attr::{Kind, SetAttr, StatFs};
+use brickfs_common::attr::{Attr, Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use bytes::Bytes;
@@ -29,12 +29,22 @@ impl Fs {
     /// Attributes of an inode, from memory if they still hold there; all own writes show.
     pub fn get_attr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
         let done = pages::behind_drops(self, done);
-        if !self.is_busy(ino) {
-            let known = lock(&self.tables).tell_known(ino, Instant::now());
-            if let Some((attr, ttl)) = known {
-                return done(Ok(Told { ino, attr, ttl }));
-            }
+        let nameless = lock(&self.tables).nameless(ino);
+        if let Some((attr, ttl)) = nameless {
+            return done(Ok(Told { ino, attr, ttl }));
         }
+        match self.object(ino) {
+            Err(errno) => done(Err(errno)),
+            Ok(object) => caching::consult(self, None, &Fop::GetAttr { object }, move |fs, found| match found {
+                Some((reply, asked)) if !fs.is_busy(ino) && lock(&fs.tables).is_unchanged_since(ino, asked) => {
+                    fs.tell_attr(ino, reply, asked, done);
+                }
+                _ => fs.fetch_attr(caller, ino, done),
+            }),
+        }
+    }
+
+    fn fetch_attr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
         self.behind_writes(ino, caller.pid, move |fs, waited| {
             let object = match waited.and_then(|()| fs.object(ino)) {
                 Ok(object) => object,
@@ -141,7 +151,9 @@ impl Fs {
         {
             lock(&self.copy_ups).clear(object.gfid);
         }
-        let lacks_it = lock(&self.tables).lacks_xattr(ino, name, Instant::now());
+        // The kernel asks for capabilities before each write and each change of the owner.
+        let is_new_without = |attr: &Attr| name == CAPABILITY && !attr.has_capability;
+        let lacks_it = lock(&self.tables).just_made(ino, Instant::now()).is_some_and(is_new_without);
         if lacks_it {
             return done(Err(Errno::ENODATA));
         }
@@ -187,7 +199,9 @@ impl Fs {
     ) {
         let name = Bytes::copy_from_slice(name);
         let value = value.map(|(value, flags)| (Bytes::copy_from_slice(value), flags));
-        if name != ACCESS_ACL || value.is_none() || (caller.uid == 0 && caller.gid != UNKNOWN_ID) {
+        let lacks_setgid =
+            lock(&self.tables).just_made(ino, Instant::now()).is_some_and(|attr| attr.perm & libc::S_ISGID == 0);
+        if name != ACCESS_ACL || value.is_none() || lacks_setgid || (caller.uid == 0 && caller.gid != UNKNOWN_ID) {
             return self.send_xattr(caller, ino, (name, value), done);
         }
         let fs = self.clone();
@@ -221,7 +235,10 @@ impl Fs {
         (name, value): (Bytes, Option<(Bytes, u32)>),
         done: Reply<()>,
     ) {
-        self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| {
+        // `cp -a` sets each file's mode through its ACL. Like a chmod, that can share a message with the writes. A leased
+        // file has no stripes, so all of them go to one set.
+        let follows_writes = name == ACCESS_ACL && lock(&self.tables).is_leased(ino, Instant::now());
+        let send = move |fs: &Arc<Fs>, waited: Result<(), Errno>| {
             let object = match waited.and_then(|()| fs.object(ino)) {
                 Ok(object) => object,
                 Err(errno) => return done(Err(errno)),
@@ -230,12 +247,20 @@ impl Fs {
                 Some((value, flags)) => Fop::SetXattr { object, name, value, flags },
                 None => Fop::RemoveXattr { object, name },
             };
+            // The cache can tell that there is nothing to remove.
+            if let Some((reply, _)) = caching::peek(fs, None, &fop) {
+                return done(reply.result.map(|_| ()));
+            }
             lock(&fs.tables).changed(ino);
             fs.submit(caller, fop, move |fs, reply, asked| {
                 fs.learn(reply.attr.as_ref(), asked);
                 done(reply.result.map(|_| ()));
             });
-        });
+        };
+        match follows_writes {
+            true => self.behind_writes(ino, caller.pid, send),
+            false => self.after_writes(ino, Range::ALL, caller.pid, send),
+        }
     }
 
     /// Space of the volume.
@@ -252,7 +277,7 @@ impl Fs {
     /// Asks something of an object that is answered with bytes.
     fn about(self: &Arc<Self>, caller: Caller, ino: u64, fop: impl FnOnce(ObjectRef) -> Fop, done: Reply<Bytes>) {
         match self.object(ino) {
-            Ok(object) => self.submit(caller, fop(object), move |_, reply, _| done(data_of(reply))),
+            Ok(object) => caching::request(self, None, caller, fop(object), move |_, reply, _| done(data_of(reply))),
             Err(errno) => done(Err(errno)),
         }
     }

@@ -2,8 +2,9 @@
 
 use super::dir_stream::Sources;
 use brickfs_client::volume::{Caller, Done, Volume};
-use brickfs_common::fop::Fop;
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
+use brickfs_common::leases::Lease;
 use brickfs_common::volume_spec::{Atime, ReadCheck, atime_of, read_check_of};
 use std::time::Duration;
 
@@ -54,6 +55,14 @@ pub trait Backend: Send + Sync {
     fn session_with_lease(&self) -> Option<u64>;
     /// See `Volume::lease`.
     fn lease(&self) -> Duration;
+    /// See `Volume::leases_of`.
+    fn leases_of(&self, reply: &FopReply) -> Vec<Lease>;
+    /// See `Volume::renew_term`.
+    fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>);
+    /// See `Volume::open_locally`.
+    fn open_locally(&self, object: ObjectRef);
+    /// See `Volume::close_locally`.
+    fn close_locally(&self, object: ObjectRef);
 }
 
 impl Backend for Volume {
@@ -129,5 +138,21 @@ impl Backend for Volume {
 
     fn lease(&self) -> Duration {
         Volume::lease(self)
+    }
+
+    fn leases_of(&self, reply: &FopReply) -> Vec<Lease> {
+        Volume::leases_of(self, reply)
+    }
+
+    fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>) {
+        Volume::renew_term(self, set, done);
+    }
+
+    fn open_locally(&self, object: ObjectRef) {
+        Volume::open_locally(self, object);
+    }
+
+    fn close_locally(&self, object: ObjectRef) {
+        Volume::close_locally(self, object);
     }
 }

@@ -1,18 +1,22 @@
-//! Small files that came whole with the answer to their open: the reads that follow ask nobody. This is no cache. A content is
-//! for the moment between an open and its reads; it ends with the read of its last byte, a close or another open, and
-//! all end when a change of data or a lock of this mount is answered.
+//! Reads of small files that need no request. Under a lease, their data comes from the cache.
+//!
+//! Without a lease, the data that came with an open serves only the reads that follow at once. It is dropped with the read
+//! of its last byte, a close or another open, and when a change of data or a lock of this mount is answered.
 //!
 //! Who opens a file need not read it, so the brick leaves the access time alone. Where a read would have moved it, one byte is
 //! read from the brick, which nobody waits for and which travels with the next call.
 
+use super::caching::{self, Digest};
 use super::{Asked, Fs, lock, revalidation};
 use crate::tables::versions::Version;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making, ObjectRef};
 use brickfs_common::ids::Gfid;
+use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Contents kept: one for each program that is between an open and its read.
@@ -100,9 +104,28 @@ pub(super) fn has_old_atime(attr: &Attr) -> bool {
     attr.atime.sec < now_s - DAY_S
 }
 
-/// Keeps the content that came with a reply.
+/// Whether the server has to see this read of a leased file. Its reply then brings the new access time.
+pub(super) fn takes_access(fs: &Fs, gfid: Gfid) -> bool {
+    fs.backend.atime() != Atime::Noatime && lock(&fs.tables).cache().take_access(gfid, is_access_due)
+}
+
+/// Reads a file that has no writes queued from the cache.
+pub(super) fn read_leased(fs: &Fs, caller: Caller, object: ObjectRef, (offset, size): (u64, u32)) -> Option<Bytes> {
+    let read = Fop::Read { object, offset, size, wants_descriptor: false };
+    let (reply, _) = caching::peek(fs, None, &read).filter(|_| !fs.backend.must_see_reads())?;
+    let (Ok(Answer::Data(data)), Some(attr)) = (reply.result, reply.attr) else { return None };
+    if offset.saturating_add(size.into()) >= attr.size {
+        lock(&fs.tables).cache().drop_data(object.gfid);
+    }
+    if takes_access(fs, object.gfid) {
+        lock(&fs.contents).note_access(caller.unattended(), object);
+    }
+    Some(data)
+}
+
+/// Keeps the content that came with a reply, unless the cache has it.
 pub(super) fn keep_content(fs: &Fs, caller: Caller, reply: &FopReply, asked: Asked) {
-    let (Ok(Answer::Data(data)), Some(attr)) = (&reply.result, &reply.attr) else { return };
+    let (Ok(Answer::Data(data)), Some(attr), None) = (&reply.result, &reply.attr, asked.lease) else { return };
     let (session, version) = (fs.backend.session(), revalidation::version_of(fs, reply, asked));
     let content =
         Content { data: data.clone(), attr: attr.clone(), asked, session, version, opener: caller, is_opened: false };
@@ -150,9 +173,11 @@ pub(super) fn read_content(
 }
 
 /// Lets bricks hear of the reads that move access times.
-pub(super) fn send_accesses(fs: &Fs) {
+pub(super) fn send_accesses(fs: &Arc<Fs>) {
     let accessed = std::mem::take(&mut lock(&fs.contents).accessed);
     for (caller, object) in accessed {
-        fs.backend.submit(caller, Fop::Read { object, offset: 0, size: 1, wants_descriptor: false }, Box::new(|_| ()));
+        let read = Fop::Read { object, offset: 0, size: 1, wants_descriptor: false };
+        let done = caching::digesting(fs, None, &read, Digest::WithoutData, |_, _, _| ());
+        fs.backend.submit(caller, read, done);
     }
 }

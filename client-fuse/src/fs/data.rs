@@ -2,6 +2,7 @@
 
 use super::appends::LastByte;
 use super::attrs::data_of;
+use super::caching::Digest;
 use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages, revalidation};
 use crate::local_file::LocalFile;
 use brickfs_client::volume::Caller;
@@ -52,7 +53,8 @@ impl Fs {
         };
         if !self.is_busy(ino) {
             let is_cached = file.is_ok_and(|file| !file.direct);
-            return match is_cached.then(|| contents::read_content(self, caller, object, at, Instant::now())).flatten() {
+            let fetched = || contents::read_content(self, caller, object, at, Instant::now());
+            return match is_cached.then(|| contents::read_leased(self, caller, object, at).or_else(fetched)).flatten() {
                 Some(data) => done(Ok(data)),
                 None => self.read_written(caller, object, at, done),
             };
@@ -114,13 +116,14 @@ impl Fs {
         done: Reply<Bytes>,
     ) {
         let local = self.local_file(&object);
-        if let Some(data) = local.as_ref().and_then(|local| local.read(offset, size as usize)) {
+        let usable = local.as_ref().filter(|_| !contents::takes_access(self, object.gfid));
+        if let Some(data) = usable.and_then(|local| local.read(offset, size as usize)) {
             return done(Ok(data));
         }
         let wants_descriptor = local.is_none() && lock(&self.holds).has_room_for_files();
         let fop = Fop::Read { object, offset, size, wants_descriptor };
         let lacks_lease = self.backend.is_read_without_lease();
-        self.submit(caller, fop, move |fs, mut reply, _| {
+        self.submit_as((None, Digest::WithoutData), caller, fop, move |fs, mut reply, _| {
             if lacks_lease || fs.backend.is_read_without_lease() {
                 revalidation::note_filled(fs, object, None);
             }
@@ -240,7 +243,9 @@ impl Fs {
         let Piece { ino, id, handle, object, caller, offset, data, flags } = piece;
         let changing = losses::changing(self, (ino, object), Some(handle), Some(id));
         let appended = flags.append.then(|| data.clone());
-        self.submit(caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
+        let uses_pages = !flags.append && lock(&self.files).get(handle).is_some_and(|file| file.is_cached());
+        let digest = if uses_pages { Digest::All } else { Digest::Afterwards };
+        self.submit_as((None, digest), caller, Fop::Write { object, offset, data, flags }, move |fs, reply, asked| {
             if let (Some(data), Ok(Answer::Written { count, offset })) = (appended, &reply.result) {
                 lock(&fs.appends).appended(object.gfid, LastByte::of(&data, *offset, *count));
             }
@@ -283,7 +288,6 @@ impl Fs {
             Err(_) => lock(&self.tables).changed(ino),
         }
         self.perform(actions);
-        // Decided with the write. Not before its answer, which is what makes them wait for its pages (`pages`).
         self.learn(reply.attr.as_ref().filter(|_| result.is_ok()), asked);
     }
 }

@@ -1,6 +1,8 @@
 //! Opening, closing and flushing files.
 
-use super::{Fs, Opened, Reply, Told, attr_of, contents, dir_sync, lock, losses, pages, revalidation};
+use super::{
+    Fs, Opened, Reply, Told, attr_of, caching, contents, dir_sync, local_opens, lock, losses, pages, revalidation,
+};
 use crate::tables::Asked;
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
@@ -33,17 +35,30 @@ fn is_for_reading(flags: i32) -> bool {
 }
 
 impl Fs {
-    /// Opens a file. A file that the brick counts as open already is at most checked for changes.
+    /// Opens a file: under its lease if it is only read, or else on its brick.
     pub fn open(self: &Arc<Self>, caller: Caller, ino: u64, flags: i32, done: Reply<Opened>) {
         let object = match self.object(ino) {
             Ok(object) => object,
             Err(errno) => return done(Err(errno)),
         };
+        lock(&self.tables).opens(&object.gfid);
+        lock(&self.contents).are_wanted = is_for_reading(flags);
+        if !is_for_reading(flags) {
+            return self.open_held(caller, (ino, object), flags, done);
+        }
+        caching::consult(self, None, &local_opens::plain_open(object), move |fs, found| {
+            match found.and_then(|found| local_opens::open(fs, caller, (ino, object), flags, found)) {
+                Some(opened) => done(Ok(opened)),
+                None => fs.open_held(caller, (ino, object), flags, done),
+            }
+        });
+    }
+
+    /// Opens a file so that its brick counts it as open. If it does already, the file is at most checked for changes.
+    fn open_held(self: &Arc<Self>, caller: Caller, (ino, object): (u64, ObjectRef), flags: i32, done: Reply<Opened>) {
         let truncate = flags & libc::O_TRUNC != 0;
         let is_written = !truncate && self.pages.is_written(object.gfid);
         let done = if is_written { pages::keeping_pages(self, caller, ino, done) } else { done };
-        lock(&self.tables).opens(&object.gfid);
-        lock(&self.contents).are_wanted = is_for_reading(flags);
         if !truncate && lock(&self.holds).open_again(&object.gfid) {
             let reads_pages =
                 OpenFile::new(object, flags, caller).is_cached() && flags & libc::O_ACCMODE != libc::O_WRONLY;
@@ -130,8 +145,12 @@ impl Fs {
     }
 
     pub(super) fn opened(&self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
+        self.add_descriptor(caller, object, flags, false)
+    }
+
+    pub(super) fn add_descriptor(&self, caller: Caller, object: ObjectRef, flags: i32, is_local: bool) -> Opened {
         lock(&self.contents).opened(&object.gfid, caller);
-        let file = OpenFile::new(object, flags, caller.unattended());
+        let file = OpenFile { is_local, ..OpenFile::new(object, flags, caller.unattended()) };
         if file.is_cached() {
             let heard = lock(&self.holds).heard(&object.gfid);
             if self.pages.opened(object.gfid, heard) {
@@ -284,6 +303,9 @@ impl Fs {
             }
             lock(&fs.unsynced).forget_handle(&file.object.gfid, handle);
             fs.end_locks_through(ino, handle, file.object);
+            if file.is_local {
+ local_opens::close(fs, file.object);
+ }
             fs.let_go(file.object);
         });
     }

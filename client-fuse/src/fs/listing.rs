@@ -4,7 +4,7 @@
 //! its last request. So the first pages always have attributes, and later ones only after such a request.
 
 use super::dir_stream::{DOT, DOT_DOT, DirStream, Listed, Next, PageRequest};
-use super::{Fs, TIMEOUT, lock};
+use super::{Fs, TIMEOUT, caching, lock};
 use crate::tables::Asked;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind};
@@ -164,9 +164,8 @@ impl Fs {
         plus: bool,
         caller: Caller,
     ) {
-        let (fs, asked) = (self.clone(), self.asked());
         let fop = Fop::ReadDir { directory, after: request.after, limit: request.limit, plus };
-        let done = move |reply: FopReply| {
+        let done = move |fs: &Arc<Fs>, reply: FopReply, asked: Asked| {
             let page = match reply.result {
                 Ok(Answer::Entries { entries, end }) => Ok((entries, end)),
                 Ok(_) => Err(Errno::EIO),
@@ -179,7 +178,7 @@ impl Fs {
             }
             fs.fill(&dir);
         };
-        self.backend.submit_to(request.set, caller, fop, Box::new(done));
+        caching::request(self, Some(request.set), caller, fop, done);
     }
 
     /// Adds an entry; true if it did not fit. Only an entry that fits counts as a lookup.
@@ -194,12 +193,7 @@ impl Fs {
         };
         let attr = entry.attr.as_ref().filter(is_told);
         let ino = match (filling.plus, attr) {
-            (false, None) => ino,
-            (false, Some(attr)) => {
-                let key = tables.key(parent, entry.name.as_bytes());
-                tables.keep_listed(key, attr, listed.asked);
-                ino
-            }
+            (false, _) => ino,
             (true, None) => tables.enter_bare(ObjectRef { gfid: entry.gfid, home: listed.home }),
             (true, Some(attr)) => {
                 let key = tables.key(parent, entry.name.as_bytes());

@@ -10,6 +10,7 @@
 mod appends;
 mod attrs;
 mod backend;
+mod caching;
 mod contents;
 mod copy_up;
 mod data;
@@ -19,8 +20,8 @@ mod dir_window;
 mod files;
 mod invalidations;
 mod listing;
+mod local_opens;
 mod locks;
-mod lookup_purpose;
 mod losses;
 mod moved_dirs;
 mod names;
@@ -48,8 +49,10 @@ use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
+use brickfs_common::leases::LeaseEvent;
 use brickfs_common::name::Name;
 use brickfs_common::stripes::is_partial;
+use caching::Digest;
 use contents::Contents;
 pub use data::Writing;
 use dir_sync::UnsyncedDirs;
@@ -149,7 +152,7 @@ fn attr_of(reply: FopReply) -> Result<Attr, Errno> {
 }
 
 impl Fs {
-    /// A mount of `root`, a directory of the volume. With `is_strict` nothing is answered from memory.
+    /// A mount of `root`, a directory of the volume. With `is_strict` only leases answer from memory.
     pub fn new(backend: impl Backend + 'static, root: ObjectRef, is_strict: bool) -> Arc<Fs> {
         let timeout = if is_strict { Duration::ZERO } else { TIMEOUT };
         Arc::new(Fs {
@@ -235,6 +238,16 @@ impl Fs {
         fop: Fop,
         done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
     ) {
+        self.submit_as((set, Digest::All), caller, fop, done);
+    }
+
+    fn submit_as(
+        self: &Arc<Self>,
+        (set, digest): (Option<SetId>, Digest),
+        caller: Caller,
+        fop: Fop,
+        done: impl FnOnce(&Arc<Fs>, FopReply, Asked) + Send + 'static,
+    ) {
         // Writes were put in order by their queues.
         if matches!(fop, Fop::Write { .. }) {
             contents::send_accesses(self);
@@ -248,13 +261,13 @@ impl Fs {
             let ino = tables.ino(&object.gfid);
             tables.reaches(ino, offset.saturating_add(*length));
         }
-        let (fs, asked, outdates) = (self.clone(), self.asked(), contents::outdates(&fop));
+        let outdates = contents::outdates(&fop);
         let is_change = fop.is_mutation();
         if is_change {
             lock(&self.copy_ups).observe(&fop);
             lock(&self.unflushed).begin_change(self.backend.losses_count());
         }
-        let done = Box::new(move |reply: FopReply| {
+        let done = caching::digesting(self, set, &fop, digest, move |fs, reply, asked| {
             if is_change {
                 lock(&fs.unflushed).end_change();
             }
@@ -264,12 +277,19 @@ impl Fs {
             if outdates {
                 lock(&fs.contents).forget_all(Instant::now());
             }
-            done(&fs, reply, asked);
+            done(fs, reply, asked);
         });
-        match set {
-            Some(set) => self.backend.submit_to(set, caller, fop, done),
-            None => self.backend.submit(caller, fop, done),
-        }
+        let files = local_opens::needed_for(self, &fop);
+        local_opens::open_on_servers(self, caller, files, move |fs, opened| match (opened, set) {
+            (Err(errno), _) => done(FopReply::failed(0, errno)),
+            (Ok(()), Some(set)) => fs.backend.submit_to(set, caller, fop, done),
+            (Ok(()), None) => fs.backend.submit(caller, fop, done),
+        });
+    }
+
+    /// Applies a new term or a recall. It does not wait for the kernel.
+    pub fn handle_lease_event(&self, event: &LeaseEvent) {
+        lock(&self.tables).cache().handle(event);
     }
 
     /// Sends what only waits for another call to share a message with. It came first, and goes first.
@@ -386,8 +406,12 @@ impl Fs {
     pub fn forget(&self, ino: u64, count: u64) {
         let has_shrunk = {
             let mut tables = lock(&self.tables);
-            let before = tables.capacity();
+            let (before, object) = (tables.capacity(), tables.object(ino));
             tables.forget(ino, count);
+            // The kernel is short of memory, or was told to drop its caches.
+            if let Some(object) = object.filter(|_| tables.object(ino).is_none()) {
+                tables.cache().forget(object.gfid);
+            }
             // A removal alone may take one from it; a table that shrinks has half of its room at most.
             tables.capacity() < before * 3 / 4
         };
@@ -456,7 +480,6 @@ impl Fs {
         self.mind_lease(now);
         self.moved_dirs.expire(now);
         retries::expire_pins(self, now);
-        lock(&self.tables).expire_listed(now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);
         let Some(before) = now.checked_sub(PATIENCE) else { return };
@@ -470,14 +493,14 @@ impl Fs {
 
     /// Sizes of what this mount remembers, for the log and tests.
     pub fn counts(&self) -> Vec<(&'static str, usize)> {
-        let [inodes, names, attrs, known_names, made] = lock(&self.tables).counts();
+        let [inodes, names, made] = lock(&self.tables).counts();
+        let cache_bytes = lock(&self.tables).cache().bytes();
         let (files, dirs) = (lock(&self.files).len(), lock(&self.dirs).len());
         let (open, busy) = (lock(&self.holds).len(), lock(&self.writes).busy().count());
         vec![
             ("inodes", inodes),
             ("names", names),
-            ("attrs", attrs),
-            ("known_names", known_names),
+            ("cache_bytes", cache_bytes),
             ("made", made),
             ("files", files),
             ("dirs", dirs),

@@ -3,15 +3,15 @@
 //! The object's home runs unlink, rmdir and rename, so these are sent there if it is known. After a rename, the home may
 //! differ from the set that stores the name.
 
-use super::{Fs, Reply, Told, contents, lock, lookup_purpose, retries};
-use crate::tables::{Asked, DentryKey, Outcome};
+use super::{Fs, Reply, Told, caching, contents, lock, retries};
+use crate::tables::{Asked, DentryKey};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, Making, ObjectRef, RenameFlags};
+use brickfs_common::name::Name;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// The continuation of a wait for writes. It is boxed because it is handed from one wait to the next.
 type Then = Box<dyn FnOnce(&Arc<Fs>, Result<(), Errno>) + Send>;
@@ -19,21 +19,23 @@ type Then = Box<dyn FnOnce(&Arc<Fs>, Result<(), Errno>) + Send>;
 impl Fs {
     /// Finds the object of a name.
     pub fn look_up(self: &Arc<Self>, caller: Caller, parent: u64, name: &[u8], done: Reply<Told>) {
-        let listed = {
-            let mut tables = lock(&self.tables);
-            let key = tables.key(parent, name);
-            tables.take_listed(key, Instant::now())
+        let (object, name) = match self.named(parent, name) {
+            Ok(named) => named,
+            Err(errno) => return done(Err(errno)),
         };
-        let is_retrying = || lock(&self.retries).is_retrying(caller.pid);
-        match listed.filter(|_| !is_retrying() && lookup_purpose::accepts_cached_entry(caller.pid)) {
-            Some((attr, asked)) => {
-                self.enter(caller, (parent, name), (FopReply { attr: Some(attr), ..FopReply::done(0) }, asked), done);
-            }
-            None => self.try_look_up((caller, retries::TRIES), parent, name, done),
-        }
+        let attempt = (caller, retries::TRIES);
+        caching::consult(
+            self,
+            None,
+            &Fop::Lookup { parent: object, name: name.clone() },
+            move |fs, found| match found {
+                Some(found) => fs.looked_up(attempt, (parent, name), found, done),
+                None => fs.try_look_up(attempt, parent, name.as_bytes(), done),
+            },
+        );
     }
 
-    /// The same; it may start again `tries` times.
+    /// Sends a lookup, which may start again `tries` times.
     pub(super) fn try_look_up(
         self: &Arc<Self>,
         (caller, tries): (Caller, u32),
@@ -45,70 +47,53 @@ impl Fs {
             Ok(named) => named,
             Err(errno) => return done(Err(errno)),
         };
-        let session = self.backend.session();
-        let (lacks_name, expects_open, may_be_late) = {
+        let (expects_open, may_be_late) = {
             let mut tables = lock(&self.tables);
-            tables.in_session(session);
-            (
-                tables.lacks_name(tables.key(parent, name), Instant::now()),
-                tables.expects_open(parent),
-                tables.may_be_late(parent),
-            )
+            (tables.expects_open(parent), tables.may_be_late(parent))
         };
-        if lacks_name {
-            return done(Err(Errno::ENOENT));
-        }
         let (parent_ref, name) = (object, wire_name);
         let wants_content = may_be_late && lock(&self.contents).are_wanted;
+        let lookup = Fop::Lookup { parent: parent_ref, name: name.clone() };
         let fop = match expects_open && lock(&self.holds).has_room() {
             true => Fop::LookupOpen { parent: parent_ref, name: name.clone(), wants_content },
-            false => Fop::Lookup { parent: parent_ref, name: name.clone() },
+            false => lookup.clone(),
         };
         self.submit(caller, fop, move |fs, mut reply, asked| {
             fs.opened_ahead(&mut reply, asked);
             contents::keep_content(fs, caller, &reply, asked);
-            let old = {
-                let mut tables = lock(&fs.tables);
-                if reply.result.is_ok() {
-                    let key = tables.key(parent, name.as_bytes());
-                    tables.saw_name(key);
-                }
-                if let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) {
-                    tables.found_file(parent, attr.gfid);
-                }
-                if let Some(attr) = &reply.parent {
-                    tables.saw_directory(attr, asked);
-                }
-                reply.attr.as_ref().and_then(|attr| tables.moved_from(attr, parent))
-            };
-            let theirs = fs.clone();
-            fs.moved_dirs.wait(caller.pid, old, move || {
-                let is_retrying = lock(&theirs.retries).is_retrying(caller.pid);
-                match is_retrying {
-                    true => {
-                        retries::enter_pinned(&theirs, (caller, tries), (parent, name.as_bytes()), (reply, asked), done)
-                    }
-                    false => theirs.enter(caller, (parent, name.as_bytes()), (reply, asked), done),
-                }
-            });
+            caching::lease_at_home(fs, caller, lookup, (&reply, asked));
+            fs.learn(reply.parent.as_ref(), asked);
+            if let Some(attr) = reply.attr.as_ref().filter(|attr| attr.kind == Kind::File) {
+                lock(&fs.tables).found_file(parent, attr.gfid);
+            }
+            fs.looked_up((caller, tries), (parent, name), (reply, asked), done);
+        });
+    }
+
+    /// Gives the kernel the reply to a lookup.
+    fn looked_up(
+        self: &Arc<Self>,
+        (caller, tries): (Caller, u32),
+        (parent, name): (u64, Name),
+        found: (FopReply, Asked),
+        done: Reply<Told>,
+    ) {
+        let old = found.0.attr.as_ref().and_then(|attr| lock(&self.tables).moved_from(attr, parent));
+        let fs = self.clone();
+        self.moved_dirs.wait(caller.pid, old, move || {
+            let is_retrying = lock(&fs.retries).is_retrying(caller.pid);
+            match is_retrying {
+                true => retries::enter_pinned(&fs, (caller, tries), (parent, name.as_bytes()), found, done),
+                false => fs.enter(caller, (parent, name.as_bytes()), found, done),
+            }
         });
     }
 
     /// Makes a file, a directory, a symbolic link or a record.
     pub fn make(self: &Arc<Self>, caller: Caller, name: (u64, &[u8]), making: (Making, u32, u32), done: Reply<Told>) {
         let parent = name.0;
-        let is_directory = making.0 == Making::Directory;
         self.make_with(caller, name, making, move |fs, name, reply, asked| {
-            let change = reply.attr.as_ref().filter(|_| is_directory && reply.result.is_ok()).map(|attr| attr.change);
-            let session = fs.backend.session();
-            let theirs = fs.clone();
-            let tell = move |told: Result<Told, Errno>| {
-                if let (Ok(told), Some(change)) = (&told, change) {
-                    lock(&theirs.tables).made_directory(told.ino, change, asked, session);
-                }
-                done(told);
-            };
-            fs.enter(caller, (parent, name), (reply, asked), Box::new(tell));
+            fs.enter(caller, (parent, name), (reply, asked), done);
         });
     }
 
@@ -124,10 +109,9 @@ impl Fs {
             Ok(named) => named,
             Err(errno) => return then(self, name, FopReply::failed(0, errno), self.asked()),
         };
-        let key = self.begin_adding(parent, name);
         let fop = Fop::Make { parent: object, name: wire_name.clone(), making, perm, umask };
         self.submit(caller, fop, move |fs, reply, asked| {
-            fs.end_adding(key, &reply, asked);
+            fs.learn(reply.parent.as_ref(), asked);
             then(fs, wire_name.as_bytes(), reply, asked);
         });
     }
@@ -142,30 +126,11 @@ impl Fs {
                 Err(errno) => return done(Err(errno)),
             };
             lock(&fs.tables).changed(ino);
-            let key = fs.begin_adding(parent, &name);
             fs.submit(caller, Fop::Link { object, new_parent, new_name }, move |fs, reply, asked| {
-                fs.end_adding(key, &reply, asked);
+                fs.learn(reply.parent.as_ref(), asked);
                 fs.enter(caller, (parent, &name), (reply, asked), done);
             });
         });
-    }
-
-    fn begin_adding(&self, parent: u64, name: &[u8]) -> DentryKey {
-        let session = self.backend.session();
-        let mut tables = lock(&self.tables);
-        tables.in_session(session);
-        let key = tables.key(parent, name);
-        tables.begin_change(parent, Some(key));
-        key
-    }
-
-    fn end_adding(&self, key: DentryKey, reply: &FopReply, asked: Asked) {
-        let mut tables = lock(&self.tables);
-        let outcome = outcome_of(reply, reply.parent.as_ref().map(|attr| attr.change), asked);
-        tables.end_change(key.parent, outcome, Some(key), None);
-        if let Some(attr) = &reply.parent {
-            tables.learn(attr, asked);
-        }
     }
 
     /// Removes a name of what is not a directory.
@@ -191,17 +156,14 @@ impl Fs {
     }
 
     fn remove(self: &Arc<Self>, caller: Caller, (parent, name): (u64, &[u8]), fop: Fop, done: Reply<()>) {
-        let session = self.backend.session();
         let (key, target, object) = {
             let mut tables = lock(&self.tables);
-            tables.in_session(session);
             let key = tables.key(parent, name);
             let target = tables.find(key);
             if let Some(ino) = target {
                 tables.changed(ino);
             }
             tables.takes_name(parent);
-            tables.begin_change(parent, None);
             (key, target, target.and_then(|ino| tables.object(ino)))
         };
         self.end_holds(&[object]);
@@ -214,8 +176,6 @@ impl Fs {
     fn removed(&self, key: DentryKey, target: Option<u64>, reply: &FopReply, asked: Asked) {
         {
             let mut tables = lock(&self.tables);
-            let outcome = outcome_of(reply, reply.parent.as_ref().map(|attr| attr.change), asked);
-            tables.end_change(key.parent, outcome, None, Some(key));
             if reply.result.is_ok() {
                 tables.unname(key);
                 reply.attr.iter().for_each(|attr| tables.unlinked(attr));
@@ -304,20 +264,14 @@ impl Fs {
         (fop, flags): (Fop, RenameFlags),
         done: Reply<()>,
     ) {
-        let session = self.backend.session();
         let (moved, targets) = {
             let mut tables = lock(&self.tables);
-            tables.in_session(session);
             let (source, target) = (tables.find(old_key), tables.find(new_key));
             for ino in [source, target].into_iter().flatten() {
                 tables.changed(ino);
             }
             tables.takes_name(old_key.parent);
             tables.takes_name(new_key.parent);
-            tables.begin_change(new_key.parent, (!flags.exchange).then_some(new_key));
-            if old_key.parent != new_key.parent {
-                tables.begin_change(old_key.parent, None);
-            }
             (source.and_then(|ino| tables.object(ino)), target.map(|ino| tables.object(ino)))
         };
         self.end_holds(targets.as_slice());
@@ -335,19 +289,6 @@ impl Fs {
     fn renamed(&self, (old, new): (DentryKey, DentryKey), flags: RenameFlags, reply: &FopReply, asked: Asked) {
         {
             let mut tables = lock(&self.tables);
-            let (old_change, new_change) = (
-                reply.parent.as_ref().map(|attr| attr.change),
-                reply.new_parent.as_ref().or(reply.parent.as_ref()).map(|attr| attr.change),
-            );
-            let adds = (!flags.exchange).then_some(new);
-            let leaves = (!flags.exchange && !flags.whiteout).then_some(old);
-            let new_outcome = outcome_of(reply, new_change, asked);
-            if old.parent == new.parent {
-                tables.end_change(new.parent, new_outcome, adds, leaves);
-            } else {
-                tables.end_change(new.parent, new_outcome, adds, None);
-                tables.end_change(old.parent, outcome_of(reply, old_change, asked), None, leaves);
-            }
             // What took part may have changed since the attributes that were kept meanwhile.
             for ino in [tables.find(old), tables.find(new)].into_iter().flatten() {
                 if reply.attr.as_ref().is_none_or(|attr| tables.ino(&attr.gfid) != ino) {
@@ -362,15 +303,5 @@ impl Fs {
             }
         }
         self.learn(reply.attr.as_ref(), asked);
-    }
-}
-
-/// What a change of names came to, for what is known of a directory. EINTR and EIO leave it open: the call
-/// may have run, or run later.
-fn outcome_of(reply: &FopReply, change: Option<u64>, asked: Asked) -> Outcome {
-    match (&reply.result, change) {
-        (Ok(_), Some(change)) => Outcome::Made(change, asked.at),
-        (Ok(_), None) | (Err(Errno::EINTR | Errno::EIO | Errno::EEXIST), _) => Outcome::Unknown,
-        (Err(_), _) => Outcome::Refused,
     }
 }

@@ -69,6 +69,7 @@ impl Pages {
     pub(super) fn opened(&self, gfid: Gfid, heard: Heard) -> bool {
         let mut cached = lock(&self.cached);
         let file = cached.entry(gfid).or_insert_with(|| Cached::new(heard));
+        file.confirm(heard);
         file.opens += 1;
         file.opens == 1
     }
@@ -304,7 +305,11 @@ pub(super) fn heard(fs: &Fs, reply: &FopReply, asked: Asked) -> Heard {
         known.is_some_and(|known| if is_open { known.is(attr.size) } else { known.told == attr.size })
     };
     let version = revalidation::version_of(fs, reply, asked);
-    Heard { others: reply.others, version, is_size_told: reply.attr.as_ref().is_some_and(is_known) }
+    let heard = Heard { others: reply.others, version, is_size_told: reply.attr.as_ref().is_some_and(is_known) };
+    if let Some(attr) = &reply.attr {
+        lock(&fs.pages.cached).entry(attr.gfid).and_modify(|file| file.confirm(heard));
+    }
+    heard
 }
 
 /// Tells the kernel attributes once it has no page that they would make wrong.

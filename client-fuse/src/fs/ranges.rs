@@ -1,7 +1,7 @@
 //! What is done to ranges of a file without their bytes passing through the mount: allocating, freeing, zeroing,
 //! copying on the brick, looking for data and holes. All of it waits for the writes that are queued.
 
-use super::{Fs, Reply, lock, losses};
+use super::{Fs, Reply, caching, lock, losses};
 use crate::tables::handles::OpenFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -135,7 +135,7 @@ impl Fs {
             if let Err(errno) = waited {
                 return done(Err(errno));
             }
-            fs.submit(caller, Fop::Seek { object, offset, whence }, move |_, reply, _| {
+            caching::request(fs, None, caller, Fop::Seek { object, offset, whence }, move |_, reply, _| {
                 done(match reply.result {
                     Ok(Answer::Offset(found)) => Ok(found),
                     Ok(_) => Err(Errno::EIO),

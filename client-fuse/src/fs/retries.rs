@@ -6,7 +6,7 @@
 //! a round trip, which is why other lookups do without.
 
 use super::attrs::data_of;
-use super::{Fs, Reply, Told, lock};
+use super::{Fs, Reply, Told, local_opens, lock};
 use crate::tables::Asked;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind};
@@ -95,9 +95,7 @@ pub(super) fn enter_pinned(
     let Some(attr) = attr else { return fs.enter(caller, (parent, name), found, done) };
     let (object, name) = (object_of(&attr), name.to_vec());
     let fop = match attr.kind {
-        Kind::File => {
-            Fop::Open { object, truncate: false, writes: false, wants_descriptor: false, wants_content: false }
-        }
+        Kind::File => local_opens::plain_open(object),
         _ => Fop::ReadLink { object },
     };
     fs.submit(caller, fop, move |fs, reply, asked| match reply.result {

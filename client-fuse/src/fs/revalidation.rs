@@ -14,13 +14,19 @@ use std::sync::Arc;
 ///
 /// The change counter alone detects a rewrite that restores size and mtime. The attributes add changes that bypass the
 /// server, and this mount's writes that were applied after they had timed out. The rest covers what no counter of the
-/// current home has seen: a power loss, and a stay on another set.
+/// current home has seen: a power loss, and a stay on another set. A lease stands for all of these but the
+/// attributes.
 pub(super) fn version_of(fs: &Fs, reply: &FopReply, asked: Asked) -> Option<Version> {
-    let attr = reply.attr.as_ref().filter(|_| reply.others != 0 && !fs.backend.must_see_reads())?;
+    let is_tracked = reply.others != 0 || asked.lease.is_some();
+    let attr = reply.attr.as_ref().filter(|_| is_tracked && !fs.backend.must_see_reads())?;
     let mut hasher = DefaultHasher::new();
-    (reply.others, attr.size, [attr.mtime, attr.ctime].map(|time| (time.sec, time.nsec))).hash(&mut hasher);
-    (reply.loss, attr.home, fs.backend.sources().generation).hash(&mut hasher);
-    Some(Version { hash: NonZeroU64::new(hasher.finish())?, asked, has_old_atime: contents::has_old_atime(attr) })
+    (attr.size, [attr.mtime, attr.ctime].map(|time| (time.sec, time.nsec))).hash(&mut hasher);
+    let mut counted = hasher.clone();
+    (reply.others, reply.loss, attr.home, fs.backend.sources().generation).hash(&mut counted);
+    asked.lease.hash(&mut hasher);
+    let hashes = [(counted, reply.others != 0), (hasher, asked.lease.is_some())]
+        .map(|(hasher, is_known)| NonZeroU64::new(hasher.finish()).filter(|_| is_known));
+    Some(Version { hashes, asked, has_old_atime: contents::has_old_atime(attr) })
 }
 
 /// Completes an open with the version that was asked for on its behalf.

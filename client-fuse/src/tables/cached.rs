@@ -10,6 +10,7 @@
 //! is not the file's any more: it fills the gap with zeros. From then on the file is in doubt, and is dropped after own writes, too.
 
 use super::versions::Version;
+use brickfs_common::cache::LeaseId;
 
 /// What the home of a file has said of it at an open or a lock.
 #[derive(Clone, Copy, Default)]
@@ -20,6 +21,13 @@ pub struct Heard {
     pub is_size_told: bool,
     /// Its version, if its pages may be kept across opens.
     pub version: Option<Version>,
+}
+
+impl Heard {
+    /// The lease that covered it.
+    pub fn lease(&self) -> Option<LeaseId> {
+        self.version?.asked.lease
+    }
 }
 
 /// The size that the kernel has of a file, in bytes. It throws attributes away that are on their way beside a drop or a write, and
@@ -70,6 +78,8 @@ pub struct Cached {
     pub is_written: bool,
     /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
     others: u64,
+    /// The lease of its first open, until the pages are dropped. An open under a lease does not learn `others`.
+    lease: Option<LeaseId>,
     /// An open drops the pages alone.
     has_old_attributes: bool,
     /// See the file's head.
@@ -80,14 +90,22 @@ pub struct Cached {
 
 impl Cached {
     /// The first open is about to drop the pages, or has found them current.
-    pub fn new(Heard { others, is_size_told, .. }: Heard) -> Cached {
+    pub fn new(heard @ Heard { others, is_size_told, .. }: Heard) -> Cached {
         Cached {
             opens: 0,
             is_written: false,
             others,
+            lease: heard.lease(),
             has_old_attributes: true,
             is_in_doubt: !is_size_told,
             is_changed: false,
+        }
+    }
+
+    /// Takes the change counter from a reply, if a lease proves that nobody else has changed the file since its first open.
+    pub fn confirm(&mut self, heard: Heard) {
+        if self.others == 0 && self.lease.is_some() && self.lease == heard.lease() {
+            self.others = heard.others;
         }
     }
 
@@ -115,7 +133,7 @@ impl Cached {
     pub fn begin_drop(&mut self, heard: Heard) -> Stale {
         let stale = self.stale(heard);
         if stale == Stale::All {
-            (self.others, self.is_changed) = (0, false);
+            (self.others, self.lease, self.is_changed) = (0, None, false);
         }
         stale
     }

@@ -17,6 +17,8 @@ pub struct OpenFile {
     pub sync: bool,
     /// The file was locked and the locks were lost: nothing is read or written through it any more.
     pub is_cut_off: bool,
+    /// It was opened under a lease, without a request.
+    pub is_local: bool,
     /// Who opened it: pages that the kernel writes back come in nobody's name.
     pub opener: Caller,
 }
@@ -31,6 +33,7 @@ impl OpenFile {
             direct: has(libc::O_DIRECT),
             sync: has(libc::O_SYNC) || has(libc::O_DSYNC),
             is_cut_off: false,
+            is_local: false,
             opener,
         }
     }
@@ -105,7 +108,8 @@ mod tests {
     fn flags_of_open_are_understood() {
         let object = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
         let opener = Caller { uid: 5, gid: 6, pid: 0 };
-        let plain = OpenFile { object, append: false, direct: false, sync: false, is_cut_off: false, opener };
+        let plain =
+            OpenFile { object, append: false, direct: false, sync: false, is_cut_off: false, is_local: false, opener };
         assert_eq!(OpenFile::new(object, libc::O_RDWR | libc::O_CREAT, opener), plain);
         assert_eq!(OpenFile::new(object, libc::O_APPEND, opener), OpenFile { append: true, ..plain });
         for flag in [libc::O_SYNC, libc::O_DSYNC] {

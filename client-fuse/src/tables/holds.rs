@@ -21,7 +21,7 @@ const COUNTED_MAX: u32 = 4;
 
 struct Held {
     object: ObjectRef,
-    /// Opens that the brick counts.
+    /// Opens that the brick counts. None if all descriptors were opened under a lease.
     brick_opens: u32,
     /// The brick's file, where it is on this machine.
     local: Option<Arc<LocalFile>>,
@@ -67,7 +67,7 @@ impl Holds {
         if self.hold.is_zero() {
             return false;
         }
-        let Some(held) = self.held.get_mut(gfid) else { return false };
+        let Some(held) = self.held.get_mut(gfid).filter(|held| held.brick_opens > 0) else { return false };
         held.handles += 1;
         held.idle_since = None;
         true
@@ -75,12 +75,33 @@ impl Holds {
 
     /// The brick has opened an object for a descriptor.
     pub fn opened(&mut self, object: ObjectRef) {
+        self.add_descriptor(object).brick_opens += 1;
+    }
+
+    /// Counts a descriptor that is opened under a lease. Returns false if there is no room.
+    pub fn open_locally(&mut self, object: ObjectRef, heard: Heard) -> bool {
+        if !self.has_room() {
+            return false;
+        }
+        let held = self.add_descriptor(object);
+        // The cache has no change counter. The brick's last one is still right under the same lease.
+        let others = if held.heard.lease() == heard.lease() { held.heard.others } else { 0 };
+        held.heard = Heard { others, ..heard };
+        true
+    }
+
+    /// Whether the brick counts an object as open.
+    pub fn is_open_on_brick(&self, gfid: &Gfid) -> bool {
+        self.held.get(gfid).is_some_and(|held| held.brick_opens > 0)
+    }
+
+    fn add_descriptor(&mut self, object: ObjectRef) -> &mut Held {
         let heard = Heard::default();
         let new = Held { object, heard, brick_opens: 0, local: None, handles: 0, idle_since: None, is_queued: false };
         let held = self.held.entry(object.gfid).or_insert(new);
-        held.brick_opens += 1;
         held.handles += 1;
         held.idle_since = None;
+        held
     }
 
     /// The brick has opened an object before anybody has asked for a descriptor.
@@ -134,6 +155,9 @@ impl Holds {
             return due;
         }
         held.idle_since = Some(now);
+        if held.brick_opens == 0 {
+            return self.take_idle_object(gfid);
+        }
         if !std::mem::replace(&mut held.is_queued, true) {
             self.idle.push_back((*gfid, now));
         }

@@ -9,7 +9,6 @@ use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
 
 /// The number of the mount's root.
 pub const ROOT_INO: u64 = 1;
@@ -31,9 +30,6 @@ pub struct Inode {
     pub size: KernelSize,
     /// The version of its cached pages.
     pub pages: CachedVersion,
-    /// When the facts below were asked for: milliseconds of the table's life, from 1; 0 if they do not hold.
-    facts_ms: u32,
-    has_capability: bool,
     has_acl: bool,
     /// The kernel may have an access list of it that the name by which it is found now does not make it ask for again.
     pub has_old_acl: bool,
@@ -58,9 +54,7 @@ impl Inode {
             told_ctime_ns: i64::MIN,
             size: KernelSize::default(),
             pages: CachedVersion::default(),
-            facts_ms: 0,
             has_old_acl: false,
-            has_capability: true,
             has_acl: true,
             is_linked: true,
             has_locks: false,
@@ -93,7 +87,7 @@ impl Inode {
 
     /// This mount changes it.
     pub fn change(&mut self, clock: u64) {
-        (self.changed_at, self.facts_ms) = (clock, 0);
+        self.changed_at = clock;
         self.pages = CachedVersion::default();
     }
 }
@@ -108,7 +102,6 @@ pub struct InodeTable {
     /// Objects whose own number was taken by another object: their number here.
     aliases: HashMap<Gfid, u64>,
     root: Gfid,
-    born: Instant,
     /// Numbers fit 32 bits (`enable-ino32`).
     pub is_32_bit: bool,
 }
@@ -117,7 +110,7 @@ impl InodeTable {
     /// A table with the root alone, which the kernel never forgets.
     pub fn new(root: ObjectRef) -> InodeTable {
         let inodes = HashMap::from([(ROOT_INO, Inode::new(root, 1))]);
-        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, born: Instant::now(), is_32_bit: false }
+        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, is_32_bit: false }
     }
 
     /// The number that this mount shows for an object, whether or not the kernel knows it.
@@ -184,33 +177,13 @@ impl InodeTable {
 
     /// Notes what the kernel is told of an object.
     pub fn learn(&mut self, ino: u64, attr: &Attr, asked: Asked) {
-        let now_ms = self.milliseconds(asked.at);
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
         inode.object.home = attr.home;
         inode.told_ctime_ns = nanoseconds(attr.ctime);
         if inode.changed_at <= asked.clock {
-            inode.facts_ms = now_ms;
-            (inode.has_capability, inode.has_acl) = (attr.has_capability, attr.has_acl);
+            inode.has_acl = attr.has_acl;
             inode.is_linked = attr.kind != Kind::Directory && attr.nlink > 1;
         }
-    }
-
-    /// Whether the object is known to carry no security.capability, and no POSIX ACL.
-    pub fn lacks(&self, ino: u64, now: Instant, ttl: Duration) -> (bool, bool) {
-        match self.inodes.get(&ino) {
-            Some(inode) if inode.facts_ms != 0 => {
-                let age_ms = self.milliseconds(now).wrapping_sub(inode.facts_ms);
-                let is_fresh = u128::from(age_ms) + 1 < ttl.as_millis(); // both were rounded down
-                (is_fresh && !inode.has_capability, is_fresh && !inode.has_acl)
-            }
-            _ => (false, false),
-        }
-    }
-
-    /// The table's life in milliseconds, never 0; it wraps after 49 days, which makes an object that was not
-    /// looked at for that long look fresh for a second.
-    fn milliseconds(&self, at: Instant) -> u32 {
-        (at.saturating_duration_since(self.born).as_millis() as u32).max(1)
     }
 
     /// The kernel forgets `count` lookups; gives back an object that it no longer knows.

@@ -66,10 +66,9 @@ impl MadeFiles {
         Some((made.handle, made.attr.clone()))
     }
 
-    /// Whether a file has no capabilities: the kernel asks before each change of the owner.
-    pub fn lacks_capability(&self, ino: u64, now: Instant, ttl: Duration) -> bool {
-        let holds = |made: &Made| !made.attr.has_capability && now.saturating_duration_since(made.at) < ttl;
-        self.0.get(&ino).is_some_and(holds)
+    /// The attributes of a file that was created less than `ttl` ago.
+    pub fn recent(&self, ino: u64, now: Instant, ttl: Duration) -> Option<&Attr> {
+        self.0.get(&ino).filter(|made| now.saturating_duration_since(made.at) < ttl).map(|made| &made.attr)
     }
 
     /// How long ago a file was made, if by this descriptor.

@@ -1,5 +1,5 @@
-//! What this mount remembers between the kernel's questions: the inodes that the kernel knows, their names,
-//! attributes that replies carried, and directories whose names are all known. No I/O; the clock comes in.
+//! What the kernel knows of this mount: its inodes and their names. The cache of replies is kept under the same lock, so
+//! that both see the mount's changes in one order. No I/O; the clock comes in.
 //!
 //! What may be told to the kernel: attributes that were decided after the mount's own last change of the
 //! object, and never older ones than the kernel has been told. Both are kept apart by a count of own
@@ -10,14 +10,11 @@
 //! journal beside the database that it has locked, and repairs the database with it. So in a directory with a locked
 //! file nothing that is told of other files holds for any time.
 
-mod attrs;
 pub mod cached;
 mod habits;
 pub mod handles;
 pub mod holds;
 mod inodes;
-mod known_dirs;
-mod listed;
 mod made;
 mod names;
 mod told;
@@ -25,16 +22,13 @@ pub mod unsynced;
 pub mod versions;
 pub mod vouched;
 
-use attrs::AttrCache;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
-use brickfs_common::fop::ObjectRef;
+use brickfs_common::cache::{Cache, LeaseId};
+use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use cached::KernelSize;
 use habits::Habits;
 use inodes::InodeTable;
-use known_dirs::KnownDirs;
-pub use known_dirs::Outcome;
-use listed::ListedEntries;
 use made::MadeFiles;
 use names::Dentries;
 pub use names::DentryKey;
@@ -51,18 +45,25 @@ pub struct Asked {
     clock: u64,
     /// By the wall.
     pub at: Instant,
+    /// The lease that covers the attributes in the answer.
+    pub lease: Option<LeaseId>,
+}
+
+impl Asked {
+    /// The stamp of an answer under this lease.
+    pub fn under(self, lease: Option<LeaseId>) -> Asked {
+        Asked { lease, ..self }
+    }
 }
 
 /// See the module.
 pub struct Tables {
     inodes: InodeTable,
-    attrs: AttrCache,
+    cache: Cache,
     dentries: Dentries,
-    known: KnownDirs,
     habits: Habits,
     told: ToldFiles,
     made: MadeFiles,
-    listed: ListedEntries,
     /// Counts own changes of objects.
     clock: u64,
     /// That count at the last change of any object that the kernel has forgotten since.
@@ -82,17 +83,15 @@ fn gives_rights(attr: &Attr) -> bool {
 }
 
 impl Tables {
-    /// Tables with the root alone. What replies say holds for `ttl`; zero: nothing is answered here.
+    /// Tables with the root alone. Answers may be out of date for `ttl`.
     pub fn new(root: ObjectRef, ttl: Duration) -> Tables {
         Tables {
             inodes: InodeTable::new(root),
-            attrs: AttrCache::default(),
+            cache: Cache::new(root.gfid, ttl),
             dentries: Dentries::default(),
-            known: KnownDirs::new(ttl),
             habits: Habits::default(),
             told: ToldFiles::default(),
             made: MadeFiles::default(),
-            listed: ListedEntries::default(),
             clock: 0,
             forgotten_at: 0,
             nameless: HashMap::new(),
@@ -108,12 +107,12 @@ impl Tables {
 
     /// The stamp of a question asked now.
     pub fn asked(&self, now: Instant) -> Asked {
-        Asked { clock: self.clock, at: now }
+        Asked { clock: self.clock, at: now, lease: None }
     }
 
     /// For how long what was answered to a question still holds.
     pub fn remaining(&self, asked: Asked, now: Instant) -> Duration {
-        self.ttl.saturating_sub(now.saturating_duration_since(asked.at))
+        self.cache.kernel_timeout(asked.at, now)
     }
 
     /// The kernel is about to be told of an object: for how long what was answered to a question holds. `name` led to it,
@@ -163,17 +162,33 @@ impl Tables {
         self.inodes.get(ino).and_then(|inode| inode.name()).map(|name| name.parent)
     }
 
-    /// Attributes that still hold, to tell the kernel, and for how long.
-    pub fn tell_known(&mut self, ino: u64, now: Instant) -> Option<(Attr, Duration)> {
-        if let Some(last) = self.nameless.get(&ino) {
-            return Some((last.clone(), self.ttl));
+    /// The last attributes of a special file that this mount has removed, and their timeout.
+    pub fn nameless(&self, ino: u64) -> Option<(Attr, Duration)> {
+        self.nameless.get(&ino).map(|last| (last.clone(), self.ttl))
+    }
+
+    /// The cache of replies.
+    pub fn cache(&mut self) -> &mut Cache {
+        &mut self.cache
+    }
+
+    /// Whether the mount has a lease on an inode.
+    pub fn is_leased(&self, ino: u64, now: Instant) -> bool {
+        self.object(ino).is_some_and(|object| self.cache.lease_of(object.gfid, now).is_some())
+    }
+
+    /// Whether a request may get an answer that is only recent. Not beside locked files, and not for a file whose name is
+    /// unknown here, because this mount could have replaced it unnoticed.
+    pub fn accepts_recent(&self, fop: &Fop) -> bool {
+        match fop {
+            Fop::Lookup { parent, .. } => self.inodes.get(self.ino(&parent.gfid)).is_some_and(|dir| !dir.has_locks),
+            Fop::GetAttr { object } => {
+                let ino = self.ino(&object.gfid);
+                let is_directory = ino == inodes::ROOT_INO || self.dir_names.contains_key(&ino);
+                is_directory || self.parent(ino).is_some_and(|parent| !self.is_beside_locks(ino, parent))
+            }
+            _ => true,
         }
-        let (attr, left) = self.fresh_attr(ino, now).map(|(attr, left)| (attr.clone(), left))?;
-        self.inodes.get_mut(ino)?.size.tell(attr.size);
-        if let Some(parent) = self.parent(ino).filter(|_| attr.kind != Kind::Directory) {
-            self.told.note(ToldFile { parent, ino, name: None }, now, self.ttl);
-        }
-        Some((attr, left))
     }
 
     /// Whether other files of the directory are locked. What a mount knows of a file that it locks itself is
@@ -206,7 +221,6 @@ impl Tables {
         {
             return Vec::new();
         }
-        self.known.forget(parent);
         let mut others = self.told.of_directory(parent, now, self.ttl);
         others.retain(|other| other.ino != ino);
         others
@@ -261,7 +275,7 @@ impl Tables {
     /// See `CachedVersion::open`.
     pub fn open_version(&mut self, ino: u64, handle: u64, version: Version) -> bool {
         self.is_unchanged_since(ino, version.asked)
-            && self.cached_version(ino).is_some_and(|cached| cached.open(handle, version.hash))
+            && self.cached_version(ino).is_some_and(|cached| cached.open(handle, version.hashes))
     }
 
     /// Like `changed`, when this mount has not changed the data.
@@ -295,24 +309,6 @@ impl Tables {
     pub fn is_page_current(&self, parent: u64, asked: Asked, now: Instant) -> bool {
         let is_unchanged = self.inodes.get(parent).is_some_and(|dir| dir.changed_at <= asked.clock);
         is_unchanged && !self.remaining(asked, now).is_zero()
-    }
-
-    /// Keeps the attributes of a listed entry that the kernel gets without them. `is_entry_current` must hold.
-    pub fn keep_listed(&mut self, key: DentryKey, attr: &Attr, asked: Asked) {
-        if self.may_be_late(key.parent) && self.inodes.get(self.ino(&attr.gfid)).is_none() {
-            self.listed.add(key, attr, asked);
-        }
-    }
-
-    /// Takes the attributes that a listing has brought for a name, if they are still valid.
-    pub fn take_listed(&mut self, key: DentryKey, now: Instant) -> Option<(Attr, Asked)> {
-        let (attr, asked) = self.listed.take(key)?;
-        (self.may_be_late(key.parent) && !self.remaining(asked, now).is_zero()).then_some((attr, asked))
-    }
-
-    /// Frees the listed attributes that are no longer valid.
-    pub fn expire_listed(&mut self, now: Instant) {
-        self.listed.expire(now, self.ttl);
     }
 
     /// A name of a directory is about to be removed, moved or replaced. The kernel lets nobody list it until that is answered.
@@ -350,12 +346,10 @@ impl Tables {
 
     /// The kernel is told of an object without attributes: counts its lookup. Answers the number.
     pub fn enter_bare(&mut self, object: ObjectRef) -> u64 {
-        self.listed.remove(&object.gfid);
         self.inodes.count_lookup(object)
     }
 
     fn put_name(&mut self, key: DentryKey, ino: u64) {
-        self.listed.take(key);
         if let Some(old) = self.inodes.get_mut(ino).and_then(|inode| inode.set_name(Some(key)))
             && old != key
         {
@@ -364,30 +358,11 @@ impl Tables {
         self.dentries.put(key, ino);
     }
 
-    /// Keeps attributes that a reply carried beside its answer, so that the kernel's next question is
-    /// answered here.
+    /// Notes the attributes in a reply, unless newer ones are known.
     pub fn learn(&mut self, attr: &Attr, asked: Asked) {
-        let ino = self.ino(&attr.gfid);
-        let Some(inode) = self.inodes.get(ino) else { return };
-        if inode.changed_at > asked.clock || !inode.is_newest(attr.ctime) {
-            return;
+        if self.is_current(attr, asked) {
+            self.inodes.learn(self.ino(&attr.gfid), attr, asked);
         }
-        // A file may change through a name that is not known here.
-        let may_keep = attr.kind == Kind::Directory || (attr.nlink == 1 && inode.name().is_some());
-        self.inodes.learn(ino, attr, asked);
-        if may_keep {
-            self.attrs.keep(ino, attr, asked.at + self.ttl, self.ttl);
-        } else {
-            self.attrs.remove(ino);
-        }
-    }
-
-    /// Attributes that still hold, and for how long.
-    fn fresh_attr(&self, ino: u64, now: Instant) -> Option<(&Attr, Duration)> {
-        let parent = self.parent(ino);
-        let (attr, left) = self.attrs.get(ino, now)?;
-        let holds = attr.kind == Kind::Directory || !parent.is_some_and(|parent| self.is_beside_locks(ino, parent));
-        (holds && !gives_rights(attr)).then_some((attr, left))
     }
 
     /// This mount is about to change an object, or has just been told that a change was made: whatever is
@@ -434,34 +409,23 @@ impl Tables {
 
     fn count_change(&mut self, ino: u64) {
         self.clock += 1;
-        self.attrs.remove(ino);
         if let Some(inode) = self.inodes.get_mut(ino) {
             inode.change(self.clock);
+            self.cache.outdate(inode.object.gfid);
         }
     }
 
     /// Drops what is known of an object that turned out to be gone, so that its names are looked up again.
     pub fn gone(&mut self, ino: u64) {
         self.changed(ino);
-        self.known.forget(ino);
-        if let Some(key) = self.inodes.get(ino).and_then(|inode| inode.name()) {
-            self.known.forget(key.parent);
+        if let Some(parent) = self.parent(ino).and_then(|parent| self.object(parent)) {
+            self.cache.forget_names(parent.gfid);
         }
     }
 
-    /// Whether an object is known to lack an extended attribute.
-    pub fn lacks_xattr(&self, ino: u64, name: &[u8], now: Instant) -> bool {
-        let (lacks_capability, lacks_acl) = self.inodes.lacks(ino, now, self.ttl);
-        match name {
-            b"security.capability" => lacks_capability || self.made.lacks_capability(ino, now, self.ttl),
-            b"system.posix_acl_access" | b"system.posix_acl_default" => lacks_acl,
-            _ => false,
-        }
-    }
-
-    /// Whether a directory is known to lack a name.
-    pub fn lacks_name(&self, key: DentryKey, now: Instant) -> bool {
-        self.known.lacks(key, now)
+    /// The attributes of a file that this mount has created within the timeout and is still writing.
+    pub fn just_made(&self, ino: u64, now: Instant) -> Option<&Attr> {
+        self.made.recent(ino, now, self.ttl)
     }
 
     /// Whether a name that is looked up now will probably be opened, if it is a file.
@@ -479,45 +443,8 @@ impl Tables {
         self.habits.opened(gfid);
     }
 
-    /// A change of names in a directory is about to be sent; `adds` a name that may exist from now on.
-    pub fn begin_change(&mut self, parent: u64, adds: Option<DentryKey>) {
-        self.known.begin(parent, adds);
-    }
-
-    /// It was answered: `attr` is the directory's, `removes` a name that is gone if it succeeded.
-    pub fn end_change(&mut self, parent: u64, outcome: Outcome, adds: Option<DentryKey>, removes: Option<DentryKey>) {
-        if !matches!(outcome, Outcome::Refused) {
-            // The reply may lack the new attributes, or have a ctime from a slower clock, which `learn` ignores.
-            self.attrs.remove(parent);
-        }
-        self.known.end(parent, outcome, adds, removes);
-    }
-
-    /// A reply has said how a directory is, without a change of ours.
-    pub fn saw_directory(&mut self, attr: &Attr, asked: Asked) {
-        let ino = self.ino(&attr.gfid);
-        self.known.saw(ino, attr.change, asked.at);
-        self.learn(attr, asked);
-    }
-
-    /// A name was found that may contradict what is known of its directory.
-    pub fn saw_name(&mut self, key: DentryKey) {
-        self.known.saw_name(key);
-    }
-
-    /// This mount has made a directory: all its names are known, there are none.
-    pub fn made_directory(&mut self, ino: u64, change: u64, asked: Asked, session: u64) {
-        self.known.made(ino, change, asked.at, session);
-    }
-
-    /// The number of the newest session: what was known of names in an earlier one may have changed.
-    pub fn in_session(&mut self, session: u64) {
-        self.known.in_session(session);
-    }
-
     /// A name leads nowhere any more.
     pub fn unname(&mut self, key: DentryKey) {
-        self.listed.take(key);
         if let Some(ino) = self.dentries.take(key)
             && let Some(inode) = self.inodes.get_mut(ino)
             && inode.name() == Some(key)
@@ -547,9 +474,7 @@ impl Tables {
         if self.dir_names.remove(&ino).is_some() && self.dir_names.len() < self.dir_names.capacity() / 8 {
             self.dir_names.shrink_to(self.dir_names.len() * 2);
         }
-        self.attrs.remove(ino);
         self.made.forget(ino);
-        self.known.forget(ino);
         if let Some(key) = inode.name() {
             self.dentries.remove(key, ino);
         }
@@ -562,13 +487,12 @@ impl Tables {
 
     /// Releases the memory of the caches that otherwise shrink only when an entry is added.
     pub fn shrink(&mut self) {
-        self.attrs.shrink();
         self.told.shrink(|ino| self.inodes.get(ino).is_some());
     }
 
-    /// Objects, names, kept attributes, names of known directories and files just made, for the log and tests.
-    pub fn counts(&self) -> [usize; 5] {
-        [self.inodes.len(), self.dentries.len(), self.attrs.len(), self.known.name_count(), self.made.len()]
+    /// Objects, names and files just made, for the log and tests.
+    pub fn counts(&self) -> [usize; 3] {
+        [self.inodes.len(), self.dentries.len(), self.made.len()]
     }
 }
 

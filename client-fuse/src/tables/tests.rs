@@ -2,7 +2,10 @@
 
 use super::*;
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cache::Cached;
+use brickfs_common::fop::{FopReply, Making};
 use brickfs_common::ids::SetId;
+use brickfs_common::name::Name;
 
 const TTL: Duration = Duration::from_secs(1);
 
@@ -15,6 +18,28 @@ fn tables() -> Tables {
     Tables::new(ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, TTL)
 }
 
+/// Passes the reply to a request that was sent at `at` through the cache.
+fn reply(t: &mut Tables, fop: &Fop, attr: &Attr, at: Instant) {
+    let ticket = t.cache.begin(None, fop, at);
+    t.cache.finish(ticket, &FopReply { attr: Some(attr.clone()), ..FopReply::done(0) }, &[]);
+}
+
+fn object(n: u8) -> ObjectRef {
+    ObjectRef { gfid: Gfid([n; 16]), home: SetId(0) }
+}
+
+fn stat(n: u8) -> Fop {
+    Fop::GetAttr { object: object(n) }
+}
+
+fn xattr(name: &'static str) -> Fop {
+    Fop::GetXattr { object: object(9), name: name.into() }
+}
+
+fn is_cached(t: &Tables, fop: &Fop, now: Instant) -> bool {
+    matches!(t.cache.peek(None, fop, now), Cached::Hit(_)) && t.accepts_recent(fop)
+}
+
 #[test]
 fn the_table_has_what_the_kernel_has_not_forgotten() {
     let mut t = tables();
@@ -23,11 +48,11 @@ fn the_table_has_what_the_kernel_has_not_forgotten() {
     let ino = t.enter(key, &attr(9, Kind::File), asked);
     assert_eq!(t.enter(key, &attr(9, Kind::File), asked), ino);
     t.learn(&attr(9, Kind::File), asked);
-    assert_eq!((t.find(key), t.counts()), (Some(ino), [2, 1, 1, 0, 0]));
+    assert_eq!((t.find(key), t.counts()), (Some(ino), [2, 1, 0]));
     t.forget(ino, 1);
     assert!(t.object(ino).is_some());
     t.forget(ino, 1);
-    assert_eq!((t.object(ino), t.counts()), (None, [1, 0, 0, 0, 0]));
+    assert_eq!((t.object(ino), t.counts()), (None, [1, 0, 0]));
     t.forget(1, 100);
     assert!(t.object(1).is_some());
 }
@@ -64,28 +89,13 @@ fn objects_whose_32_bit_numbers_collide_never_share_one() {
 fn what_is_told_holds_for_what_is_left_of_the_timeout() {
     let mut t = tables();
     let asked = t.asked(Instant::now());
-    let ino = t.enter(t.key(1, b"d"), &attr(9, Kind::Directory), asked);
-    t.learn(&attr(9, Kind::Directory), asked);
-    let later = asked.at + TTL * 3 / 4;
-    assert_eq!(t.fresh_attr(ino, later).map(|(_, left)| left), Some(TTL / 4));
+    t.enter(t.key(1, b"d"), &attr(9, Kind::Directory), asked);
+    reply(&mut t, &stat(9), &attr(9, Kind::Directory), asked.at);
+    let (later, over) = (asked.at + TTL * 3 / 4, asked.at + TTL);
+    let cached = |now| [stat(9), xattr("security.capability"), xattr("user.x")].map(|fop| is_cached(&t, &fop, now));
+    assert_eq!((cached(later), cached(over)), ([true, true, false], [false; 3]));
     assert_eq!(t.remaining(asked, later), TTL / 4);
-    assert!(t.lacks_xattr(ino, b"security.capability", later));
-    assert!(!t.lacks_xattr(ino, b"user.x", later));
-    let over = asked.at + TTL;
-    assert!(t.fresh_attr(ino, over).is_none() && !t.lacks_xattr(ino, b"security.capability", over));
     assert_eq!(t.remaining(asked, over), Duration::ZERO);
-}
-
-#[test]
-fn strict_mounts_keep_nothing() {
-    let mut t = Tables::new(ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, Duration::ZERO);
-    let asked = t.asked(Instant::now());
-    let ino = t.enter(t.key(1, b"d"), &attr(9, Kind::Directory), asked);
-    t.learn(&attr(9, Kind::Directory), asked);
-    t.made_directory(ino, 5, asked, 1);
-    assert!(t.fresh_attr(ino, asked.at).is_none());
-    assert!(!t.lacks_xattr(ino, b"security.capability", asked.at));
-    assert!(!t.lacks_name(t.key(ino, b"x"), asked.at));
 }
 
 #[test] // PROTOCOL 32: an own write is never hidden by what was asked before it
@@ -94,17 +104,18 @@ fn attributes_asked_for_before_an_own_change_are_not_told() {
     let now = Instant::now();
     let before = t.asked(now);
     let ino = t.enter(t.key(1, b"f"), &attr(9, Kind::File), before);
-    t.learn(&attr(9, Kind::File), before);
+    reply(&mut t, &stat(9), &attr(9, Kind::File), now);
+    let early = t.cache.begin(None, &stat(9), now);
     t.changed(ino);
-    assert!(t.fresh_attr(ino, now).is_none());
-    assert!(!t.lacks_xattr(ino, b"security.capability", now));
+    assert!(!is_cached(&t, &stat(9), now));
+    assert!(!is_cached(&t, &xattr("security.capability"), now));
     assert!(!t.is_current(&attr(9, Kind::File), before));
-    t.learn(&attr(9, Kind::File), before);
-    assert!(t.fresh_attr(ino, now).is_none());
+    t.cache.finish(early, &FopReply { attr: Some(attr(9, Kind::File)), ..FopReply::done(0) }, &[]);
+    assert!(!is_cached(&t, &stat(9), now));
     let after = t.asked(now);
     assert!(t.is_current(&attr(9, Kind::File), after));
-    t.learn(&attr(9, Kind::File), after);
-    assert!(t.fresh_attr(ino, now).is_some());
+    reply(&mut t, &stat(9), &attr(9, Kind::File), now);
+    assert!(is_cached(&t, &stat(9), now));
 }
 
 #[test]
@@ -116,13 +127,10 @@ fn what_is_told_never_goes_back_in_time() {
     t.enter(t.key(1, b"f"), &newer, asked);
     assert!(t.is_current(&newer, asked));
     assert!(!t.is_current(&attr(9, Kind::File), asked));
-    let mut dir = attr(8, Kind::Directory);
-    dir.change = 5;
-    let ino = t.enter(t.key(1, b"d"), &dir, asked);
-    t.learn(&dir, asked);
-    dir.change = 4;
-    t.learn(&dir, asked);
-    assert_eq!(t.fresh_attr(ino, asked.at).map(|(attr, _)| attr.change), Some(5));
+    let dir = |change| Attr { change, ..attr(8, Kind::Directory) };
+    reply(&mut t, &stat(8), &dir(5), asked.at);
+    reply(&mut t, &stat(8), &dir(4), asked.at);
+    assert!(matches!(t.cache.peek(None, &stat(8), asked.at), Cached::Hit(hit) if hit.reply.attr == Some(dir(5))));
 }
 
 #[test]
@@ -135,11 +143,11 @@ fn of_a_file_with_other_names_nothing_is_kept() {
     let ino = t.enter(a, &linked, asked);
     t.enter(b, &linked, asked);
     assert_eq!((t.find(a), t.find(b)), (None, Some(ino)), "the newest name alone");
-    t.learn(&linked, asked);
-    assert!(t.fresh_attr(ino, asked.at).is_none() && t.is_linked(ino));
+    reply(&mut t, &stat(9), &linked, asked.at);
+    assert!(!is_cached(&t, &stat(9), asked.at) && t.is_linked(ino));
     t.unname(b);
-    t.learn(&attr(9, Kind::File), asked);
-    assert!(t.fresh_attr(ino, asked.at).is_none(), "its last name is not known: who removes it is not noticed");
+    reply(&mut t, &stat(9), &attr(9, Kind::File), asked.at);
+    assert!(!is_cached(&t, &stat(9), asked.at), "its last name is not known: who removes it is not noticed");
 }
 
 #[test] // PROTOCOL 33
@@ -147,15 +155,18 @@ fn where_files_are_locked_no_name_is_known_to_be_absent() {
     let mut t = tables();
     let asked = t.asked(Instant::now());
     let dir = t.enter(t.key(1, b"dir"), &attr(9, Kind::Directory), asked);
-    t.made_directory(dir, 0, asked, 0);
+    let mkdir =
+        Fop::Make { parent: object(1), name: Name::new("dir").unwrap(), making: Making::Directory, perm: 0, umask: 0 };
+    reply(&mut t, &mkdir, &attr(9, Kind::Directory), asked.at);
+    let journal = Fop::Lookup { parent: object(9), name: Name::new("journal").unwrap() };
     let (database, other) = (t.key(dir, b"database"), t.key(dir, b"other"));
     let ino = t.enter(database, &attr(8, Kind::File), asked);
     let other_ino = t.enter(other, &attr(7, Kind::File), asked);
     assert!(!t.tell(other_ino, &attr(7, Kind::File), Some((dir, b"other")), asked, asked.at).is_zero());
-    assert!(t.lacks_name(t.key(dir, b"journal"), asked.at));
+    assert!(is_cached(&t, &journal, asked.at));
     let taken_back = ToldFile { parent: dir, ino: other_ino, name: Some((*b"other").into()) };
     assert_eq!(t.locked(ino, asked.at), [taken_back]);
-    assert!(!t.lacks_name(t.key(dir, b"journal"), asked.at));
+    assert!(!is_cached(&t, &journal, asked.at));
     assert!(t.tell(other_ino, &attr(7, Kind::File), None, asked, asked.at).is_zero());
     assert_eq!(t.locked(ino, asked.at), [], "the kernel was told of nothing since");
 }
@@ -173,7 +184,7 @@ fn names_follow_renames() {
     assert_eq!((t.find(a), t.find(b)), (None, Some(two)));
     t.forget(one, 1);
     t.forget(two, 1);
-    assert_eq!(t.counts(), [1, 0, 0, 0, 0]);
+    assert_eq!(t.counts(), [1, 0, 0]);
 }
 
 #[test]
@@ -187,6 +198,6 @@ fn a_million_objects_leave_no_room_behind() {
         inos.push(t.enter(t.key(1, &n.to_le_bytes()), &a, asked));
     }
     inos.iter().for_each(|ino| t.forget(*ino, 1));
-    assert_eq!(t.counts(), [1, 0, 0, 0, 0]);
+    assert_eq!(t.counts(), [1, 0, 0]);
     assert!(t.inodes.capacity() < 16384 && t.dentries.capacity() < 16384);
 }

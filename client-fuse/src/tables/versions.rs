@@ -12,11 +12,15 @@
 use super::Asked;
 use std::num::NonZeroU64;
 
+/// Two names for a version: by the server's change counter, and by the mount's lease. Either may be unknown, and one match
+/// suffices. So pages outlive a lease that ends without a change, and an open under a lease needs no counter.
+pub type Hashes = [Option<NonZeroU64>; 2];
+
 /// A file's version as a reply has shown it. Data that is read later is of this version or a newer one.
 #[derive(Clone, Copy, Debug)]
 pub struct Version {
-    /// Differs after any change by another mount.
-    pub hash: NonZeroU64,
+    /// Both differ after any change by another mount.
+    pub hashes: Hashes,
     /// This mount's own changes after that time are not part of it.
     pub asked: Asked,
     /// The file was last read more than a day ago.
@@ -29,7 +33,7 @@ const DROPPED: u64 = u64::MAX;
 /// The state of one file; unknown by default.
 #[derive(Clone, Copy, Default)]
 pub struct CachedVersion {
-    hash: Option<NonZeroU64>,
+    hashes: Hashes,
     /// The descriptor whose open drops the older pages, or `DROPPED`.
     dropper: u64,
 }
@@ -37,14 +41,20 @@ pub struct CachedVersion {
 impl CachedVersion {
     /// Whether an open could find the pages current.
     pub fn is_known(&self) -> bool {
-        self.hash.is_some()
+        self.hashes != [None; 2]
+    }
+
+    fn is(&self, hashes: Hashes) -> bool {
+        self.hashes.into_iter().zip(hashes).any(|(own, other)| own.is_some() && own == other)
     }
 
     /// A descriptor is opened on this version. Returns whether the kernel may keep its pages.
-    pub fn open(&mut self, handle: u64, hash: NonZeroU64) -> bool {
-        let is_cached = self.hash == Some(hash) && self.dropper == DROPPED;
+    pub fn open(&mut self, handle: u64, hashes: Hashes) -> bool {
+        let is_same = self.is(hashes);
+        let is_cached = is_same && self.dropper == DROPPED;
+        self.hashes = [0, 1].map(|index| hashes[index].or(self.hashes[index].filter(|_| is_same)));
         if !is_cached {
-            *self = CachedVersion { hash: Some(hash), dropper: handle };
+            self.dropper = handle;
         }
         is_cached
     }
@@ -58,7 +68,9 @@ impl CachedVersion {
 
     /// Pages are filled with data that was fetched earlier.
     pub fn fill_from(&mut self, version: Option<Version>) {
-        self.hash = self.hash.filter(|hash| version.is_some_and(|version| version.hash == *hash));
+        if !version.is_some_and(|version| self.is(version.hashes)) {
+            self.hashes = [None; 2];
+        }
     }
 }
 
@@ -68,7 +80,8 @@ mod tests {
 
     #[test]
     fn pages_are_kept_only_after_the_drop_of_older_ones_is_over() {
-        let (old, new, mut cached) = (NonZeroU64::MIN, NonZeroU64::MAX, CachedVersion::default());
+        let [old, new] = [NonZeroU64::MIN, NonZeroU64::MAX].map(|hash| [Some(hash), None]);
+        let mut cached = CachedVersion::default();
         assert!(!cached.open(1, old));
         cached.used(1);
         assert!(cached.open(2, old));

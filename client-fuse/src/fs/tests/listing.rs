@@ -107,24 +107,6 @@ fn attributes_are_fetched_only_after_the_kernel_has_asked_for_them() {
     assert_eq!(*lock(&got), [("file11".to_owned(), true)]);
 }
 
-#[test]
-fn listed_attributes_are_dropped_once_the_mount_can_change_the_object() {
-    let rig = Rig::new();
-    let (now, mut tables) = (std::time::Instant::now(), lock(&rig.fs.tables));
-    let (key, other_key, asked) = (tables.key(ROOT, b"a"), tables.key(ROOT, b"b"), tables.asked(now));
-    let file = attr(10, Kind::File, 0);
-    tables.keep_listed(key, &file, asked);
-    assert!(tables.take_listed(key, now).is_some() && tables.take_listed(key, now).is_none());
-    tables.keep_listed(key, &file, asked);
-    assert!(tables.take_listed(key, now + crate::fs::TIMEOUT).is_none());
-    tables.keep_listed(key, &file, asked);
-    tables.unname(key);
-    assert!(tables.take_listed(key, now).is_none());
-    tables.keep_listed(key, &file, asked);
-    tables.enter(other_key, &file, asked);
-    assert!(tables.take_listed(key, now).is_none());
-}
-
 #[test] // PROTOCOL 34
 fn a_set_that_fails_is_an_error_and_never_a_shorter_list() {
     let rig = Rig::new();

@@ -3,6 +3,7 @@
 mod appends;
 mod caching;
 mod contents;
+mod leases;
 mod listing;
 mod local_reads;
 mod locks;
@@ -19,6 +20,7 @@ use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::leases::Lease;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -35,6 +37,10 @@ struct Brick {
     has_lease: AtomicBool,
     asked_again: AtomicU64,
     losses_count: AtomicU64,
+    /// The leases that the next reply grants.
+    grants: Mutex<Vec<Lease>>,
+    renewals: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    local_opens: AtomicU64,
 }
 
 struct Link(Arc<Brick>);
@@ -92,6 +98,22 @@ impl Backend for Link {
 
     fn lease(&self) -> Duration {
         LEASE
+    }
+
+    fn leases_of(&self, _reply: &FopReply) -> Vec<Lease> {
+        std::mem::take(&mut lock(&self.0.grants))
+    }
+
+    fn renew_term(&self, _set: SetId, done: Box<dyn FnOnce() + Send>) {
+        lock(&self.0.renewals).push(done);
+    }
+
+    fn open_locally(&self, _object: ObjectRef) {
+        self.0.local_opens.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn close_locally(&self, _object: ObjectRef) {
+        self.0.local_opens.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -1,0 +1,99 @@
+//! What a mount does without requests while it has leases.
+
+use super::*;
+use crate::fs::Creating;
+use brickfs_common::leases::{Cause, LeaseEvent, LeaseKey};
+use brickfs_common::locks::LockKind;
+use std::time::Instant;
+
+const SET: SetId = SetId(0);
+const FILE: LeaseKey = LeaseKey::Object(Gfid([7; 16]));
+const LONG: Duration = Duration::from_secs(600);
+
+/// Starts a term, and lets the next reply grant a lease on the file.
+fn grant(rig: &Rig, term: Duration) {
+    rig.fs.handle_lease_event(&LeaseEvent::Term(SET, Instant::now() + term));
+    lock(&rig.brick.grants).push((SET, FILE));
+}
+
+fn leased_file(is_strict: bool, term: Duration) -> (Rig, u64) {
+    let rig = Rig::with_strict(is_strict);
+    grant(&rig, term);
+    let ino = rig.file(7);
+    (rig, ino)
+}
+
+#[test]
+fn a_leased_file_is_opened_without_requests_and_keeps_its_pages_until_a_recall() {
+    for is_strict in [false, true] {
+        let (rig, ino) = leased_file(is_strict, LONG);
+        let keeps_pages = |()| {
+            let opened = rig.open(ino, libc::O_RDONLY).take().unwrap();
+            assert_eq!(rig.brick.local_opens.load(Ordering::Relaxed), 1);
+            rig.fs.release(ino, opened.handle);
+            opened.keeps_pages
+        };
+        assert!(rig.look_up(ROOT, "file7").is_there() && rig.get_attr(ino).is_there());
+        assert!(!keeps_pages(()));
+        rig.fs.handle_lease_event(&LeaseEvent::Recalled { set: SET, keys: vec![FILE], cause: Cause::Change });
+        grant(&rig, LONG);
+        rig.file(7);
+        assert_eq!([(); 2].map(keeps_pages), [false, true]);
+        assert_eq!((rig.waiting().len(), rig.count_of("open")), (0, 0));
+    }
+}
+
+#[test]
+fn a_lapsed_term_is_renewed_once_before_requests_are_sent() {
+    for is_renewed in [true, false] {
+        let (rig, ino) = leased_file(true, Duration::ZERO);
+        let stat = rig.get_attr(ino);
+        assert!(!stat.is_there() && rig.waiting().is_empty());
+        if is_renewed {
+            grant(&rig, LONG);
+        }
+        let renewed = lock(&rig.brick.renewals).remove(0);
+        renewed();
+        assert_eq!([stat.is_there(), rig.get_attr(ino).is_there()], [is_renewed; 2]);
+        assert_eq!(rig.waiting().len(), if is_renewed { 0 } else { 2 });
+    }
+}
+
+#[test]
+fn a_local_open_reaches_the_server_before_a_removal_or_a_lock() {
+    for request in ["Unlink", "Lock"] {
+        let (rig, ino) = leased_file(true, LONG);
+        let handle = rig.open(ino, libc::O_RDONLY).take().unwrap().handle;
+        match request {
+            "Unlink" => rig.ask(|fs, done| fs.unlink(ME, ROOT, b"file7", done)),
+            _ => rig.lock(ino, handle, OWNER, Some(LockKind::Shared)),
+        };
+        assert_eq!(rig.waiting(), ["Open"]);
+        rig.answer(done());
+        assert_eq!(rig.waiting(), [request]);
+        rig.answer(done());
+        rig.fs.release(ino, handle);
+        assert_eq!(rig.waiting().last().unwrap(), "Release");
+    }
+}
+
+#[test]
+fn a_local_open_does_not_stand_in_for_an_open_for_writing() {
+    let (rig, ino) = leased_file(false, LONG);
+    rig.open(ino, libc::O_RDONLY).take().unwrap();
+    rig.open(ino, libc::O_WRONLY);
+    assert_eq!(rig.waiting(), ["Open"]);
+}
+
+#[test]
+fn the_acl_of_a_new_file_adds_no_round_trip_to_its_write() {
+    let rig = Rig::new();
+    grant(&rig, LONG);
+    let creating = Creating { parent: ROOT, name: b"new", perm: 0o644, umask: 0, flags: libc::O_WRONLY };
+    let created = rig.ask(|fs, done| fs.create(ME, creating, done));
+    rig.answer(with(attr(7, Kind::File, 0)));
+    let (Told { ino, .. }, Opened { handle, .. }) = created.take().unwrap();
+    rig.write(ino, handle, 0, b"x");
+    let acl = rig.ask(|fs, done| fs.set_xattr(ME, ino, b"system.posix_acl_access", Some((b"acl", 0)), done));
+    assert!(rig.waiting() == ["Write", "SetXattr"] && !acl.is_there());
+}
