@@ -8,6 +8,7 @@ use crate::volume::Caller;
 use brickfs_common::attr::{Attr, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, Fop, FopReply, ObjectRef};
+use brickfs_common::ids::SetId;
 use brickfs_common::stripes::{Marker, Piece, Stripes, is_partial};
 use futures::future::join_all;
 use std::time::Duration;
