@@ -149,7 +149,7 @@ fn a_confined_client_gains_no_access_through_a_handle() {
                 let (mut session, _) = greet(&site, 1, &shown, VOLUME).await?;
                 let header = CallHeader { set: home, ..CallHeader::default() };
                 let reply = session.ask(call_to_wire(&header, query(SetId(home), ino))).await?;
-                ensure!(reply.errno == expected && reply.data.is_empty() == (expected != 0), "{name}: {reply:?}");
+                ensure!(reply.errno == expected && reply.answer.is_none() == (expected != 0), "{name}: {reply:?}");
             }
             Ok(())
         })
