@@ -18,8 +18,10 @@ mod output;
 mod path_text;
 mod playground;
 mod problem_text;
+mod progress;
 mod raft_table;
 mod resize_text;
+mod scrub_text;
 mod volume_text;
 
 use args::{Args, Group};

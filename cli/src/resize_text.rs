@@ -8,9 +8,6 @@ use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatu
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// The width of the progress bar, which keeps the whole line within 80 columns.
-const BAR_COLUMNS: u64 = 20;
-
 fn amount(amount: Amount) -> String {
     format!("{} ({})", files(amount.files), size(amount.bytes))
 }
@@ -153,13 +150,12 @@ pub fn progress_line(status: &ResizeStatus) -> String {
         (_, 0) => share(moved.files, left.files).min(99),
         _ => ((share(moved.files, left.files) + share(moved.bytes, left.bytes)) / 2).min(99),
     };
-    let bar: String = (0..BAR_COLUMNS).map(|at| if at < done * BAR_COLUMNS / 100 { '#' } else { '-' }).collect();
     let detail = match (&status.layout_change, time_left(status)) {
         (Some(change), _) => format!("layout change: {}", phase_words(change.phase).0),
         (None, Some(time)) => format!("{time} left"),
         (None, None) => state_word(status.state).to_owned(),
     };
-    format!("[{bar}] {done:3}%  {}  {detail}", amount(moved))
+    format!("{}  {}  {detail}", crate::progress::bar(done), amount(moved))
 }
 
 /// What `force` prints before it asks.

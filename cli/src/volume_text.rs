@@ -81,6 +81,10 @@ pub fn describe_status(status: &VolumeStatus) -> String {
         if brick.mending {
             let _ = writeln!(text, "{}:{}: recovery scan in progress after a power loss", brick.node, brick.path);
         }
+        if brick.building_checksums {
+            let _ =
+                writeln!(text, "{}:{}: computing checksums; some reads are not verified yet", brick.node, brick.path);
+        }
         for damage in &brick.damage {
             let _ = writeln!(text, "{}:{}: damaged: {damage}", brick.node, brick.path);
         }

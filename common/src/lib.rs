@@ -25,6 +25,7 @@ pub mod membership;
 pub mod name;
 pub mod path_window;
 pub mod replicate;
+pub mod scrub;
 #[cfg(test)]
 mod sim;
 pub mod size_text;

@@ -89,6 +89,26 @@ groups:
         annotations:
           summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has damaged items"
           description: "See 'brickctl volume status {{ $labels.volume }}'."
+      - alert: BrickfsCorruptionNotRepaired
+        expr: brickfs_brick_corrupt_bytes > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Brick {{ $labels.path }} on {{ $labels.instance }} has data that fails its checksums"
+          description: "See 'brickctl volume scrub {{ $labels.volume }} status'."
+      - alert: BrickfsCorruptionRepaired
+        expr: increase(brickfs_brick_repaired_bytes_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Corrupt data on brick {{ $labels.path }} on {{ $labels.instance }} was repaired in the last day"
+          description: "Check its disk, and look for more with 'brickctl volume scrub {{ $labels.volume }} start'."
+      - alert: BrickfsScrubOverdue
+        expr: brickfs_brick_scrub_age_seconds > (brickfs_brick_scrub_interval_seconds > 0) + 7 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The scrub of brick {{ $labels.path }} on {{ $labels.instance }} is a week overdue"
+          description: "It is paused, failing or too slow. See 'brickctl volume scrub {{ $labels.volume }} status'."
       - alert: BrickfsBrickNearlyFull
         expr: (brickfs_brick_free_bytes - brickfs_brick_reserve_bytes) / (brickfs_brick_total_bytes > 0) < 0.1
         for: 10m

@@ -9,6 +9,7 @@ mod heal;
 mod peer;
 mod playground;
 mod resize;
+mod scrub;
 
 pub use activity::{Evict, Top, Watch};
 pub use bricks::{ReplaceBrick, ResetBrick};
@@ -22,6 +23,7 @@ pub use heal::HealWhat;
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
+pub use scrub::{Scrub, ScrubWord};
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -187,6 +189,8 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "BRICK")]
         from: Option<String>,
     },
+    /// Verify all data against its checksums, and repair damage from the replicas
+    Scrub(Scrub),
     /// Set an option
     Set {
         /// The volume

@@ -153,6 +153,7 @@ mod tests {
             full: false,
             damage: Vec::new(),
             mending: false,
+            building_checksums: false,
             heal_sent_bytes: 0,
             left,
         };

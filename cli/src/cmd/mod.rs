@@ -14,5 +14,6 @@ pub mod peer;
 pub mod replicas;
 pub mod resize;
 mod rotate_ca;
+mod scrub;
 pub mod volume;
 pub mod volume_sync;

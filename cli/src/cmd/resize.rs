@@ -5,7 +5,7 @@ use crate::UsageError;
 use crate::admin::{call, unexpected};
 use crate::args::{AddBrick, Format, Global, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 use crate::door::Door;
-use crate::output::{confirm, print_json, write_out, write_to_reader};
+use crate::output::{confirm, print_json, write_out};
 use crate::resize_text::{
     describe_loss, describe_plan, describe_shortage, describe_status, describe_wait, progress_line,
 };
@@ -22,9 +22,6 @@ const STEP_PATIENCE: Duration = Duration::from_secs(30);
 /// How long add-brick also waits for the sweep, which takes minutes on a large volume.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long `--watch` carries on without an answer, as while brickd restarts.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The volume that a command is about, and how to reach its cluster.
 struct Target<'a> {
@@ -232,7 +229,7 @@ impl Target<'_> {
     fn status(&self, watch: bool) -> anyhow::Result<()> {
         let mut status = self.ask_status(self.bricks)?;
         if watch {
-            status = self.watch(status)?;
+            status = crate::progress::watch(self.global, status, progress_line, has_ended, || self.ask_status(&[]))?;
         }
         match self.global.output {
             Format::Json => print_json(&status)?,
@@ -242,31 +239,5 @@ impl Target<'_> {
             bail!("some files of volume '{}' could not move", self.name);
         }
         Ok(())
-    }
-
-    /// Follows a run to its end. A terminal shows one line that is redrawn; a pipe gets a line for each change.
-    fn watch(&self, mut status: ResizeStatus) -> anyhow::Result<ResizeStatus> {
-        let is_terminal = std::io::stdout().is_terminal();
-        let (mut shown, mut heard) = (String::new(), Instant::now());
-        loop {
-            let line = progress_line(&status);
-            if self.global.output == Format::Text && line != shown {
-                // On a terminal: move up over the previous line and erase it.
-                let erase = if is_terminal && !shown.is_empty() { "\x1b[A\x1b[K" } else { "" };
-                if !write_to_reader(&format!("{erase}{line}\n"))? {
-                    return Ok(status);
-                }
-                shown = line;
-            }
-            if has_ended(&status) {
-                return Ok(status);
-            }
-            std::thread::sleep(WATCH_INTERVAL);
-            match self.ask_status(&[]) {
-                Ok(next) => (status, heard) = (next, Instant::now()),
-                Err(error) if heard.elapsed() > SILENCE_MAX => return Err(error),
-                Err(_) => {}
-            }
-        }
     }
 }

@@ -52,6 +52,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Evict(order) => super::evict::run(global, &door, order)?,
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what, from } => return heal::run(global, name, *what, from.clone()),
+        VolumeCommand::Scrub(order) => return super::scrub::run(global, &door, order),
         VolumeCommand::Set { name, key, value } => {
             let (name, key, value) = (name.clone(), key.clone(), value.clone());
             let text = format!("Option '{key}' of volume '{name}' is set.");
@@ -77,7 +78,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         },
         VolumeCommand::Reset { name, key } => {
             ask(AdminCall::VolumeReset { name: name.clone(), key: key.clone() })?;
-            let what = key.as_ref().map_or("All options".to_owned(), |key| format!("Option '{key}'"));
+            let what = key.as_ref().map_or("All options except checksums".to_owned(), |key| format!("Option '{key}'"));
             print_done(global, &format!("{what} of volume '{name}': reset to default."))?;
         }
     }

@@ -1,7 +1,9 @@
 //! GlusterFS's names for volume options, and other spellings of their values.
 
 use anyhow::bail;
-use brickfs_common::volume_spec::{MIN_FREE_DISK, REBALANCE_THROTTLE, find_option, respell_value, shorten};
+use brickfs_common::volume_spec::{
+    CHECKSUMS, MIN_FREE_DISK, REBALANCE_THROTTLE, SCRUB_INTERVAL, SCRUB_THROTTLE, find_option, respell_value, shorten,
+};
 
 /// Rewrites a key and its value. What is not recognised stays as typed, so `brickd` refuses it in the user's own words.
 pub fn respell(key: &mut String, value: Option<&mut String>) -> anyhow::Result<()> {
@@ -11,6 +13,9 @@ pub fn respell(key: &mut String, value: Option<&mut String>) -> anyhow::Result<(
         "storage.reserve" => "reserve",
         "cluster.min-free-disk" => MIN_FREE_DISK,
         "cluster.rebal-throttle" => REBALANCE_THROTTLE,
+        "features.bitrot" => CHECKSUMS,
+        "features.scrub-freq" => SCRUB_INTERVAL,
+        "features.scrub-throttle" => SCRUB_THROTTLE,
         other => other,
     };
     if let Some(advice) = advice_for(name) {

@@ -15,6 +15,8 @@ const SPLIT_BRAIN: &str = "BrickFS has no split-brain: a replica set without a q
     'brickctl volume heal VOLUME' shows the backlog";
 const PROFILING: &str = "profiling needs no start or stop, because the counters are always on: 'brickctl volume profile \
     VOLUME' shows them";
+const BITROT: &str = "'volume bitrot VOLUME' takes enable, disable, scrub-throttle VALUE, scrub-frequency VALUE, or scrub \
+    with ondemand, status, pause or resume; see also 'brickctl volume scrub --help'";
 const NEW_DISK: &str = "a brick gets a new disk without 'start' and 'commit', and is then always refilled from the other \
     replicas: read 'Replace a failed disk' in docs/operations.md first";
 
@@ -42,9 +44,7 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
             }
             vec!["volume", "top", name]
         }
-        ["volume", "bitrot", ..] => {
-            return Err("BrickFS keeps no checksums: 'brickctl volume heal VOLUME check' compares the replicas".into());
-        }
+        ["volume", "bitrot", ref rest @ ..] => translate_bitrot(rest)?,
         ["volume", command @ ("create" | "add-brick" | "remove-brick"), name, ref rest @ ..] => {
             [vec!["volume", command, name], extract_keywords(command, rest, &mut options)?].concat()
         }
@@ -55,6 +55,18 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         _ => words.clone(),
     };
     Ok(Typed { words: words.into_iter().map(str::to_owned).collect(), options })
+}
+
+fn translate_bitrot<'a>(words: &[&'a str]) -> Result<Vec<&'a str>, &'static str> {
+    Ok(match *words {
+        [name, switch @ ("enable" | "disable")] => vec!["volume", "set", name, "checksums", switch],
+        [name, "scrub-throttle", value] => vec!["volume", "set", name, "scrub-throttle", value],
+        [name, "scrub-frequency", value] => vec!["volume", "set", name, "scrub-interval", value],
+        [name, "scrub", "ondemand"] => vec!["volume", "scrub", name, "start"],
+        [name, "scrub", action @ ("status" | "pause" | "resume")] => vec!["volume", "scrub", name, action],
+        [_, "signing-time" | "signer-threads", ..] => return Err("there is no signer: each write gets its checksums"),
+        _ => return Err(BITROT),
+    })
 }
 
 fn missing(feature: &str) -> String {

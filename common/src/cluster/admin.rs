@@ -169,6 +169,19 @@ pub enum AdminCall {
         name: String,
         mount: ClientId,
     },
+    VolumeScrub {
+        name: String,
+        action: crate::scrub::ScrubAction,
+    },
+    /// Finding the paths of damaged files walks their bricks.
+    VolumeScrubStatus {
+        name: String,
+        find_paths: bool,
+    },
+    VolumeScrubAccept {
+        name: String,
+        path: String,
+    },
     /// The releases of all mounts.
     MountVersions {},
     /// Whether a node can be stopped safely now.
@@ -272,7 +285,8 @@ impl AdminCall {
             AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
-            AdminCall::VolumeRebalance { .. } => true,
+            AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => true,
+            AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
             AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
             AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
@@ -304,6 +318,8 @@ pub enum AdminResult {
     Resize(Box<ResizeStatus>),
     /// To `VolumeSurvey`.
     Survey(SurveyAnswer),
+    /// To `VolumeScrub` and `VolumeScrubStatus`.
+    Scrub(Box<crate::scrub::report::ScrubStatus>),
     /// To `VolumeLocate`.
     Location(crate::stripes::Location),
     /// To `VolumeActivity` and `VolumeEvict`.
@@ -531,6 +547,9 @@ pub struct BrickReport {
     pub damage: Vec<String>,
     /// It is being looked through for what a loss of power left; it is served meanwhile.
     pub mending: bool,
+    /// Checksums are being computed for its existing data. Since admin version 3.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub building_checksums: bool,
     /// What it has sent to other members of its set to heal them, since it was opened.
     #[serde(default)]
     pub heal_sent_bytes: u64,

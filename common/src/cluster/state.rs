@@ -152,6 +152,9 @@ pub struct VolumeState {
     /// What the current or the last rebalance or remove-brick has done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
+    /// Its current or last scrub, from cluster version 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<crate::scrub::Pass>,
 }
 
 /// What a state says of a node that has a certificate of its cluster. One that has joined is told the cluster's past

@@ -73,6 +73,14 @@ causes! {
     Damaged, "damaged", Damaged,
         "restore the files that 'brickctl volume status VOLUME' lists from a backup, or from a replica with 'brickctl \
          volume heal VOLUME full --from GOOD_BRICK'; then restart brickd";
+    CorruptData, "corrupt-data", Damaged,
+        "bring back any absent replica; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
+         lists, or keep their contents with 'brickctl volume scrub VOLUME accept PATH'";
+    CorruptReplica, "corrupt-replica", Degraded,
+        "what another replica has intact is repaired automatically; check dmesg and the free space, and replace the \
+         disk if damage recurs";
+    LedgerFailed, "ledger-failed", Degraded, "check dmesg and the free space; the checksums are then rebuilt automatically";
+    ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";

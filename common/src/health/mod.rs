@@ -11,7 +11,7 @@ mod cause;
 mod observed;
 mod rules;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use cause::{Cause, Impact};
 pub use observed::{BrickStatus, Fault, Observed, ObservedRaft, ObservedVolume, Readiness};

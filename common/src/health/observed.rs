@@ -6,6 +6,8 @@ use crate::cluster::map::MemberMap;
 use crate::cluster::report::{NoMajority, NodeReport};
 use crate::cluster::state::VolumeState;
 use crate::ids::{BrickId, NodeId, SetId};
+use crate::scrub::Progress;
+use crate::scrub::damage::{LedgerStatus, Mark};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -143,6 +145,15 @@ pub struct BrickStatus {
     /// Faults of its set. Several replicas may report the same.
     #[serde(default)]
     pub set_faults: Vec<Fault>,
+    /// Its checksums, if it is open and has them.
+    #[serde(default)]
+    pub ledger: Option<LedgerStatus>,
+    /// Its first damaged ranges, in order.
+    #[serde(default)]
+    pub marks: Vec<Mark>,
+    /// Its current or last scrub.
+    #[serde(default)]
+    pub scrub: Option<Progress>,
 }
 
 /// What a planned stop needs to know of a replica.
@@ -177,6 +188,9 @@ impl BrickStatus {
             readiness: None,
             faults: Vec::new(),
             set_faults: Vec::new(),
+            ledger: None,
+            marks: Vec::new(),
+            scrub: None,
         }
     }
 

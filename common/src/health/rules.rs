@@ -3,6 +3,8 @@
 use super::{Cause, Fault, Impact, Observed, ObservedVolume, Problem, Verdict};
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::set_report::SetReport;
+use crate::scrub::damage::has_unreadable;
+use crate::size_text::size;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -99,6 +101,10 @@ impl SetView<'_> {
 
     fn set_faults(&self) -> Vec<Fault> {
         let mut faults = Vec::from_iter(self.set.describe_recall().map(|why| Fault::new(Cause::Restored, why)));
+        if has_unreadable(self.set, &self.volume.bricks) {
+            let message = "some data fails its checksums and has no good replica, so reading it gives EIO";
+            faults.push(Fault::new(Cause::CorruptData, message));
+        }
         let statuses = self.set.bricks().filter_map(|member| self.volume.bricks.get(&member.brick));
         for fault in statuses.flat_map(|status| &status.set_faults) {
             if !faults.contains(fault) {
@@ -134,6 +140,19 @@ impl SetView<'_> {
         }
         if !status.damage.is_empty() {
             faults.push(Fault::new(Cause::Damaged, format!("objects with damaged metadata: {}", status.damage.len())));
+        }
+        if let Some(ledger) = &status.ledger {
+            if ledger.damaged_ranges > 0 && self.set.bricks().count() > 1 {
+                let message = format!("{} of its data fails its checksums", size(ledger.damaged_bytes));
+                faults.push(Fault::new(Cause::CorruptReplica, message));
+            }
+            // A full or failed disk is reported as such.
+            if let Some(error) = ledger.error.as_ref().filter(|_| status.online && !status.is_full) {
+                faults.push(Fault::new(Cause::LedgerFailed, error));
+            }
+        }
+        if let Some(error) = status.scrub.as_ref().and_then(|scrub| scrub.error.as_ref()) {
+            faults.push(Fault::new(Cause::ScrubFailed, format!("its scrub is incomplete: {error}")));
         }
         faults
     }

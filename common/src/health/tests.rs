@@ -7,7 +7,7 @@ use crate::cluster::state::{ClusterState, NodeState};
 use crate::ids::{BrickId, ClusterId, NodeId, VolumeId};
 
 /// A healthy volume `v` of one set, whose primary is brick 1.
-fn healthy(replica: u8) -> Observed {
+pub(crate) fn healthy(replica: u8) -> Observed {
     let mut state = ClusterState::of_one_node(ClusterId([9; 16]), NodeId([1; 16]), "n1");
     state.nodes.extend((2..=3).map(|i| (NodeId([i; 16]), NodeState::first(&format!("n{i}"), Vec::new()))));
     let new = |i| NewBrick { brick: BrickId([i; 16]), node: NodeId([i; 16]), path: "/b".to_owned(), weight: 1 };
@@ -22,11 +22,11 @@ fn healthy(replica: u8) -> Observed {
     Observed { raft, nodes: Vec::new(), volumes: vec![volume] }
 }
 
-fn brick(observed: &mut Observed, number: u8) -> &mut BrickStatus {
+pub(crate) fn brick(observed: &mut Observed, number: u8) -> &mut BrickStatus {
     observed.volumes[0].bricks.get_mut(&BrickId([number; 16])).unwrap()
 }
 
-fn found(observed: &Observed) -> Vec<(Cause, Impact)> {
+pub(crate) fn found(observed: &Observed) -> Vec<(Cause, Impact)> {
     let verdict = judge(observed);
     assert_eq!(verdict.cluster().problems(), verdict.volume("v").problems());
     verdict.cluster().problems().iter().map(|problem| (problem.cause, problem.impact)).collect()

@@ -18,6 +18,7 @@ fn remove_version_3(result: &mut AdminResult) {
         AdminResult::Cluster(report) => report.problems.clear(),
         AdminResult::Status(status) => {
             status.problems.clear();
+            status.bricks.iter_mut().for_each(|brick| brick.building_checksums = false);
             status.sets.iter_mut().for_each(|set| set.failed.clear());
         }
         AdminResult::Heal(info) => info.problems.clear(),

@@ -22,6 +22,7 @@ use crate::manager::records::{PendingCreate, Records};
 use crate::manager::replicas;
 use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
+use crate::manager::scrub::commands::{FileOnBrick, accept_here, list_here};
 use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
@@ -160,6 +161,10 @@ pub enum BrickOrder {
         /// The result.
         finding: findings::Finding,
     },
+    /// Answers the damaged ranges of a file. Since cluster version 7.
+    ListDamage(FileOnBrick),
+    /// Take the present contents of a damaged file as correct. Since cluster version 7.
+    AcceptDamage(FileOnBrick),
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -180,7 +185,8 @@ impl BrickOrder {
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
             BrickOrder::Inspect {} | BrickOrder::StoreFinding { .. } => None,
-            BrickOrder::Campaign { .. } | BrickOrder::Settle { .. } => None,
+            BrickOrder::Campaign { .. } | BrickOrder::Settle { .. } | BrickOrder::ListDamage(_) => None,
+            BrickOrder::AcceptDamage(_) => Some("acceptance of a damaged file".to_owned()),
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -245,6 +251,8 @@ impl Manager {
                 findings::store(self.bricks.host().notes_dir(), volume, set, &finding)?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::ListDamage(file) => serde_json::to_vec(&list_here(self, &file)?)?,
+            BrickOrder::AcceptDamage(file) => serde_json::to_vec(&accept_here(self, &file)?)?,
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Settle { volume, applied } => {

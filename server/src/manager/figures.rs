@@ -9,7 +9,9 @@ use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::reports;
 use crate::metrics::Source;
-use crate::metrics::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
+use crate::metrics::figures::{
+    Backlog, BrickFigures, ChecksumFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures,
+};
 use crate::metrics::page::Overview;
 use crate::security::audit::Audit;
 use crate::security::grants::Grants;
@@ -18,6 +20,8 @@ use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, VolumeId};
+use brickfs_common::scrub::Phase;
+use brickfs_common::volume_spec::scrub_interval_ms;
 use std::fs;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -72,7 +76,7 @@ pub(super) fn volume_figures(manager: &Manager) -> Vec<VolumeFigures> {
 
 fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
     let (id, is_started) = (volume.map.id, volume.started);
-    let bricks = if is_started { manager.bricks.status(id) } else { Vec::new() };
+    let bricks = if is_started { manager.scrubber.bricks_here(id) } else { Vec::new() };
     let activity = manager.bricks.host().activity(id);
     let replicated = || volume.map.live_sets().filter(|set| is_started && set.bricks().count() > 1);
     VolumeFigures {
@@ -80,7 +84,7 @@ fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
         is_started,
         clients: manager.bricks.clients_count(id) as u64,
         per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
-        bricks: bricks.iter().map(|brick| figures_of_brick(brick, activity.as_deref())).collect(),
+        bricks: bricks.iter().map(|brick| figures_of_brick(volume, brick, activity.as_deref())).collect(),
         backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),
         resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
     }
@@ -165,7 +169,19 @@ impl Source for Manager {
     }
 }
 
-fn figures_of_brick(brick: &BrickStatus, activity: Option<&Activity>) -> BrickFigures {
+fn checksum_figures(volume: &VolumeState, brick: &BrickStatus) -> Option<ChecksumFigures> {
+    let progress = brick.scrub.as_ref()?;
+    let pass = volume.scrub.filter(|pass| pass.is_wanted()).map(|pass| progress.in_pass(pass.started_ms));
+    Some(ChecksumFigures {
+        ledger: brick.ledger.clone()?,
+        was_scrubbed: progress.completed_ms.is_some(),
+        scrub_age_s: now_ms().saturating_sub(progress.completed_ms.unwrap_or(progress.since_ms)) / 1_000,
+        scrub_interval_s: scrub_interval_ms(&volume.map.options).unwrap_or(0) / 1_000,
+        scrubbed_bytes: pass.filter(|pass| pass.phase != Phase::Ended).map(|pass| pass.bytes),
+    })
+}
+
+fn figures_of_brick(volume: &VolumeState, brick: &BrickStatus, activity: Option<&Activity>) -> BrickFigures {
     BrickFigures {
         set: brick.set.0,
         brick: brick.brick.to_string(),
@@ -179,6 +195,7 @@ fn figures_of_brick(brick: &BrickStatus, activity: Option<&Activity>) -> BrickFi
         damaged: brick.damage.len() as u64,
         is_mending: brick.is_mending,
         heal_sent_bytes: brick.heal_sent_bytes,
+        checksums: checksum_figures(volume, brick),
         operations: activity.map(|activity| activity.operations(brick.set)).unwrap_or_default(),
     }
 }

@@ -89,7 +89,7 @@ fn observe(manager: &Manager, purpose: Purpose<'_>) -> anyhow::Result<(Arc<Clust
 
 /// Answers `BrickOrder::Status`.
 pub(super) fn bricks_here(manager: &Manager, state: &ClusterState, volume: VolumeId) -> Vec<BrickStatus> {
-    let (mut bricks, host) = (manager.bricks.status(volume), manager.bricks.host());
+    let (mut bricks, host) = (manager.scrubber.bricks_here(volume), manager.bricks.host());
     let sets = state.volume_by_id(volume).map_or(&[][..], |volume| &volume.map.sets[..]);
     for brick in &mut bricks {
         let set = sets.get(usize::from(brick.set.0));

@@ -50,6 +50,7 @@ mod reserve;
 mod reset_set;
 mod resize;
 mod restore;
+mod scrub;
 pub mod service;
 mod set_asks;
 mod set_care;
@@ -100,6 +101,7 @@ pub struct Manager {
     heals: heal::Jobs,
     prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
+    scrubber: Arc<scrub::Scrubber>,
 }
 
 impl Manager {
@@ -110,6 +112,7 @@ impl Manager {
         let creating = Mutex::new(());
         drop(thread.run(brick_orders::end_interrupted_creates(node.clone(), records.clone())));
         let heals = heal::Jobs::default();
+        let scrubber = scrub::Scrubber::new(&node, &bricks, thread.handle());
         Arc::new(Manager {
             node,
             bricks,
@@ -121,6 +124,7 @@ impl Manager {
             heals,
             prechecks: Default::default(),
             surveys: Surveys::default(),
+            scrubber,
         })
     }
 
@@ -134,6 +138,7 @@ impl Manager {
         }
         drop(self.thread.run(self.bricks.clone().follow_all(self.node.member.watch())));
         drop(self.thread.run(self.bricks.clone().mind_voter(self.node.clone())));
+        drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }
 
     /// Brings the bricks to what the cluster has committed before the call, as far as that can be known now.
@@ -185,6 +190,7 @@ impl Manager {
             AdminCall::VolumeAddBrick { name, replica, force, bricks } => {
                 resize::add::add_brick(self, id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
             }
+            AdminCall::VolumeScrub { name, action } => scrub::commands::control(self, id, name, *action)?,
             AdminCall::VolumeRebalance { name, action } => resize::rebalance(self, id, name, *action)?,
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
                 resize::remove_brick(self, id, (name, bricks), *replica, *action)?;
@@ -241,7 +247,8 @@ impl Manager {
                 bail!("internal error: a replacement is not a single command")
             }
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => bail!("needs checks first"),
-            AdminCall::VolumeRebalance { .. } => bail!("needs checks first"),
+            AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => bail!("needs checks first"),
+            AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => bail!("not a change"),
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => bail!("not a change"),
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
             AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerList {} => {
@@ -339,6 +346,9 @@ impl Manager {
             AdminCall::VolumeEvict { name, mount } => AdminResult::Activity(activity::evict(self, &name, mount)?),
             AdminCall::MountVersions {} => AdminResult::MountVersions(activity::mount_versions(self)?),
             AdminCall::VolumeSync { name } => volume_sync::run(self, &name).map(|()| AdminResult::Done {})?,
+            AdminCall::VolumeScrub { name, .. } => scrub::commands::report(self, &name, false)?,
+            AdminCall::VolumeScrubStatus { name, find_paths } => scrub::commands::report(self, &name, find_paths)?,
+            AdminCall::VolumeScrubAccept { name, path } => scrub::commands::accept(self, &name, &path)?,
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job, from } => {
                 AdminResult::HealJob(heal::jobs::begin(self, &name, action, from.as_deref(), job)?)
@@ -408,6 +418,8 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeGet { .. } | AdminCall::PeerList {} | AdminCall::ClientList {} => true,
         AdminCall::VolumeCreate { .. } | AdminCall::PeerRemove { .. } | AdminCall::ClientAdd { .. } => true,
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
+        AdminCall::VolumeScrubStatus { .. } => false,
+        AdminCall::VolumeScrub { .. } | AdminCall::VolumeScrubAccept { .. } => true,
         AdminCall::VolumeHealBegin { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } => true,

@@ -8,6 +8,7 @@ use crate::manager::node::{CommandError, Node, now_ms};
 use crate::manager::peers::look::Look;
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
+use crate::manager::scrub::paths;
 use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeStatus};
 use brickfs_common::cluster::report::{
     ClusterReport, DEGRADED_SHOWN, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable,
@@ -16,7 +17,12 @@ use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::cluster::voters::count_voters;
 use brickfs_common::health::{Cause, Observed, ObservedRaft};
 use brickfs_common::ids::NodeId;
+use brickfs_common::scrub::report::{Damage, list_damage};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long `volume status` waits for the paths of damaged files.
+const PATH_PATIENCE: Duration = Duration::from_secs(2);
 
 type Looks = BTreeMap<NodeId, Look>;
 
@@ -172,10 +178,14 @@ pub(super) fn node_info(manager: &Manager) -> NodeInfo {
 pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<VolumeStatus> {
     let Assessment { observed, verdict, .. } = assess(manager, Purpose::Volume(name))?;
     let (volume, health) = (&observed.volumes[0], verdict.volume(name));
+    let mut damage = list_damage(&volume.state, &volume.bricks);
+    paths::fill(manager, &volume.state.map, &mut damage, PATH_PATIENCE);
     let mut bricks = Vec::new();
     for set in &volume.state.map.sets {
         for member in set.bricks() {
             let status = volume.bricks.get(&member.brick);
+            let brick = format!("{}:{}", member.node_name, member.path);
+            let ranges = damage.iter().filter(|damage| damage.brick == brick).map(Damage::describe);
             bricks.push(BrickReport {
                 node: member.node_name.clone(),
                 path: member.path.clone(),
@@ -186,7 +196,8 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
                 total_bytes: status.map_or(0, |status| status.total_bytes),
                 free_bytes: status.map_or(0, |status| status.free_bytes),
                 full: status.is_some_and(|status| status.is_full),
-                damage: status.map_or_else(Vec::new, |status| status.damage.clone()),
+                damage: status.into_iter().flat_map(|status| status.damage.clone()).chain(ranges).collect(),
+                building_checksums: status.and_then(|status| status.ledger.as_ref()).is_some_and(|it| it.building),
                 mending: status.is_some_and(|status| status.is_mending),
                 heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
                 left: volume.backlog(set.primary, member.brick),

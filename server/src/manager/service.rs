@@ -74,6 +74,8 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeRemoveBrick { name, bricks, action, .. } => {
             format!("volume remove-brick {name} {} ({})", word(action), bricks.join(" "))
         }
+        AdminCall::VolumeScrub { name, action } => format!("volume scrub {name} {}", word(action)),
+        AdminCall::VolumeScrubAccept { name, path } => format!("volume scrub {name} accept {path}"),
         AdminCall::VolumeEvict { name, mount } => format!("volume evict {name} {mount}"),
         AdminCall::VolumeLocate { .. } | AdminCall::VolumeActivity { .. } | AdminCall::MountVersions {} => return None,
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,
@@ -116,6 +118,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::ClientList {} | AdminCall::RotateCaStatus {} | AdminCall::InspectHosts {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
+        AdminCall::VolumeScrubStatus { .. } => return None,
     })
 }
 

@@ -4,6 +4,7 @@ use brickfs_common::activity::Traffic;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::health::Verdict;
+use brickfs_common::scrub::damage::LedgerStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -111,9 +112,27 @@ pub struct BrickFigures {
     pub is_mending: bool,
     /// What it has sent to other members to heal them.
     pub heal_sent_bytes: u64,
+    /// Its checksums, if it has them.
+    pub checksums: Option<ChecksumFigures>,
     /// The requests that it has served, by operation.
     #[serde(skip)]
     pub operations: BTreeMap<String, OperationStats>,
+}
+
+/// The checksums and scrubs of a brick.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChecksumFigures {
+    /// Coverage, damage and repairs.
+    pub ledger: LedgerStatus,
+    /// Whether it has ever completed a scrub.
+    pub was_scrubbed: bool,
+    /// The time since then, or else since it got checksums.
+    pub scrub_age_s: u64,
+    /// The option `scrub-interval`, or 0 if that is off.
+    pub scrub_interval_s: u64,
+    /// The progress of the running scrub.
+    pub scrubbed_bytes: Option<u64>,
 }
 
 /// What a replica lacks.

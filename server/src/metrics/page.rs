@@ -10,6 +10,7 @@ use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{NodeRole, VolumeState};
 use brickfs_common::health::{Cause, Health, Impact, PROBLEMS_SHOWN, Problem, Verdict};
 use brickfs_common::size_text::size;
+use brickfs_common::volume_spec::has_checksums;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -173,7 +174,7 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
             }
             @if let Some(run) = &figures.resize { (rebalance(run)) }
             table {
-                tr { th { "Set" } th { "Brick" } th { "State" } th { "Disk" } }
+                tr { th { "Set" } th { "Brick" } th { "State" } th { "Disk" } th { "Checksums" } }
                 @for set in sets {
                     @for (index, member) in set.bricks().enumerate() {
                         tr {
@@ -181,6 +182,7 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
                             td.brick { (member.node_name) ":" (member.path) }
                             td { @if volume.started { (brick_state(set, member, figures, &health)) } }
                             td { (disk(figures_of(member, figures))) }
+                            td { @if has_checksums(&volume.map.options) { (checksums(figures_of(member, figures))) } @else { "off" } }
                         }
                     }
                 }
@@ -231,6 +233,25 @@ fn disk(brick: Option<&BrickFigures>) -> Markup {
         meter max=(brick.total_bytes) high=(brick.total_bytes / 10 * 9) value=(used) {}
         (size(brick.free_bytes)) " free of " (size(brick.total_bytes))
         @if brick.is_full { " " (Badge::Bad("full")) }
+    }
+}
+
+fn checksums(brick: Option<&BrickFigures>) -> Markup {
+    let Some(figures) = brick.and_then(|brick| brick.checksums.as_ref()) else { return html! {} };
+    let ledger = &figures.ledger;
+    let age = match figures.scrub_age_s / 60 {
+        minutes @ 0..120 => format!("{minutes} min"),
+        minutes @ 120..2_880 => format!("{} h", minutes / 60),
+        minutes => format!("{} days", minutes / 1_440),
+    };
+    html! {
+        (ledger.describe_coverage())
+        @if figures.was_scrubbed { ", scrubbed " (age) " ago" } @else { ", never scrubbed" }
+        @if ledger.damaged_bytes > 0 { " " (Badge::Bad(&format!("{} damaged", size(ledger.damaged_bytes)))) }
+        @if ledger.repaired_bytes > 0 { " " (Badge::Warn(&format!("{} repaired", size(ledger.repaired_bytes)))) }
+        @if let Some(bytes) = figures.scrubbed_bytes {
+            p { progress max=(ledger.data_bytes.max(1)) value=(bytes) {} "scrubbing" }
+        }
     }
 }
 

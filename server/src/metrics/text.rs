@@ -52,6 +52,7 @@ impl Collector for Figures {
         text.backlogs(&nested(&volumes, |volume| &volume.backlogs, |it| brick_labels(it.set, &it.brick, &it.path)))?;
         text.rebalances(&nested(&volumes, |volume| volume.resize.as_slice(), |_| Vec::new()))?;
         text.bricks(&bricks)?;
+        text.checksums(&bricks)?;
         text.operations(&bricks)
     }
 }
@@ -187,6 +188,26 @@ impl Text<'_> {
         self.gauges("brick_mending", help, bricks, |brick| u64::from(brick.is_mending))?;
         let help = "Heal traffic that the brick has sent to other replicas since it was opened.";
         self.gauges("brick_heal_sent_bytes", help, bricks, |brick| brick.heal_sent_bytes)
+    }
+
+    fn checksums(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {
+        let all = bricks.iter().filter_map(|(labels, brick)| Some((labels.clone(), brick.checksums.as_ref()?)));
+        let all = &all.collect::<Vec<_>>();
+        self.gauges("brick_data_bytes", "File data in the brick's ledger.", all, |it| size(it.ledger.data_bytes))?;
+        let help = "File data that has checksums.";
+        self.gauges("brick_checksummed_bytes", help, all, |it| size(it.ledger.checksummed_bytes))?;
+        let help = "Whether checksums are being computed for existing data.";
+        self.gauges("brick_checksums_building", help, all, |it| u64::from(it.ledger.building))?;
+        let help = "File data that fails its checksums and is not repaired yet.";
+        self.gauges("brick_corrupt_bytes", help, all, |it| size(it.ledger.damaged_bytes))?;
+        let help = "File data that was repaired from another replica.";
+        self.counters("brick_repaired_bytes", help, all, |it| it.ledger.repaired_bytes)?;
+        let help = "Whether the brick is being scrubbed.";
+        self.gauges("brick_scrub_running", help, all, |it| u64::from(it.scrubbed_bytes.is_some()))?;
+        let help = "Time since the brick's last complete scrub, or else since it got checksums.";
+        self.gauges("brick_scrub_age_seconds", help, all, |it| it.scrub_age_s)?;
+        let help = "The volume's scrub-interval, or 0 if it is off.";
+        self.gauges("brick_scrub_interval_seconds", help, all, |it| it.scrub_interval_s)
     }
 
     fn operations(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {

@@ -149,6 +149,17 @@ pub enum Command {
     },
     /// A step of add-brick, rebalance or remove-brick.
     Resize(Resize),
+    /// Start, pause, resume or stop a scrub.
+    Scrub {
+        /// The volume.
+        name: String,
+        /// What to do.
+        action: crate::scrub::ScrubAction,
+        /// The newest pass that the sender knows. The command does nothing if there is a newer one.
+        seen: Option<u64>,
+        /// The time of the sender, in milliseconds since 1970.
+        now_ms: u64,
+    },
     /// Set the key for proofs of locks, unless the cluster has one.
     SetLockKey(GrantKey),
     /// Raise the replica count of a volume.
@@ -173,7 +184,7 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
-            Command::SetLockKey(_) => 7,
+            Command::SetLockKey(_) | Command::Scrub { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if OPTIONS_0_3.contains(&key.as_str()) =>
             {
@@ -219,6 +230,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::DeleteVolume { name } => volume::delete(&mut next, name)?,
         Command::SetOption { name, key, value } => volume::set_option(&mut next, name, key, value)?,
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,
+        Command::Scrub { name, action, seen, now_ms } => volume::scrub(&mut next, name, *action, *seen, *now_ms)?,
         Command::RenameNode { node, name } => node::rename(&mut next, *node, name)?,
         Command::AddToken(add) => token::add(&mut next, add)?,
         Command::AddNode(add) => node::add(&mut next, add)?,

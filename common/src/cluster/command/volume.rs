@@ -8,6 +8,7 @@ use crate::layout::generation::Layout;
 use crate::membership::left::note_left;
 use crate::membership::spread::choose_primaries;
 use crate::membership::transition::apply_least;
+use crate::scrub::{Pass, ScrubAction};
 use crate::stripes::{self, Stripes};
 use crate::versions::CLUSTER_VERSION_0_3;
 use crate::volume_spec::{self, CHECKSUMS, LEASE, MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, shorten};
@@ -126,6 +127,20 @@ pub(super) fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refusal
     Ok(())
 }
 
+pub(super) fn scrub(
+    state: &mut ClusterState,
+    name: &str,
+    action: ScrubAction,
+    seen: Option<u64>,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    let volume = volume_mut(state, name)?;
+    if volume_spec::has_checksums(&volume.map.options) {
+        volume.scrub = Pass::after(volume.scrub, seen, action, now_ms);
+    }
+    Ok(())
+}
+
 pub(super) fn set_option(state: &mut ClusterState, name: &str, key: &str, value: &str) -> Result<(), Refusal> {
     let volume = volume_mut(state, name)?;
     let value = volume_spec::check_option(key, value)?;
@@ -138,6 +153,7 @@ pub(super) fn set_option(state: &mut ClusterState, name: &str, key: &str, value:
     }
     check_lease_is_free(volume, key)?;
     volume.map.options.insert(key.to_owned(), value);
+    volume.scrub.take_if(|_| !volume_spec::has_checksums(&volume.map.options));
     follow_options(volume);
     Ok(())
 }
@@ -230,6 +246,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_byte
         started: false,
         force: create.force,
         progress: None,
+        scrub: None,
     };
     state.volumes.insert(create.name.clone(), Arc::new(volume));
     Ok(())

@@ -5,14 +5,14 @@ use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
 use crate::brick::lifecycle::checksums;
 use crate::brick::lifecycle::ways::AskRestore;
-use crate::brick::set::Stop;
 use crate::brick::set::replication::inspect;
 use crate::brick::set::replication::inspect::{Answer, Question};
-use crate::brick::store::checksums::Checkpoint;
+use crate::brick::set::{Stop, scrub};
+use crate::brick::store::checksums::{Checkpoint, Checksums};
 use crate::brick::volume::{Slot, Volume};
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
-use brickfs_common::volume_spec::{ReadCheck, read_check_of};
+use brickfs_common::volume_spec::{ReadCheck, has_checksums, read_check_of};
 use futures::executor::block_on;
 use futures::future::join_all;
 
@@ -36,6 +36,17 @@ impl Host {
     pub(crate) fn responding_volume(&self, id: VolumeId) -> Result<Volume, Stop> {
         let shard = self.served(id).map(|served| served.any_shard().clone());
         shard.filter(|shard| !shard.health.is_stalled()).map(|shard| shard.volume.clone()).ok_or(Stop::UNAVAILABLE)
+    }
+
+    /// A handle for long work on this node's brick of a set.
+    pub(crate) fn shard_with(&self, id: VolumeId, set: SetId) -> Option<Volume> {
+        let shard = self.served(id)?.shard_of(set).clone();
+        (!shard.health.is_stalled()).then(|| shard.volume.clone())
+    }
+
+    /// The checksums of that brick, if it is open.
+    pub(crate) fn checksums(&self, id: VolumeId, set: SetId) -> Option<Checksums> {
+        Some(self.shard_with(id, set)?.lock().brick(set)?.disk().checksums().clone())
     }
 
     /// Whether a volume is read here without a lease.
@@ -104,10 +115,17 @@ impl Host {
 }
 
 fn statuses(node: NodeId, volume: &Volume) -> Vec<BrickStatus> {
-    let state = volume.lock();
+    let mut state = volume.lock();
     let slots = state.map.sets.iter().zip(&state.sets);
     let mut bricks: Vec<BrickStatus> = slots.filter_map(|(set, slot)| brick_status(node, set, slot)).collect();
     let checks_reads = read_check_of(&state.map.options) != ReadCheck::Off;
+    if has_checksums(&state.map.options) {
+        for status in &mut bricks {
+            if let Some(engine) = state.brick(status.set) {
+                scrub::describe(engine, status);
+            }
+        }
+    }
     drop(state);
     for brick in bricks.iter_mut().filter(|brick| checks_reads && !inspect::undecided(volume, brick.set).is_empty()) {
         brick

@@ -6,6 +6,7 @@ pub mod commit;
 pub mod directories;
 pub mod effects;
 pub mod replication;
+pub mod scrub;
 mod stop;
 pub mod transactions;
 

@@ -28,9 +28,9 @@ use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::{PeerClient, describe};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{ChangeSet, Command, Refusal, SetAt};
-use brickfs_common::cluster::map::{MemberMap, SetMap};
+use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::replicate::key::Key;
@@ -38,6 +38,7 @@ use brickfs_common::volume_spec::shorten;
 use brickfs_proto::v1::HealRequest;
 use bytes::Bytes;
 pub use jobs::Jobs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -141,6 +142,17 @@ impl Asker {
             Ok(Answer::Paths(paths)) => paths,
             Ok(_) | Err(_) => Vec::new(),
         }
+    }
+
+    /// One path for each of these files that has a name. Only the bricks that store one of them are walked.
+    pub(super) fn paths_of_files(&self, map: &VolumeMap, files: &BTreeSet<Gfid>) -> BTreeMap<Gfid, String> {
+        let mut found = BTreeMap::new();
+        for now in map.live_sets().filter_map(|set| self.set_now(map.id, set.id).ok()) {
+            let keys = files.iter().map(|gfid| Key::Object { gfid: *gfid }).collect();
+            let paths = files.iter().zip(self.paths(&now, now.set.primary, keys));
+            found.extend(paths.filter_map(|(gfid, path)| Some((*gfid, path?))));
+        }
+        found
     }
 
     /// Proposes a brick as the primary. The map shows whether that was accepted.

@@ -48,6 +48,11 @@ pub fn is_good_copy(engine: &SetEngine) -> bool {
     is_in_sync && !engine.has_failed() && !engine.is_in_doubt() && !replica.is_to_be_made_good()
 }
 
+/// The same for any brick. A single one has everything unless it has failed.
+pub fn has_all_data(engine: &SetEngine) -> bool {
+    if engine.replica().is_some() { is_good_copy(engine) } else { !engine.has_failed() }
+}
+
 /// Whether this brick has to run a recovery scan. Of several replicas only the primary does.
 pub fn needs_scan(engine: &SetEngine) -> bool {
     // A primary that has no lease yet counts too, so that `volume status` shows it.

@@ -1,0 +1,139 @@
+//! A brick's part in a scrub: it verifies all its files against their checksums, a batch at a time and without the
+//! shard's lock. The store marks what is damaged, and the set repairs that by itself.
+
+use super::SetEngine;
+use super::replication::shard::{Shard, ShardState as _};
+use super::replication::status::has_all_data;
+use crate::brick::store::checksums::{Checksums, PIECE_BYTES, Status};
+use crate::brick::store::heal::Scanner;
+use brickfs_common::errno::Errno;
+use brickfs_common::health::BrickStatus;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::scrub::Cursor;
+use brickfs_common::scrub::damage::{LedgerStatus, MARKS_SHOWN, Mark};
+use std::collections::VecDeque;
+
+/// A batch ends after this much data or this many objects.
+const BATCH_BYTES: u64 = 32 << 20;
+const BATCH_OBJECTS: usize = 256;
+/// Objects that are listed at once, in 4 MiB. Each listing reads all of `orphans` and `claims`, so there must be few.
+const LISTED_MAX: usize = 1 << 18;
+
+/// The result of one batch.
+#[derive(Debug, Default)]
+pub struct Batch {
+    /// The non-empty files that it has finished.
+    pub files: u64,
+    /// The data that it has verified.
+    pub bytes: u64,
+    /// The brick has got new marks meanwhile.
+    pub found_damage: bool,
+    /// The first error that made it skip something.
+    pub error: Option<String>,
+    /// Where the next batch begins; `None` at the end of the brick.
+    pub next: Option<Cursor>,
+}
+
+/// Reads one brick from a cursor to its end. It keeps nothing open between batches.
+pub struct Reader {
+    cursor: Cursor,
+    listed: VecDeque<Gfid>,
+    /// Where the next listing begins.
+    unlisted: Option<Gfid>,
+}
+
+impl Reader {
+    /// A reader that begins at `cursor`.
+    pub fn new(cursor: Cursor) -> Reader {
+        Reader { cursor, listed: VecDeque::new(), unlisted: Some(cursor.gfid) }
+    }
+
+    /// Verifies the next batch, which waits for the disk. `None` if the brick cannot be scrubbed now.
+    pub fn step(&mut self, shard: &impl Shard, set: SetId) -> Option<Batch> {
+        let ((checksums, scanner), start) = (open(shard, set)?, self.cursor);
+        let Status { is_on, problem, found_pieces, .. } = checksums.status();
+        if !is_on {
+            return problem.map(|problem| Batch { error: Some(problem), ..Batch::default() });
+        }
+        let mut batch = Batch::default();
+        if let Err(error) = scanner.and_then(|scanner| self.read(&checksums, &*scanner, &mut batch)) {
+            (batch.error, batch.next) = (Some(format!("cannot list its files: {error}")), None);
+        }
+        if !checksums.is_on() || open(shard, set).is_none() {
+            // The brick was closed or lost its ledger meanwhile, so this batch proves nothing.
+            *self = Reader::new(start);
+            return None;
+        }
+        Some(Batch { found_damage: checksums.status().found_pieces != found_pieces, ..batch })
+    }
+
+    fn read(&mut self, checksums: &Checksums, scanner: &dyn Scanner, batch: &mut Batch) -> Result<(), Errno> {
+        for count in 0.. {
+            batch.next = self.advance(scanner)?;
+            let has_room = count < BATCH_OBJECTS && batch.bytes < BATCH_BYTES;
+            let Some(Cursor { gfid, offset }) = batch.next.filter(|_| has_room) else { break };
+            match checksums.scrub(&gfid, offset, BATCH_BYTES) {
+                Ok(scrubbed) => {
+                    batch.bytes += scrubbed.bytes;
+                    if let Some(next) = scrubbed.next {
+                        self.cursor.offset = next;
+                        continue;
+                    }
+                    batch.files += u64::from(offset > 0 || scrubbed.bytes > 0);
+                }
+                Err(error) => {
+                    batch.error.get_or_insert_with(|| format!("cannot verify <gfid:{gfid}>: {error}"));
+                }
+            }
+            self.listed.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Moves the cursor to the first object that is not finished.
+    fn advance(&mut self, scanner: &dyn Scanner) -> Result<Option<Cursor>, Errno> {
+        if let Some(from) = self.unlisted.filter(|_| self.listed.is_empty()) {
+            let (listed, unlisted) = scanner.ids(&from, LISTED_MAX)?;
+            (self.listed, self.unlisted) = (listed.into(), unlisted);
+        }
+        let Some(&gfid) = self.listed.front() else { return Ok(None) };
+        if gfid != self.cursor.gfid {
+            self.cursor = Cursor { gfid, offset: 0 };
+        }
+        Ok(Some(self.cursor))
+    }
+}
+
+type Opened = (Checksums, Result<Box<dyn Scanner>, Errno>);
+
+/// Access to a brick that has all the data of its set, and whose ledger is complete or has failed.
+fn open(shard: &impl Shard, set: SetId) -> Option<Opened> {
+    let mut state = shard.lock();
+    let engine = state.brick(set)?;
+    let (store, ledger) = (engine.disk(), engine.disk().checksums().status());
+    let is_settled = if ledger.is_on { !ledger.is_rebuilding } else { ledger.problem.is_some() };
+    (has_all_data(engine) && is_settled).then(|| (store.checksums().clone(), store.scanner()))
+}
+
+/// All damaged ranges of a brick, in order.
+pub fn marks(checksums: &Checksums) -> Vec<Mark> {
+    let damaged = checksums.damaged().into_iter();
+    damaged.map(|(gfid, range)| Mark { gfid, start: range.start, end: range.end }).collect()
+}
+
+/// Adds the ledger to the status of a brick that should have one.
+pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
+    let checksums = engine.disk().checksums();
+    let (ledger, mut marks) = (checksums.status(), marks(checksums));
+    status.ledger = Some(LedgerStatus {
+        building: ledger.is_rebuilding || !ledger.is_on,
+        error: ledger.problem,
+        data_bytes: ledger.data_bytes,
+        checksummed_bytes: ledger.covered_bytes,
+        damaged_bytes: marks.iter().map(|mark| mark.end - mark.start).fold(0, u64::saturating_add),
+        damaged_ranges: marks.len(),
+        repaired_bytes: ledger.repaired_pieces * PIECE_BYTES,
+    });
+    marks.truncate(MARKS_SHOWN);
+    status.marks = marks;
+}

@@ -1,0 +1,129 @@
+//! Answers `brickctl volume scrub`. These functions block.
+
+use super::{paths, request};
+use crate::brick::set::scrub::marks;
+use crate::manager::health::{Assessment, Purpose, assess};
+use crate::manager::{BrickOrder, CommandId, Manager, locate};
+use anyhow::{Context as _, bail, ensure};
+use brickfs_common::cluster::admin::AdminResult;
+use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::ids::{Gfid, SetId, VolumeId};
+use brickfs_common::membership::replica_count::good_members;
+use brickfs_common::scrub::ScrubAction;
+use brickfs_common::scrub::damage::Mark;
+use brickfs_common::scrub::report::{ScrubState, ScrubStatus};
+use brickfs_common::stripes::with_piece;
+use brickfs_common::volume_spec::{has_checksums, shorten};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const PATH_PATIENCE: Duration = Duration::from_secs(30);
+
+/// A file, or its stripe parts, on a node's brick of a set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FileOnBrick {
+    volume: VolumeId,
+    set: SetId,
+    pieces: BTreeSet<Gfid>,
+}
+
+/// The status of a volume's checksums and scrub.
+pub fn report(manager: &Manager, name: &str, finds_paths: bool) -> anyhow::Result<AdminResult> {
+    Ok(AdminResult::Scrub(status(manager, name, finds_paths)?.into()))
+}
+
+fn status(manager: &Manager, name: &str, finds_paths: bool) -> anyhow::Result<ScrubStatus> {
+    let Assessment { observed, verdict, .. } = assess(manager, Purpose::Volume(name))?;
+    let volume = &observed.volumes[0];
+    ensure!(volume.state.started, "volume '{name}' is stopped: start it first");
+    let mut status = ScrubStatus::of(&volume.state, &volume.bricks);
+    status.problems = verdict.volume(name).shown();
+    if finds_paths {
+        paths::fill(manager, &volume.state.map, &mut status.damage, PATH_PATIENCE);
+    }
+    Ok(status)
+}
+
+/// Starts, pauses, resumes or stops a pass. Asking for the state that it has already succeeds and changes nothing.
+pub fn control(manager: &Manager, id: CommandId, name: &str, action: ScrubAction) -> anyhow::Result<()> {
+    use ScrubAction::{Pause, Resume, Start, Stop};
+    use ScrubState::{Paused, Running, Stopped, Waiting};
+    require_checksums(&manager.volume(name)?.map)?;
+    let status = status(manager, name, false)?;
+    let action = match (action, status.state) {
+        (Start | Resume, Running) | (Resume, Waiting) | (Pause, Paused) | (Stop, Stopped) => return Ok(()),
+        (Start | Resume, Paused) => Resume,
+        (Start, _) | (Pause | Stop, Running | Waiting | Paused) => action,
+        _ => bail!("no scrub of volume '{name}' is in progress: see 'brickctl volume scrub {name} status'"),
+    };
+    manager.command(id, request(&status, action))
+}
+
+fn require_checksums(VolumeMap { name, options, .. }: &VolumeMap) -> anyhow::Result<()> {
+    ensure!(has_checksums(options), "volume '{name}' has no checksums: run 'brickctl volume set {name} checksums on'");
+    Ok(())
+}
+
+/// Declares the primary's bytes of a damaged file correct. The other replicas are then repaired from those.
+pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<AdminResult> {
+    let map = &manager.volume(name)?.map;
+    require_checksums(map)?;
+    let (file, sets): (Gfid, BTreeSet<SetId>) = match path.strip_prefix("<gfid:").and_then(|it| it.strip_suffix('>')) {
+        Some(gfid) => (shorten(gfid).parse()?, map.live_sets().map(|set| set.id).collect()),
+        None => {
+            let location = locate::run(manager, name, path)?;
+            (location.gfid, location.pieces.iter().filter_map(|piece| piece.set).collect())
+        }
+    };
+    let parts = map.stripes.into_iter().flat_map(|stripes| stripes.parts()).map(|part| with_piece(file, part));
+    let (pieces, shown): (BTreeSet<Gfid>, _) = (parts.chain([file]).collect(), shorten(path));
+    let mut orders = Vec::new();
+    for set in map.live_sets().filter(|set| sets.contains(&set.id)) {
+        let file = FileOnBrick { volume: map.id, set: set.id, pieces: pieces.clone() };
+        let primary = set.member(set.primary).context("its set has no primary")?;
+        let lost = lost_pieces(manager, set, primary, &file).with_context(|| format!("cannot accept '{shown}'"))?;
+        if !lost.is_empty() {
+            orders.push((primary.node, BrickOrder::AcceptDamage(FileOnBrick { pieces: lost, ..file })));
+        }
+    }
+    ensure!(!orders.is_empty(), "'{shown}' has no unreadable data: see 'brickctl volume scrub {name} status'");
+    manager.give::<()>(orders)?.into_iter().collect::<anyhow::Result<()>>()?;
+    Ok(AdminResult::Done {})
+}
+
+/// The pieces that are damaged on the primary. An error if another replica may still have the right bytes.
+fn lost_pieces(
+    manager: &Manager,
+    set: &SetMap,
+    primary: &MemberMap,
+    file: &FileOnBrick,
+) -> anyhow::Result<BTreeSet<Gfid>> {
+    let marks_on = |member: &MemberMap| -> anyhow::Result<Vec<Mark>> {
+        let order = (member.node, BrickOrder::ListDamage(file.clone()));
+        manager.give(vec![order])?.pop().context("a node has not answered")?
+    };
+    let lost = marks_on(primary)?;
+    for member in set.members.iter().filter(|member| !lost.is_empty() && member.brick != primary.brick) {
+        let brick = format!("{}:{}", member.node_name, member.path);
+        let absent = format!("{brick} may have the right data: bring it back in sync or replace it first");
+        ensure!(good_members(set).any(|good| good == member), absent);
+        let marks = marks_on(member).context(absent)?;
+        let is_lost = |mark: &Mark| marks.iter().any(|other| mark.overlap(*other) == Some(*mark));
+        ensure!(lost.iter().all(is_lost), "{brick} may have some of the right data: wait for the repair");
+    }
+    Ok(lost.iter().map(|mark| mark.gfid).collect())
+}
+
+/// Answers `BrickOrder::ListDamage`.
+pub fn list_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<Vec<Mark>> {
+    let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
+    Ok(marks(&checksums).into_iter().filter(|mark| file.pieces.contains(&mark.gfid)).collect())
+}
+
+/// Answers `BrickOrder::AcceptDamage`.
+pub fn accept_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<()> {
+    let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
+    let accepted = file.pieces.iter().try_for_each(|gfid| checksums.accept(gfid));
+    accepted.context("cannot update the ledger")
+}

@@ -1,0 +1,157 @@
+//! The thread that takes one brick through a pass. It ends early when the pass is no longer wanted or the brick is not
+//! ready, and a later thread continues from the recorded progress.
+
+use super::{Scrubber, lock};
+use crate::brick::set::scrub::Reader;
+use crate::manager::heal::Asker;
+use crate::manager::heal::restore::compare_set;
+use crate::manager::node::now_ms;
+use brickfs_common::cluster::map::{MemberMap, SetMap};
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::scrub::{Cursor, Phase, Progress, Turn, turn_of};
+use brickfs_common::volume_spec::scrub_rest_factor;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// A batch that met a stalled disk is not followed by a longer rest than this.
+const REST_MAX: Duration = Duration::from_secs(30);
+/// The pass stops waiting for repairs after this long without one.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(3);
+/// Reading waits for the repairs beyond this many damaged ranges, because the ledger has room for only a few thousand.
+const MARKS_AHEAD_MAX: usize = 256;
+const POLL_MIN: Duration = Duration::from_millis(50);
+const POLL_MAX: Duration = Duration::from_secs(2);
+
+/// One brick in one pass.
+#[derive(Clone)]
+pub struct BrickPass {
+    scrubber: Arc<Scrubber>,
+    asker: Asker,
+    volume: VolumeId,
+    set: SetId,
+    member: MemberMap,
+    pass: u64,
+}
+
+/// What the cluster state says while the pass is wanted.
+struct Wanted {
+    set: SetMap,
+    rest_factor: u32,
+}
+
+impl BrickPass {
+    /// The work of `member` in the pass that started at `pass`.
+    pub fn new(
+        scrubber: Arc<Scrubber>,
+        asker: Asker,
+        (volume, set): (VolumeId, SetId),
+        member: MemberMap,
+        pass: u64,
+    ) -> BrickPass {
+        BrickPass { scrubber, asker, volume, set, member, pass }
+    }
+
+    /// Works for as long as it can.
+    pub fn run(&self) {
+        let Some(Progress { files, bytes, error, .. }) = self.run_to_end() else { return };
+        match error {
+            Some(error) => tracing::error!(brick = self.member.path, "the scrub is incomplete: {error}"),
+            None => tracing::info!(brick = self.member.path, files, bytes, "the scrub is complete"),
+        }
+    }
+
+    fn run_to_end(&self) -> Option<Progress> {
+        let mut progress = self.scrubber.progress.of(self.member.brick)?.in_pass(self.pass);
+        match progress.phase {
+            Phase::Reading(cursor) => self.read(cursor, &mut progress)?,
+            Phase::Comparing => {}
+            Phase::Ended => return None,
+        }
+        if self.wanted()?.set.members.len() > 1 {
+            self.await_repairs(0)?;
+            progress.phase = Phase::Comparing;
+            self.scrubber.progress.set(&self.member, &progress);
+            self.take_turn(&mut progress)?;
+        }
+        progress.end(now_ms());
+        self.scrubber.progress.set(&self.member, &progress);
+        Some(progress)
+    }
+
+    fn wanted(&self) -> Option<Wanted> {
+        self.scrubber.host()?.volume(self.volume)?;
+        let state = self.scrubber.node.upgrade()?.state().ok()?;
+        let volume = state.volume_by_id(self.volume).filter(|volume| volume.started)?;
+        volume.scrub.filter(|pass| pass.started_ms == self.pass && pass.is_wanted())?;
+        let set = volume.map.live_sets().find(|set| set.members.contains(&self.member))?;
+        Some(Wanted { set: set.clone(), rest_factor: scrub_rest_factor(&volume.map.options) })
+    }
+
+    fn read(&self, cursor: Cursor, progress: &mut Progress) -> Option<()> {
+        let shard = self.scrubber.host()?.shard_with(self.volume, self.set)?;
+        let device = shard.lock().brick(self.set)?.disk().device();
+        let disk = lock(&self.scrubber.disks).entry(device).or_default().clone();
+        let mut reader = Reader::new(cursor);
+        loop {
+            let _turn = disk.blocking_lock();
+            let (rest_factor, begun) = (self.wanted()?.rest_factor, Instant::now());
+            let batch = reader.step(&shard, self.set)?;
+            progress.files += batch.files;
+            progress.bytes += batch.bytes;
+            progress.error = progress.error.take().or(batch.error);
+            let Some(next) = batch.next else { return Some(()) };
+            progress.phase = Phase::Reading(next);
+            self.scrubber.progress.set(&self.member, progress);
+            sleep((begun.elapsed() * rest_factor).min(REST_MAX));
+            if batch.found_damage && self.wanted()?.set.in_sync.len() > 1 {
+                self.await_repairs(MARKS_AHEAD_MAX)?;
+            }
+        }
+    }
+
+    /// Waits until this brick has no more than so many damaged ranges, or its repair makes no progress.
+    fn await_repairs(&self, marks_max: usize) -> Option<()> {
+        let checksums = || self.scrubber.host()?.checksums(self.volume, self.set);
+        let (mut repaired, mut repaired_at) = (0, Instant::now());
+        while checksums()?.damaged().len() > marks_max && repaired_at.elapsed() < REPAIR_PATIENCE {
+            self.wanted()?;
+            sleep(POLL_MIN);
+            let count = checksums()?.repaired_pieces();
+            if count != repaired {
+                (repaired, repaired_at) = (count, Instant::now());
+            }
+        }
+        Some(())
+    }
+
+    fn take_turn(&self, progress: &mut Progress) -> Option<()> {
+        let begun = Instant::now();
+        loop {
+            let set = self.wanted()?.set;
+            let statuses = self.scrubber.statuses(self.volume, set.members.iter());
+            match turn_of(self.member.brick, &set, self.pass, &statuses) {
+                Turn::Wait => sleep((begun.elapsed() / 10).clamp(POLL_MIN, POLL_MAX)),
+                Turn::Compare(ready) => return self.compare(ready, progress),
+                Turn::Done => return Some(()),
+            }
+        }
+    }
+
+    fn compare(&self, mut ready: Vec<BrickId>, progress: &mut Progress) -> Option<()> {
+        let (this, before) = (self.clone(), self.wanted()?.set);
+        let result = compare_set(self.asker.clone(), self.volume, self.set, Arc::new(move || this.wanted().is_some()));
+        let set = self.wanted()?.set;
+        match result {
+            Ok(report) => {
+                let is_compared = |it: &MemberMap| report.compared.contains(&format!("{}:{}", it.node_name, it.path));
+                ready.retain(|brick| set.member(*brick).is_some_and(is_compared));
+                (progress.compared, progress.restored) = (ready, report.healed_count);
+            }
+            // A failover interrupted it, so it starts again.
+            Err(_) if set.epoch != before.epoch => return None,
+            Err(error) => progress.error = Some(format!("cannot compare the replicas: {error:#}")),
+        }
+        Some(())
+    }
+}
