@@ -250,7 +250,8 @@ impl Looker {
                 }
                 let below = [&path[..], b"/", name].concat();
                 if let Some(gfid) = wanted.get(&entry.inode) {
-                    found.insert(*gfid, below[1..].escape_ascii().to_string());
+                    let plain = str::from_utf8(&below[1..]).ok().filter(|text| !text.contains(char::is_control));
+                    found.insert(*gfid, plain.map_or_else(|| below[1..].escape_ascii().to_string(), str::to_owned));
                 }
                 if entry.kind == rustix::fs::FileType::Directory {
                     dirs.push(below);
