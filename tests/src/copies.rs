@@ -67,6 +67,12 @@ impl Copies {
         Ok(Copies { nodes, dir, sets })
     }
 
+    /// Turns checksums off, as on a volume of an earlier release.
+    pub fn without_checksums(self) -> anyhow::Result<Copies> {
+        self.nodes.brickctl(1, &["volume", "set", VOLUME, "checksums", "off"])?.ok()?;
+        Ok(self)
+    }
+
     /// Mounts the volume by a node, on `name` in the directory.
     pub fn mount(&self, node: usize, name: &str) -> anyhow::Result<Mount> {
         self.mount_with(node, name, &["-o", "strict"])

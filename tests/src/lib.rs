@@ -40,6 +40,7 @@ pub mod process;
 pub mod recorders;
 pub mod run;
 pub mod scratch;
+pub mod scrub;
 pub mod site;
 pub mod sqlite;
 pub mod stories;

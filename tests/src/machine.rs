@@ -6,6 +6,7 @@ use crate::eventually::eventually_ok;
 use crate::loop_fs::{Kind, LoopFs};
 use crate::mount::Mount;
 use crate::power::Powered;
+use crate::scrub::Scrub;
 use anyhow::{Context as _, ensure};
 use rustix::process::Signal;
 use std::path::PathBuf;
@@ -80,6 +81,11 @@ impl Powered for Machine {
             Ok(())
         })
     }
+
+    fn scrub(&self) -> Scrub {
+        Scrub::new(self.cluster.socket(), VOLUME)
+    }
+
     fn bricks(&self) -> Vec<PathBuf> {
         self.cluster.bricks().to_vec()
     }

@@ -4,6 +4,7 @@ use crate::bricks;
 use crate::case::{Case, say};
 use crate::eventually::eventually;
 use crate::mount::Mount;
+use crate::scrub::Scrub;
 use anyhow::Context as _;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -23,6 +24,8 @@ pub trait Powered {
     fn come_back(&mut self, parts: &[usize]) -> anyhow::Result<()>;
     /// The volume's bricks.
     fn bricks(&self) -> Vec<PathBuf>;
+    /// The volume's scrub.
+    fn scrub(&self) -> Scrub;
 }
 
 /// What a program did until the power went: it counts its steps, and ends when it is told to, or by the error that it met.

@@ -7,6 +7,7 @@ use crate::loop_fs::{Kind, LoopFs};
 use crate::mount::Mount;
 use crate::nodes::{Nodes, Place, brick_on, free_port, name_of};
 use crate::power::Powered;
+use crate::scrub::Scrub;
 use anyhow::{Context as _, ensure};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -109,6 +110,10 @@ impl Powered for PoweredNodes {
             ensure!(bricks.iter().all(|brick| brick["mending"] == false), "{status:#}");
             Ok(())
         })
+    }
+
+    fn scrub(&self) -> Scrub {
+        Scrub::new(self.nodes.socket(1), VOLUME)
     }
 
     fn bricks(&self) -> Vec<PathBuf> {

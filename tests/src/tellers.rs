@@ -60,6 +60,7 @@ pub fn rounds(case: &Case, machine: &mut impl Powered, rounds: Rounds) -> anyhow
             stories_told += teller.stories.len();
         }
         names += check_readable(mount.path()).with_context(|| format!("round {round}, parts {parts:?}"))?;
+        machine.scrub().must_find_nothing().with_context(|| format!("round {round}, parts {parts:?}"))?;
         for entry in fs::read_dir(mount.path()).at(mount.path())? {
             let path = entry.at(mount.path())?.path();
             fs::remove_dir_all(&path).at(&path)?;

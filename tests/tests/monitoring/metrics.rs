@@ -3,9 +3,11 @@
 use crate::watched::{WITHIN, Watched};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
+use brickfs_tests::copies::VOLUME;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{project_dir, run, shell};
+use brickfs_tests::scrub::{Scrub, flip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -57,6 +59,31 @@ fn metrics_follow_a_replica_that_drops_out_and_heals() {
         watched.volume.nodes.start(2)?;
         wait_for(&watched, 3, in_sync, |count| count == Some(2.0))?;
         wait_for(&watched, 1, backlog, |bytes| bytes.is_none())?;
+        mount.unmount()
+    });
+}
+
+#[test]
+fn the_metrics_and_the_page_show_damage_repairs_and_the_last_scrub() {
+    case(MOUNT, |case| {
+        let watched = Watched::start(case)?;
+        let (mount, scrub) = (watched.volume.mount(3, "mount")?, Scrub::new(watched.volume.nodes.socket(3), VOLUME));
+        fs::write(mount.path().join("file"), vec![7; 1 << 16])?;
+        scrub.volume("sync", &[])?.ok()?;
+        for (replica, offset) in [(0, 0), (1, 0), (1, 20_000), (1, 40_000)] {
+            flip(&watched.volume.members(0)[replica].1.join("file"), offset)?;
+        }
+        scrub.pass()?;
+        wait_for(&watched, 2, ("brickfs_brick_repaired_bytes_total", ""), |bytes| bytes == Some(8192.0))?;
+        wait_for(&watched, 2, ("brickfs_brick_corrupt_bytes", ""), |bytes| bytes == Some(4096.0))?;
+        wait_for(&watched, 3, ("brickfs_problems", "corrupt-data"), |count| count == Some(1.0))?;
+        eventually_ok("the page shows them", WITHIN, || {
+            let (page, texts) = (watched.get(3, "/")?, ["4.0 KiB damaged", "8.0 KiB repaired", " min ago"]);
+            ensure!(texts.iter().all(|text| page.contains(text)), "{page}");
+            Ok(())
+        })?;
+        fs::remove_file(mount.path().join("file"))?;
+        wait_for(&watched, 3, ("brickfs_volume_healthy", ""), |is| is == Some(1.0))?;
         mount.unmount()
     });
 }

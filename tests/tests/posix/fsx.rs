@@ -1,14 +1,16 @@
 //! fsx on a mount of four bricks, with a short file and a long one.
 
 use brickfs_tests::case::{Case, case};
-use brickfs_tests::cluster::Cluster;
+use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::fsx::Load;
 use brickfs_tests::needs::{MOUNT, is_soak};
+use brickfs_tests::scrub::Scrub;
 
 fn fsx_passes(case: &Case, file_mib: u64) -> anyhow::Result<()> {
     let (seeds, operations) = if is_soak() { (5, 200_000) } else { (1, 6_000) };
     let cluster = Cluster::in_memory(case)?;
-    Load { file_mib, seeds, operations }.run(case, &case.in_memory()?, cluster.mount())
+    Load { file_mib, seeds, operations }.run(case, &case.in_memory()?, cluster.mount())?;
+    Scrub::new(cluster.socket(), VOLUME).must_find_nothing()
 }
 
 #[test]

@@ -4,10 +4,11 @@
 use anyhow::ensure;
 use brickfs_tests::bricks;
 use brickfs_tests::case::{Case, case, say};
-use brickfs_tests::copies::Copies;
+use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::fsx::Load;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::pjdfstest::{Part, Suite};
+use brickfs_tests::scrub::Scrub;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
@@ -84,6 +85,7 @@ fn fsx_passes(case: &Case, replica: usize, members: Members, load: Load) -> anyh
     }
     say(&format!("{}: {replica} copies, members: {members:?}", case.name()));
     all_are_equal(&copies)?;
+    Scrub::new(copies.nodes.socket(1), VOLUME).must_find_nothing()?;
     mount.unmount()
 }
 

@@ -2,6 +2,7 @@
 
 mod brick_replacement;
 mod catch_up;
+mod checksums;
 mod client_failures;
 mod conformance;
 mod disk_isolation;
