@@ -32,7 +32,7 @@ use crate::brick::store::{BrickStore, WritableStore};
 use crate::brick::volume::recovery::replay;
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::recovery::transactions;
-use crate::brick::volume::sessions::{locks, lost_writes};
+use crate::brick::volume::sessions::{leases, locks, lost_writes};
 use crate::brick::volume::{Slot, Volume, World};
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
@@ -195,6 +195,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
                 Err(error) => tracing::error!(set = %engine.id(), "cannot list the brick's clients: {error}"),
             }
         }
+        leases::inherit(&mut state, &noted);
         state.clients.expect(noted);
         locks::look_at_grace(&mut state);
     }

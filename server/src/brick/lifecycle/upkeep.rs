@@ -9,7 +9,7 @@ use crate::brick::set::replication::{disks, driver, durability};
 use crate::brick::store::format::note_layout;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
-use crate::brick::volume::sessions::{locks, orphans};
+use crate::brick::volume::sessions::{leases, locks, orphans};
 use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
@@ -32,6 +32,7 @@ pub fn tick_clients(volume: &Volume) {
 pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
     driver::tick(volume);
+    leases::tick(&mut volume.lock());
     volume.lock().bricks().for_each(|engine| engine.tick_parked());
     volume.lock().bricks().for_each(disks::watch);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
@@ -77,6 +78,7 @@ pub fn stop(volume: &Volume) {
     for slot in &mut state.sets {
         *slot = Slot::Failed("the volume is stopped".into());
     }
+    leases::tick(&mut state);
 }
 
 /// Marks the open bricks before they act on a map. May wait for their disks.

@@ -14,6 +14,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::VolumeNews;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
+use brickfs_common::leases::{LeaseKey, LeaseRequest};
 use brickfs_common::stripes::{piece_of, with_piece};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
@@ -103,6 +104,22 @@ impl Access {
             }
         }
         Ok(self.grant.client.squash_root)
+    }
+
+    /// A lease request as the bricks name its files. A client whose permissions the server checks gets no leases, because
+    /// its cache would answer one user with what another was allowed to read.
+    pub fn admit_leases(&self, mut request: LeaseRequest) -> Option<LeaseRequest> {
+        if let (Some(cipher), Some(report)) = (&self.cipher, &mut request.report) {
+            report.opened.iter_mut().for_each(|(gfid, _)| *gfid = cipher.decipher(*gfid));
+        }
+        (!self.grant.client.squash_root).then_some(request)
+    }
+
+    /// Names the keys of leases as this client knows them.
+    pub fn show_keys(&self, keys: &mut [LeaseKey]) {
+        if let Some(cipher) = &self.cipher {
+            keys.iter_mut().map(LeaseKey::gfid_mut).for_each(|gfid| *gfid = cipher.encipher(*gfid));
+        }
     }
 
     /// A reply as it is told.

@@ -3,15 +3,18 @@
 use crate::brick::activity::Activity;
 use crate::brick::session::visitors::OPENS_MAX;
 use crate::brick::set::Stop;
+use crate::brick::set::leases::Recalls;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::{lookup, permissions};
 use crate::brick::volume::pipeline;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::request::{Outcome, Request};
+use crate::brick::volume::sessions::leases::{self, Applicant};
 use crate::brick::volume::sessions::lock_table::LockOwner;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello};
 use brickfs_common::ids::ClientId;
+use brickfs_common::leases::LeaseRequest;
 use std::sync::Arc;
 
 /// See the module.
@@ -56,6 +59,29 @@ impl Caller {
         })
     }
 
+    /// See `leases::subscribe`.
+    pub(super) fn subscribe(&self) -> Option<Recalls> {
+        if self.takes_stand_in { None } else { leases::subscribe(&self.volume, self.client, self.session) }
+    }
+
+    /// See `leases::apply`. A remote client's report of open files counts only within its limit.
+    pub(super) fn apply(
+        &self,
+        header: &CallHeader,
+        fop: &Fop,
+        mut request: LeaseRequest,
+        is_remote: bool,
+    ) -> Option<Applicant> {
+        if let Some(report) = request.report.as_mut().filter(|_| is_remote) {
+            report.opened.truncate(OPENS_MAX.saturating_sub(self.open_count()));
+        }
+        leases::apply(&self.volume, (self.client, self.session), header, fop, request)
+    }
+
+    fn open_count(&self) -> usize {
+        self.volume.lock().clients.by_id.get(&self.client).map_or(0, |client| client.opens.len())
+    }
+
     /// Refuses one call, unless it ran before. It renews the lease all the same.
     pub(super) fn refuse(&self, header: &CallHeader, fop: Fop, refusal: Stop) -> Outcome {
         pipeline::refuse(self.request(header, fop), refusal)
@@ -78,11 +104,7 @@ impl Caller {
 
     /// The refusal for a remote client's call that opens one object too many.
     pub(super) fn check_opens(&self, fop: &Fop) -> Option<Stop> {
-        let is_full = || {
-            let state = self.volume.lock();
-            state.clients.by_id.get(&self.client).is_some_and(|client| client.opens.len() >= OPENS_MAX)
-        };
-        (fop.opens() && is_full()).then_some(Stop::Failed(Errno::ENFILE))
+        (fop.opens() && self.open_count() >= OPENS_MAX).then_some(Stop::Failed(Errno::ENFILE))
     }
 
     /// For a client that cannot compute the set of a new name: corrects the header if this shard has that set, and

@@ -31,6 +31,7 @@ use crate::security::role::Role;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, GREETING_MAX_BYTES, MESSAGE_MAX_BYTES, VolumeNews};
 use brickfs_common::ids::ClientId;
+use brickfs_common::leases::LeaseRequest;
 use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
 use brickfs_proto::v1::fops_server::{Fops, FopsServer};
 use brickfs_proto::v1::{Call, Op, Reply};
@@ -217,15 +218,18 @@ impl FopsService {
                 None => None,
                 Some(visitor) => self.admit_remote(&routes.served, visitor, &mut call).await?,
             };
-            let bytes = call.data.len();
+            let report = call.lease.as_ref().and_then(|lease| lease.report.as_ref());
+            let bytes = call.data.len() + report.map_or(0, |report| size_of_val(&report.opened[..]));
             self.activity.message(bytes.max(if call.op() == Op::Read { call.length as usize } else { 0 }));
             tracing::trace!(op = ?call.op(), "request");
+            let lease = call.lease.take().map(LeaseRequest::try_from).transpose();
+            let lease = lease.map_err(|_| Status::invalid_argument("a lease report names a malformed gfid"))?;
             let malformed = match ClientMessage::try_from(call) {
                 Ok(ClientMessage::Call(mut header, mut fop)) => {
                     let admit = replies.access.as_ref().map(|access| access.admit(&mut header, &mut fop));
                     let admitted = admit.unwrap_or(Ok(false)).inspect_err(|_| refused());
                     let reply_to = ReplyTo::new(replies, room);
-                    routes.push(queue::Request { header, fop, admitted, reply_to }, bytes).await?;
+                    routes.push(queue::Request { header, fop, admitted, lease, reply_to }, bytes).await?;
                     continue;
                 }
                 Ok(ClientMessage::Hello(_)) => FopReply::failed(0, Errno::EPROTO),

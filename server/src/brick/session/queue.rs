@@ -7,14 +7,15 @@ use crate::brick::host::{Served, Shard};
 use crate::brick::set::Stop;
 use crate::brick::volume::BoxFuture;
 use crate::brick::volume::request::Outcome;
+use crate::brick::volume::sessions::leases::Applicant;
 use brickfs_common::attr::StatFs;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::NodeId;
-use brickfs_proto::convert::fops::ServerMessage;
+use brickfs_common::leases::LeaseRequest;
 use futures::executor::block_on;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -44,6 +45,8 @@ pub(super) struct Request {
     pub fop: Fop,
     /// What a remote client's grant says: whether the server has to check permissions, or why it refuses.
     pub admitted: Result<bool, Errno>,
+    /// Present if the client uses cache leases.
+    pub lease: Option<LeaseRequest>,
     pub reply_to: ReplyTo,
 }
 
@@ -53,6 +56,7 @@ pub(super) struct ReplyTo {
     room: Room,
     /// If several shards answer the call: what they have said so far, or `None` once the client has been answered.
     parts: Option<Arc<Mutex<Option<Parts>>>>,
+    applicant: Option<Box<Applicant>>,
 }
 
 /// How the replies of several shards become one.
@@ -72,7 +76,7 @@ struct Parts {
 
 impl ReplyTo {
     pub fn new(replies: &Arc<Replies>, room: Room) -> ReplyTo {
-        ReplyTo { replies: replies.clone(), room, parts: None }
+        ReplyTo { replies: replies.clone(), room, parts: None, applicant: None }
     }
 
     /// One for each of `count` shards.
@@ -88,7 +92,8 @@ impl ReplyTo {
             Some(parts) => add_part(&mut parts.lock().unwrap_or_else(PoisonError::into_inner), reply),
         };
         if let Some((reply, room)) = whole {
-            self.replies.send(ServerMessage::Reply(reply), room).await.ok();
+            let grants = self.applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
+            self.replies.send_reply(reply, grants, room).await.ok();
         }
     }
 }
@@ -127,6 +132,8 @@ struct Runner {
     /// Never closed.
     file_jobs: Arc<Semaphore>,
     ender: Ender,
+    /// Runs at the first call that asks for leases.
+    subscribe: Once,
 }
 
 impl Queue {
@@ -141,6 +148,7 @@ impl Queue {
             shard: shard.clone(),
             file_jobs: shard.share_of_file_jobs(owner),
             ender,
+            subscribe: Once::new(),
         });
         shard.worker.spawn(Box::pin(async move {
             let (_end, mut worked) = (EndOnDrop(runner.ender.clone()), Duration::ZERO);
@@ -178,7 +186,7 @@ impl Drop for EndOnDrop {
 
 impl Runner {
     /// Returns when the next call may be decided.
-    async fn run(self: &Arc<Self>, Request { mut header, fop, admitted, reply_to }: Request) {
+    async fn run(self: &Arc<Self>, Request { mut header, fop, admitted, lease, mut reply_to }: Request) {
         let mut refusal = admitted.err().map(Stop::from);
         if let Some(access) = &reply_to.replies.access {
             if !access.allows_file_handles() && queried_inode(&fop).is_some() {
@@ -189,6 +197,7 @@ impl Runner {
                 refusal = self.caller.place(&mut header, &fop);
             }
         }
+        reply_to.applicant = lease.and_then(|lease| self.apply(&reply_to.replies, &header, &fop, lease)).map(Box::new);
         let has_stored_open = fop.opens() && fop.is_mutation();
         let outcome = match refusal {
             Some(refusal) => self.caller.refuse(&header, fop, refusal),
@@ -209,6 +218,17 @@ impl Runner {
             None => self.caller.call(&header, fop),
         };
         self.answer(outcome, reply_to, has_stored_open).await;
+    }
+
+    /// Lets a call apply for cache leases.
+    fn apply(&self, replies: &Arc<Replies>, header: &CallHeader, fop: &Fop, lease: LeaseRequest) -> Option<Applicant> {
+        let lease = if let Some(access) = &replies.access { access.admit_leases(lease)? } else { lease };
+        self.subscribe.call_once(|| {
+            if let Some(recalls) = self.caller.subscribe() {
+                self.shard.worker.spawn(Box::pin(Replies::send_recalls(Arc::downgrade(replies), recalls)));
+            }
+        });
+        self.caller.apply(header, fop, lease, replies.access.is_some())
     }
 
     /// Sends a reply. A retry of an open that `has_stored_open` is counted here even if the file has moved to another

@@ -3,12 +3,14 @@
 use crate::brick::host::Silence;
 use crate::brick::session::access::Access;
 use crate::brick::session::memory::Taken;
+use crate::brick::set::leases::Recalls;
 use brickfs_common::fop::FopReply;
+use brickfs_common::leases::Grant;
 use brickfs_proto::convert::fops::ServerMessage;
 use brickfs_proto::v1::Reply;
 use brickfs_transport::same_host::SameHost;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -59,12 +61,34 @@ impl Replies {
 
     /// Waits while too many messages are queued. Fails only if the client is gone.
     pub async fn send(&self, message: ServerMessage, room: Room) -> Result<(), Status> {
-        let message = match message {
-            ServerMessage::Reply(_) if self.silence.has_begun() => return Ok(()),
-            ServerMessage::Reply(reply) => self.to_wire(reply),
-            other => other.into(),
-        };
-        self.put(Ok(message), room).await
+        match message {
+            ServerMessage::Reply(reply) => self.send_reply(reply, Vec::new(), room).await,
+            other => self.put(Ok(other.into()), room).await,
+        }
+    }
+
+    /// Sends a reply with its cache leases.
+    pub async fn send_reply(&self, reply: FopReply, mut grants: Vec<Grant>, room: Room) -> Result<(), Status> {
+        if self.silence.has_begun() {
+            return Ok(());
+        }
+        if let Some(access) = &self.access {
+            grants.iter_mut().for_each(|grant| access.show_keys(&mut grant.keys));
+        }
+        let reply = Reply { grants: grants.into_iter().map(Into::into).collect(), ..self.to_wire(reply) };
+        self.put(Ok(reply), room).await
+    }
+
+    /// Sends a shard's recalls in their order, until the session ends. It must not keep the stream open.
+    pub async fn send_recalls(session: Weak<Replies>, mut recalls: Recalls) {
+        while let Some(mut recall) = recalls.recv().await
+            && let Some(replies) = session.upgrade()
+        {
+            if let (Some(access), Some(keys)) = (&replies.access, &mut recall.keys) {
+                access.show_keys(keys);
+            }
+            replies.put(Ok(recall.into()), None).await.ok();
+        }
     }
 
     pub async fn put(&self, message: Result<Reply, Status>, room: Room) -> Result<(), Status> {

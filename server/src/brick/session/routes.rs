@@ -80,6 +80,9 @@ impl Routes {
         }
         let addressed = self.served.route(self.client, &mut request.header, &request.fop);
         match request.fop {
+            _ if request.lease.as_ref().is_some_and(|lease| lease.report.is_some()) => {
+                self.push_to(addressed, request, bytes).await
+            }
             // It also says whether the client has locks, which every shard needs to know.
             Fop::Renew => self.push_to_several((0..self.queues.len()).collect(), Combine::First, request).await,
             Fop::StatFs => {
@@ -105,10 +108,15 @@ impl Routes {
     }
 
     async fn push_to_several(&mut self, shards: BTreeSet<usize>, combine: Combine, request: Request) {
-        let Request { header, fop, admitted, reply_to } = request;
+        let Request { header, fop, admitted, reply_to, .. } = request;
         let parts: Vec<ReplyTo> = reply_to.split(shards.len(), combine);
         for (index, reply_to) in shards.into_iter().zip(parts) {
-            self.push_to(index, Request { header: header.clone(), fop: fop.clone(), admitted, reply_to }, 0).await;
+            self.push_to(
+                index,
+                Request { header: header.clone(), fop: fop.clone(), admitted, lease: None, reply_to },
+                0,
+            )
+            .await;
         }
     }
 }

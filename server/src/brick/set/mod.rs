@@ -5,6 +5,7 @@ pub mod admission;
 pub mod commit;
 pub mod directories;
 pub mod effects;
+pub mod leases;
 pub mod replication;
 pub mod scrub;
 mod stop;
@@ -61,6 +62,10 @@ pub struct SetEngine {
     transit: Transit,
     admission: admission::Admission,
     replication: replication::Replication,
+    /// The cache leases of the shard.
+    leases: leases::Leases,
+    /// See `leases::recalls::act_for`.
+    acting_for: Option<ClientId>,
     position: Position,
 }
 
@@ -75,6 +80,8 @@ impl SetEngine {
             transit: Transit::default(),
             admission: Default::default(),
             replication: Default::default(),
+            leases: Default::default(),
+            acting_for: None,
             position,
         };
         transactions::load(&mut engine)?;
@@ -101,8 +108,19 @@ impl SetEngine {
         self.store
     }
 
+    /// Gives the set the lease table of its shard.
+    pub fn share_leases(&mut self, leases: &leases::Leases) {
+        self.leases = leases.clone();
+    }
+
+    /// Recalls all cache leases. Call it when what clients see changes without an effect.
+    pub fn recall_all_leases(&self) {
+        self.leases.with(|table| table.void(self.id, tokio::time::Instant::now()));
+    }
+
     /// Makes a repair.
     pub fn repair(&mut self, repair: Repair<'_>) -> Result<(), Errno> {
+        self.recall_all_leases();
         match repair {
             Repair::FileHandle(gfid, parent, name) => self.store.heal_file_handle(gfid, parent, name),
             Repair::DanglingHandle(dir) => self.store.drop_dir_handle(dir),

@@ -88,6 +88,10 @@ impl Manager {
         for command in [create, Command::StartVolume { name: VOLUME_NAME.into() }] {
             cluster = apply(&cluster, &command).unwrap();
         }
+        if scenario.is_scripted {
+            // With leases, a restarted node would make the script wait for the handshake of its idle client.
+            cluster = apply(&cluster, &cache_leases("off")).unwrap();
+        }
         let map = (1, Arc::new(cluster.volumes[VOLUME_NAME].map.clone()));
         let (heard, lost_power, may_lose) = Default::default();
         Manager(Mutex::new(State { cluster, map, heard, lost_power, may_lose }))
@@ -171,6 +175,11 @@ pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
         && cluster.rules.pass(from.host(), Host::Manager, Body::Resize(&action)).await.is_some()
         && commit(cluster, resizing(action)).await
         && network::travel(cluster, Host::Manager, from.host()).await
+}
+
+/// Sets the option `cache-leases`.
+pub fn cache_leases(value: &str) -> Command {
+    Command::SetOption { name: VOLUME_NAME.into(), key: "cache-leases".into(), value: value.into() }
 }
 
 pub fn resizing(action: ResizeAction) -> Command {

@@ -17,6 +17,10 @@ pub enum Mistake {
     SkipsSync,
     /// The redo after a crash counts an append as done although its data is not in the file.
     RedoTrustsAppend,
+    /// A write does not recall the cache leases on its file.
+    WriteRecallsNothing,
+    /// A participant of a transaction does not recall the cache leases on what it holds.
+    PrepareRecallsNothing,
 }
 
 thread_local! {

@@ -115,7 +115,8 @@ pub trait DataFile: Send + Sync {
         Ok(Reserved::nothing(range.end))
     }
     /// Updates the access time after a read, if `policy` asks for that. `ctime` is the one in the file's metadata.
-    fn note_read(&self, policy: Atime, ctime: Timestamp);
+    /// Returns whether that was due.
+    fn note_read(&self, policy: Atime, ctime: Timestamp) -> bool;
     /// Reads without waiting for the disk. `None` if the data is not in memory.
     fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno>;
 

@@ -27,11 +27,12 @@ mod world;
 
 use crate::brick::records::effect::Outcome;
 use crate::brick::set::Stop;
+use crate::brick::set::leases::Leases;
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
-use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 pub use peer_call::{PeerCall, PeerReply};
 pub use request::{Ask, Ran};
@@ -46,11 +47,15 @@ pub struct Volume {
     shared: Arc<Shared>,
     /// The handle belongs to a request that reads without a lease (`replication::leaseless_reads`).
     is_without_lease: bool,
+    /// The handle belongs to a change that this mount will apply to its own cache.
+    author: Option<ClientId>,
 }
 
 /// What all handles of a volume share.
 struct Shared {
     state: Mutex<State>,
+    /// `Clients::leases`, for use without the lock.
+    leases: Leases,
     world: Arc<dyn World>,
     /// See `replication::leaseless_reads`.
     stands_in: AtomicBool,
@@ -67,6 +72,7 @@ impl Volume {
     pub fn new(map: VolumeMap, sets: Vec<Slot>, world: Arc<dyn World>) -> Volume {
         let (stripes, state) = (map.stripes, State::new(map, sets, world.clone()));
         let shared = Shared {
+            leases: state.clients.leases.clone(),
             state: Mutex::new(state),
             world,
 
@@ -76,7 +82,7 @@ impl Volume {
             stripe_turns: Default::default(),
             unsynced_tails: Default::default(),
         };
-        Volume { shared: Arc::new(shared), is_without_lease: false }
+        Volume { shared: Arc::new(shared), is_without_lease: false, author: None }
     }
 
     /// The volume's state. A panic in an operation has been reported; the log makes the bricks whole at
@@ -84,21 +90,26 @@ impl Volume {
     pub fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.is_without_lease = self.is_without_lease;
+        state.author = self.author;
         state
     }
 
     /// A handle for one request that reads without a lease.
     pub fn without_lease(&self) -> Volume {
-        Volume { shared: self.shared.clone(), is_without_lease: true }
+        Volume { shared: self.shared.clone(), is_without_lease: true, author: None }
     }
 
     /// A handle for work that outlives the request that starts it. Such work always needs the lease.
     pub fn for_background(&self) -> Volume {
-        Volume { shared: self.shared.clone(), is_without_lease: false }
+        Volume { shared: self.shared.clone(), is_without_lease: false, author: None }
     }
 
     pub(super) fn world(&self) -> &dyn World {
         &*self.shared.world
+    }
+
+    fn leases(&self) -> &Leases {
+        &self.shared.leases
     }
 
     fn stripes(&self) -> Option<Stripes> {

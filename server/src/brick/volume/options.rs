@@ -12,15 +12,20 @@ pub struct Options {
     pub atime: Atime,
     /// `read-check`
     pub read_check: ReadCheck,
+    /// `cache-leases`, unless another option makes all reads go to the bricks.
+    pub has_cache_leases: bool,
 }
 
 impl Options {
     /// The options of a map.
     pub fn of(map: &VolumeMap) -> Options {
+        let (atime, read_check) = (volume_spec::atime_of(&map.options), volume_spec::read_check_of(&map.options));
+        let sees_all_reads = atime == Atime::Strict || read_check != ReadCheck::Off;
         Options {
             is_read_only: volume_spec::is_read_only(&map.options),
-            atime: volume_spec::atime_of(&map.options),
-            read_check: volume_spec::read_check_of(&map.options),
+            atime,
+            read_check,
+            has_cache_leases: volume_spec::has_cache_leases(&map.options) && !sees_all_reads,
         }
     }
 }

@@ -9,10 +9,11 @@ use crate::brick::records::effect::{CopyOf, Item, Place, Step};
 use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
 use crate::brick::set::directories::{inherited, touches};
+use crate::brick::set::leases::recalls;
 use crate::brick::set::replication::{durability, replies};
 use crate::brick::set::transactions::participant::{Prepared, old_of};
 use crate::brick::set::transactions::power_loss::Phase;
-use crate::brick::set::transactions::{Context, coordinator, outcome, participant, power_loss};
+use crate::brick::set::transactions::{Context, OpenObjects, coordinator, outcome, participant, power_loss};
 use crate::brick::set::{Look, SetEngine, Stop};
 use crate::brick::volume::namespace::{directories, listing};
 use crate::brick::volume::recovery::{lost_and_found, transactions};
@@ -20,7 +21,8 @@ use crate::brick::volume::replication;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_transport::round_trips::{self, Leg, RoundTrip};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
@@ -47,13 +49,26 @@ impl Volume {
             return self.answer_here(to, &call).await;
         }
         if self.is_here(to) {
-            return self.serve_here(to, call).await;
+            // The client's reply waits for all other recalls of this shard.
+            let subjects =
+                matches!(call, PeerCall::Prepare { coordinator, .. } if coordinator != to).then(|| call.subjects());
+            let answer = self.serve_here(to, call).await;
+            if let Some(subjects) = subjects {
+                self.await_recalls(subjects).await?;
+            }
+            return answer;
         }
         let map = self.lock().map.clone();
         if map.is_retired(to) {
             return retired::answer(&map, &call);
         }
         let traced = RoundTrip::start(Leg::OtherSet).map(|trip| (trip, call.clone()));
+        let call = match self.author {
+            Some(author) if call.has_author() && self.world().cluster_version() >= CLUSTER_VERSION_0_3 => {
+                call.with_author(author)
+            }
+            _ => call,
+        };
         let answer = self.world().send(to, call).await;
         if let Some((trip, call)) = traced {
             trip.end(&call);
@@ -68,11 +83,21 @@ impl Volume {
         if !is_in_one_log && !replication::driver::settle_reply(self, by).await {
             return Err(Stop::UNAVAILABLE);
         }
+        if !self.is_here(to) {
+            self.await_recalls(call.subjects()).await?;
+        }
         self.peer(to, call).await
+    }
+
+    /// Waits until no mount can use a cached state from before this shard's changes of the subjects. Acknowledgements
+    /// depend on no request, so the caller may hold names.
+    async fn await_recalls(&self, subjects: Vec<Gfid>) -> Result<(), Stop> {
+        self.leases().wait(|table| table.awaited_about(|| subjects)).end().await
     }
 
     /// Answers a call of another node to a set of this one.
     pub async fn serve_peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
+        let (call, author) = call.split_author();
         if usize::from(to.0) >= self.lock().map.sets.len() {
             // The set was added, and this node has not heard of it yet.
             return Err(Stop::UNAVAILABLE);
@@ -92,7 +117,9 @@ impl Volume {
                 return power_loss::require(engine, Phase::Naming).map(|()| PeerReply::DoneIn { life: engine.life() });
             }
         }
-        self.serve_here(to, call).await
+        let subjects = call.subjects();
+        let answer = Volume { author, ..self.clone() }.serve_here(to, call).await;
+        self.await_recalls(subjects).await.and(answer)
     }
 
     /// Answers a call to a set of this node.
@@ -124,7 +151,7 @@ impl Volume {
                 unknown_parent = state.set(to).ok().and_then(|set| late_claims::unknown_parent(set, call));
                 let context = state.peer_context();
                 match state.set(to) {
-                    Ok(set) => match serve(set, &context, call) {
+                    Ok(set) => match serve_for(self.author, set, &context, call) {
                         Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(set.judge_error(error))),
                         answer => answer,
                     },
@@ -168,9 +195,16 @@ impl super::State {
             root_home: self.map.root_home,
             cluster_version: self.world.cluster_version(),
             devices: self.devices.clone(),
-            opens: self.clients.opens(),
+            opens: OpenObjects { author: self.author, ..self.clients.opens() },
         }
     }
+}
+
+fn serve_for(author: Option<ClientId>, set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
+    recalls::act_for(set, author.filter(|_| call.has_author()));
+    let answer = serve(set, context, call);
+    recalls::act_for(set, None);
+    answer
 }
 
 fn serve(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Answer {
@@ -310,7 +344,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         PeerCall::MakeLostAndFound { denied } => lost_and_found::make_lost_and_found(set, context.now, *denied),
         PeerCall::Prepare { .. } | PeerCall::Await { .. } | PeerCall::Describe { .. } => Err(Errno::EPROTO.into()),
         PeerCall::Look { .. } | PeerCall::HasDir { .. } | PeerCall::LockRenames { .. } => Err(Errno::EPROTO.into()),
-        PeerCall::Confirm { .. } => Err(Errno::EPROTO.into()),
+        PeerCall::Confirm { .. } | PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } => Err(Errno::EPROTO.into()),
     }
 }
 

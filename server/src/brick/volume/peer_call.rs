@@ -11,7 +11,7 @@ use crate::brick::set::transactions::coordinator::TxState;
 use crate::brick::set::transactions::power_loss::Phase;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use serde::{Deserialize, Serialize};
 
 /// A question or order from one set to another.
@@ -68,9 +68,60 @@ pub enum PeerCall {
     Stripe(Box<pieces::Call>),
     /// The access ACL of an object; of its home.
     AccessAcl { gfid: Gfid },
+    /// `Prepare` for a change that the mount `author` will apply to its own cache.
+    PrepareFor { author: [u8; 16], tx: TxId, coordinator: SetId, items: Vec<Item>, is_patient: bool },
+    /// `Touch`, likewise.
+    TouchFor { author: [u8; 16], dir: Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32> },
 }
 
 impl PeerCall {
+    /// Whether the call changes something for the one request that waits for it.
+    pub fn has_author(&self) -> bool {
+        matches!(self, PeerCall::Prepare { .. } | PeerCall::Touch { touch: TouchedAt { is_late: false, .. }, .. })
+    }
+
+    /// The form that tells another node the author.
+    pub fn with_author(self, ClientId(author): ClientId) -> PeerCall {
+        match self {
+            PeerCall::Prepare { tx, coordinator, items, is_patient } => {
+                PeerCall::PrepareFor { author, tx, coordinator, items, is_patient }
+            }
+            PeerCall::Touch { dir, set, touch, subdirs } => PeerCall::TouchFor { author, dir, set, touch, subdirs },
+            other => other,
+        }
+    }
+
+    /// Undoes `with_author`.
+    pub fn split_author(self) -> (PeerCall, Option<ClientId>) {
+        match self {
+            PeerCall::PrepareFor { author, tx, coordinator, items, is_patient } => {
+                (PeerCall::Prepare { tx, coordinator, items, is_patient }, Some(ClientId(author)))
+            }
+            PeerCall::TouchFor { author, dir, set, touch, subdirs } => {
+                (PeerCall::Touch { dir, set, touch, subdirs }, Some(ClientId(author)))
+            }
+            other => (other, None),
+        }
+    }
+
+    /// The objects or the transaction whose changes a client could learn of through this call or its answer.
+    pub fn subjects(&self) -> Vec<Gfid> {
+        match self {
+            PeerCall::Prepare { tx, items, .. } => {
+                let parent =
+                    |item: &Item| if let Item::Name { place, .. } = item { Some(place.parent()) } else { None };
+                items.iter().filter_map(parent).chain([Gfid(tx.0)]).collect()
+            }
+            PeerCall::Finish { tx, .. } | PeerCall::Ask { tx } => vec![Gfid(tx.0)],
+            PeerCall::Look { place } | PeerCall::Reclaim { place, .. } => vec![place.parent()],
+            PeerCall::Confirm { gfid, .. } | PeerCall::DropClaim { gfid, .. } => vec![*gfid],
+            PeerCall::GetAttr { gfid } | PeerCall::AccessAcl { gfid } => vec![*gfid],
+            PeerCall::Touch { dir, .. } | PeerCall::Describe { dir, .. } => vec![*dir],
+            PeerCall::Inherit { copy } => vec![Gfid(copy.gfid)],
+            _ => Vec::new(),
+        }
+    }
+
     /// How far a set must have recovered from a power loss to answer correctly.
     pub fn needed_phase(&self) -> Phase {
         match self {
@@ -78,11 +129,11 @@ impl PeerCall {
             PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::LockRenames { .. } => Phase::Settled,
             PeerCall::Describe { .. } | PeerCall::HasDir { .. } | PeerCall::MakeCopies { .. } => Phase::Settled,
             PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } | PeerCall::Follow { .. } => Phase::Settled,
-            PeerCall::MakeLostAndFound { .. } => Phase::Settled,
+            PeerCall::MakeLostAndFound { .. } | PeerCall::PrepareFor { .. } => Phase::Settled,
             PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Inherit { .. } => Phase::Asking,
             // What was let go would look like lost, were it asked for before and answered after that.
             PeerCall::Release { .. } => Phase::Naming,
-            PeerCall::AccessAcl { .. } => Phase::Asking,
+            PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => Phase::Asking,
             PeerCall::Await { .. } | PeerCall::Finish { .. } => Phase::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
@@ -95,14 +146,14 @@ impl PeerCall {
             PeerCall::Look { .. } | PeerCall::Describe { .. } | PeerCall::HasDir { .. } => true,
             PeerCall::MakeCopies { .. } | PeerCall::Confirm { .. } | PeerCall::Await { .. } => true,
             PeerCall::LockRenames { .. } => true,
-            PeerCall::Prepare { is_patient, .. } => *is_patient,
+            PeerCall::Prepare { is_patient, .. } | PeerCall::PrepareFor { is_patient, .. } => *is_patient,
             PeerCall::Finish { .. } | PeerCall::Release { .. } | PeerCall::UnlockRenames { .. } => false,
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
             PeerCall::Elastic(_) => false,
             PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
-            PeerCall::AccessAcl { .. } => false,
+            PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => false,
         }
     }
 

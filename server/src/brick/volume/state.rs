@@ -25,7 +25,7 @@ use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::ids::{ClientId, Gfid, SetId};
 use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
@@ -60,6 +60,8 @@ pub struct State {
     pub(super) world: Arc<dyn World>,
     /// Copied from the handle that holds the lock.
     pub(super) is_without_lease: bool,
+    /// Likewise.
+    pub(super) author: Option<ClientId>,
     /// Operations that wait for other sets, with who asked again meanwhile.
     pub(super) running: RunningRequests,
     pub(super) devices: Arc<[Option<u64>]>,
@@ -93,6 +95,7 @@ impl State {
             scans: ScanSchedule::default(),
             world,
             is_without_lease: false,
+            author: None,
             running: RunningRequests::default(),
             devices,
             are_orphans_swept: false,
@@ -126,11 +129,14 @@ impl State {
         self.devices = devices.into();
         self.sets[at] = Slot::Open(Box::new(engine));
         self.show_map();
+        self.brick(SetId(at as u16)).inspect(|engine| engine.recall_all_leases());
     }
 
     fn show_map(&mut self) {
         let (map, room) = (self.map.clone(), self.room.clone());
         self.bricks().for_each(|engine| engine.configure_rules(&map, &room));
+        let leases = self.clients.leases.clone();
+        self.bricks().for_each(|engine| engine.share_leases(&leases));
     }
 
     fn read_options(&mut self) {

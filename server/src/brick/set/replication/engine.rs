@@ -18,6 +18,7 @@ use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A write that was in progress when the last process died: the file, the offset and the length.
 pub type InterruptedWrite = (Gfid, u64, u32);
@@ -74,6 +75,13 @@ impl SetEngine {
     /// The epoch since which this replica has been the primary. `None` on a backup, and without replicas.
     pub fn primary_since(&self) -> Option<u64> {
         self.replica().filter(|replica| replica.is_primary()).map(|replica| replica.since_epoch)
+    }
+
+    /// For how long no other brick can take over. `None` if this one may not serve now.
+    pub fn lease_left(&self) -> Option<Duration> {
+        let Some(replica) = self.replica() else { return Some(Duration::MAX) };
+        let (lease, now_ms) = (replica.member.lease(), replica.now_ms());
+        lease.may_serve(now_ms).then(|| Duration::from_millis(lease.remaining_ms(now_ms)))
     }
 
     /// The epoch of the set's membership. A single brick stays at 0.

@@ -286,6 +286,13 @@ impl Held {
         self.txs.get(tx)
     }
 
+    /// The transactions that hold something.
+    pub fn unfinished(&self) -> impl Iterator<Item = &Holding> {
+        BTreeSet::from_iter(self.names.values().chain(self.objects.values()))
+            .into_iter()
+            .filter_map(|tx| self.txs.get(tx))
+    }
+
     /// Number of transactions.
     pub fn len(&self) -> usize {
         self.txs.len()

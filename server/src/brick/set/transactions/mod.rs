@@ -18,9 +18,10 @@ pub mod scan_record;
 
 use crate::brick::set::SetEngine;
 use crate::brick::set::directories::Directories;
+use crate::brick::set::leases::Leases;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{Gfid, SetId, TxId};
+use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use coordinator::Coordinator;
 use held::Held;
 use power_loss::{Phase, Recovery};
@@ -131,11 +132,15 @@ pub struct OpenObjects {
     pub counts: Arc<HashMap<Gfid, u64>>,
     /// Clients may still announce further ones.
     pub is_grace: bool,
+    /// A mount with a cache lease may have opened the file without a request.
+    pub leases: Leases,
+    /// The mount whose change is being decided. It has sent an `Open` for the files that it may remove.
+    pub author: Option<ClientId>,
 }
 
 impl OpenObjects {
-    /// Whether any client has the object open, or may still say so after a restart.
+    /// Whether any client has the object open, or may still say so after a restart or a recall.
     pub fn is_open(&self, gfid: &Gfid) -> bool {
-        self.is_grace || self.counts.contains_key(gfid)
+        self.is_grace || self.counts.contains_key(gfid) || self.leases.with(|table| table.spares(*gfid, self.author))
     }
 }

@@ -3,6 +3,7 @@
 use super::{Context, power_loss};
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Outcome, Place, Step};
 use crate::brick::records::handover::Role;
+use crate::brick::set::leases::recalls::recall_prepared;
 use crate::brick::set::transactions::held::HELD_MAX;
 use crate::brick::set::{Look, SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
@@ -99,6 +100,9 @@ pub fn hold(
         let part = set.held().get(&tx).map_or(0, |holding| holding.parts);
         let step = Step::Prepare { tx, part, coordinator, items: items.clone() };
         set.commit(None, context.now, vec![step], Default::default())?;
+    }
+    if coordinator != set.id {
+        recall_prepared(set, tx, &items);
     }
     set.transactions.held.hold(tx, coordinator, items, u16::from(has_record));
     Ok(())

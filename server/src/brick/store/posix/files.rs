@@ -32,7 +32,7 @@ impl DataFile for File {
         super::extents::reserved(self, range)
     }
 
-    fn note_read(&self, policy: Atime, ctime: Timestamp) {
+    fn note_read(&self, policy: Atime, ctime: Timestamp) -> bool {
         // The local ctime does not count, because setting the access time changes it.
         const DAY_S: i64 = 24 * 3600;
         let now = fs::file_clock(self);
@@ -50,6 +50,7 @@ impl DataFile for File {
             // A read is good also where its time cannot be kept: a full or read-only disk.
             fs::futimens(self, &rustix::fs::Timestamps { last_access: now, last_modification: omit }).ok();
         }
+        is_due
     }
 
     fn read_unless_uncached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {

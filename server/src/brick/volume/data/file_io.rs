@@ -125,10 +125,17 @@ pub fn read(
     let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
     let atime = if ask.is_prefetch { Atime::Noatime } else { state.options.atime };
     let (request, size) = (ask.asker.request, size as usize);
+    let leases = state.clients.leases.clone();
     let read = move |file: &dyn DataFile, data| {
-        match &descriptor {
-            Some(passed) => read_through(passed, offset),
+        let may_have_moved = match &descriptor {
+            Some(passed) => {
+                read_through(passed, offset);
+                atime != Atime::Noatime
+            }
             None => file.note_read(atime, ctime),
+        };
+        if may_have_moved {
+            leases.note_access(object.gfid);
         }
         FopReply { result: Ok(Answer::Data(data)), descriptor, ..done(request) }
     };

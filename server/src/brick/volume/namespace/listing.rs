@@ -4,6 +4,7 @@
 use super::lookup;
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
+use crate::brick::set::leases::recalls;
 use crate::brick::store::NameReader;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{Ask, State, Volume, done};
@@ -12,6 +13,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::slots::readdir_cookie;
+use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
 use lru::LruCache;
 use std::num::NonZeroUsize;
@@ -178,6 +180,8 @@ pub async fn read_dir(
     if listing.has_gaps {
         // Damage of single names is reported; a disk that has failed ends the listing, which is never short (PROTOCOL 34).
         volume.lock().set(set)?.store().check_disk()?;
+        // A cached listing would turn the EIO of a damaged name into ENOENT.
+        recalls::recall_key(volume.lock().set(set)?, LeaseKey::Names(directory.gfid));
     }
     let end = listing.next == listing.names.len();
     if end {

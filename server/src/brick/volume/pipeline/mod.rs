@@ -6,6 +6,7 @@
 //! execute    The operation decides, logs and applies its effect, and sends it to the backups.
 //! replicate  The result waits until the in-sync replicas have everything that it depends on.
 //! reply      A typed `Stop` becomes what the protocol has for it.
+//! recall     The reply waits until no other mount can use a cached state from before the changes that it shows.
 //! ```
 //!
 //! If a rule of the set delays a request or its change, the request is parked in the set's queue (`set::admission`). It
@@ -13,6 +14,7 @@
 
 pub mod admission;
 mod operations;
+mod recalls;
 
 use super::data::fsync;
 use super::rebalance::locate;
@@ -34,8 +36,10 @@ use brickfs_common::ids::SetId;
 use tokio::time::Instant;
 
 /// Runs a request as far as it can go without waiting.
-pub fn call(request: Request) -> Outcome {
-    reply(&request, run(&request))
+pub fn call(mut request: Request) -> Outcome {
+    recalls::note_author(&mut request);
+    let outcome = reply(&request, run(&request));
+    recalls::hold(request, outcome)
 }
 
 /// Answers a request that the client may not make. If it ran before the client lost that right, it gets its stored
@@ -50,7 +54,8 @@ pub fn refuse(request: Request, refusal: Stop) -> Outcome {
         Standing::Repeated(result) => operations::repeat(&request, request.fop.clone(), result),
         standing @ (Standing::Running(_) | Standing::SessionOver) => route(&request, request.fop.clone(), standing),
     };
-    reply(&request, with_loss(&request, progress))
+    let outcome = reply(&request, with_loss(&request, progress));
+    recalls::hold(request, outcome)
 }
 
 fn run_to_end(request: Request) -> BoxFuture<Ran> {

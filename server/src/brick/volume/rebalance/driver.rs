@@ -6,6 +6,7 @@ use super::worker::{Pace, Worked, Worker};
 use super::{Site, arrival, ask, holders, is_upgraded, steps};
 use crate::brick::set::Stop;
 use crate::brick::volume::recovery::transactions;
+use crate::brick::volume::sessions::leases;
 use crate::brick::volume::{BoxFuture, Volume};
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::cluster::elastic::{Report, RunState};
@@ -74,7 +75,8 @@ pub fn tick(volume: &Volume, resize: &AskResize) -> bool {
         if let Err(error) = arrival::collect_garbage(Site { volume, set }) {
             tracing::debug!(%set, "the remains of an aborted move cannot be deleted yet: {error}");
         }
-        if awaited.contains(&set) && lock(&volume.shared.jobs.running).insert(set) {
+        let is_due = awaited.contains(&set) && leases::allow_resizing(&volume.lock(), set);
+        if is_due && lock(&volume.shared.jobs.running).insert(set) {
             let job = Job { volume: volume.clone(), resize: resize.clone(), set, step };
             // Dropping the job makes room for the next one, also if the thread does not start.
             volume.world().run_apart(THREAD, Box::pin(async move { job.run().await }));

@@ -12,7 +12,7 @@ use crate::brick::volume::namespace::listing::Snapshots;
 use crate::brick::volume::recovery::replay::{healed_directories, untold};
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::sessions::clients::Clients;
-use crate::brick::volume::sessions::locks;
+use crate::brick::volume::sessions::{leases, locks};
 use crate::brick::volume::{Slot, State, TO_OPEN, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
@@ -36,6 +36,18 @@ pub async fn settle_reply(volume: &Volume, set: SetId) -> bool {
 /// Handles a message from another replica.
 pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId, message: Message) {
     let mut state = volume.lock();
+    // A former primary's grant lets its successor serve at once, so the mounts must have given up their cache leases.
+    if matches!(message, Message::Request(_)) && !state.is_here(set) {
+        let wait = volume.leases().wait(|table| table.awaited_by(set));
+        if !wait.is_over() {
+            let me = volume.clone();
+            return volume.spawn(async move {
+                if wait.end().await.is_ok() {
+                    on_member_message(&me, set, from, to, message);
+                }
+            });
+        }
+    }
     let reason = match driver::on_message(volume, &mut state, set, (from, to), message) {
         Ok(()) => return,
         Err(RolledBack::Marked) => TO_OPEN.to_owned(),
@@ -62,6 +74,7 @@ pub fn on_map(volume: &Volume, applied: u64, map: VolumeMap) {
     }
     let (applied, map) = (state.applied, state.map.clone());
     let early: Vec<_> = map.sets.iter().map(|set| (set.id, driver::on_map(volume, &mut state, applied, set))).collect();
+    leases::review(&mut state);
     drop(state);
     for (set, messages) in early {
         messages.into_iter().for_each(|(from, to, message)| on_member_message(volume, set, from, to, message));
@@ -72,6 +85,7 @@ pub fn on_map(volume: &Volume, applied: u64, map: VolumeMap) {
 fn begin_term(volume: &Volume, state: &mut State, set: SetId, since_epoch: u64, is_healing: bool) {
     let context = state.peer_context();
     let Some(engine) = state.brick(set) else { return };
+    engine.recall_all_leases();
     let needs_scan = is_healing || scan_record::is_pending(engine);
     power_loss::end_scan(engine);
     if needs_scan {
@@ -94,7 +108,7 @@ fn begin_term(volume: &Volume, state: &mut State, set: SetId, since_epoch: u64, 
     if needs_scan && !is_healing {
         state.scans.schedule_soon(Instant::now());
     }
-    let (me, last) = (volume.clone(), untold(&records).map(|effect| (set, effect.clone())).collect());
+    let (me, last) = (volume.for_background(), untold(&records).map(|effect| (set, effect.clone())).collect());
     volume.spawn(async move { transactions::recover(&me, last).await });
 }
 

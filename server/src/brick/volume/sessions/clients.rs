@@ -5,6 +5,7 @@ use super::lock_terms::LockTerms;
 use super::lost_writes::LostWrites;
 use crate::brick::records::effect::{Effect, Outcome};
 use crate::brick::records::meta::Position;
+use crate::brick::set::leases::Leases;
 use crate::brick::set::transactions::OpenObjects;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
@@ -93,6 +94,8 @@ pub struct Clients {
     pub ended: Vec<ClientId>,
     /// Which losses of locks are on the disks.
     pub lock_terms: LockTerms,
+    /// Their cache leases.
+    pub leases: Leases,
     lost_writes: LostWrites,
     open_counts: Arc<HashMap<Gfid, u64>>,
     /// Those of them that were the same on all members when they were compared (`read-check`).
@@ -114,6 +117,7 @@ impl Clients {
     pub fn new() -> Clients {
         Clients {
             lost_writes: LostWrites::default(),
+            leases: Leases::default(),
             by_id: BTreeMap::new(),
             ended: Vec::new(),
             lock_terms: LockTerms::default(),
@@ -243,7 +247,12 @@ impl Clients {
 
     /// Which objects are open now.
     pub fn opens(&self) -> OpenObjects {
-        OpenObjects { counts: self.open_counts.clone(), is_grace: self.is_grace() }
+        OpenObjects {
+            counts: self.open_counts.clone(),
+            is_grace: self.is_grace(),
+            leases: self.leases.clone(),
+            author: None,
+        }
     }
 
     /// The clients that have an object open.
@@ -296,6 +305,7 @@ impl Clients {
             self.add_open(*gfid, i64::from(*count));
         }
         let before = std::mem::replace(&mut self.client(id).opens, opens);
+        self.leases.unsubscribe(id);
         self.client(id).leased_since.get_or_insert_with(Instant::now);
         self.expected.remove(&id);
         self.awaited.remove(&id);
@@ -318,6 +328,7 @@ impl Clients {
         }
         for id in ended {
             self.ended.push(id);
+            self.leases.unsubscribe(id);
             tracing::info!(client = %id, "a client's lease has expired");
             let Some(mut client) = self.by_id.remove(&id) else { continue };
             if !client.unawaited.is_empty() {

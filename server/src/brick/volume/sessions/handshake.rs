@@ -7,6 +7,7 @@ use crate::brick::volume::rebalance::holders;
 use crate::brick::volume::{Slot, State, Volume, stripes};
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
+use brickfs_common::leases::FEATURE_LOCAL_OPENS;
 use std::collections::HashSet;
 
 /// What the answer to a handshake has to say about the volume.
@@ -84,6 +85,10 @@ fn has_taken_files_to_successor(state: &State, hello: &Hello) -> bool {
     let is_behind = |set: SetId| {
         state.map.sets.get(usize::from(set.0)).is_some_and(|known| epoch_of(&hello.epochs, set) > known.epoch)
     };
+    let is_leased = |(holder, set)| holder == hello.client && is_behind(set) && state.is_here(set);
+    if hello.features & FEATURE_LOCAL_OPENS != 0 && state.clients.leases.with(|table| table.in_use().any(is_leased)) {
+        return true;
+    }
     client.opens.iter().any(|(gfid, (home, _))| is_behind(*home) && state.is_here(*home) && !announced.contains(gfid))
 }
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `handshake` | starts a session |
 //! | `clients` | leases, open files and stored results |
+//! | `leases` | grants cache leases |
 //! | `contacts` | when each mount was last heard |
 //! | `locks`, `lock_table`, `node_locks`, `lock_grace` | file locks, and their reclaim after a failover |
 //! | `reclaims` | proves granted locks and verifies reclaimed ones |
@@ -14,6 +15,7 @@
 pub mod clients;
 pub mod contacts;
 pub mod handshake;
+pub mod leases;
 pub mod lock_grace;
 pub mod lock_table;
 mod lock_terms;
