@@ -21,6 +21,8 @@ pub enum Mistake {
     WriteRecallsNothing,
     /// A participant of a transaction does not recall the cache leases on what it holds.
     PrepareRecallsNothing,
+    /// Data with stored checksums is overwritten without a write intent.
+    SkipsIntent,
 }
 
 thread_local! {
@@ -35,7 +37,7 @@ impl Mistake {
     }
 
     /// Runs `work` with this mistake in the server.
-    pub(super) fn during<R>(self, work: impl FnOnce() -> R) -> R {
+    pub fn during<R>(self, work: impl FnOnce() -> R) -> R {
         PLANTED.set(Some(self));
         let result = work();
         PLANTED.set(None);

@@ -18,11 +18,12 @@ use super::rng::Rng;
 use crate::brick::store::fs::File;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{Gfid, SetId};
 pub use calls::{Descriptor, SimulatedPath};
 pub use image::{Fs, LIMBO, Spot};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tree::{Inode, Number, Undo};
@@ -37,6 +38,8 @@ const PREFIX: &str = "/simulated/node";
 thread_local! {
     /// The nodes of this thread's latest simulation.
     static NODES: RefCell<BTreeMap<usize, SharedDisks>> = RefCell::default();
+    /// The ranges that their bricks have marked as damaged, each with its node.
+    static MARKS: RefCell<Vec<(usize, Gfid, Range<u64>)>> = RefCell::default();
 }
 
 pub fn notes_path(node: usize) -> PathBuf {
@@ -112,6 +115,7 @@ impl SharedDisks {
         let mut disks = Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng };
         disks.add_root(SYSTEM_DEVICE);
         let shared = SharedDisks(Arc::new(Mutex::new(disks)));
+        take_marks();
         NODES.with_borrow_mut(|nodes| nodes.insert(node, shared.clone()));
         shared
     }
@@ -136,6 +140,21 @@ pub fn note_damage(root: &File, set: SetId, line: &str) {
     {
         root.disks.lock().mounted(set).damage.push(line.to_owned());
     }
+}
+
+/// Keeps a damage mark for the oracle, which would otherwise miss a false alarm that was repaired.
+pub fn note_mark(dot: &File, gfid: Gfid, range: Range<u64>) {
+    if let File::Simulated(dot) = dot
+        && !dot.process.is_dead()
+        && !range.is_empty()
+    {
+        MARKS.with_borrow_mut(|marks| marks.push((dot.disks.lock().node, gfid, range)));
+    }
+}
+
+/// The marks since the last call.
+pub fn take_marks() -> Vec<(usize, Gfid, Range<u64>)> {
+    MARKS.take()
 }
 
 impl Disks {

@@ -1,6 +1,7 @@
 //! Checks that at rest all data has checksums, that they match, and that each ledger equals a recount of its brick.
 
 use crate::brick::sim::cluster::Cluster;
+use crate::brick::sim::disk::take_marks;
 use crate::brick::sim::process::Node;
 use crate::brick::store::checksums::Checksums;
 use brickfs_common::ids::SetId;
@@ -24,6 +25,9 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
 }
 
 pub fn check(cluster: &Cluster) {
+    for (node, gfid, range) in take_marks() {
+        cluster.fail(format!("node {node} has marked the undamaged bytes {range:?} of {gfid}"));
+    }
     for (node, set, checksums) in ledgers(cluster) {
         let (fs, place) = (node.disks.lock().fs(set), format!("set {set} on node {}", node.index));
         let files = fs.inodes.iter().filter(|(gfid, inode)| inode.size > 0 && fs.has_file(gfid));

@@ -121,6 +121,10 @@ impl Header {
 
     /// Returns when a durable intent covers the file.
     pub fn intend(&mut self, gfid: &Gfid, period: u64) -> Result<(), Errno> {
+        #[cfg(test)]
+        if crate::brick::sim::mistakes::Mistake::SkipsIntent.is_planted() {
+            return Ok(());
+        }
         let before = (!self.state.intents.covers(gfid)).then(|| self.state.intents.clone());
         self.state.intents.insert(gfid, period);
         let Some(before) = before else { return Ok(()) };

@@ -242,6 +242,8 @@ impl Ledger {
         let is_first = self.header.state.marks.count(gfid, ALL) == 0;
         let count = self.header.state.marks.insert(gfid, pieces.clone());
         self.found_pieces += count;
+        #[cfg(test)]
+        crate::brick::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&pieces));
         if is_first && count > 0 {
             tracing::warn!(%gfid, bytes = ?bytes_of(&pieces), "a file does not match its checksums");
         }

@@ -26,9 +26,13 @@ impl Marks {
         self.within(gfid, pieces).iter().map(|marked| marked.end - marked.start).sum()
     }
 
+    pub fn is_full(&self) -> bool {
+        self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX
+    }
+
     /// Returns the number of new marks.
     pub fn insert(&mut self, gfid: &Gfid, pieces: Range<u64>) -> u64 {
-        if pieces.is_empty() || self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX {
+        if pieces.is_empty() || self.is_full() {
             return 0;
         }
         let before = self.count(gfid, ALL);

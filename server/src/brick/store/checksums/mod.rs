@@ -38,7 +38,6 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub use upkeep::Checkpoint;
-pub use verify::{Scrubbed, Source};
 
 /// The error for data that does not match its checksums. Unlike EIO, it does not mean that the disk has failed.
 pub const DAMAGED: Errno = Errno(libc::EILSEQ);

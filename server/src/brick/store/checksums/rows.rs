@@ -252,3 +252,31 @@ impl Rows {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::brick::store::fs::File;
+
+    #[test]
+    fn rows_take_little_space_and_bounded_memory() {
+        const TABLES: u16 = 300;
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = Directory { dot: File::open(scratch.path()).unwrap().into(), id: 1 };
+        dir.make_dir("").unwrap();
+        let gfid = |table: u16, index: u128| Gfid((u128::from(table) << 114 | index).to_be_bytes());
+        let mut rows = Rows::new(dir.clone());
+        for table in 0..TABLES {
+            for index in 0..512 {
+                rows.update(&gfid(table, index), |row| (row.size, row.head) = (16_384, vec![[9; 4]; 4])).unwrap();
+            }
+            let bytes = rows.snapshot().unwrap().remove(0).1.unwrap();
+            assert_eq!(bytes.len() / 512, 42);
+            dir.write(&table_name(table), 0, &bytes).unwrap();
+            rows.note_stored();
+        }
+        assert!(rows.clean_memory <= CACHE_BYTES && !rows.clean.contains(&0));
+        assert_eq!(rows.get(&gfid(0, 5)).unwrap().unwrap().stored_size, 16_384);
+        assert_eq!(rows.totals().files, u64::from(TABLES) * 512);
+    }
+}

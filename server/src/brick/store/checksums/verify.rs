@@ -14,6 +14,7 @@ use brickfs_common::ids::Gfid;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::ops::Range;
+use xxhash_rust::xxh3::Xxh3;
 
 /// The pieces in one read of a scrub: 4 MiB.
 const STEP_PIECES: u64 = 1024;
@@ -156,7 +157,8 @@ impl Checksums {
         Ok((done, bad))
     }
 
-    /// Verifies about `max_bytes` of a file from an offset on, as the disk has them, and updates its marks.
+    /// Verifies about `max_bytes` of a file from an offset on, as the disk has them, and stores its marks. Fails with
+    /// EOVERFLOW if there is no room for them.
     pub fn scrub(&self, gfid: &Gfid, from: u64, max_bytes: u64) -> Result<Scrubbed, Errno> {
         let scrub = |flags: OFlags, read: Read| {
             let Some(file) = objects::open(&self.0.dot, gfid, flags)? else { return Ok(Scrubbed::default()) };
@@ -165,6 +167,13 @@ impl Checksums {
             if !bad.is_empty() {
                 // A good copy in the page cache would clear the mark, and leave the disk as it is.
                 fs::drop_cache(&file).ok();
+                self.run(|ledger| ledger.header.save())?;
+                let has_no_room =
+                    |ledger: &mut Ledger| ledger.header.state.marks.is_full() || ledger.unreadable.is_full();
+                let is_marked = |ledger: &Ledger| bad.within(ALL).all(|it| ledger.marked(gfid, it.clone()).covers(it));
+                if self.with(|ledger| has_no_room(ledger) && !is_marked(ledger)) == Some(true) {
+                    return Err(Errno::EOVERFLOW);
+                }
             }
             Ok(done)
         };
@@ -179,6 +188,39 @@ impl Checksums {
         let Some(file) = self.open(gfid)? else { return Ok(Vec::new()) };
         let (_, bad) = self.scan(Subject { gfid, file: &file, read: objects::read }, pieces_of(&range), u64::MAX)?;
         Ok(bad.all().iter().map(bytes_of).collect())
+    }
+
+    /// Reads a range whether or not it is damaged.
+    pub fn read_unverified(&self, gfid: &Gfid, offset: u64, size: usize) -> Result<Bytes, Errno> {
+        objects::open(&self.0.dot, gfid, OFlags::empty())?.ok_or(Errno::ESTALE)?.read(offset, size)
+    }
+
+    /// A digest of a file's stored checksums, which is equal for equal contents. `None` if any are missing or marked.
+    pub fn digest(&self, gfid: &Gfid) -> Option<u128> {
+        let (size, mut digest, mut at) = (self.expected_size(gfid)?, Xxh3::new(), 0);
+        let end = size.div_ceil(PIECE_BYTES);
+        digest.update(&size.to_le_bytes());
+        while at < end {
+            self.prefetch(gfid, &(at..at + STEP_PIECES)).ok()?;
+            let step = self.run(|ledger| {
+                let start = ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, at)).unwrap_or(end).min(end);
+                let step = start..end.min(start + STEP_PIECES);
+                Ok((ledger.expected(gfid, &step)?, step))
+            });
+            let (sums, step) = step.ok()??;
+            at = step.end;
+            for (piece, sum) in step.zip(sums).filter(|(_, sum)| *sum != ZEROS) {
+                digest.update(&piece.to_le_bytes());
+                digest.update(&sum);
+            }
+        }
+        (self.covers(gfid, 0..size) && !self.is_damaged(gfid, 0..u64::MAX)).then(|| digest.digest128())
+    }
+
+    /// The number of pieces that the disk fails to read.
+    pub(in crate::brick::store) fn unreadable_pieces(&self) -> u64 {
+        self.with(|Ledger { unreadable, .. }| unreadable.files().map(|gfid| unreadable.count(&gfid, ALL)).sum())
+            .unwrap_or(0)
     }
 
     /// Reads a range for a repair. Fails with `DAMAGED` if any of it is damaged.

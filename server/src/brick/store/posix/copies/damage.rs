@@ -2,9 +2,9 @@
 //! The receiver marks these, except for the pieces that it already has with the right content.
 
 use super::PosixStore;
-use super::data::{DataState, Extent};
+use super::data::{self, DataState, Extent};
 use crate::brick::store::checksums::{PIECE_BYTES, Sum, sum_of};
-use crate::brick::store::files::DataFile as _;
+use crate::brick::store::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,8 @@ use std::ops::Range;
 
 /// So many damaged pieces of one payload are sent with their checksums.
 const SUMS_MAX: usize = 1024;
+/// With more unreadable pieces, the disk counts as failed, and a heal from it would do more harm than good.
+const UNREADABLE_MAX: u64 = 16;
 
 /// A damaged range. A single piece comes with the checksum that it should have.
 #[derive(Serialize, Deserialize)]
@@ -20,10 +22,35 @@ pub(super) struct Damage {
     sum: Option<Sum>,
 }
 
-/// Verifies a range that is about to be sent.
-pub(super) fn find(store: &PosixStore, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Damage>, Errno> {
+/// As `data::read_piece`, with the damage in what it read. An unreadable piece is sent as a damaged hole.
+pub(super) fn read_piece(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    (start, end): (u64, u64),
+    max_bytes: usize,
+) -> Result<(Reserved, Option<DataState>, Vec<Damage>), Errno> {
+    let (reserved, state) = match data::read_piece(store, gfid, (start, end), max_bytes) {
+        Err(Errno::EIO) if store.checksums.is_on() => {
+            let end = end.min(start.saturating_add(max_bytes as u64));
+            match store.checksums.verify(gfid, start..end)?.first().map_or(end, |bad| bad.start) {
+                _ if store.checksums.unreadable_pieces() > UNREADABLE_MAX => return Err(Errno::EIO),
+                bad if bad > start => data::read_piece(store, gfid, (start, bad), max_bytes)?,
+                bad => {
+                    let hole = DataState { mtime: store.file(gfid)?.mtime()?, extents: Vec::new() };
+                    let damage = describe(store, gfid, Some(bad..bad + PIECE_BYTES));
+                    return Ok((Reserved::nothing(end.min(bad + PIECE_BYTES)), Some(hole), damage));
+                }
+            }
+        }
+        read => read?,
+    };
+    let damage = describe(store, gfid, store.checksums.verify(gfid, start..reserved.end)?);
+    Ok((reserved, state, damage))
+}
+
+fn describe(store: &PosixStore, gfid: &Gfid, damaged: impl IntoIterator<Item = Range<u64>>) -> Vec<Damage> {
     let mut found = Vec::new();
-    for mut range in store.checksums.verify(gfid, range)? {
+    for mut range in damaged {
         while !range.is_empty() && found.len() < SUMS_MAX {
             let sum = Some(store.checksums.stored_sum(gfid, range.start));
             found.push(Damage { range: range.start..range.start + PIECE_BYTES, sum });
@@ -31,7 +58,7 @@ pub(super) fn find(store: &PosixStore, gfid: &Gfid, range: Range<u64>) -> Result
         }
         found.extend((!range.is_empty()).then_some(Damage { range, sum: None }));
     }
-    Ok(found)
+    found
 }
 
 /// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the ranges

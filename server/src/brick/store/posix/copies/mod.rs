@@ -130,9 +130,9 @@ pub fn read_key(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(
             content
         }
         Key::Data { gfid, start, end } => {
-            let (reserved, state) = data::read_piece(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
+            let (reserved, state, damage) =
+                damage::read_piece(store, gfid, (*start, *end), max_bytes.min(PIECE_MAX_BYTES))?;
             let piece = Key::Data { gfid: *gfid, start: *start, end: reserved.end };
-            let damage = damage::find(store, gfid, *start..reserved.end)?;
             return Ok((piece, Content::Data(state).encode_with(&reserved.ranges, &damage)?));
         }
     };

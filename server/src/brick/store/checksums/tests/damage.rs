@@ -1,0 +1,132 @@
+//! Damaged data is never handed out, and never gets a valid checksum.
+
+use super::{Brick, FILE, REGION_BYTES, REGIONS};
+use crate::brick::sim::disk::Failure;
+use crate::brick::store::checksums::DAMAGED;
+use crate::brick::store::files::FileStore as _;
+use crate::brick::store::{BrickStore as _, WritableStore as _, fs};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+
+const OTHER: Gfid = Gfid([8; 16]);
+
+#[test]
+fn every_way_to_read_refuses_a_rotten_piece_and_no_other() {
+    for piece in REGIONS.map(|start| start + 8192).into_iter().chain([1 << 20]) {
+        let mut brick = Brick::with_file(0);
+        brick.create(OTHER).unwrap();
+        brick.rot(piece + 100);
+        assert_eq!(brick.store.open_file(&FILE).unwrap().read_cached(piece + 4000, 1), Err(DAMAGED));
+        assert_eq!(brick.read(FILE, piece - 1, 2), Err(DAMAGED));
+        assert_eq!(brick.store.copy_range((&FILE, piece), (&OTHER, 0), 10), Err(DAMAGED));
+        assert_eq!(brick.store.reader(&FILE).unwrap()(piece, piece + 10).err(), Some(DAMAGED));
+        assert!(brick.read(FILE, piece - 4096, 4096).is_ok() && brick.read(FILE, piece + 4096, 4096).is_ok());
+        assert_eq!(brick.checksums().damaged(), [(FILE, piece..piece + 4096)]);
+    }
+}
+
+#[test]
+fn a_partial_change_of_a_rotten_piece_leaves_it_damaged_until_it_is_overwritten() {
+    for truncates in [false, true] {
+        let mut brick = Brick::with_file(0);
+        brick.rot(100);
+        if truncates { brick.truncate(FILE, 200) } else { brick.write(FILE, 200, b"new") }.unwrap();
+        assert_eq!(brick.read(FILE, 0, 1), Err(DAMAGED));
+        brick.lose_power(|_| 0);
+        brick.sync();
+        assert_eq!(brick.read(FILE, 0, 1), Err(DAMAGED));
+        brick.write(FILE, 0, &[2; 4096]).unwrap();
+        brick.lose_power(|_| 0);
+        assert_eq!((brick.read(FILE, 100, 1), brick.checksums().damaged()), (Ok(vec![2]), Vec::new()));
+    }
+}
+
+#[test]
+fn a_file_that_was_resized_on_the_brick_keeps_its_size_and_can_be_repaired_or_accepted() {
+    for (wrong_size, accepts) in [(0, false), (5000, false), (30_000, false), (5000, true), (30_000, true)] {
+        let mut brick = Brick::with_file(0);
+        brick.truncate(FILE, 10_000).unwrap();
+        fs::ftruncate(&brick.raw(), wrong_size).unwrap();
+        assert_eq!((brick.store.attr(&FILE).unwrap().size, brick.read(FILE, 0, 10_000)), (10_000, Err(DAMAGED)));
+        let mut wanted = vec![1; 10_000];
+        if accepts {
+            brick.checksums().accept(&FILE).unwrap();
+            wanted.resize(wrong_size as usize, 0);
+        } else {
+            brick.store.repair_data(&FILE, 0..12_288, &wanted).unwrap();
+        }
+        assert_eq!(brick.checksums().damaged(), []);
+        assert!(brick.read(FILE, 0, 40_000) == Ok(wanted), "{wrong_size} bytes");
+    }
+}
+
+#[test]
+fn a_repair_writes_only_marked_pieces() {
+    let mut brick = Brick::with_file(0);
+    brick.rot(4095);
+    assert_eq!(brick.read(FILE, 0, 8192), Err(DAMAGED));
+    brick.write(FILE, 4096, &[2; 4096]).unwrap();
+    assert_eq!(brick.store.repair_data(&FILE, 0..8192, &[1; 8192]), Ok(1));
+    assert_eq!(brick.read(FILE, 4095, 2), Ok(vec![1, 2]));
+}
+
+#[test]
+fn a_heal_passes_marks_on_and_keeps_good_pieces() {
+    let (mut source, mut good, mut new) = (Brick::with_file(0), Brick::with_file(1), Brick::new(2));
+    source.rot(5000);
+    good.rot(9000);
+    good.heal_from(&mut source).unwrap();
+    assert!(good.read(FILE, 0, REGION_BYTES) == Ok(vec![1; REGION_BYTES]));
+    new.heal_from(&mut source).unwrap();
+    new.sync();
+    assert_eq!((new.read(FILE, 0, 1), new.read(FILE, 5000, 1)), (Ok(vec![1]), Err(DAMAGED)));
+}
+
+#[test]
+fn a_heal_passes_a_few_unreadable_pieces_but_not_a_failed_disk() {
+    use crate::brick::store::heal::HealStore as _;
+    let key = |start| brickfs_common::replicate::key::Key::Data { gfid: FILE, start, end: start + 100_000 };
+    let (mut source, mut target) = (Brick::with_file(0), Brick::with_file(1));
+    source.write(FILE, 4096, b"new").unwrap();
+    source.truncate(FILE, 8192).unwrap();
+    source.disks.lock().fail(0, Some(Failure::Reads));
+    for start in [0, 4096] {
+        let (piece, content) = source.store.read_key(&key(start), usize::MAX).unwrap();
+        target.store.take_over(&piece, &content).unwrap();
+    }
+    assert_eq!(target.checksums().damaged(), [(FILE, 4096..8192)]);
+    source.write(FILE, 8192, &vec![1; 100_000]).unwrap();
+    assert_eq!(source.store.read_key(&key(8192), usize::MAX).err(), Some(Errno::EIO));
+}
+
+#[test]
+fn a_scrub_skips_holes_finds_data_in_them_and_stores_its_marks() {
+    let mut brick = Brick::with_file(0);
+    brick.truncate(FILE, 1 << 40).unwrap();
+    brick.sync();
+    brick.rot(1 << 39);
+    assert_eq!(brick.checksums().scrub(&FILE, 0, 32 << 20).unwrap().next, None);
+    brick.lose_power(|_| 0);
+    assert_eq!(brick.checksums().damaged(), [(FILE, 1 << 39..(1 << 39) + 4096)]);
+}
+
+#[test]
+fn a_piece_that_was_unreadable_for_a_while_is_served_again() {
+    let mut brick = Brick::with_file(0);
+    brick.disks.lock().fail(0, Some(Failure::Reads));
+    brick.checksums().verify(&FILE, 0..8192).unwrap();
+    assert_eq!(brick.checksums().damaged(), [(FILE, 4096..8192)]);
+    brick.disks.lock().fail(0, None);
+    assert_eq!((brick.read(FILE, 4096, 1), brick.checksums().damaged()), (Ok(vec![1]), Vec::new()));
+}
+
+#[test]
+fn the_digest_of_a_file_depends_only_on_its_content() {
+    let [mut one, mut other] = [0, 1].map(Brick::with_file);
+    one.write(FILE, 1 << 30, &[0; 5000]).unwrap();
+    other.truncate(FILE, (1 << 30) + 5000).unwrap();
+    let digest = one.checksums().digest(&FILE).unwrap();
+    assert_eq!(other.checksums().digest(&FILE), Some(digest));
+    other.write(FILE, 1 << 29, b"x").unwrap();
+    assert_ne!(other.checksums().digest(&FILE).unwrap(), digest);
+}

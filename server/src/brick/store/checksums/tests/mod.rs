@@ -1,0 +1,135 @@
+//! Tests of a real store with checksums on a simulated disk.
+
+mod crashes;
+mod damage;
+
+use super::sums::{HEAD_PIECES, PAGE_PIECES};
+use super::{Checkpoint, Checksums, PIECE_BYTES};
+use crate::brick::records::effect::{Stamp, Step};
+use crate::brick::records::handover::HandoverStep;
+use crate::brick::sim::disk::{SharedDisks, brick_path};
+use crate::brick::store::condition::BrickCondition as _;
+use crate::brick::store::files::FileStore as _;
+use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
+use crate::brick::store::fs::File;
+use crate::brick::store::heal::HealStore as _;
+use crate::brick::store::log::EffectLog;
+use crate::brick::store::posix::PosixStore;
+use crate::brick::store::{BrickStore as _, WritableStore as _};
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, ClusterId, Gfid, SetId, VolumeId};
+use brickfs_common::replicate::key::{Key, TO_END};
+use rustix::fs::OFlags;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+const SET: SetId = SetId(0);
+const FILE: Gfid = Gfid([7; 16]);
+/// The start of a file, and offsets shortly before its checksums change their place in the ledger.
+const REGIONS: [u64; 3] = [0, (HEAD_PIECES - 2) * PIECE_BYTES, (PAGE_PIECES - 2) * PIECE_BYTES];
+const REGION_BYTES: usize = 20_000;
+const UNLIMITED: Duration = Duration::from_secs(3600);
+
+struct Brick {
+    disks: SharedDisks,
+    store: PosixStore,
+}
+
+fn open(path: &Path) -> PosixStore {
+    let (log, _) = EffectLog::open(&path.join(DOT_DIR).join("log")).unwrap();
+    PosixStore::open(path, SET, log, Default::default()).unwrap()
+}
+
+impl Brick {
+    /// An empty brick without a ledger.
+    fn new(node: usize) -> Brick {
+        let (disks, path) = (SharedDisks::new(node, 0, Default::default), brick_path(node, 0));
+        disks.lock().mount(SET, 0);
+        let identity = BrickIdentity {
+            cluster: ClusterId([1; 16]),
+            volume: VolumeId([2; 16]),
+            volume_name: "test".into(),
+            brick: BrickId([3; 16]),
+            incarnation: 1,
+            set: SET,
+            is_root_home: true,
+        };
+        initialise(&path, &identity, Default::default()).unwrap();
+        Brick { disks, store: open(&path) }
+    }
+
+    /// A brick with `FILE`, which has ones in all `REGIONS`, and with stored checksums.
+    fn with_file(node: usize) -> Brick {
+        let mut brick = Brick::new(node);
+        brick.sync();
+        brick.create(FILE).unwrap();
+        REGIONS.iter().for_each(|offset| brick.write(FILE, *offset, &[1; REGION_BYTES]).unwrap());
+        brick.sync();
+        brick
+    }
+
+    fn checksums(&self) -> &Checksums {
+        self.store.checksums()
+    }
+
+    fn sync(&self) {
+        self.checksums().keep_up(UNLIMITED, Checkpoint::Complete, self.store.flusher());
+    }
+
+    /// Kills the process and starts another.
+    fn restart(&mut self) {
+        self.disks.lock().process = Arc::default();
+        self.store = open(&self.store.path);
+        self.store.note_mended();
+    }
+
+    fn lose_power(&mut self, choose: impl FnMut(usize) -> usize) {
+        self.disks.lock().lose_power(0, choose);
+        self.restart();
+    }
+
+    fn apply(&mut self, step: Step) -> Result<(), Errno> {
+        self.store.apply(&step, &Stamp { position: Default::default(), time: Default::default() })
+    }
+
+    /// Creates or replaces a file, as a move does.
+    fn create(&mut self, gfid: Gfid) -> Result<(), Errno> {
+        self.apply(Step::Handover(HandoverStep::Stage { gfid, kind: Kind::File, from: SET, target: Vec::new() }))
+    }
+
+    fn write(&mut self, gfid: Gfid, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        self.store.open_writable(&gfid)?.write(offset, data).map_err(|short| short.error)
+    }
+
+    fn truncate(&mut self, gfid: Gfid, size: u64) -> Result<(), Errno> {
+        let (gfid, size) = (gfid.0, Some(size));
+        self.apply(Step::SetAttr { gfid, size, perm: None, uid: None, gid: None, atime: None, mtime: None })
+    }
+
+    fn read(&mut self, gfid: Gfid, offset: u64, size: usize) -> Result<Vec<u8>, Errno> {
+        Ok(self.store.open_file(&gfid)?.read(offset, size)?.to_vec())
+    }
+
+    fn heal_from(&mut self, source: &mut Brick) -> Result<(), Errno> {
+        for key in [Key::Object { gfid: FILE }, Key::Data { gfid: FILE, start: 0, end: TO_END }] {
+            let (key, content) = source.store.read_key(&key, usize::MAX)?;
+            self.store.take_over(&key, &content)?;
+        }
+        Ok(())
+    }
+
+    fn own(&self, path: &str) -> PathBuf {
+        self.store.path.join(DOT_DIR).join(path)
+    }
+
+    /// Opens `FILE` behind the store's back.
+    fn raw(&self) -> File {
+        File::open_with(self.own(&format!("orphans/{}", FILE.hex())), OFlags::RDWR).unwrap()
+    }
+
+    fn rot(&self, offset: u64) {
+        self.raw().write_all_at(b"rot", offset).and_then(|()| self.raw().sync_all()).unwrap();
+    }
+}
