@@ -81,6 +81,15 @@ struct Term {
     is_renewing: bool,
 }
 
+/// A file that was opened without a request.
+#[derive(Clone, Copy)]
+struct LocalOpen {
+    home: SetId,
+    descriptors: usize,
+    /// Its only name, if that is known. The server learns of the open before anyone changes the file's names.
+    name: Option<Subject>,
+}
+
 /// The cache of one mount. See the module.
 pub struct Cache {
     root: Gfid,
@@ -91,8 +100,7 @@ pub struct Cache {
     objects: Objects,
     directories: Bounded<Directory>,
     changes: OwnChanges,
-    /// The home and the number of descriptors of each file that was opened without a request.
-    local_opens: BTreeMap<Gfid, (SetId, usize)>,
+    local_opens: BTreeMap<Gfid, LocalOpen>,
 }
 
 impl Cache {
@@ -224,27 +232,34 @@ impl Cache {
             && self.is_running(file.home, now)
             && self.settled(file.gfid, now).and_then(|(object, _)| object.leased_attr()).is_some_and(is_openable);
         if may_open {
-            self.local_opens.entry(file.gfid).or_insert((file.home, 0)).1 += 1;
+            let descriptors = self.local_opens.get(&file.gfid).map_or(1, |open| open.descriptors + 1);
+            let name = self.objects.get(file.gfid).and_then(Object::only_name);
+            self.local_opens.insert(file.gfid, LocalOpen { home: file.home, descriptors, name });
         }
         may_open
     }
 
     /// Ends one `open_locally`.
     pub fn close_locally(&mut self, gfid: Gfid) {
-        if let Some((home, count @ 2..)) = self.local_opens.remove(&gfid) {
-            self.local_opens.insert(gfid, (home, count - 1));
+        if let Some(open) = self.local_opens.remove(&gfid).filter(|open| open.descriptors > 1) {
+            self.local_opens.insert(gfid, LocalOpen { descriptors: open.descriptors - 1, ..open });
         }
     }
 
     /// The locally opened files that have to be open on their servers before a request is sent, because it locks them or
-    /// may remove them. Call it after `begin`, which has dropped the objects of the request's names.
+    /// may change their names. Call it after `begin`, which stops further local opens of them.
     pub fn opens_needed(&self, fop: &Fop) -> Vec<ObjectRef> {
-        let open = self.local_opens.iter().map(|(gfid, (home, _))| ObjectRef { gfid: *gfid, home: *home });
-        let may_have_the_name =
-            |file: &ObjectRef| self.objects.get(file.gfid).is_none_or(|it| !it.unnamed_subjects().is_empty());
+        let file = |(gfid, open): (&Gfid, &LocalOpen)| ObjectRef { gfid: *gfid, home: open.home };
         match fop {
-            Fop::Unlink { .. } | Fop::Rename { .. } => open.filter(may_have_the_name).collect(),
-            Fop::Lock { object, kind: Some(_), .. } => open.filter(|file| file.gfid == object.gfid).collect(),
+            Fop::Unlink { .. } | Fop::Rename { .. } => {
+                let names = replies::changed_names(fop).into_iter();
+                let names: Vec<_> = names.map(|(parent, name)| Subject::name(parent, name)).collect();
+                let opens = self.local_opens.iter();
+                opens.filter(|(_, open)| open.name.is_none_or(|name| names.contains(&name))).map(file).collect()
+            }
+            Fop::Link { object, .. } | Fop::Lock { object, kind: Some(_), .. } => {
+                Vec::from_iter(self.local_opens.get_key_value(&object.gfid).map(file))
+            }
             _ => Vec::new(),
         }
     }

@@ -86,6 +86,13 @@ impl Object {
         }
     }
 
+    pub fn only_name(&self) -> Option<Subject> {
+        match (self.links, &self.names[..]) {
+            (Some((_, 1)), [(parent, name)]) => Some(Subject::name(*parent, name)),
+            _ => None,
+        }
+    }
+
     pub fn leased_attr(&self) -> Option<&Attr> {
         self.seen.as_ref().filter(|seen| seen.is_leased).map(|seen| &seen.attr)
     }

@@ -220,6 +220,15 @@ fn a_removal_affects_every_file_that_may_have_its_name() {
 }
 
 #[test]
+fn a_removal_does_not_wait_for_the_set_of_an_open_file_with_another_name() {
+    let mut mount = Mount::strict();
+    assert!(mount.cache.open_locally(object(1), mount.now));
+    mount.cache.handle(&LeaseEvent::Voided(SET));
+    let link = Fop::Link { object: object(1), new_parent: ROOT, new_name: name("b") };
+    assert_eq!([unlink("b"), unlink("a"), link].map(|fop| mount.cache.opens_needed(&fop).len()), [0, 1, 1]);
+}
+
+#[test]
 fn a_listing_is_not_continued_across_an_own_change() {
     for is_changed in [false, true] {
         let (mut mount, rest) = (Mount::strict(), list(readdir_cookie(b"a")));
