@@ -78,8 +78,8 @@ impl DataFile for TrackedFile {
         self.file.reserved(range)
     }
 
-    fn note_read(&self, policy: Atime, ctime: Timestamp) {
-        self.file.note_read(policy, ctime);
+    fn note_read(&self, policy: Atime, ctime: Timestamp) -> bool {
+        self.file.note_read(policy, ctime)
     }
 
     fn read_cached(&self, offset: u64, size: usize) -> Result<Option<Bytes>, Errno> {
