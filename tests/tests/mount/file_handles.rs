@@ -39,6 +39,8 @@ fn handles_survive_eviction_renames_a_remount_and_a_failover_and_work_on_other_h
         let handles = TreeHandles::of(mount.path())?;
         let (dir, file) = (Handle::of(&mount.path().join("1/a/b"))?, Handle::of(&mount.path().join("1/a/f"))?);
         handles.check(mount.path()).context("evicted")?;
+        let path_of = |open: File| fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd()));
+        ensure!(!path_of(file.open(mount.path(), O_PATH)?)?.ends_with("a/f"), "the kernel has not evicted the file");
 
         let other = volume.mount(2, "other")?;
         handles.check(other.path()).context("on another host")?;
@@ -48,8 +50,7 @@ fn handles_survive_eviction_renames_a_remount_and_a_failover_and_work_on_other_h
 
         mount.unmount()?;
         let (mount, cold) = (volume.mount_with(3, "first", &[])?, volume.mount_with(2, "cold", &[])?);
-        let dir = dir.open(mount.path(), O_RDONLY)?;
-        ensure!(fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd()))? == mount.path().join("a1/b"));
+        ensure!(path_of(dir.open(mount.path(), O_RDONLY)?)? == mount.path().join("a1/b"));
         ensure!(fs::read_dir(mount.path())?.count() == 3 * 12 + 2, "the next listing is not an ordinary one");
         handles.check(mount.path()).context("remounted")?;
 

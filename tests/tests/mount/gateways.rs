@@ -151,7 +151,8 @@ fn an_nfs_lock_excludes_a_second_gateway_and_a_mount() {
         let (mut one, mut other) = (hosts[0].open("4", "/dir/file")?, hosts[1].open("4", "/dir/file")?);
         other.expect("read", "start\n")?;
         one.expect("lock", "ok")?;
-        other.expect("lock", "NFS4ERR_DENIED")?;
+        // Ganesha repeats a denial to the same libnfs client without asking the mount, so this is a third one.
+        hosts[1].open("4", "/dir/file")?.expect("lock", "NFS4ERR_DENIED")?;
         let direct = File::open(second.path().join("dir/file"))?;
         ensure!(locks::is_refused(&locks::set(&direct, Lock::Shared, (0, 100))));
         one.expect("write 0 changed", "ok")?;

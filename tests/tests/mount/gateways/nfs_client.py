@@ -33,6 +33,7 @@ def run(command: str, offset: str = "0", text: str = "") -> str:
         check(lib.nfs_fsync(nfs, file))
     else:
         operation = {"lock": TRY_LOCK, "unlock": UNLOCK}[command]
+        check(lib.nfs_lseek(nfs, file, start, os.SEEK_SET, byref(c_uint64())))
         check(lib.nfs_lockf(nfs, file, operation, c_uint64(100)))
     return "ok"
 
