@@ -12,6 +12,7 @@ mod logging;
 mod mount_command;
 mod mount_options;
 mod namespace;
+mod prefetch;
 mod reach;
 mod readahead;
 mod shifts;

@@ -14,6 +14,10 @@ pub trait Backend: Send + Sync {
     fn submit(&self, caller: Caller, fop: Fop, done: Done);
     /// Sends an operation to a set.
     fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done);
+    /// See `Volume::prefetch`.
+    fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        self.submit_to(set, caller, fop, done);
+    }
     /// Does on this thread what other threads would have to be woken for: sends what was submitted, hands
     /// out answers.
     fn drive(&self);
@@ -72,6 +76,10 @@ impl Backend for Volume {
 
     fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
         Volume::submit_to(self, set, caller, fop, done);
+    }
+
+    fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        Volume::prefetch(self, set, caller, fop, done);
     }
 
     fn drive(&self) {

@@ -3,7 +3,7 @@
 use super::appends::LastByte;
 use super::attrs::data_of;
 use super::caching::Digest;
-use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages, revalidation};
+use super::{Asked, Fs, NO_PAGES, Order, Reply, contents, lock, losses, pages, prefetch, revalidation};
 use crate::local_file::LocalFile;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{
@@ -54,10 +54,14 @@ impl Fs {
         if !self.is_busy(ino) {
             let is_cached = file.is_ok_and(|file| !file.direct);
             let fetched = || contents::read_content(self, caller, object, at, Instant::now());
-            return match is_cached.then(|| contents::read_leased(self, caller, object, at).or_else(fetched)).flatten() {
+            match is_cached.then(|| contents::read_leased(self, caller, object, at).or_else(fetched)).flatten() {
                 Some(data) => done(Ok(data)),
                 None => self.read_written(caller, object, at, done),
-            };
+            }
+            if is_cached && offset == 0 {
+                prefetch::observe(self, caller, (crate::prefetch::Action::Read, object), true);
+            }
+            return;
         }
         let range = Range::new(offset, u64::from(size));
         self.after_writes(ino, range, caller.pid, move |fs, waited| match waited {

@@ -4,7 +4,8 @@
 //! its last request. So the first pages always have attributes, and later ones only after such a request.
 
 use super::dir_stream::{DOT, DOT_DOT, DirStream, Listed, Next, PageRequest};
-use super::{Fs, TIMEOUT, caching, lock};
+use super::{Fs, TIMEOUT, caching, lock, prefetch};
+use crate::prefetch::Action;
 use crate::tables::Asked;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind};
@@ -178,7 +179,16 @@ impl Fs {
             }
             fs.fill(&dir);
         };
-        caching::request(self, Some(request.set), caller, fop, done);
+        caching::consult(self, Some(request.set), &fop.clone(), move |fs, found| {
+            let is_miss = found.is_none();
+            match found {
+                Some((reply, asked)) => done(fs, reply, asked),
+                None => fs.submit_at(Some(request.set), caller, fop, done),
+            }
+            if request.after == 0 && request.set == directory.home {
+                prefetch::observe(fs, caller, (Action::List, directory), is_miss);
+            }
+        });
     }
 
     /// Adds an entry; true if it did not fit. Only an entry that fits counts as a lookup.

@@ -26,6 +26,7 @@ mod losses;
 mod moved_dirs;
 mod names;
 mod pages;
+mod prefetch;
 mod ranges;
 mod retries;
 mod revalidation;
@@ -34,6 +35,7 @@ mod syncfs;
 mod tests;
 mod unlocks;
 
+use crate::prefetch::Planner;
 use crate::tables::handles::{Handles, OpenFile};
 use crate::tables::holds::{Holds, Releases};
 use crate::tables::unsynced::Unsynced;
@@ -121,6 +123,7 @@ pub struct Fs {
     files: Mutex<Handles<OpenFile>>,
     holds: Mutex<Holds>,
     contents: Mutex<Contents>,
+    prefetch: Mutex<Planner>,
     dirs: Mutex<Handles<Arc<Mutex<OpenDir>>>>,
     writes: Mutex<WriteQueues<Reply<u32>>>,
     unsynced: Mutex<Unsynced>,
@@ -161,6 +164,7 @@ impl Fs {
             files: Mutex::default(),
             holds: Mutex::new(Holds::new(timeout, open_files::for_caches())),
             contents: Mutex::default(),
+            prefetch: Mutex::default(),
             dirs: Mutex::default(),
             writes: Mutex::default(),
             unsynced: Mutex::default(),

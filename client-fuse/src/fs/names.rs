@@ -3,7 +3,8 @@
 //! The object's home runs unlink, rmdir and rename, so these are sent there if it is known. After a rename, the home may
 //! differ from the set that stores the name.
 
-use super::{Fs, Reply, Told, caching, contents, lock, retries};
+use super::{Fs, Reply, Told, caching, contents, lock, prefetch, retries};
+use crate::prefetch::Action;
 use crate::tables::{Asked, DentryKey};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::Range;
@@ -24,15 +25,14 @@ impl Fs {
             Err(errno) => return done(Err(errno)),
         };
         let attempt = (caller, retries::TRIES);
-        caching::consult(
-            self,
-            None,
-            &Fop::Lookup { parent: object, name: name.clone() },
-            move |fs, found| match found {
+        caching::consult(self, None, &Fop::Lookup { parent: object, name: name.clone() }, move |fs, found| {
+            let is_miss = found.is_none();
+            match found {
                 Some(found) => fs.looked_up(attempt, (parent, name), found, done),
                 None => fs.try_look_up(attempt, parent, name.as_bytes(), done),
-            },
-        );
+            }
+            prefetch::observe(fs, caller, (Action::Lookup, object), is_miss);
+        });
     }
 
     /// Sends a lookup, which may start again `tries` times.

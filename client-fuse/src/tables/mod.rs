@@ -231,6 +231,11 @@ impl Tables {
         self.inodes.get(ino).map(|inode| inode.object)
     }
 
+    /// The directory of the inode's newest name.
+    pub fn parent_object(&self, ino: u64) -> Option<ObjectRef> {
+        self.object(self.parent(ino)?)
+    }
+
     /// The number that this mount shows for an object, whether or not the kernel knows it.
     pub fn ino(&self, gfid: &Gfid) -> u64 {
         self.inodes.ino(gfid)
