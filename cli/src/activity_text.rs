@@ -94,7 +94,22 @@ fn latency(us: u64) -> String {
 
 /// `volume clients`
 pub fn describe_mounts(mounts: &[MountReport]) -> String {
-    let heading = ["MOUNT", "HOST", "PID", "ADDRESS", "CERTIFICATE", "VERSION", "OPEN", "OPS", "READ", "WRITTEN", ""];
+    let heading = [
+        "MOUNT",
+        "HOST",
+        "PID",
+        "ADDRESS",
+        "CERTIFICATE",
+        "VERSION",
+        "OPEN",
+        "OPS",
+        "READ",
+        "WRITTEN",
+        "LEASES",
+        "RECALLS",
+        "LATE",
+        "",
+    ];
     let row = |mount: &MountReport| {
         let mut row = vec![
             short_id(mount.id),
@@ -106,6 +121,7 @@ pub fn describe_mounts(mounts: &[MountReport]) -> String {
             mount.open_files.to_string(),
         ];
         row.extend(traffic(mount.total));
+        row.extend([mount.leases.held, mount.leases.recalled, mount.leases.timed_out].map(|count| count.to_string()));
         row.extend(mount.nodes.is_empty().then(|| "disconnected".to_owned()));
         row
     };

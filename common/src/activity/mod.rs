@@ -115,6 +115,9 @@ pub struct MountReport {
     pub nodes: Vec<String>,
     /// How many files it has open.
     pub open_files: u64,
+    /// Its cache leases, counted since it last connected to each node.
+    #[serde(default)]
+    pub leases: LeaseCounts,
     /// Its traffic since the nodes first saw it.
     pub total: Traffic,
     /// Its recent traffic.
@@ -239,6 +242,7 @@ impl MountReport {
         self.nodes.extend(other.nodes);
         self.nodes.sort_unstable();
         self.open_files += other.open_files;
+        self.leases = [self.leases, other.leases].into_iter().sum();
         self.total += other.total;
         self.per_second += other.per_second;
     }

@@ -150,11 +150,6 @@ impl Bricks {
         (starts_if_stopped()? == before).then_some(result)
     }
 
-    /// How many clients this node serves a volume to.
-    pub fn clients_count(&self, volume: VolumeId) -> usize {
-        self.host.clients_count(volume)
-    }
-
     /// The bricks of a volume that this node serves.
     pub fn status(&self, volume: VolumeId) -> Vec<BrickStatus> {
         self.host.volume_status(volume)

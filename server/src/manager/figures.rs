@@ -77,12 +77,14 @@ pub(super) fn volume_figures(manager: &Manager) -> Vec<VolumeFigures> {
 fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
     let (id, is_started) = (volume.map.id, volume.started);
     let bricks = if is_started { manager.scrubber.bricks_here(id) } else { Vec::new() };
+    let (clients, leases) = manager.bricks.host().clients_and_leases(id);
     let activity = manager.bricks.host().activity(id);
     let replicated = || volume.map.live_sets().filter(|set| is_started && set.bricks().count() > 1);
     VolumeFigures {
         name: volume.map.name.clone(),
         is_started,
-        clients: manager.bricks.clients_count(id) as u64,
+        clients: clients as u64,
+        leases,
         per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
         bricks: bricks.iter().map(|brick| figures_of_brick(volume, brick, activity.as_deref())).collect(),
         backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),

@@ -1,7 +1,7 @@
 //! What a node measures, for its metrics and for the status page.
 
-use brickfs_common::activity::Traffic;
 use brickfs_common::activity::operations::OperationStats;
+use brickfs_common::activity::{LeaseCounts, Traffic};
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::health::Verdict;
 use brickfs_common::scrub::damage::LedgerStatus;
@@ -73,6 +73,9 @@ pub struct VolumeFigures {
     pub is_started: bool,
     /// Clients that this node serves.
     pub clients: u64,
+    /// The cache leases that this node has granted them.
+    #[serde(skip)]
+    pub leases: LeaseCounts,
     /// Their recent traffic with this node.
     pub per_second: Traffic,
     /// Its bricks on this node, where it is started.

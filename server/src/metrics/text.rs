@@ -122,6 +122,11 @@ impl Text<'_> {
 
     fn volumes(&mut self, volumes: &[(Labels, &VolumeFigures)]) -> fmt::Result {
         self.gauges("volume_started", "Whether the volume is started.", volumes, |it| u64::from(it.is_started))?;
+        self.gauges("cache_leases", "Cache leases that mounts hold from this node.", volumes, |it| it.leases.held)?;
+        self.counters("cache_leases_granted", "Cache leases that were granted.", volumes, |it| it.leases.granted)?;
+        self.counters("cache_leases_recalled", "Cache leases that were recalled.", volumes, |it| it.leases.recalled)?;
+        let help = "Recalls that a mount did not acknowledge before its term ended.";
+        self.counters("cache_recall_timeouts", help, volumes, |it| it.leases.timed_out)?;
         self.gauges("volume_clients", "Clients of the volume that this node serves.", volumes, |it| it.clients)
     }
 

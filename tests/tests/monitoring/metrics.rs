@@ -4,6 +4,7 @@ use crate::watched::{WITHIN, Watched};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
+use brickfs_tests::copies::VOLUME;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{project_dir, run, shell};
@@ -85,6 +86,28 @@ fn the_metrics_and_the_page_show_damage_repairs_and_the_last_scrub() {
         fs::remove_file(mount.path().join("file"))?;
         wait_for(&watched, 3, ("brickfs_volume_healthy", ""), |is| is == Some(1.0))?;
         mount.unmount()
+    });
+}
+
+#[test]
+fn metrics_and_volume_clients_count_leases_and_recalls() {
+    case(MOUNT, |case| {
+        let watched = Watched::start(case)?;
+        let (reader, writer) = (watched.volume.mount(3, "reader")?, watched.volume.mount(3, "writer")?);
+        fs::write(writer.path().join("file"), "old")?;
+        fs::metadata(reader.path().join("file"))?;
+        fs::write(writer.path().join("file"), "new")?;
+
+        let text = watched.get(1, "/metrics")?;
+        let [held, granted, recalled] = ["", "_granted_total", "_recalled_total"]
+            .map(|suffix| sum(&text, &format!("brickfs_cache_leases{suffix}"), ""));
+        ensure!(held > Some(0.0) && granted > held && recalled > Some(0.0), "{text}");
+        let table = watched.volume.nodes.brickctl(2, &["volume", "clients", VOLUME])?.ok()?;
+        let pid = reader.process()?.pid().to_string();
+        let row = table.lines().find(|row| row.split_whitespace().nth(2) == Some(&pid)).context("no row")?;
+        // The reader keeps its lease on the root.
+        ensure!(row.split_whitespace().rev().take(3).eq(["0", "1", "1"]), "{table}");
+        Ok(())
     });
 }
 

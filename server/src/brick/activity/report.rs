@@ -5,7 +5,7 @@ use crate::brick::volume::Volume;
 use crate::brick::volume::sessions::clients::Client;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{
-    ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, LockReport, MountReport, Traffic, View,
+    ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, LeaseCounts, LockReport, MountReport, Traffic, View,
 };
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::ClusterState;
@@ -19,6 +19,7 @@ pub type MountRelease = (ClientId, Option<String>, u32);
 pub struct Holdings {
     locks: Vec<LockReport>,
     open_files: HashMap<ClientId, u64>,
+    leases: HashMap<ClientId, LeaseCounts>,
 }
 
 impl Holdings {
@@ -28,7 +29,12 @@ impl Holdings {
         let locks =
             if matches!(view, View::Locks) { state.locks.with(|locks| locks.list(LOCKS_MAX + 1)) } else { Vec::new() };
         let files = |client: &Client| client.opens.keys().filter(|gfid| !state.map.is_part(**gfid)).count() as u64;
-        Holdings { locks, open_files: state.clients.by_id.iter().map(|(id, client)| (*id, files(client))).collect() }
+        let leases = state.clients.by_id.keys().map(|id| (*id, state.clients.leases.counts_of(*id))).collect();
+        Holdings {
+            locks,
+            leases,
+            open_files: state.clients.by_id.iter().map(|(id, client)| (*id, files(client))).collect(),
+        }
     }
 }
 
@@ -107,6 +113,7 @@ impl Activity {
             certificate: name_of(mount.source.holder.unwrap_or(node)),
             nodes: name_of(node).filter(|_| mount.is_connected).into_iter().collect(),
             open_files: open_files(&id),
+            leases: holdings.iter().filter_map(|shard| shard.leases.get(&id).copied()).sum(),
             total: mount.total,
             per_second: rates.get(&id).copied().unwrap_or_default(),
         };

@@ -10,7 +10,7 @@ use crate::brick::activity::{Activity, paths};
 use crate::brick::volume::Volume;
 use crate::brick::volume::sessions::contacts::Contacts;
 use anyhow::{Context as _, bail};
-use brickfs_common::activity::{ActivityReport, View};
+use brickfs_common::activity::{ActivityReport, LeaseCounts, View};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, Gfid, VolumeId};
 use std::sync::Arc;
@@ -32,10 +32,15 @@ impl Host {
         Some(self.served(id)?.activity.clone())
     }
 
-    /// How many clients have a session with a served volume.
-    pub fn clients_count(&self, id: VolumeId) -> usize {
-        let Some(served) = self.served(id) else { return 0 };
-        served.ask_all(|volume| volume.lock().clients.sessions_count()).into_iter().flatten().max().unwrap_or(0)
+    /// How many clients have a session with a served volume, and their cache leases.
+    pub fn clients_and_leases(&self, id: VolumeId) -> (usize, LeaseCounts) {
+        let Some(served) = self.served(id) else { return Default::default() };
+        let shards = served.ask_all(|volume| {
+            let clients = &volume.lock().clients;
+            (clients.sessions_count(), clients.leases.counts())
+        });
+        let (sessions, leases): (Vec<_>, Vec<_>) = shards.into_iter().flatten().unzip();
+        (sessions.into_iter().max().unwrap_or(0), leases.into_iter().sum())
     }
 
     /// When the mounts of a volume were last heard. `None` if that is not known.
