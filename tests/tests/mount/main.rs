@@ -2,10 +2,12 @@
 
 mod appended_files;
 mod bad_input;
+mod cache_leases;
 mod concurrency;
 mod config_files;
 mod consistency;
 mod copy_up;
+mod counted;
 mod directory_times;
 mod failed_mounts;
 mod file_handles;
@@ -17,6 +19,7 @@ mod kernel_caches;
 mod malformed_messages;
 mod mounting;
 mod pasted_credentials;
+mod read_ahead;
 mod resource_limits;
 mod rings;
 mod server_startup;

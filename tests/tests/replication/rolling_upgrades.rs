@@ -16,7 +16,7 @@ use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
 use brickfs_tests::run::{Ran, programs_dir, run};
 use brickfs_tests::writer::Writer;
 use serde_json::{Value, json};
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -73,6 +73,25 @@ fn check_previous_brickctl(nodes: &Nodes) -> anyhow::Result<()> {
         previous_brickctl(nodes, &["volume", command, VOLUME])?;
     }
     previous_brickctl(nodes, &["volume", "heal", VOLUME, "info"]).map(drop)
+}
+
+/// Each strict mount sees at once what the other one changes, although it has just read the old state. Returns how many
+/// cache leases the second mount has had recalled.
+fn check_caches(nodes: &Nodes, mounts: &[Mount; 2], name: &str) -> anyhow::Result<u64> {
+    for [writer, reader] in [[0, 1], [1, 0]] {
+        let [written, read] = [writer, reader].map(|it| mounts[it].path().join(format!("{name}-{writer}")));
+        ensure!(!read.try_exists()?);
+        for text in ["old", "new"] {
+            fs::write(&written, text)?;
+            ensure!(fs::read_to_string(&read)? == text, "mount {reader} is stale");
+        }
+        let open = File::open(&read)?;
+        fs::remove_file(&written)?;
+        ensure!(!read.try_exists()? && std::io::read_to_string(open)? == "new");
+    }
+    let (report, pid) = (nodes.json(1, &["volume", "clients", VOLUME])?, mounts[1].process()?.pid());
+    let entry = report["mounts"].as_array().into_iter().flatten().find(|entry| entry["pid"] == pid);
+    entry.and_then(|entry| entry["leases"]["recalled"].as_u64()).with_context(|| format!("{report:#}"))
 }
 
 /// What the writers share with the test.
@@ -138,6 +157,7 @@ fn under_load(
     let holders = [File::create(mounts[0].path().join("lock"))?, File::create(mounts[1].path().join("lock"))?];
     holders.iter().zip(0..).try_for_each(|(file, byte)| locks::set(file, Lock::Exclusive, (byte, 1)))?;
 
+    ensure!(check_caches(&volume.nodes, &mounts, "before")? == 0, "older servers have granted leases");
     let load = Load::default();
     std::thread::scope(|scope| {
         let writers = [scope.spawn(|| load.write(0, &mut first)), scope.spawn(|| load.write(1, &mut second))];
@@ -149,6 +169,7 @@ fn under_load(
         changed
     })?;
 
+    ensure!(check_caches(&volume.nodes, &mounts, "after")? > 0, "the upgrade has not enabled leases");
     let fresh = volume.mount(3, "c")?;
     for (holder, byte) in holders.into_iter().zip(0..) {
         let rival = File::options().write(true).open(fresh.path().join("lock"))?;
