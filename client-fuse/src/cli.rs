@@ -33,7 +33,7 @@ const AFTER_HELP: &str = "\
 Mount options:
   ro, rw            Mount read-only or read-write [default: rw]
   bg, fg            With bg, keep trying in the background until the volume is available [default: fg]
-  strict            Do not cache names and attributes, so changes by other mounts show at once
+  strict            Show changes of names and attributes by other mounts at once, not within 1 s
   timeout=SECONDS   Same as --timeout
   poll=on|off       Same as --poll
   socket=PATH       Same as --socket
