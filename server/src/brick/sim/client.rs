@@ -4,6 +4,7 @@
 use super::cluster::{Cluster, Event, lock};
 use super::intercept::Body;
 use super::manager::{VOLUME, VersionedMap};
+use super::mount::session::Sessions;
 use super::network::{self, Host};
 use super::process::{Process, node_index};
 use super::server::Session;
@@ -13,6 +14,7 @@ use brickfs_common::fop::{
     CallHeader, FEATURE_ELASTIC, FEATURE_STRIPES, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION,
 };
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::leases::{LeaseRequest, Report};
 use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
 use futures::FutureExt as _;
 use std::cell::{Cell, RefCell};
@@ -21,7 +23,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How often a waiting call looks for a new map, and the longest pause before it is sent again.
 const POLL_MS: usize = 250;
@@ -68,6 +70,9 @@ pub struct Client {
     pub edit_hello: RefCell<EditHello>,
     /// Lets a script set `CallHeader::fence`.
     pub fence: Cell<u64>,
+    /// Only a mount has them.
+    pub leases: Option<RefCell<Sessions>>,
+    paused_until: Cell<Instant>,
 }
 
 impl Client {
@@ -82,6 +87,8 @@ impl Client {
             last_number: Cell::new(0),
             unanswered: RefCell::default(),
             fence: Cell::new(0),
+            leases: None,
+            paused_until: Cell::new(Instant::now()),
             answers: RefCell::default(),
             edit_hello: RefCell::new(Box::new(|_| {})),
         }
@@ -89,6 +96,34 @@ impl Client {
 
     pub fn id(&self) -> ClientId {
         ClientId([self.index as u8 + 1; 16])
+    }
+
+    /// SIGSTOP: for this long, the client sends nothing and takes no reply.
+    pub fn pause(&self, time: Duration) {
+        self.paused_until.set(Instant::now() + time);
+    }
+
+    /// Waits for the end of a pause.
+    pub async fn awake(&self) {
+        while Instant::now() < self.paused_until.get() {
+            sleep_until(self.paused_until.get()).await;
+        }
+    }
+
+    /// The number of sets that a listing asks.
+    pub fn set_count(&self) -> usize {
+        self.map.borrow().1.joined_count()
+    }
+
+    /// Sends a set a report about cache leases, once.
+    pub async fn report(&self, node: usize, set: SetId, report: Report) {
+        self.send_with(node, self.next_number(), set, &Fop::Renew, Some(report)).await;
+    }
+
+    fn close(&self, connection: &Connection) {
+        if !connection.is_closed.replace(true) {
+            self.leases.iter().for_each(|leases| leases.borrow_mut().end(connection.process.node));
+        }
     }
 
     fn next_number(&self) -> u64 {
@@ -180,7 +215,7 @@ impl Client {
     }
 
     /// The node that answers for a set. Any node answers for one that has been removed.
-    fn primary_of(&self, set: SetId) -> Option<usize> {
+    pub fn primary_of(&self, set: SetId) -> Option<usize> {
         let map = self.map.borrow().1.clone();
         let set = map.sets.get(usize::from(set.0))?;
         let set = if set.is_retired() { map.live_sets().next()? } else { set };
@@ -200,17 +235,29 @@ impl Client {
             let changed = old.sets.iter().zip(&news.1.sets).filter(|(old, new)| old.epoch != new.epoch);
             for set in changed.flat_map(|(old, new)| [old, new]) {
                 let node = set.member(set.primary).map(|primary| node_index(primary.node));
-                node.and_then(|node| self.connections.borrow()[node].clone()).inspect(|it| it.is_closed.set(true));
+                node.and_then(|node| self.connections.borrow()[node].clone()).inspect(|it| self.close(it));
             }
         }
     }
 
-    fn host(&self) -> Host {
+    pub fn host(&self) -> Host {
         Host::Client(self.index)
     }
 
     /// Sends a call once. `None` if its session ends first.
     async fn send(&self, node: usize, request: u64, set: SetId, fop: &Fop) -> Option<FopReply> {
+        self.send_with(node, request, set, fop, None).await
+    }
+
+    async fn send_with(
+        &self,
+        node: usize,
+        request: u64,
+        set: SetId,
+        fop: &Fop,
+        report: Option<Report>,
+    ) -> Option<FopReply> {
+        self.awake().await;
         let connection = self.connect(node).await?;
         let map = self.map.borrow().1.clone();
         if *fop != Fop::Renew && self.primary_of(set) != Some(node) {
@@ -227,22 +274,31 @@ impl Client {
         };
         let (cluster, session, host, fop) =
             (self.cluster.clone(), connection.session.clone(), self.host(), fop.clone());
+        let (sent, lease) = (Instant::now(), self.leases.as_ref().map(|_| LeaseRequest { last_abandoned: 0, report }));
         let call = async move {
             cluster.rules.pass(host, Host::Node(node), Body::Call(set, &fop)).await?;
-            let reply = session.call(header, fop.clone()).await?;
+            let (reply, grants) = session.call_with(header, fop.clone(), lease).await?;
             cluster.rules.pass(Host::Node(node), host, Body::Reply(&fop, &reply)).await?;
-            Some(reply)
+            Some((reply, grants))
         };
         let mut reply = pin!(network::ask(self.host(), &connection.process, call));
         loop {
             let arrived = timeout(Duration::from_millis(POLL_MS as u64), reply.as_mut()).await;
+            self.awake().await;
             self.update_map();
             match arrived {
                 _ if connection.is_closed.get() => return None,
-                Ok(Some(Some(reply))) => return Some(reply),
+                Ok(Some(Some((reply, grants)))) => {
+                    if let Some(leases) = &self.leases {
+                        tracing::debug!("client {} is granted with {request}: {grants:?}", self.index);
+                        let grants = grants.into_iter().filter(|grant| self.primary_of(grant.set) == Some(node));
+                        leases.borrow_mut().on_reply(node, &reply, grants, sent);
+                    }
+                    return Some(reply);
+                }
                 // A session is a stream: it delivers every message, or ends.
                 Ok(_) => {
-                    connection.is_closed.set(true);
+                    self.close(&connection);
                     return None;
                 }
                 Err(_) => {}
@@ -285,10 +341,16 @@ impl Client {
         if let Some(connection) = known.filter(|it| !it.is_closed.get() && !is_known_dead(it)) {
             return Some(connection);
         }
-        let hello = self.hello();
+        let mut hello = self.hello();
+        if let Some(leases) = &self.leases {
+            self.connections.borrow()[node].iter().for_each(|old| self.close(old));
+            hello.open_objects =
+                leases.borrow_mut().begin(node, hello.session, |set| self.primary_of(set) == Some(node));
+        }
         let (process, announced) = (self.cluster.nodes[node].process()?, hello.epochs.clone());
         let handshake = network::ask(self.host(), &process, Session::begin(process.clone(), hello));
         let session = timeout(Duration::from_secs(2), handshake).await.ok()???;
+        self.leases.iter().for_each(|leases| session.send_recalls(self.host(), leases.borrow().inbox.clone()));
         self.update_map();
         let connection = Rc::new(Connection { process, session, is_closed: Cell::new(announced != self.epochs()) });
         self.connections.borrow_mut()[node] = Some(connection.clone());

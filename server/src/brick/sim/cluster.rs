@@ -36,10 +36,14 @@ pub enum Event {
     Move,
     StripedWrite,
     CrossSetRename,
+    /// A mount has answered from its cache under a lease.
+    LeaseHit,
+    Recall,
+    MountKilled,
 }
 
 impl Event {
-    pub const ALL: [Event; 10] = [
+    pub const ALL: [Event; 13] = [
         Event::Failover,
         Event::Heal,
         Event::KillAtStoreCall,
@@ -50,6 +54,9 @@ impl Event {
         Event::Move,
         Event::StripedWrite,
         Event::CrossSetRename,
+        Event::LeaseHit,
+        Event::Recall,
+        Event::MountKilled,
     ];
 }
 

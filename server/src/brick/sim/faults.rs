@@ -1,5 +1,6 @@
 //! Injects the faults of a scenario. They begin at random times, overlap, and are all over when `inject` returns.
 
+use super::client::Client;
 use super::cluster::{Cluster, Event, lock};
 use super::manager;
 use super::network::Host;
@@ -26,6 +27,33 @@ pub async fn inject(cluster: &Arc<Cluster>) {
         node.process().iter().for_each(|process| process.calls.live());
         node.start(cluster);
     }
+}
+
+/// Stops a mount or cuts it off a few times.
+pub async fn disturb_mount(cluster: &Cluster, mount: &Client) {
+    for _ in 0..cluster.below(4) {
+        sleep(cluster.up_to(PHASE_MS / 3)).await;
+        let (time, is_paused) = (cluster.up_to(2_500), cluster.is_one_in(2));
+        tracing::info!(is_paused, "fault: {:?} is away for {time:?}", mount.host());
+        let cuts = if is_paused { Vec::new() } else { isolate(cluster, &[mount.host()]) };
+        if is_paused {
+            mount.pause(time);
+        }
+        lock(&cluster.network.cuts).extend(&cuts);
+        sleep(time).await;
+        lock(&cluster.network.cuts).retain(|cut| !cuts.contains(cut));
+    }
+}
+
+/// Kills some mounts, and never returns for the others. The servers cannot tell that from a pause without end.
+pub async fn kill_mount(cluster: &Cluster, mount: &Client) {
+    if !cluster.is_one_in(10) {
+        return std::future::pending().await;
+    }
+    sleep(cluster.up_to(PHASE_MS)).await;
+    tracing::info!("fault: {:?} is killed", mount.host());
+    cluster.count(Event::MountKilled, 1);
+    mount.pause(super::HISTORY_MAX);
 }
 
 fn any_node(cluster: &Cluster) -> &Node {
@@ -98,7 +126,7 @@ async fn die(cluster: &Cluster, node: &Node, loses_power: bool) {
 }
 
 fn hosts(cluster: &Cluster) -> Vec<Host> {
-    let clients = (0..Scenario::CLIENTS).map(Host::Client);
+    let clients = (0..Scenario::CLIENTS + Scenario::MOUNTS).map(Host::Client);
     (0..cluster.nodes.len()).map(Host::Node).chain(clients).chain([Host::Manager]).collect()
 }
 
@@ -116,6 +144,10 @@ fn choose_cuts(cluster: &Cluster, node: Host) -> Vec<(Host, Host)> {
         2 => isolate(cluster, &[node]),
         3 => isolate(cluster, &[node, other]),
         // The client keeps asking a primary that has been replaced.
-        _ => isolate(cluster, &[node, Host::Client(cluster.below(Scenario::CLIENTS))]),
+        _ => {
+            let (client, mount) =
+                (cluster.below(Scenario::CLIENTS), Scenario::CLIENTS + cluster.below(Scenario::MOUNTS));
+            isolate(cluster, &[node, Host::Client(client), Host::Client(mount)])
+        }
     }
 }

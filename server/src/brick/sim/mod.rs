@@ -19,6 +19,7 @@ mod fops;
 mod intercept;
 mod manager;
 pub mod mistakes;
+mod mount;
 mod network;
 pub mod oracle;
 mod process;
@@ -34,6 +35,9 @@ mod workload;
 
 use client::Client;
 use cluster::{Cluster, Report};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use mount::Mount;
 use scenario::Scenario;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,10 +57,15 @@ fn run(seed: u64) -> Report {
     runtime().block_on(async {
         let cluster = Cluster::new(Scenario::of(seed));
         let clients: Vec<Client> = (0..Scenario::CLIENTS).map(|index| Client::new(&cluster, index)).collect();
-        let renewals = futures::future::join_all(clients.iter().map(Client::renew_forever));
-        let history = futures::future::select(Box::pin(play(&cluster, &clients)), renewals);
+        // One is strict, and the other has the default timeout.
+        let mounts = [0, 1].map(|nth| Mount::new(&cluster, Scenario::CLIENTS + nth, Duration::from_secs(nth as u64)));
+        let renewals = clients.iter().map(|client| client.renew_forever().boxed_local());
+        let renewals =
+            FuturesUnordered::from_iter(renewals.chain(mounts.iter().map(|it| it.serve().boxed_local()))).count();
+        let history = futures::future::select(Box::pin(play(&cluster, &clients, &mounts)), renewals);
         if timeout(HISTORY_MAX, history).await.is_err() {
-            let calls: Vec<String> = clients.iter().flat_map(Client::unanswered).collect();
+            let calls: Vec<String> =
+                clients.iter().chain(mounts.iter().map(|it| &it.client)).flat_map(Client::unanswered).collect();
             let (unrest, map) = (oracle::unrest(&cluster), cluster.manager.map().1);
             cluster
                 .fail(format!("the volume does not come to rest: {unrest:?}\nunanswered: {calls:#?}\n{:?}", map.sets));
@@ -65,11 +74,11 @@ fn run(seed: u64) -> Report {
     })
 }
 
-async fn play(cluster: &Arc<Cluster>, clients: &[Client]) {
+async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &[Mount]) {
     cluster.nodes.iter().for_each(|node| node.start(cluster));
     tokio::spawn(manager::watch_nodes(cluster.clone()));
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
-    futures::join!(workload.run(), faults::inject(cluster), manager::resize(cluster));
+    futures::join!(workload.run(mounts), faults::inject(cluster), manager::resize(cluster));
     come_to_rest(cluster).await;
     workload.check().await;
     let tree = oracle::tree::walk(cluster, &clients[0]).await;

@@ -57,6 +57,8 @@ pub struct Scenario {
 
 impl Scenario {
     pub const CLIENTS: usize = 2;
+    /// The caching mounts have the client numbers after those.
+    pub const MOUNTS: usize = 2;
 
     pub fn of(seed: u64) -> Scenario {
         use Fault::{BadNetwork, Blackout, Kill, Partition, Pause, PowerLoss, SlowDisk, Switchover};

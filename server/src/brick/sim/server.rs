@@ -6,6 +6,7 @@ use super::disk::index::SimulatedTable;
 use super::disk::notes_path;
 use super::intercept::Body;
 use super::manager::{self, VersionedMap};
+use super::mount::session::Inbox;
 use super::network;
 use super::process::{Process, node_id, node_index};
 use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
@@ -20,13 +21,14 @@ use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::pipeline;
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::request::{Outcome, Request};
-use crate::brick::volume::sessions::handshake;
+use crate::brick::volume::sessions::{handshake, leases};
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, rebalance, replication, stripes};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_common::leases::{Grant, LeaseRequest};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -285,6 +287,32 @@ impl Session {
         let volume = process.server()?.volume;
         handshake::accept(&volume, node_id(process.node), &hello, None).ok()?;
         Some(Session { process, volume, client: hello.client, number: hello.session })
+    }
+
+    /// Sends the session's recalls to a mount. A stream repeats what is lost, and keeps the order.
+    pub fn send_recalls(&self, to: network::Host, inbox: Inbox) {
+        let Some(mut recalls) = leases::subscribe(&self.volume, self.client, self.number) else { return };
+        let (process, session) = (self.process.clone(), self.number);
+        self.process.spawn(async move {
+            while let Some(recall) = recalls.recv().await {
+                while !network::travel(&process.cluster, process.host(), to).await {}
+                inbox.unbounded_send((process.node, session, recall)).ok();
+            }
+        });
+    }
+
+    /// Answers a call that may ask for cache leases.
+    pub async fn call_with(
+        self,
+        header: CallHeader,
+        fop: Fop,
+        lease: Option<LeaseRequest>,
+    ) -> Option<(FopReply, Vec<Grant>)> {
+        let applicant =
+            lease.and_then(|lease| leases::apply(&self.volume, (self.client, self.number), &header, &fop, lease));
+        let reply = self.call(header, fop).await?;
+        let grants = applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
+        Some((reply, grants))
     }
 
     /// Answers a call. `None` if the session is over.

@@ -140,3 +140,14 @@ fn a_redo_that_trusts_an_interrupted_append_is_found() {
 fn an_fsync_that_syncs_nothing_is_found() {
     assert_found(Mistake::SkipsSync, "synced data is lost");
 }
+
+#[test]
+fn a_write_that_recalls_no_lease_is_found() {
+    assert_found(Mistake::WriteRecallsNothing, "the strict mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, "the default mount is stale");
+}
+
+#[test]
+fn a_transaction_that_recalls_no_lease_is_found() {
+    assert_found(Mistake::PrepareRecallsNothing, "mount is stale");
+}

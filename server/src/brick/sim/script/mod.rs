@@ -159,6 +159,11 @@ impl Stage<'_> {
         }
     }
 
+    /// Runs a task beside the script.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.spawn_local(task);
+    }
+
     pub fn sleep(&self, millis: u64) {
         self.tasks.block_on(self.runtime, sleep(Duration::from_millis(millis)));
     }

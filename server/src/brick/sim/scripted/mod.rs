@@ -9,6 +9,7 @@ mod failover;
 mod fencing;
 mod file_handles;
 mod inheritance;
+mod leases;
 mod lost_transactions;
 mod parking;
 mod races;

@@ -7,8 +7,10 @@
 //! | `private_names` | create, rename and remove names that nobody else uses | each result is predictable; synced names survive |
 //! | `old_trees` | remove trees that have long been synced | replicas agree on a removal that no log has kept |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
+//! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 
 mod appends;
+mod cached;
 mod file;
 mod old_trees;
 mod private_names;
@@ -19,11 +21,13 @@ use super::client::{Answered, Client};
 use super::cluster::Cluster;
 use super::faults::PHASE_MS;
 use super::fops::{NEW_FILE, fsync, make, name, rename_with as rename};
+use super::mount::Mount;
 use super::oracle::tree::Tree;
 use appends::Appends;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, ObjectRef};
 use brickfs_common::ids::Gfid;
+use cached::Watchers;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
@@ -53,6 +57,7 @@ pub struct Workload<'a> {
     creator: Creator<'a>,
     pruner: Pruner<'a>,
     shared_names: SharedNames<'a>,
+    watchers: Watchers<'a>,
 }
 
 impl<'a> Workload<'a> {
@@ -72,6 +77,7 @@ impl<'a> Workload<'a> {
                 renamer: Renamer::new(cluster, dirs, first),
                 creator: Creator::new(cluster, dirs),
                 pruner: Pruner::set_up(cluster, client, root).await?,
+                watchers: Watchers::set_up(cluster, client, root).await?,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
             client.call(fsync(root)).await.map(|_| workload)
@@ -80,7 +86,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Runs the programs until each has finished its last operation.
-    pub async fn run(&self) {
+    pub async fn run(&self, mounts: &[Mount]) {
         let (end, [one, other]) = (Instant::now() + WORK_TIME, self.clients) else { unreachable!("two clients") };
         let [first, second] = &self.registers;
         let programs = [
@@ -95,6 +101,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),
+            self.watchers.run(self.cluster, one, mounts).boxed_local(),
         ];
         programs.into_iter().collect::<FuturesUnordered<_>>().count().await;
     }

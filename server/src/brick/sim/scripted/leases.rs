@@ -1,0 +1,160 @@
+//! Cache leases of a strict mount that is stopped or cut off at a chosen moment.
+
+use crate::brick::sim::manager;
+use crate::brick::sim::mount::Mount;
+use crate::brick::sim::script::*;
+use brickfs_common::fop::{Answer, FopReply};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Turns leases on, and starts a mount.
+fn mount(stage: &Stage) -> Rc<Mount> {
+    stage.command(manager::cache_leases("on"));
+    let mount = Rc::new(Mount::new(&stage.cluster, Scenario::CLIENTS, Duration::ZERO));
+    let served = mount.clone();
+    stage.spawn(async move { served.serve().await });
+    stage.settle();
+    mount
+}
+
+fn stat(object: ObjectRef) -> Fop {
+    Fop::GetAttr { object }
+}
+
+fn call(stage: &Stage, mount: &Mount, fop: Fop) -> FopReply {
+    stage.block_on(mount.call(None, fop))
+}
+
+fn is_cached(stage: &Stage, mount: &Mount, fop: Fop) -> bool {
+    stage.block_on(mount.consult(None, &fop)).is_some()
+}
+
+#[track_caller]
+fn lease(stage: &Stage, mount: &Mount, fop: Fop) {
+    call(stage, mount, fop.clone());
+    assert!(is_cached(stage, mount, fop), "no lease was granted");
+}
+
+fn millis_of<R>(stage: &Stage, work: impl FnOnce() -> R) -> u128 {
+    let start = stage.cluster.clock.elapsed();
+    work();
+    (stage.cluster.clock.elapsed() - start).as_millis()
+}
+
+#[test]
+fn a_stopped_mount_delays_a_change_once_and_only_the_replies_that_show_it() {
+    play(volume(1, 3), |stage| {
+        let (mount, [first, second]) = (mount(stage), ["a", "b"].map(|name| stage.create((ROOT, name))));
+        [first, second].into_iter().for_each(|file| lease(stage, &mount, stat(file)));
+        mount.client.pause(Duration::from_secs(5));
+        let waited = millis_of(stage, || {
+            let calls = [write(first, 0, b"new"), lookup((ROOT, "a")), lookup((ROOT, "b"))].map(|fop| stage.start(fop));
+            assert_eq!(calls.each_ref().map(Op::waits), [true, true, false]);
+            stage.wait(&calls[0]).unwrap();
+        });
+        assert!((1_000..1_300).contains(&waited), "{waited} ms");
+        assert!(millis_of(stage, || stage.run(write(second, 0, b"new"))) < 100);
+        assert_eq!(call(stage, &mount, stat(second)).attr.unwrap().size, 3);
+    });
+}
+
+#[test]
+fn a_mount_does_not_wait_for_its_own_acknowledgements_on_any_set() {
+    for nodes in [1, 3] {
+        play(Scenario { nodes, ..volume(3, 1) }, |stage| {
+            let (mount, [old, new]) = (mount(stage), stage.names(ROOT, [1, 2]));
+            [stat(ROOT), lookup(old), lookup(new)].into_iter().for_each(|fop| lease(stage, &mount, fop));
+            let acknowledgements = stage.hold(body!(Call(_, Fop::Renew)));
+            for fop in [create(old), rename(old, new), unlink(new)] {
+                assert!(millis_of(stage, || call(stage, &mount, fop).result.unwrap()) < 100);
+            }
+            assert!(stage.brick(1).orphans.is_empty());
+            stage.release(acknowledgements);
+        });
+    }
+}
+
+#[test]
+fn a_partitioned_mount_s_term_ends_before_a_change_after_a_switchover_or_a_restart() {
+    for (replicas, loses_power) in [(3, false), (1, false), (1, true)] {
+        play(volume(1, replicas), |stage| {
+            let file = stage.create((ROOT, "file"));
+            stage.sleep(3_000);
+            stage.sync_disks();
+            let mount = mount(stage);
+            lease(stage, &mount, stat(file));
+            stage.partition(&[mount.client.host()]);
+            match (replicas, loses_power) {
+                (1, true) => _ = stage.lose_power(0, Kept::Nothing),
+                (1, false) => stage.kill(0),
+                _ => stage.promote(0, 1),
+            }
+            stage.boot(0);
+            let waited = millis_of(stage, || stage.run(write(file, 0, b"new")));
+            assert!((1_000..1_800).contains(&waited), "{waited} ms");
+            assert!(!is_cached(stage, &mount, stat(file)));
+        });
+    }
+}
+
+#[test]
+fn a_locally_opened_file_outlives_its_name_until_it_is_closed() {
+    for (pause_s, fails_over) in [(0, false), (6, false), (0, true), (6, true)] {
+        play(volume(1, 3), |stage| {
+            let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
+            stage.run(write(file, 0, b"data"));
+            lease(stage, &mount, stat(file));
+            assert!(mount.open_locally(file));
+            mount.client.pause(Duration::from_secs(pause_s));
+            if fails_over {
+                stage.kill(0);
+            }
+            stage.run(unlink((ROOT, "file")));
+            stage.sleep(20_000);
+            assert_eq!(call(stage, &mount, read(file, 0, 4)).result, Ok(Answer::Data("data".into())));
+            stage.block_on(mount.close_locally(file)).unwrap();
+            assert_eq!(stage.call(stat(file)).err(), Some(Errno::ESTALE));
+        });
+    }
+}
+
+#[test]
+fn a_file_that_is_only_cached_is_deleted_before_its_unlink_returns() {
+    play(volume(1, 1), |stage| {
+        let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
+        lease(stage, &mount, stat(file));
+        stage.wait(&stage.begin(0, unlink((ROOT, "file")))).unwrap();
+        assert!(!stage.brick(0).has_file(&file.gfid));
+    });
+}
+
+#[test]
+fn leases_end_when_they_are_turned_off_and_when_sets_change() {
+    let turn_off = |stage: &Stage| stage.command(manager::cache_leases("off"));
+    let rebalance = |stage: &Stage| {
+        stage.add_set();
+        stage.start_rebalance(&[]);
+        stage.until_resized();
+    };
+    for event in [turn_off as fn(&Stage), rebalance] {
+        play(volume(1, 1), |stage| {
+            let mount = mount(stage);
+            lease(stage, &mount, lookup((ROOT, "absent")));
+            event(stage);
+            stage.settle();
+            assert!(!is_cached(stage, &mount, lookup((ROOT, "absent"))));
+        });
+    }
+}
+
+#[test]
+fn the_mount_that_makes_a_file_striped_loses_its_lease() {
+    play(Scenario { stripe: 2, ..volume(2, 1) }, |stage| {
+        let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
+        lease(stage, &mount, stat(file));
+        call(stage, &mount, truncate(file, 3 * manager::BLOCK_BYTES)).result.unwrap();
+        call(stage, &mount, stat(file));
+        let server = stage.process(stage.primary(file.home.0)).server().unwrap();
+        assert_eq!(server.volume.lock().clients.leases.counts().held, 0);
+    });
+}
