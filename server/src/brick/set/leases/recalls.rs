@@ -58,7 +58,9 @@ fn add_step(Changed { named, others, transaction, .. }: &mut Changed, step: &Ste
         Step::Link { gfid, place } => named.extend([names(place), object(gfid)]),
         // Writes to a striped file bypass its home, so nobody may keep a lease.
         Step::Xattr { gfid, name, .. } if name == STRIPE_XATTR => others.push(object(gfid)),
-        Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } | Step::TouchDir { gfid, .. } => named.push(object(gfid)),
+        Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => named.push(object(gfid)),
+        // The removal of a subdirectory names its parent only in this step.
+        Step::TouchDir { gfid, .. } => named.extend(both_keys(gfid)),
         Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } => named.push(object(gfid)),
         Step::Unlink { gfid, place, .. } => {
             named.push(names(place));
