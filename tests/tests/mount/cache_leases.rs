@@ -174,7 +174,7 @@ fn a_walk_over_more_files_than_the_lease_limit_keeps_memory_bounded() {
         let dir = case.in_memory()?;
         let mut nodes = Nodes::none(&dir)?;
         for _ in 0..2 {
-            let words_before = vec!["env".to_owned(), format!("BRICKFS_LEASES_MAX={LIMIT}")];
+            let words_before = vec!["env".to_owned(), format!("BRICKFS_TEST_LEASES_MAX={LIMIT}")];
             nodes.add_at(
                 Place { address: format!("127.0.0.1:{}", free_port()?), words_before, args: Vec::new() },
                 None,
