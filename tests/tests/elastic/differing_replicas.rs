@@ -26,8 +26,10 @@ fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
     shell(&format!("{TOOLS}{script}"), &[&dir])?.ok().map(drop)
 }
 
-/// Fills the volume with a script, and returns its contents.
+/// Fills the volume with a script, and returns its contents. It gets no checksums, which would settle most differences.
 fn fill(pool: &Pool, script: &str) -> anyhow::Result<Tree> {
+    pool.volume("set", &["checksums", "off"])?.ok()?;
+    pool.volume("sync", &[])?.ok()?;
     let mount = pool.mount("fill")?;
     run_in(mount.path(), script)?;
     mount.unmount()?;
@@ -86,6 +88,24 @@ fn a_rebalance_moves_only_the_version_of_the_majority() {
 }
 
 #[test]
+fn a_drain_repairs_by_checksum_and_keeps_a_file_without_a_good_replica() {
+    case(MOUNT, |case| {
+        let mut pool = Pool::start(case, 3, 1, 2)?;
+        let mount = pool.mount("m")?;
+        run_in(mount.path(), "for f in a b crossed lost; do seq 200000 > $f; done")?;
+        pool.volume("sync", &[])?.ok()?;
+        pool.add_set()?;
+        run_in(&pool.path(0, 0), "rot a crossed lost")?;
+        run_in(&pool.path(0, 1), "rot b lost; AT=900000 rot crossed")?;
+        pool.remove(0, "start")?;
+        let status = pool.wait_for_end("failed")?;
+        ensure!(status["skipped_count"] == 1 && status["skipped"][0]["path"] == "/lost", "{status:#}");
+        run_in(&pool.path(1, 0), "for f in a b crossed; do seq 200000 | cmp - $f; done; ! ls lost")?;
+        mount.unmount()
+    });
+}
+
+#[test]
 fn a_drain_keeps_objects_whose_data_attributes_or_names_differ() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 3, 1, 2)?;
@@ -134,7 +154,7 @@ fn a_part_stays_if_it_differs_or_if_only_a_backup_has_its_file() {
         let mount = pool.mount("m")?;
         make_files(mount.path(), "large", 2, 300_000)?;
         mount.unmount()?;
-        let good = contents(&pool)?;
+        let good = fill(&pool, ":")?;
         pool.add_set()?;
         let bad = [primary(&pool, 0)?, primary(&pool, 1)?];
         for member in bad {

@@ -360,23 +360,21 @@ fn an_older_copy_of_a_brick_is_nobodys_source() {
 #[test] // R7
 fn a_brick_that_is_wiped_while_it_leads_is_nobodys_source() {
     case(NEEDS, |case| {
-        let site = Site::start(case)?;
+        let mut site = Site::start(case)?;
         let mount = site.mount(3, "m")?;
         make_tree(mount.path())?;
         let expected = Tree::of(mount.path(), Detail::Contents)?;
-        let full = || site.nodes.brickctl(3, &["volume", "heal", VOLUME, "full"]);
+        let full = |site: &Site| site.nodes.brickctl(3, &["volume", "heal", VOLUME, "full"]);
         // Nearly all its names first.
         shell(r#"cd "$1" && ls | tail -n +2 | xargs rm -rf"#, &[&site.brick(1)])?.ok()?;
-        let told = full()?;
-        ensure!(
-            told.code != Some(0) && told.stdout.contains("holds the wrong version"),
-            "{}{}",
-            told.stdout,
-            told.stderr
-        );
+        full(&site)?.ok()?;
+        site.are_equal(1, 2)?;
+        // The repair has moved the primary role, and a planned restart moves it back.
+        site.nodes.stop(2).and_then(|()| site.nodes.start(2))?;
+        site.wait_whole(1)?;
         // It is written to meanwhile, so a directory may not be empty when its turn comes.
         eventually_ok("it is wiped", SEEN_WITHIN, || shell(r#"rm -rf "$1/.brickfs" "$1"/*"#, &[&site.brick(1)])?.ok())?;
-        full()?;
+        full(&site)?;
         eventually_ok("the other brick leads alone", SEEN_WITHIN, || {
             let set = site.status(3)?["sets"][0].take();
             ensure!(set["in_sync"] == serde_json::json!([site.named(2, 2)]), "{set:#}");

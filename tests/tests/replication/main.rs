@@ -6,6 +6,7 @@ mod checksums;
 mod client_failures;
 mod conformance;
 mod disk_isolation;
+mod edited_bricks;
 mod failover;
 mod fault_sequences;
 mod hanging_disks;

@@ -1,5 +1,6 @@
 //! `read-check`: a brick that somebody has edited, or restored from an old copy, behind our back. No program reads a wrong byte
-//! of it; it is healed where effect numbers or a majority tell who is right, else an operator has to.
+//! of it; it is healed where effect numbers or a majority tell who is right, else an operator has to. The volumes have
+//! no checksums, which would decide first.
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
@@ -24,6 +25,7 @@ const RECORD: &str = "trusted.brickfs.meta";
 /// A volume of one set with so many copies that are compared, and a mount of it.
 fn start(case: &Case, replica: usize, mode: &str) -> anyhow::Result<(Copies, Mount)> {
     let copies = Copies::start(case, 1, replica)?;
+    copies.without_checksums()?;
     set(&copies, mode)?;
     let mount = copies.mount(1, "m")?;
     Ok((copies, mount))
@@ -180,6 +182,7 @@ fn where_nobody_can_say_what_is_right_an_operator_does() {
 fn it_is_off_at_first_and_changes_without_a_restart() {
     case(MOUNT, |case| {
         let copies = Copies::start(case, 1, 2)?;
+        copies.without_checksums()?;
         let mount = copies.mount(1, "m")?;
         let refused = copies.nodes.brickctl(1, &["volume", "set", VOLUME, "read-check", "sometimes"])?.refused(1)?;
         ensure!(refused.contains("off, open, full"), "{refused}");

@@ -18,7 +18,9 @@ use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::{Key, TO_END};
 use brickfs_common::stripes::with_piece;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use brickfs_common::volume_spec::has_checksums;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,6 +32,9 @@ const EXACT_PIECES: usize = 4;
 
 /// What all members in sync have of a key.
 pub(super) type States = Vec<(BrickId, KeyState)>;
+
+/// How many differences a key has, and where the report shows them.
+type Listed = (u64, Range<usize>);
 
 /// Whether a name is the `lost+found` of a brick that is the root of its file system.
 fn belongs_to_file_system(key: &Key, states: &States) -> bool {
@@ -159,7 +164,10 @@ impl Comparing {
                 self.compared.take_if(|_| self.change.is_some());
                 break;
             }
-            let (bricks, portions) = self.ask_in_sync(&Question::Portion(from), |answer| match answer {
+            // Checking the data against its checksums is the scrub's work, and has its throttle.
+            let trusts_checksums = self.mends.is_unattended && self.has_checksums()?;
+            let question = if trusts_checksums { Question::StoredPortion(from) } else { Question::Portion(from) };
+            let (bricks, portions) = self.ask_in_sync(&question, |answer| match answer {
                 Answer::Portion(portion) => Some(portion),
                 _ => None,
             })?;
@@ -201,6 +209,10 @@ impl Comparing {
         let now = self.asker.set_now(self.volume, self.set)?;
         anyhow::ensure!(now.is_started || self.change.is_some(), "the volume was stopped meanwhile");
         Ok(now)
+    }
+
+    fn has_checksums(&self) -> anyhow::Result<bool> {
+        Ok(self.asker.state()?.volume_by_id(self.volume).is_some_and(|volume| has_checksums(&volume.map.options)))
     }
 
     pub(super) fn note_progress(&self, share: u16, doing: Option<String>) -> anyhow::Result<()> {
@@ -292,15 +304,15 @@ impl Comparing {
     }
 
     fn look_into(&mut self, suspect: &Suspect) -> anyhow::Result<()> {
-        let gfid = suspect.gfid;
+        let (gfid, mut object) = (suspect.gfid, None);
         if suspect.is_object {
             let key = Key::Object { gfid };
             let states = self.compare_exactly(std::slice::from_ref(&key))?.pop().unwrap_or_default();
             let is_other = |state: &KeyState| state.is_damaged || state.aspects.first() != states[0].1.aspects.first();
             let is_missing = states.iter().any(|(_, state)| is_other(state));
-            self.take(&key, &states)?;
             // If the missing replica is the one to be given up, the data of the others still has to agree.
             if is_missing && !self.differences(&states).is_empty() {
+                self.take(&key, &states)?;
                 let holders: Vec<BrickId> = holders(&states).into_iter().map(|(brick, _)| brick).collect();
                 let differ = suspect.has_data && holders.len() > 1 && self.look_into_data(gfid, Some(&holders))?;
                 if differ && self.action == HealAction::Full {
@@ -310,17 +322,24 @@ impl Comparing {
                 self.mend_beside(&Key::Data { gfid, start: 0, end: TO_END }, &states);
                 return self.look_into_names(suspect);
             }
+            self.mends.distrust_outdated(gfid, &states);
+            object = self.list(&key, &states)?.map(|listed| (key, states, listed));
         }
         if suspect.has_data {
             self.look_into_data(gfid, None)?;
         }
+        // The attributes come last, because the checksums may have shown which size is right.
+        if let Some((key, states, listed)) = object.filter(|_| self.action == HealAction::Full) {
+            self.repair_end(gfid, &states)?;
+            self.mend_if_different(&key, &states, listed)?;
+        }
         self.look_into_names(suspect)
     }
 
-    /// Compares a file's data on all bricks, or only `among` some. Returns whether it differs.
+    /// Compares a file's data on all bricks, or only `among` some. Returns whether it differs, after repairs by checksum.
     fn look_into_data(&mut self, gfid: Gfid, among: Option<&[BrickId]>) -> anyhow::Result<bool> {
         let counts = |brick: &BrickId| among.is_none_or(|among| among.contains(brick));
-        let (mut from, mut found) = (0, 0);
+        let (mut from, mut is_first, mut differs) = (0, true, false);
         loop {
             let (bricks, lists) = self.ask_in_sync(&Question::Pieces(gfid, from), |answer| match answer {
                 Answer::Pieces(pieces) => Some(pieces),
@@ -337,21 +356,21 @@ impl Comparing {
                     if self.differences(&states).is_empty() {
                         continue;
                     }
-                    found += 1;
-                    match found {
-                        // Of a file the first place is told.
-                        1 => self.take(key, &states)?,
-                        _ => self.mend_beside(key, &states),
-                    }
+                    // Only the first difference in a file is listed.
+                    let listed = if std::mem::take(&mut is_first) { self.list(key, &states)? } else { None };
                     if self.action == HealAction::Check {
                         return Ok(true);
                     }
+                    if let Key::Data { start, .. } = key {
+                        self.repair(gfid, *start)?;
+                    }
+                    differs |= self.mend_if_different(key, &states, listed.unwrap_or_default())?;
                     if among.is_none() && self.mends.are_many() {
                         self.mend_all()?;
                     }
                 }
             }
-            let Some(until) = until else { return Ok(found > 0) };
+            let Some(until) = until else { return Ok(differs) };
             from = until;
             self.job.note(|_| ())?;
         }
@@ -410,9 +429,17 @@ impl Comparing {
 
     /// Notes in what members differ of a key, if they do.
     fn take(&mut self, key: &Key, states: &States) -> anyhow::Result<()> {
+        if let Some((count, shown)) = self.list(key, states)?.filter(|_| self.action == HealAction::Full) {
+            self.mends.add(key, states, count, shown);
+        }
+        Ok(())
+    }
+
+    /// Adds the differences of a key to the report, if it has any.
+    fn list(&mut self, key: &Key, states: &States) -> anyhow::Result<Option<Listed>> {
         let aspects = self.differences(states);
         if aspects.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let now = self.now()?;
         let first = self.report.differences.len();
@@ -430,11 +457,40 @@ impl Comparing {
                 self.keys.push(key.clone());
             }
         }
-        if self.action == HealAction::Full {
-            let shown = first..self.report.differences.len();
-            self.mends.add(key, states, aspects.len() as u64, shown);
+        Ok(Some((aspects.len() as u64, first..self.report.differences.len())))
+    }
+
+    /// Repairs the data around an offset by its checksums, which needs no vote and takes no brick out of sync.
+    fn repair(&mut self, gfid: Gfid, offset: u64) -> anyhow::Result<()> {
+        if self.has_checksums()? {
+            let read = |answer| if let Answer::Repaired(damaged) = answer { Some(damaged) } else { None };
+            let damaged = self.ask_primary(&Question::Repair(gfid, offset), read)?;
+            self.mends.distrust(gfid, damaged);
         }
         Ok(())
+    }
+
+    /// The same where the shortest copy of a file ends. Zeros that were added or removed there are no difference in data.
+    fn repair_end(&mut self, gfid: Gfid, states: &States) -> anyhow::Result<()> {
+        let sizes = find_differences(states).into_iter().filter(|it| it.what == "size").flat_map(|it| it.values);
+        sizes.filter_map(|(_, size)| size.parse().ok()).min().map_or(Ok(()), |end| self.repair(gfid, end))
+    }
+
+    /// Has a key healed, unless a repair has made it equal on the bricks of `before`. Returns whether it still differs.
+    fn mend_if_different(&mut self, key: &Key, before: &States, (count, shown): Listed) -> anyhow::Result<bool> {
+        let mut states = self.compare_exactly(std::slice::from_ref(key))?.pop().unwrap_or_default();
+        states.retain(|(brick, _)| before.iter().any(|(other, _)| other == brick));
+        let differs = states.len() < before.len() || !find_differences(&states).is_empty();
+        match differs {
+            true => self.mends.add(key, &states, count, shown),
+            false => self.note_healed(count, shown),
+        }
+        Ok(differs)
+    }
+
+    pub(super) fn note_healed(&mut self, count: u64, shown: Range<usize>) {
+        self.report.healed_count += count;
+        self.report.differences[shown].iter_mut().for_each(|difference| difference.is_healed = true);
     }
 
     /// Has a key healed that is no difference of its own.

@@ -80,11 +80,6 @@ impl Mends {
 
     /// Takes a key in which members differ.
     pub fn add(&mut self, key: &Key, states: &States, count: u64, shown: Range<usize>) {
-        if let Key::Object { gfid } = key {
-            let right = correct_replicas(states);
-            let newest = states.iter().find(|(brick, _)| right.contains(brick)).and_then(|(_, state)| effect_of(state));
-            self.distrust(*gfid, states.iter().filter(|(_, state)| effect_of(state) < newest).map(|(brick, _)| *brick));
-        }
         self.choose(key, states);
         // A key without a source may become equal too: a restored directory brings its name along.
         if !matches!(key, Key::Data { end: TO_END, .. }) {
@@ -95,6 +90,13 @@ impl Mends {
     /// Notes that these bricks have a bad copy of a file.
     pub fn distrust(&mut self, file: Gfid, bricks: impl IntoIterator<Item = BrickId>) {
         self.distrusted.extend(bricks.into_iter().map(|brick| (file, brick)));
+    }
+
+    /// The same for the copies that lack an effect which the correct ones have.
+    pub fn distrust_outdated(&mut self, file: Gfid, states: &States) {
+        let right = correct_replicas(states);
+        let newest = states.iter().find(|(brick, _)| right.contains(brick)).and_then(|(_, state)| effect_of(state));
+        self.distrust(file, states.iter().filter(|(_, state)| effect_of(state) < newest).map(|(brick, _)| *brick));
     }
 
     /// A brick that is certainly right, and those that differ from it.
@@ -205,8 +207,7 @@ impl Comparing {
             for (wanted, states) in some.iter().zip(self.compare_exactly(&keys)?) {
                 // The member that was healed has to be among them.
                 if states.len() > 1 && find_differences(&states).is_empty() {
-                    self.report.healed_count += wanted.count;
-                    self.report.differences[wanted.shown.clone()].iter_mut().for_each(|shown| shown.is_healed = true);
+                    self.note_healed(wanted.count, wanted.shown.clone());
                 } else {
                     self.mends.add(&wanted.key, &states, wanted.count, wanted.shown.clone());
                 }

@@ -6,7 +6,7 @@ use super::key_listing::{self, Wanted};
 use super::overwrites::overwritten;
 use super::payload::{decode_payload, encode_payload};
 use super::shard::{Event, Shard, ShardState};
-use super::{Replica, Replicas as _, disks, flush, ordered_query, read_check};
+use super::{Replica, Replicas as _, disks, flush, ordered_query, read_check, repair};
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::SetEngine;
 use crate::brick::set::transactions::power_loss;
@@ -96,7 +96,7 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
             flush::begin_sync(shard, engine, begun);
         }
         Action::Compare { stream, from, number, keys, topic } => match topic {
-            Topic::Repair(_) => {}
+            Topic::Repair(content) => repair::answer(engine, (stream, from), number, &content),
             Topic::Read => read_check::tell_seen(shard, engine, (stream, from), number, &keys),
             Topic::States => ordered_query::answer(shard, engine, (stream, from), number, &keys),
         },
@@ -266,7 +266,8 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
         return Ok(encoded.clone());
     };
     let (mut data, mtime) = match store.open_file(&gfid) {
-        Ok(file) => (file.read(offset, length)?.to_vec(), Some(file.mtime()?)),
+        // A write into a damaged piece leaves it marked, although the bytes of that write are good.
+        Ok(file) => (store.checksums().read_unverified(&gfid, offset, length)?.to_vec(), Some(file.mtime()?)),
         Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), payload.mtime),
         Err(error) => return Err(error),
     };

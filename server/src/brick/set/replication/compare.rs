@@ -2,6 +2,7 @@
 
 use super::Replica;
 use super::differing::Differing;
+use super::repair::Repairs;
 use brickfs_common::cluster::heal_report::HealFailure;
 use brickfs_common::ids::BrickId;
 use brickfs_common::replicate::key::Key;
@@ -46,6 +47,8 @@ pub struct Compares {
     pub last_failure: Option<HealFailure>,
     /// Files in which members were found to differ.
     pub differing: Differing,
+    /// The repairs of damaged data.
+    pub repairs: Repairs,
     /// When an effect last showed that a brick was edited, until the comparison has been requested.
     pub conflict_at_ms: Option<u64>,
 }

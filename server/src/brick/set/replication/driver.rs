@@ -3,17 +3,20 @@
 
 use super::older::OlderCopy;
 use super::shard::{Event, Shard, ShardState};
-use super::{Replica, Replicas as _, actions, conflicts, disks, durability, flush, past};
+use super::{Replica, Replicas as _, actions, conflicts, disks, durability, flush, past, repair};
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 use crate::brick::set::transactions;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
+use crate::brick::store::checksums::PIECE_BYTES;
 use crate::brick::store::format::DOT_DIR;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
-use brickfs_common::ids::{BrickId, SetId};
+use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::message::Message;
 use brickfs_common::replicate::rollback::Rollback;
+use bytes::Bytes;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The brick has gone back in time, and has to be closed before the lock is released.
@@ -39,6 +42,9 @@ pub fn on_message<S: Shard>(
         return Ok(());
     }
     replica.early.keep(replica.member.map().epoch, from, &message);
+    if let Message::Damaged(chunks) = &message {
+        repair::schedule::enqueue(shard, replica, chunks);
+    }
     match replica.member.find_rollback(from, &message) {
         None if matches!(message, Message::Differed) => conflicts::note(engine),
         None => {
@@ -116,6 +122,7 @@ pub fn tick(shard: &impl Shard) {
             replica.member.fail();
         }
         conflicts::tick(shard, engine);
+        repair::schedule::tick(shard, engine);
     });
 }
 
@@ -185,11 +192,24 @@ fn resend_interrupted_write(state: &mut impl ShardState, set: SetId) {
     let replica = state.replica(set).filter(|replica| replica.leads);
     let Some((gfid, offset, length)) = replica.and_then(|replica| replica.interrupted_write) else { return };
     let (now, Some(engine)) = (state.now(), state.brick(set)) else { return };
-    if let Ok(data) = engine.store.open_file(&gfid).and_then(|file| file.read(offset, length as usize))
-        && !data.is_empty()
-        && let Err(error) = engine.replicate_written(now, Write { gfid, offset, data: &data, is_append: false })
-    {
-        return tracing::debug!(%set, "cannot yet resend the write that was in progress when brickd died: {error}");
+    for (offset, data) in readable_parts(engine, gfid, offset..offset + u64::from(length)) {
+        if let Err(error) = engine.replicate_written(now, Write { gfid, offset, data: &data, is_append: false }) {
+            return tracing::debug!(%set, "cannot yet resend the write that was in progress when brickd died: {error}");
+        }
     }
     engine.replica_mut().into_iter().for_each(|replica| replica.interrupted_write = None);
+}
+
+/// The data of a range without its damaged pieces, which a repair makes equal to the backups' instead.
+fn readable_parts(engine: &mut SetEngine, gfid: Gfid, range: Range<u64>) -> Vec<(u64, Bytes)> {
+    let Ok(file) = engine.store.open_file(&gfid) else { return Vec::new() };
+    let read = |start: u64, end: u64| {
+        let (start, end) = (start.max(range.start), end.min(range.end));
+        Some((start, file.read(start, (end - start) as usize).ok().filter(|data| !data.is_empty())?))
+    };
+    if let Some(whole) = read(range.start, range.end) {
+        return vec![whole];
+    }
+    let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
+    pieces.filter_map(|piece| read(piece * PIECE_BYTES, (piece + 1) * PIECE_BYTES)).collect()
 }

@@ -6,6 +6,7 @@
 use super::Replicas as _;
 use super::driver;
 use super::ordered_query;
+use super::repair;
 use super::shard::{Shard, ShardState as _};
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
@@ -64,6 +65,10 @@ pub enum Question {
     States(Vec<Key>),
     /// A page of the objects whose home is the brick's set, without the root: `Answer::Homed`. Since cluster version 7.
     Homed(Gfid),
+    /// Like `Portion`, with stored checksums in place of the data. Only for a volume with checksums.
+    StoredPortion(Gfid),
+    /// To verify and repair a piece of a file on all replicas; of the primary: `Answer::Repaired`. Only with checksums.
+    Repair(Gfid, u64),
 }
 
 /// What a brick says.
@@ -83,6 +88,8 @@ pub enum Answer {
     States(Vec<KeyState>),
     /// Each object with whether it has a name, and where the next page starts.
     Homed(Vec<(Gfid, bool)>, Option<Gfid>),
+    /// The replicas that were damaged.
+    Repaired(Vec<BrickId>),
 }
 
 /// What a brick knows of healing.
@@ -125,6 +132,7 @@ pub fn answer_heal(shard: &impl Shard, set: SetId, brick: BrickId, question: Que
         Question::Mend(brick, keys) => Answer::Mending(mend_member(shard, set, brick, &keys)),
         Question::Health => Answer::Health(health(shard, set)),
         Question::Undecided => Answer::Undecided(undecided(shard, set)),
+        Question::Repair(gfid, start) => Answer::Repaired(repair_piece(shard, set, gfid, start)?),
         other => answer_from(&mut Served(shard, set, brick), set, other)?,
     })
 }
@@ -137,7 +145,8 @@ pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question)
 /// Answers from the brick's contents alone.
 fn answer_from(brick: &mut impl Brick, set: SetId, question: Question) -> Result<Answer, Stop> {
     Ok(match question {
-        Question::Portion(from) => Answer::Portion(tell_portion(brick, &from)?),
+        Question::Portion(from) => Answer::Portion(tell_portion(brick, &from, false)?),
+        Question::StoredPortion(from) => Answer::Portion(tell_portion(brick, &from, true)?),
         Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from)?),
         Question::Names(dir, part, parts) => Answer::Names(tell_names(brick, &dir, (part, parts))?),
         Question::Paths(keys) => Answer::Paths(find_paths(brick, &keys)?),
@@ -145,7 +154,9 @@ fn answer_from(brick: &mut impl Brick, set: SetId, question: Question) -> Result
         Question::States(keys) => Answer::States(brick.with(|store| ordered_query::describe(store, &keys))?),
         Question::Homed(from) => tell_homed(brick, set, &from)?,
         Question::Health => Answer::Health(Health::default()),
-        Question::Exactly(_) | Question::Mend(..) | Question::Undecided => return Err(Stop::UNAVAILABLE),
+        Question::Exactly(_) | Question::Mend(..) | Question::Undecided | Question::Repair(..) => {
+            return Err(Stop::UNAVAILABLE);
+        }
     })
 }
 
@@ -203,7 +214,8 @@ fn tell_homed(brick: &mut impl Brick, set: SetId, from: &Gfid) -> Result<Answer,
     Ok(Answer::Homed(homed.into_iter().flatten().collect(), until))
 }
 
-fn tell_portion(brick: &mut impl Brick, from: &Gfid) -> Result<Portion, Stop> {
+fn tell_portion(brick: &mut impl Brick, from: &Gfid, trusts_checksums: bool) -> Result<Portion, Stop> {
+    let checksums = brick.with(|store| store.checksums().clone())?;
     let scanner = brick.scanner()?;
     let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
     ids.iter().for_each(|gfid| scanner.warm(gfid));
@@ -211,6 +223,7 @@ fn tell_portion(brick: &mut impl Brick, from: &Gfid) -> Result<Portion, Stop> {
     let mut items = Vec::with_capacity(ids.len());
     for (gfid, (object, kind, dir)) in ids.into_iter().zip(outlines) {
         let inside = match kind {
+            Some(Kind::File) if trusts_checksums => checksums.digest(&gfid).map_or(Inside::ManyData, Inside::Data),
             Some(Kind::File) => scanner.data_of(&gfid)?,
             Some(Kind::Directory) | None => {
                 let (names, count) = scanner.names(&gfid, &dir, SMALL_DIR_NAMES, &|_| true)?;
@@ -256,6 +269,13 @@ fn compare_exactly(shard: &impl Shard, set: SetId, keys: &[Key]) -> Option<Vec<(
     let next = || answers.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     while !query.is_complete() && next().is_ok_and(|answer| query.take(answer)) {}
     query.finish(shard, set)
+}
+
+fn repair_piece(shard: &impl Shard, set: SetId, gfid: Gfid, start: u64) -> Result<Vec<BrickId>, Stop> {
+    let ((sender, receiver), worker) = (mpsc::channel(), shard.clone());
+    let range = start..start.saturating_add(1);
+    shard.spawn(async move { drop(sender.send(repair::verify_all(&worker, set, gfid, range).await)) });
+    receiver.recv_timeout(ANSWER_TIMEOUT).unwrap_or(Err(Stop::UNAVAILABLE))
 }
 
 fn mend_member(shard: &impl Shard, set: SetId, brick: BrickId, keys: &[Key]) -> Mending {

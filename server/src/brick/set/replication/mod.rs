@@ -16,6 +16,7 @@
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
 //! | `heal`, `key_listing` | catching up |
 //! | `inspect`, `ordered_query`, `read_check` | comparing replicas for `volume heal`, for moves and before reads |
+//! | `repair` | replaces data that fails its checksum |
 //! | `conflicts` | effects that meet an edit which was made directly on a brick |
 //! | `journal`, `kept`, `index`, `overwrites` | what a replica knows after a restart |
 
@@ -48,6 +49,7 @@ pub mod overwrites;
 pub mod past;
 pub mod payload;
 pub mod read_check;
+pub mod repair;
 pub mod replies;
 pub mod rules;
 pub mod shard;

@@ -18,9 +18,11 @@
 
 use super::Replicas as _;
 use super::ordered_query::{Query, mailbox};
+use super::repair;
 use super::shard::{Shard, ShardState as _};
 use crate::brick::set::replication::differing::Looking;
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::checksums::DAMAGED;
 use crate::brick::store::files::OpenFile;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -114,8 +116,12 @@ impl Part {
 impl Here {
     /// What a disk cannot read is there, and nobody's source.
     fn failed(error: Errno) -> Here {
-        if error.is_of_disk() { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error.into()) }
+        if is_unreadable(error) { Here::Known(Seen::Damaged, Bytes::new()) } else { Here::Failed(error.into()) }
     }
+}
+
+fn is_unreadable(error: Errno) -> bool {
+    error == DAMAGED || error.is_of_disk()
 }
 
 fn see(engine: &mut SetEngine, part: Part) -> Here {
@@ -124,6 +130,9 @@ fn see(engine: &mut SetEngine, part: Part) -> Here {
         Ok(None) => return Here::Known(Seen::Nothing, Bytes::new()),
         Err(error) => return Here::failed(error),
     };
+    if engine.disk().checksums().expected_size(&part.gfid).is_some_and(|size| size != file.size) {
+        return Here::failed(DAMAGED);
+    }
     match open.read_unless_uncached(part.offset, part.size as usize) {
         Ok(Some(data)) => Here::Known(Seen::File(FileSeen { data: xxh3_128(&data), ..file }), data),
         Ok(None) => Here::NotCached(open),
@@ -151,7 +160,7 @@ pub(super) fn tell_seen(
         Here::Failed(_) => answer(None),
         Here::NotCached(file) => shard.run_blocking(move |_| {
             let read = file.read(part.offset, part.size as usize);
-            answer(read.is_err_and(Errno::is_of_disk).then_some(Seen::Damaged));
+            answer(read.is_err_and(is_unreadable).then_some(Seen::Damaged));
         }),
     }
 }
@@ -159,8 +168,14 @@ pub(super) fn tell_seen(
 /// Compares a part of a file until it may be read here.
 pub async fn compare_part(shard: &impl Shard, set: SetId, part: Part) -> Result<Found, Stop> {
     let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
+    let mut may_repair = true;
     while begun.elapsed() < PATIENCE {
-        if let Some(Looked { told, data, epoch }) = look(shard, set, part).await?
+        let looked = look(shard, set, part).await?;
+        let has_damage = looked.iter().flat_map(|it| &it.told).any(|(_, seen)| *seen == Seen::Damaged);
+        if has_damage && std::mem::take(&mut may_repair) {
+            repair::verify_all(shard, set, part.gfid, part.bytes()).await?;
+            repair::make_readable(shard, set, part.gfid, part.bytes()).await?;
+        } else if let Some(Looked { told, data, epoch }) = looked
             && let Some(is_known) = judge_part(shard, set, part, &told)?
         {
             let file = told[0].1.file().map(|file| (*file, data));
@@ -197,8 +212,12 @@ async fn look(shard: &impl Shard, set: SetId, part: Part) -> Result<Option<Looke
 
 /// Reads a part into the page cache.
 async fn prefetch(shard: &impl Shard, set: SetId, part: Part, file: OpenFile) -> Result<(), Stop> {
-    let read = move || file.read(part.offset, part.size as usize);
+    let checksums = shard.lock().set(set)?.disk().checksums().clone();
+    let read = move || repair::read_or_mark(&checksums, &*file, part.gfid, (part.offset, part.size as usize));
     let Err(error) = shard.blocking(read).await.unwrap_or(Err(Errno::EIO)) else { return Ok(()) };
+    if error == DAMAGED {
+        return repair::make_readable(shard, set, part.gfid, part.bytes()).await;
+    }
     let mut state = shard.lock();
     let engine = state.brick(set).ok_or(error)?;
     engine.read_error().note(error);

@@ -4,7 +4,9 @@ use super::writeback;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::commit::Change;
 use crate::brick::set::effects::Write;
+use crate::brick::set::replication::repair::read_or_mark;
 use crate::brick::set::{Asker, Stop};
+use crate::brick::store::checksums::DAMAGED;
 use crate::brick::store::files::DataFile;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::namespace::make;
@@ -141,21 +143,20 @@ pub fn read(
     };
     match file.read_cached(offset, size) {
         Ok(Some(data)) => Ok(read(&*file, data)).into(),
-        Ok(None) => {
-            let first_error = state.set(object.home).map(|engine| engine.read_error().clone());
+        Err(error) if !error.is_of_disk() => Err(Stop::from(error)).into(),
+        Ok(None) | Err(_) => {
+            let Ok(engine) = state.set(object.home) else { return Err(Stop::UNAVAILABLE).into() };
+            let (first_error, checksums) = (engine.read_error().clone(), engine.disk().checksums().clone());
+            let is_single = !engine.can_fail_over();
             Progress::Later(Box::new(move || {
-                let reply = file.read(offset, size).map(|data| read(&*file, data));
-                if let (Err(error), Ok(first)) = (&reply, first_error) {
-                    first.note(*error);
-                }
+                let data = match read_or_mark(&checksums, &*file, object.gfid, (offset, size)) {
+                    // No repair follows that would test the disk.
+                    Err(DAMAGED) if is_single && checksums.unreadable_pieces() > 0 => Err(Errno::EIO),
+                    data => data,
+                };
+                let reply = data.inspect_err(|error| first_error.note(*error)).map(|data| read(&*file, data));
                 Box::pin(async { Ok(reply?) })
             }))
-        }
-        Err(error) => {
-            if let Ok(engine) = state.set(object.home) {
-                engine.read_error().note(error);
-            }
-            Err(Stop::from(error)).into()
         }
     }
 }

@@ -8,6 +8,7 @@ use super::file_io::FILE_SIZE_MAX;
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::commit::{Change, Content};
+use crate::brick::set::replication::repair::read_or_mark;
 use crate::brick::store::BrickStore;
 use crate::brick::store::files::{Allocation, OpenFile};
 use crate::brick::volume::namespace::attrs::of;
@@ -97,7 +98,8 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
     let count = match state.set(target.object.home)?.copies_in_place() {
         false => {
             let piece = length.min(REPLICATED_BYTES_MAX) as usize;
-            let data = from.read(source.offset, piece)?;
+            let checksums = state.set(source.object.home)?.disk().checksums();
+            let data = read_or_mark(checksums, &*from, source.object.gfid, (source.offset, piece))?;
             file_io::write(state, ask.asker, target.object, target.offset, &data, WriteFlags::default())?;
             data.len() as u32
         }

@@ -19,7 +19,7 @@ mod recalls;
 use super::data::fsync;
 use super::rebalance::locate;
 use super::rebalance::locate::Address;
-use super::replication::read_check;
+use super::replication::{damaged_reads, read_check};
 use super::request::{Outcome, Progress, Ran, Request, from_reply, to_reply};
 use crate::brick::set::admission::{Denied, Ticket};
 use crate::brick::set::replication::shard::Shard as _;
@@ -176,7 +176,7 @@ fn replicate(request: &Request, progress: Progress) -> Progress {
         _ if request.volume.is_without_lease || matches!(request.fop, Fop::Renew | Fop::StatFs) => {
             with_loss(request, progress)
         }
-        Outcome::Reply(ran) => hold(request, ran),
+        Outcome::Reply(ran) if !damaged_reads::has_met_damage(&ran) => hold(request, ran),
         // The disk's thread can send a reply that needs no lease.
         Outcome::Later(_) if !request.volume.lock().can_fail_over(request.set()) => {
             let (volume, set) = (request.volume.clone(), request.set());
@@ -189,7 +189,13 @@ fn replicate(request: &Request, progress: Progress) -> Progress {
 async fn replicate_later(request: Request, progress: Progress) -> Ran {
     let (volume, reads_disk) = (&request.volume, matches!(progress, Outcome::Later(_)));
     let mut ran = finish(volume, progress).await;
-    if reads_disk {
+    if damaged_reads::has_met_damage(&ran) {
+        match Box::pin(damaged_reads::repair(&request)).await {
+            Ok(again) => return run_to_end(again).await,
+            Err(Stop::Failed(_)) => {}
+            Err(stop) => return Err(stop),
+        }
+    } else if reads_disk {
         ran = judge_disk_work(volume, request.set(), ran, |engine, error| engine.disk_failed("a read", error));
     }
     finish(volume, hold(&request, ran)).await
@@ -270,7 +276,7 @@ fn with_loss(request: &Request, progress: Progress) -> Progress {
 /// Encodes the result for the client. If an object is missing because it has moved, the reply says where it is now.
 fn reply(request: &Request, progress: Progress) -> Outcome {
     let (number, object) = (request.number(), request.fop.objects()[0]);
-    let outcome = progress.map(move |ran| to_reply(number, ran));
+    let outcome = progress.map(move |ran| damaged_reads::for_client(to_reply(number, ran)));
     let reply = match outcome {
         Outcome::Reply(reply) if locate::needs_explaining(&request.volume, object, &reply) => Box::pin(async { reply }),
         Outcome::Waiting(reply) => reply,

@@ -11,12 +11,16 @@ use crate::brick::records::effect::Place;
 use crate::brick::records::findings::Finding;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::ordered_query::{self, Answers, LINKS};
+use crate::brick::set::replication::repair;
+use crate::brick::store::checksums::DAMAGED;
 use brickfs_common::errno::Errno;
+use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::heal::agreement::{exists_anywhere, majority};
 use brickfs_common::heal::verdict::{KeyState, TOO_MUCH_DATA, find_differences};
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use brickfs_common::volume_spec::has_checksums;
 use futures::future::try_join_all;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -64,18 +68,49 @@ impl DataCheck {
 }
 
 async fn check_range(site: Site<'_>, gfid: Gfid, range: (u64, u64), patience: Duration) -> Result<(), Refused> {
-    let mut ranges = vec![range];
+    let (mut ranges, mut repaired) = (vec![range], None);
+    let can_repair = has_checksums(&site.map().options);
     while let Some((start, end)) = ranges.pop() {
         for states in query(site, vec![Key::Data { gfid, start, end }], patience).await? {
             // A long hole on the primary may be data on another replica, which reads only so much at once.
             let is_too_much = states.iter().flat_map(|(_, it)| &it.aspects).any(|(_, value)| value == TOO_MUCH_DATA);
+            let may_be_damaged = can_repair && repaired != Some(start) && !majority(&states).contains(&states[0].0);
+            let is_too_much = is_too_much || may_be_damaged && end - start > PIECE_BYTES as u64;
             match start.midpoint(end) {
                 middle if is_too_much && middle > start => ranges.extend([(middle, end), (start, middle)]),
+                _ if may_be_damaged => {
+                    repair::verify_all(site.volume, site.set, gfid, start..end).await?;
+                    repaired = Some(start);
+                    ranges.push((start, end));
+                }
                 _ => judge(site, gfid, &states)?,
             }
         }
     }
     Ok(())
+}
+
+/// Repairs a file that could not be read for its move, which the next pass repeats. It waits for the disk.
+pub async fn repair_unreadable(site: Site<'_>, gfid: Gfid, error: Errno) -> Refused {
+    let repair = async {
+        let checksums = site.with(|engine, _| Ok(engine.disk().checksums().clone()))?;
+        let marks =
+            if error == DAMAGED || error.is_of_disk() { checksums.verify(&gfid, 0..u64::MAX)? } else { Vec::new() };
+        if marks.is_empty() && error != DAMAGED {
+            return Err(Stop::from(error));
+        }
+        for range in marks {
+            repair::make_readable(site.volume, site.set, gfid, range).await?;
+        }
+        Ok(())
+    };
+    let is_whole = || site.map().sets[usize::from(site.set.0)].is_whole();
+    match (is_whole(), repair.await) {
+        (true, Err(Stop::Failed(DAMAGED))) if is_whole() => Refused::Damaged,
+        // A replica that is away may have the data.
+        (_, Ok(()) | Err(Stop::Failed(DAMAGED))) => Refused::Unavailable,
+        (_, Err(stop)) => stop.into(),
+    }
 }
 
 /// Compares the attributes, the names and the number of names of a sealed object.

@@ -1,7 +1,7 @@
 //! Copies the data of a file to its staged copy while the file stays in use. The first round copies everything, and each
 //! later round what was changed during the one before. Space that fallocate(2) has reserved is reserved again.
 
-use super::agreement::DataCheck;
+use super::agreement::{DataCheck, repair_unreadable};
 use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
 use super::{Site, ask, deliver, is_upgraded};
@@ -198,7 +198,10 @@ impl DataCopy {
             Some(piece)
         });
         let mut sends = pieces.map(move |piece| async move {
-            let piece = piece?;
+            let piece = match piece {
+                Ok(piece) => piece,
+                Err(error) => return Err(repair_unreadable(site, this.gfid, error).await),
+            };
             this.check.compare(site, this.gfid, (piece.start, piece.end)).await?;
             let sent = now(site)?;
             let bytes = piece.data_bytes();

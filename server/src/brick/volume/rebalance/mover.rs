@@ -83,6 +83,8 @@ pub enum Refused {
          --from GOOD_BRICK', and start again"
     )]
     ReplicasDiffer,
+    #[error("its data is damaged and no replica has a good copy: see 'brickctl volume scrub VOLUME status'")]
+    Damaged,
     #[error("the run was stopped")]
     Stopped,
     #[error("it could not be read or stored: {0}")]

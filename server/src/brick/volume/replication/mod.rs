@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `driver` | passes messages and maps to the sets, and acts on their events |
 //! | `read_check` | decides which requests wait for a comparison of the replicas |
+//! | `damaged_reads` | lets a request wait for the repair of the data that it reads |
 //! | `leaseless_reads` | reads while the only voter is unreachable |
 
+pub mod damaged_reads;
 pub mod driver;
 pub mod leaseless_reads;
 pub mod read_check;

@@ -24,6 +24,8 @@ pub struct Request {
     pub fop: Fop,
     /// The data that it reads has been compared with the other replicas (`read_check`).
     pub is_compared: bool,
+    /// How often it has waited for a repair (`damaged_reads`).
+    pub repairs: u8,
 }
 
 /// The part of a request that operations need.
@@ -44,7 +46,7 @@ pub struct Ask {
 impl Request {
     /// A request as it has arrived.
     pub fn new(volume: Volume, client: ClientId, session: u64, header: &CallHeader, fop: Fop) -> Request {
-        Request { volume, client, session, header: header.clone(), fop, is_compared: false }
+        Request { volume, client, session, header: header.clone(), fop, is_compared: false, repairs: 0 }
     }
 
     /// The client's number for it.

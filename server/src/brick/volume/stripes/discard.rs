@@ -4,6 +4,7 @@ use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::change_stamp;
 use crate::brick::store::BrickStore;
+use crate::brick::store::checksums::DAMAGED;
 use crate::brick::volume::data::file_io;
 use crate::brick::volume::namespace::attrs::of;
 use crate::brick::volume::{Ask, State, done};
@@ -51,7 +52,8 @@ fn is_zero_from(store: &mut dyn BrickStore, piece: ObjectRef, mut offset: u64) -
             Err(Errno::ENXIO) => return Ok(true),
             found => found?,
         };
-        if store.open_file(&piece.gfid)?.read(offset, READ_BYTES)?.iter().any(|byte| *byte != 0) {
+        let data = store.open_file(&piece.gfid)?.read(offset, READ_BYTES);
+        if data == Err(DAMAGED) || data?.iter().any(|byte| *byte != 0) {
             break;
         }
         offset += READ_BYTES as u64;

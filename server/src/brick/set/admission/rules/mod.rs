@@ -9,6 +9,7 @@ pub mod stripes;
 use crate::brick::records::effect::{CopyOf, Item, Place};
 use crate::brick::set::commit::Change;
 use crate::brick::set::leases::recalls::RecallLeases;
+use crate::brick::set::replication::repair::HoldsWrites;
 use crate::brick::set::replication::rules::{Overwrites, Primary};
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::errno::Errno;
@@ -26,6 +27,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(part_permits::PartPermits),
         Arc::new(space::FreeSpace),
         Arc::new(Overwrites),
+        Arc::new(HoldsWrites),
         Arc::new(change_counters::ChangeCounters),
         Arc::new(RecallLeases),
     ]

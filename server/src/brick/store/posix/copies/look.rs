@@ -167,13 +167,21 @@ impl Looker {
         }
     }
 
+    /// A range with a bad sector equals no other, so that the comparison looks at it and goes on.
+    fn digest_or_noise(&self, file: &File, range: (u64, u64)) -> Result<u128, Errno> {
+        match digest_range(self.disk, file, range) {
+            Err(Errno::EIO) => Ok(fs::random(file)),
+            digest => digest,
+        }
+    }
+
     /// The data of a small file.
     pub fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno> {
         let Some(file) = self.open(gfid)? else { return Ok(Inside::Nothing) };
         if fs::fstat(&file).map_err(errno)?.st_size as u64 > SMALL_FILE_BYTES {
             return Ok(Inside::ManyData);
         }
-        digest_range(self.disk, &file, (0, SMALL_FILE_BYTES)).map(Inside::Data)
+        self.digest_or_noise(&file, (0, SMALL_FILE_BYTES)).map(Inside::Data)
     }
 
     /// The pieces of a file that are not zeros, from one on.
@@ -193,7 +201,7 @@ impl Looker {
                 told.until = Some(piece);
                 return Ok(told);
             }
-            let digest = digest_range(self.disk, &file, (piece * PIECE_BYTES, (piece + 1) * PIECE_BYTES))?;
+            let digest = self.digest_or_noise(&file, (piece * PIECE_BYTES, (piece + 1) * PIECE_BYTES))?;
             if digest != digest_of_nothing() {
                 told.of.push((piece, digest));
             }
