@@ -40,10 +40,12 @@ pub enum Event {
     LeaseHit,
     Recall,
     MountKilled,
+    FlippedByte,
+    BadSector,
 }
 
 impl Event {
-    pub const ALL: [Event; 13] = [
+    pub const ALL: [Event; 15] = [
         Event::Failover,
         Event::Heal,
         Event::KillAtStoreCall,
@@ -57,6 +59,8 @@ impl Event {
         Event::LeaseHit,
         Event::Recall,
         Event::MountKilled,
+        Event::FlippedByte,
+        Event::BadSector,
     ];
 }
 

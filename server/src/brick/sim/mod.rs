@@ -79,6 +79,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &[Mount]) {
     tokio::spawn(manager::watch_nodes(cluster.clone()));
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
     futures::join!(workload.run(mounts), faults::inject(cluster), manager::resize(cluster));
+    workload.scrub().await;
     come_to_rest(cluster).await;
     workload.check().await;
     let tree = oracle::tree::walk(cluster, &clients[0]).await;

@@ -27,12 +27,13 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
-use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::leases::{Grant, LeaseRequest};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// How long a set waits for the answer of another.
@@ -149,6 +150,12 @@ impl World for Simulated {
 
     fn spawn(&self, task: BoxFuture<()>) {
         self.0.spawn(task);
+    }
+
+    fn restore(&self, set: SetId, _: Option<Gfid>, _: oneshot::Sender<bool>) {
+        if !self.0.cluster.scenario.is_scripted {
+            self.0.cluster.fail(format!("set {set} suspects an edited brick, although none was edited"));
+        }
     }
 
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -256,6 +256,9 @@ impl Descriptor {
                 Ok(inode.data.cached.read_into(&mut buffer[..readable], offset))
             };
         }
+        if !inode.data.is_readable(offset, buffer.len()) {
+            return Err(Errno::IO);
+        }
         Ok(inode.data.cached.read_into(buffer, offset))
     }
 

@@ -8,7 +8,7 @@
 //! | a page that was overwritten | or not, page by page, even if the journal has nothing of the write |
 //! | data that extended the file | as a prefix, and only if the journal has the write |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The unit in which writes are interrupted and written back.
 pub const PAGE_BYTES: u64 = 4096;
@@ -123,6 +123,13 @@ pub enum Change {
     Reserve(u64),
 }
 
+/// What a disk can do to data that it has stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Corruption {
+    FlippedByte,
+    BadSector,
+}
+
 /// A file's data in memory and on the disk.
 #[derive(Clone, Default)]
 pub struct Data {
@@ -130,13 +137,37 @@ pub struct Data {
     durable: Content,
     /// The changes between the two, each with its place in the journal.
     unsynced: Vec<(u64, Change)>,
+    /// The pages that cannot be read until they are rewritten in full.
+    bad_pages: BTreeSet<u64>,
 }
 
 impl Data {
     /// Changes the cached data. `journaled` is the number of the journal entry for its inode.
     pub fn change(&mut self, journaled: u64, change: Change) {
+        let replaced = match &change {
+            Change::Write(offset, data) => *offset..offset + data.len() as u64,
+            Change::Punch(start, end) => *start..*end,
+            Change::Resize(size) => *size..u64::MAX,
+            Change::Reserve(_) => 0..0,
+        };
+        self.bad_pages.retain(|page| *page < replaced.start || replaced.end < page + PAGE_BYTES);
         self.cached.apply(&change);
         self.unsynced.push((journaled, change));
+    }
+
+    /// Damages the data at an offset, in memory and on the disk.
+    pub fn corrupt(&mut self, offset: u64, how: Corruption) {
+        let flipped = [!self.cached.read(offset, 1)[0]];
+        match how {
+            Corruption::FlippedByte => {
+                [&mut self.cached, &mut self.durable].into_iter().for_each(|it| it.write(offset, &flipped))
+            }
+            Corruption::BadSector => drop(self.bad_pages.insert(page_of(offset))),
+        }
+    }
+
+    pub fn is_readable(&self, offset: u64, length: usize) -> bool {
+        self.bad_pages.range(page_of(offset)..offset + length as u64).next().is_none()
     }
 
     /// Writes everything back.

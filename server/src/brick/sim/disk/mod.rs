@@ -101,6 +101,8 @@ pub struct Disks {
     /// The time of the call in progress.
     now: Timestamp,
     rng: Rng,
+    /// The pages that `corrupt` has damaged.
+    pub corrupted: Vec<(Gfid, u64)>,
 }
 
 /// The disks, shared by the processes that use them one after the other.
@@ -112,7 +114,8 @@ impl SharedDisks {
     pub fn new(node: usize, seed: u64, clock: impl Fn() -> Timestamp + Send + 'static) -> SharedDisks {
         let (inodes, devices, bricks, log_writes, process, now) = Default::default();
         let (clock, rng) = (Box::new(clock), Rng::new(Rng::new(seed << 8 | node as u64).next()));
-        let mut disks = Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng };
+        let mut disks =
+            Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng, corrupted: Vec::new() };
         disks.add_root(SYSTEM_DEVICE);
         let shared = SharedDisks(Arc::new(Mutex::new(disks)));
         take_marks();
@@ -158,6 +161,13 @@ pub fn take_marks() -> Vec<(usize, Gfid, Range<u64>)> {
 }
 
 impl Disks {
+    /// Damages a file of a set's brick, and leaves its times alone.
+    pub fn corrupt(&mut self, set: SetId, gfid: Gfid, offset: u64, how: content::Corruption) {
+        let number = self.fs(set).inodes[&gfid].number;
+        self.inodes[number].data.corrupt(offset, how);
+        self.corrupted.push((gfid, offset - offset % content::PAGE_BYTES));
+    }
+
     /// Mounts an empty directory of a device at the path of a set's brick.
     pub fn mount(&mut self, set: SetId, device: u64) {
         let root = self.add_root(device);
@@ -256,6 +266,11 @@ impl Process {
     /// It lives on after all.
     pub fn live(&self) {
         self.fate().calls_left = None;
+    }
+
+    /// Whether one of its next calls will end it.
+    pub fn is_doomed(&self) -> bool {
+        self.fate().calls_left.is_some()
     }
 
     /// Whether it has died.

@@ -1,6 +1,7 @@
 //! Checks that at rest all data has checksums, that they match, and that each ledger equals a recount of its brick.
 
 use crate::brick::sim::cluster::Cluster;
+use crate::brick::sim::disk::content::PAGE_BYTES;
 use crate::brick::sim::disk::take_marks;
 use crate::brick::sim::process::Node;
 use crate::brick::store::checksums::Checksums;
@@ -25,7 +26,12 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
 }
 
 pub fn check(cluster: &Cluster) {
+    // A heal passes marks on, so damage on one node excuses them on all.
+    let is_corrupted = |page| cluster.nodes.iter().any(|node| node.disks.lock().corrupted.contains(&page));
     for (node, gfid, range) in take_marks() {
+        if range.clone().step_by(PAGE_BYTES as usize).all(|offset| is_corrupted((gfid, offset))) {
+            continue;
+        }
         cluster.fail(format!("node {node} has marked the undamaged bytes {range:?} of {gfid}"));
     }
     for (node, set, checksums) in ledgers(cluster) {

@@ -14,6 +14,7 @@ mod lost_transactions;
 mod parking;
 mod races;
 mod recovery_scan;
+mod repairs;
 mod replica_crashes;
 mod resizing;
 mod retried_writes;

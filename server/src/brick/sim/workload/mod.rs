@@ -6,6 +6,7 @@
 //! | `appends` | append records to a shared file | a request runs exactly once |
 //! | `private_names` | create, rename and remove names that nobody else uses | each result is predictable; synced names survive |
 //! | `old_trees` | remove trees that have long been synced | replicas agree on a removal that no log has kept |
+//! | `rot` | read and write a file that disks damage | no wrong byte is read; damage is repaired; no false alarm |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 
@@ -15,6 +16,7 @@ mod file;
 mod old_trees;
 mod private_names;
 mod registers;
+mod rot;
 mod shared_names;
 
 use super::client::{Answered, Client};
@@ -35,6 +37,7 @@ use futures::stream::FuturesUnordered;
 use old_trees::Pruner;
 use private_names::{Creator, Renamer};
 use registers::Registers;
+use rot::Rot;
 use shared_names::SharedNames;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -56,6 +59,7 @@ pub struct Workload<'a> {
     renamer: Renamer<'a>,
     creator: Creator<'a>,
     pruner: Pruner<'a>,
+    rot: Rot<'a>,
     shared_names: SharedNames<'a>,
     watchers: Watchers<'a>,
 }
@@ -78,6 +82,7 @@ impl<'a> Workload<'a> {
                 creator: Creator::new(cluster, dirs),
                 pruner: Pruner::set_up(cluster, client, root).await?,
                 watchers: Watchers::set_up(cluster, client, root).await?,
+                rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?).await?,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
             client.call(fsync(root)).await.map(|_| workload)
@@ -98,6 +103,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.appends.append(other)),
             self.repeat(end, || self.renamer.rename(other)),
             self.repeat(end, || self.creator.create(one)),
+            self.repeat(end, || self.rot.step(one, other)),
             self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),
@@ -126,6 +132,11 @@ impl<'a> Workload<'a> {
         program.boxed_local()
     }
 
+    /// Has the damage found and repaired that no read has met, once the faults are over.
+    pub async fn scrub(&self) {
+        self.rot.scrub(&self.clients[0]).await.unwrap_or_else(|finding| self.cluster.fail(finding));
+    }
+
     /// Reads everything back, once the volume is at rest.
     pub async fn check(&self) {
         let client = &self.clients[0];
@@ -134,6 +145,7 @@ impl<'a> Workload<'a> {
             self.registers[1].read_all(client).await,
             self.appends.check(client).await,
             self.creator.check(client).await,
+            self.rot.check(client).await,
         ];
         results.into_iter().filter_map(Result::err).for_each(|finding| self.cluster.fail(finding));
     }

@@ -1,0 +1,128 @@
+//! The repair of damaged data from other replicas.
+
+use super::support::*;
+use crate::brick::sim::disk::Failure;
+use crate::brick::sim::disk::content::Corruption::{self, BadSector, FlippedByte};
+use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
+
+const GOOD: [u8; 3 * 4096] = [7; 3 * 4096];
+
+fn checksummed(replicas: usize) -> Scenario {
+    Scenario { checkpoint_ticks: Some(1), ..volume(1, replicas) }
+}
+
+fn make_file(stage: &Stage) -> ObjectRef {
+    let file = stage.create((ROOT, "f"));
+    stage.run(write_sync(file, 0, &GOOD));
+    stage.sleep(6_000);
+    file
+}
+
+fn corrupt(stage: &Stage, node: usize, file: ObjectRef, offset: u64, how: Corruption) {
+    stage.cluster.nodes[node].disks.lock().corrupt(file.home, file.gfid, offset, how);
+}
+
+#[test]
+fn two_replicas_repair_each_other_without_leaving_their_set() {
+    for how in [FlippedByte, BadSector] {
+        play(checksummed(2), |stage| {
+            let (file, epoch) = (make_file(stage), stage.map().sets[0].epoch);
+            corrupt(stage, 0, file, 5, how);
+            corrupt(stage, 1, file, 5_000, how);
+            assert!(stage.read(file) == GOOD && stage.map().sets[0].epoch == epoch, "{how:?}");
+        });
+    }
+}
+
+#[test]
+fn only_the_piece_without_a_good_replica_gives_eio() {
+    for (replicas, how) in [(1, FlippedByte), (1, BadSector), (2, FlippedByte), (2, BadSector)] {
+        play(checksummed(replicas), |stage| {
+            let file = make_file(stage);
+            (0..replicas).for_each(|node| corrupt(stage, node, file, 5, how));
+            assert_eq!(stage.call(read(file, 0, 1)).err(), Some(Errno::EIO));
+            stage.run(read(file, 4096, 8192));
+            assert_eq!(stage.in_sync(0).len(), replicas);
+            stage.run(write(file, 0, &GOOD));
+        });
+    }
+}
+
+#[test]
+fn a_write_during_the_repair_of_the_primary_is_kept() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        corrupt(stage, 0, file, 5, FlippedByte);
+        let fetched = stage.hold(body!(Replica(_, Message::ToPrimary(_, ToPrimary::Compared { .. }))));
+        let (reads, writes) = (start_waiting(stage, read(file, 0, 9)), stage.begin(1, write(file, 0, b"new")));
+        stage.settle();
+        stage.release(fetched);
+        assert_eq!((stage.errno(&reads), stage.errno(&writes)), (None, None));
+        assert_eq!(stage.read(file)[..6], *b"new\x07\x07\x07");
+    });
+}
+
+#[test]
+fn a_late_repair_of_a_backup_does_not_undo_a_write() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        corrupt(stage, 1, file, 5, FlippedByte);
+        let stores = stage
+            .hold(body!(Replica(_, Message::ToMember(_, ToMember::Repair { content, .. })) if content.len() > 4096));
+        stage.run(write(file, 0, b"old"));
+        stage.until_caught(stores);
+        stage.run(write(file, 0, b"new"));
+        stage.release(stores);
+        stage.until(|| stage.stored_data(1, 0, file)[5] == 7);
+        assert_eq!(stage.stored_data(1, 0, file)[..3], *b"new");
+    });
+}
+
+#[test]
+fn a_heal_from_a_damaged_primary_keeps_the_good_copy_of_the_returning_replica() {
+    for how in [FlippedByte, BadSector] {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            stage.kill(1);
+            stage.run(write(file, 8192, &GOOD[..9]));
+            stage.run_flushes(true);
+            stage.sleep(6_000);
+            corrupt(stage, 0, file, 5, how);
+            assert_eq!(stage.call(read(file, 0, 1)).err(), Some(Errno::EIO));
+            // The stored change index has whole blocks, so the heal includes the damaged piece.
+            stage.restart(0);
+            stage.restart(1);
+            stage.rest();
+            assert!(stage.read(file) == GOOD, "{how:?}");
+        });
+    }
+}
+
+#[test]
+fn a_primary_whose_disk_cannot_be_repaired_lets_a_backup_serve() {
+    for failure in [Failure::Changes, Failure::Reads] {
+        play_unchecked(checksummed(2), |stage| {
+            let file = make_file(stage);
+            corrupt(stage, 0, file, 5, FlippedByte);
+            stage.fail_disk(0, 0, Some(failure));
+            assert!(stage.read(file) == GOOD && stage.primary(0) == 1, "{failure:?}");
+        });
+    }
+}
+
+#[test]
+fn a_crash_at_any_moment_of_a_repair_leaves_the_data_readable() {
+    let calls = each_in_turn(|calls| {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            corrupt(stage, 0, file, 5, FlippedByte);
+            stage.crash_after(0, calls);
+            stage.start(read(file, 0, 9));
+            let has_crashed = !stage.is_up(0);
+            stage.restart(0);
+            assert!(stage.read(file) == GOOD);
+            has_crashed
+        })
+    });
+    assert!(calls > 2);
+}
