@@ -49,7 +49,7 @@ pub(super) fn mailbox() -> (impl Fn(Compared) + Send + 'static, mpsc::Receiver<C
 impl<T: DeserializeOwned> Query<T> {
     /// Sends a query, and takes the primary's `own` answer before the next effect is decided. `receive` gets the other
     /// answers. `None` if it cannot be sent now.
-    pub fn send(
+    pub(super) fn send(
         engine: &mut SetEngine,
         (keys, topic): (&[Key], &Topic),
         own: impl FnOnce(&mut SetEngine) -> T,

@@ -218,7 +218,7 @@ impl Checksums {
     }
 
     /// The number of pieces that the disk fails to read.
-    pub(in crate::brick::store) fn unreadable_pieces(&self) -> u64 {
+    pub fn unreadable_pieces(&self) -> u64 {
         self.with(|Ledger { unreadable, .. }| unreadable.files().map(|gfid| unreadable.count(&gfid, ALL)).sum())
             .unwrap_or(0)
     }

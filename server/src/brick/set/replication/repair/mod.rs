@@ -23,6 +23,7 @@ use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::checksums::{Checksums, DAMAGED};
 use crate::brick::store::files::DataFile;
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::catch_up::PIECE_BYTES as CHUNK_BYTES;
@@ -142,7 +143,7 @@ pub async fn verify_all(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range
 
 /// Runs on the shard's worker, which has timers, and releases the writes even if the caller goes away.
 async fn repair_chunk(shard: &impl Shard, set: SetId, chunk: Chunk) -> Result<Found, Stop> {
-    let has_sources = |map: &_| super::can_fail_over(map, set) && has_checksums(&map.options);
+    let has_sources = |map: &VolumeMap| super::can_fail_over(map, set) && has_checksums(&map.options);
     if !has_sources(shard.lock().map()) {
         return Ok(Found::default());
     }
