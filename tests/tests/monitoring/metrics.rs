@@ -4,7 +4,6 @@ use crate::watched::{WITHIN, Watched};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
-use brickfs_tests::copies::VOLUME;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::{project_dir, run, shell};
