@@ -11,7 +11,7 @@ use brickfs_tests::needs::Need;
 use brickfs_tests::net::Net;
 use brickfs_tests::process::Process;
 use brickfs_tests::run::{project_dir, run};
-use brickfs_tests::tree::{Detail, Tree, make_tree};
+use brickfs_tests::tree::{Detail, Tree};
 use std::fs::{self, File, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -168,7 +168,11 @@ fn a_tree_is_copied_through_samba_and_back() {
         let (volume, [first, second]) = start(case)?;
         let (host, source, copy) = (Host::new(&volume)?, case.in_memory()?, case.in_memory()?);
         let _gateway = host.serve("smb", &first)?;
-        make_tree(&source)?;
+        for number in 0..24 {
+            let dir = source.join(format!("dir-{}/below-{}", number % 2, number % 3));
+            fs::create_dir_all(dir.join("empty"))?;
+            fs::write(dir.join(format!("file-{number}")), format!("{number}\n").repeat(number * 400))?;
+        }
         let large: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).collect();
         fs::write(source.join("dir-0/größere Datei"), &large)?;
         host.smbclient(&source, "cd dir; mkdir new; cd new; recurse; prompt; mput *; cd ..; rename new tree")?;
