@@ -2,8 +2,11 @@
 
 use crate::brick::sim::manager;
 use crate::brick::sim::mount::Mount;
+use crate::brick::sim::rng::Rng;
 use crate::brick::sim::script::*;
-use brickfs_common::fop::{Answer, FopReply};
+use brickfs_common::attr::Attr;
+use brickfs_common::fop::{Answer, FopReply, RenameFlags};
+use brickfs_common::name::Name;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -157,4 +160,65 @@ fn the_mount_that_makes_a_file_striped_loses_its_lease() {
         let server = stage.process(stage.primary(file.home.0)).server().unwrap();
         assert_eq!(server.volume.lock().clients.leases.counts().held, 0);
     });
+}
+
+/// Any change of three names in two directories.
+fn any_change(rng: &mut Rng, entries: &[Entry], file: ObjectRef) -> Fop {
+    let (old, new) = (rng.pick(entries), rng.pick(entries));
+    match rng.below(13) {
+        0 => create(new),
+        1 | 2 => mkdir(new),
+        3 => link(file, new),
+        4 | 5 => unlink(old),
+        6 | 7 => rmdir(old),
+        8 => exchange(old, new),
+        9 => rename_with(old, new, RenameFlags { whiteout: true, ..RenameFlags::default() }),
+        _ => rename(old, new),
+    }
+}
+
+/// What a program sees of a reply, without access times.
+fn visible(reply: Result<FopReply, Errno>) -> Result<Vec<(Option<Name>, Option<Attr>)>, Errno> {
+    let plain = |attr: Option<Attr>| attr.map(|attr| Attr { atime: Default::default(), ..attr });
+    let reply = reply?;
+    Ok(match reply.result? {
+        Answer::Entries { entries, .. } => entries.into_iter().map(|it| (Some(it.name), plain(it.attr))).collect(),
+        _ => vec![(None, plain(reply.attr))],
+    })
+}
+
+#[test]
+fn the_cache_agrees_with_the_servers_after_every_kind_of_name_change() {
+    for (nodes, shares_device) in [(1, true), (3, false)] {
+        play(Scenario { nodes, shares_device, ..volume(3, 1) }, |stage| {
+            let (mount, file, mut rng) = (mount(stage), stage.create((ROOT, "file")), Rng::new(nodes as u64));
+            let dirs = stage.names(ROOT, [0, 1]).map(|entry| stage.mkdir(entry));
+            let entries = dirs.map(|dir| stage.names(dir, [0, 1, 2])).concat();
+            let mut reads = Vec::from_iter([dirs[0], dirs[1], file].map(|object| (object.home, stat(object))));
+            for entry in &entries {
+                let list = |plus| Fop::ReadDir { directory: entry.0, after: 0, limit: 100, plus };
+                reads.extend([lookup(*entry), list(true), list(false)].map(|fop| (SetId(stage.set_of(*entry)), fop)));
+            }
+            stage.run_flushes(true);
+            let mut hits = 0;
+            for _ in 0..250 {
+                reads.iter().for_each(|(set, fop)| drop(stage.block_on(mount.call(Some(*set), fop.clone()))));
+                let (change, is_own) = (any_change(&mut rng, &entries, file), rng.is_one_in(2));
+                let has_run = if is_own {
+                    call(stage, &mount, change.clone()).result.is_ok()
+                } else {
+                    stage.call(change.clone()).is_ok()
+                };
+                // Participants finish, and recalled keys can be granted again.
+                stage.sleep(if has_run { 2_200 } else { 0 });
+                for (set, fop) in reads.iter().filter(|_| has_run) {
+                    let Some(hit) = stage.block_on(mount.consult(Some(*set), fop)) else { continue };
+                    let truth = stage.block_on(stage.clients[1].call_at(*set, fop.clone())).map(|it| it.reply);
+                    assert_eq!(visible(Ok(hit.reply)), visible(truth), "{fop:?} after {change:?}, own: {is_own}");
+                    hits += 1;
+                }
+            }
+            assert!(hits > 500, "only {hits} answers came from the cache");
+        });
+    }
 }
