@@ -16,6 +16,7 @@ mod gluster_fstab;
 mod helper_conventions;
 mod inode_numbers;
 mod kernel_caches;
+mod lease_sessions;
 mod malformed_messages;
 mod mounting;
 mod pasted_credentials;
