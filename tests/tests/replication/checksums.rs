@@ -119,6 +119,21 @@ fn data_without_a_good_replica_gives_eio_until_it_is_accepted() {
 }
 
 #[test]
+fn a_mount_that_has_cached_a_file_sees_its_accepted_size() {
+    case(MOUNT, |case| {
+        let stored = Stored::start(case, 2)?;
+        let mount = stored.copies.mount(1, "cached")?;
+        let has_size = |size| fs::metadata(mount.path().join(&PATH[1..])).is_ok_and(|it| it.len() == size);
+        for replica in 0..2 {
+            fs::File::options().write(true).open(stored.on_brick(0, replica)?)?.set_len(PIECE)?;
+        }
+        ensure!(stored.scrub.volume("scrub", &["start", "--watch"])?.code == Some(3) && has_size(SIZE as u64));
+        stored.scrub.volume("scrub", &["accept", PATH])?.ok()?;
+        brickfs_tests::eventually::eventually("the mount shows the new size", WITHIN, || has_size(PIECE))
+    });
+}
+
+#[test]
 fn damage_is_not_accepted_while_the_good_replica_is_away() {
     case(MOUNT, |case| {
         let mut stored = Stored::start(case, 2)?;

@@ -49,6 +49,13 @@ impl Host {
         Some(self.shard_with(id, set)?.lock().brick(set)?.disk().checksums().clone())
     }
 
+    /// Recalls the cache leases of that brick, after a change that is not an effect.
+    pub(crate) fn recall_leases(&self, id: VolumeId, set: SetId) {
+        if let Some(shard) = self.shard_with(id, set) {
+            shard.lock().brick(set).inspect(|engine| engine.recall_all_leases());
+        }
+    }
+
     /// Whether a volume is read here without a lease.
     pub fn stands_in(&self, id: VolumeId) -> bool {
         self.served(id).is_some_and(|served| served.stands_in())

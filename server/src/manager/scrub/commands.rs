@@ -125,5 +125,6 @@ pub fn list_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<Vec<Ma
 pub fn accept_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<()> {
     let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
     let accepted = file.pieces.iter().try_for_each(|gfid| checksums.accept(gfid));
+    manager.bricks.host().recall_leases(file.volume, file.set);
     accepted.context("cannot update the ledger")
 }
