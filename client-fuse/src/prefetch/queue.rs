@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 pub const WALK_TIMEOUT: Duration = Duration::from_secs(10);
 const CANDIDATES_MAX: usize = 16_384;
 /// A hit earns this multiple of its cost.
-const HIT_GAIN: u64 = 3;
+const HIT_GAIN: u64 = 2;
 
 /// In the unit of the queue's costs. One fetch may overshoot each limit.
 pub struct Limits {
