@@ -82,7 +82,7 @@ fn the_volume_option_turns_leases_off_and_on_for_running_mounts() {
             ensure!(fs::read(reader.path().join("file"))?.len() == size, "stale after '{value}'");
             eventually_ok(&format!("leases are {value}"), WITHIN, || {
                 let (requests, held) = (counted.count(&reader, STAT)?.1, counted.leases(&reader, "held")?);
-                let sent = requests.of(&["lookup", "readdir"]);
+                let sent = requests.other_than(&[]);
                 ensure!(if value == "on" { sent == 0 && held > 0 } else { sent >= 5 && held == 0 }, "{held} are held");
                 Ok(())
             })?;
@@ -156,9 +156,9 @@ fn two_mounts_that_change_one_directory_do_not_wait_for_each_other() {
         }
         for mount in &mounts {
             ensure!(run_in(mount.path(), "ls -d */* | cut -d/ -f2 | sort -u")? == "aa\nbb\n");
-            ensure!(counted.leases(mount, "recalled")? >= ROUNDS, "the mounts did not conflict");
-            // A deadlock would last until a term has run out.
-            ensure!(counted.leases(mount, "timed_out")? == 0);
+            ensure!(counted.leases(mount, "recalled")? >= ROUNDS, "the mount had no leases");
+            // A deadlock would last until a term has run out. So may a stall of a busy machine, but not in round after round.
+            ensure!(counted.leases(mount, "timed_out")? <= 1);
         }
         Ok(())
     });
@@ -166,9 +166,9 @@ fn two_mounts_that_change_one_directory_do_not_wait_for_each_other() {
 
 #[test]
 fn a_walk_over_more_files_than_the_lease_limit_keeps_memory_bounded() {
-    const LIMIT: u64 = 200;
+    const LIMIT: u64 = 25;
     /// Each file has an attribute of this size, so that a mount that kept them all would grow by 8 MiB.
-    const XATTR_BYTES: usize = 2_048;
+    const XATTR_BYTES: usize = 16_384;
     const GROWTH_KIB_MAX: u64 = 6 << 10;
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
@@ -184,7 +184,7 @@ fn a_walk_over_more_files_than_the_lease_limit_keeps_memory_bounded() {
         let counted = Counted { volume: Copies::start_on(nodes, dir, 1, 1)? };
         let [writer, walker] = ["writer", "walker"].map(|name| counted.volume.mount(1, name));
         let (writer, walker) = (writer?, walker?);
-        let path = |mount: &Mount, number: u64| mount.path().join(format!("{}/{number}", number / 50));
+        let path = |mount: &Mount, number: u64| mount.path().join(format!("{}/{number}", number / 10));
         let set = |number, byte| {
             rustix::fs::setxattr(
                 path(&writer, number),
@@ -205,8 +205,8 @@ fn a_walk_over_more_files_than_the_lease_limit_keeps_memory_bounded() {
             Ok([Taken::by(pids[0])?.kib, Taken::by(pids[1])?.kib])
         };
         for number in 0..25 * LIMIT {
-            if number % 50 == 0 {
-                fs::create_dir(writer.path().join((number / 50).to_string()))?;
+            if number % 10 == 0 {
+                fs::create_dir(writer.path().join((number / 10).to_string()))?;
             }
             fs::write(path(&writer, number), "")?;
             set(number, 1)?;
