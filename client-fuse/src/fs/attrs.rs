@@ -5,7 +5,7 @@ use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
 use brickfs_common::attr::{Attr, Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Fop, FopReply, ObjectRef};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,15 +33,27 @@ impl Fs {
         if let Some((attr, ttl)) = nameless {
             return done(Ok(Told { ino, attr, ttl }));
         }
-        match self.object(ino) {
+        // git calls fstat between the write and the close of each new file. The reply to that write has the attributes.
+        if self.is_busy(ino) && !self.is_new_and_small(ino) {
+            return self.fetch_attr(caller, ino, done);
+        }
+        self.after_writes(ino, Range::ALL, caller.pid, move |fs, waited| match waited.and_then(|()| fs.object(ino)) {
             Err(errno) => done(Err(errno)),
-            Ok(object) => caching::consult(self, None, &Fop::GetAttr { object }, move |fs, found| match found {
+            Ok(object) => caching::consult(fs, None, &Fop::GetAttr { object }, move |fs, found| match found {
                 Some((reply, asked)) if !fs.is_busy(ino) && lock(&fs.tables).is_unchanged_since(ino, asked) => {
                     fs.tell_attr(ino, reply, asked, done);
                 }
                 _ => fs.fetch_attr(caller, ino, done),
             }),
-        }
+        });
+    }
+
+    /// Whether a leased file has just been created, and all its data is in one queued write.
+    fn is_new_and_small(&self, ino: u64) -> bool {
+        let Some(bytes) = lock(&self.writes).plugged_bytes(ino) else { return false };
+        let (tables, now) = (lock(&self.tables), Instant::now());
+        let is_whole = |attr: &Attr| attr.size == bytes as u64 && attr.size <= CONTENT_MAX_BYTES.into();
+        tables.just_made(ino, now).is_some_and(is_whole) && tables.is_leased(ino, now)
     }
 
     fn fetch_attr(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {

@@ -240,6 +240,11 @@ impl<A> WriteQueues<A> {
         actions
     }
 
+    /// The size of an inode's plugged write, if nothing else is queued for it.
+    pub fn plugged_bytes(&self, ino: u64) -> Option<usize> {
+        self.queues.get(&ino)?.plugged_bytes()
+    }
+
     /// Sends what is plugged. To be called before any other call is sent, and several times a second.
     pub fn unplug(&mut self) -> Vec<Action<A>> {
         let mut actions = Vec::new();

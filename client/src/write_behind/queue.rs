@@ -99,6 +99,11 @@ impl<A> Queue<A> {
         self.bytes
     }
 
+    /// See `WriteQueues::plugged_bytes`.
+    pub fn plugged_bytes(&self) -> Option<usize> {
+        (self.is_plugged && self.changes.count() == 0).then_some(self.bytes)
+    }
+
     /// Whether further writes are answered only when there is room.
     pub fn is_full(&self) -> bool {
         let count = self.flights.len() + self.waiting.len() + self.changes.count();

@@ -86,7 +86,7 @@ fn a_local_open_does_not_stand_in_for_an_open_for_writing() {
 }
 
 #[test]
-fn the_acl_of_a_new_file_adds_no_round_trip_to_its_write() {
+fn fstat_and_the_acl_of_a_new_file_add_no_round_trip_to_its_write() {
     let rig = Rig::new();
     grant(&rig, LONG);
     let creating = Creating { parent: ROOT, name: b"new", perm: 0o644, umask: 0, flags: libc::O_WRONLY };
@@ -94,6 +94,10 @@ fn the_acl_of_a_new_file_adds_no_round_trip_to_its_write() {
     rig.answer(with(attr(7, Kind::File, 0)));
     let (Told { ino, .. }, Opened { handle, .. }) = created.take().unwrap();
     rig.write(ino, handle, 0, b"x");
+    let stat = rig.get_attr(ino);
+    rig.answer(FopReply { result: Ok(Answer::Written { count: 1, offset: 0 }), ..with(attr(7, Kind::File, 1)) });
+    assert_eq!(stat.take().unwrap().attr.size, 1);
+    rig.write(ino, handle, 1, b"x");
     let acl = rig.ask(|fs, done| fs.set_xattr(ME, ino, b"system.posix_acl_access", Some((b"acl", 0)), done));
     assert!(rig.waiting() == ["Write", "SetXattr"] && !acl.is_there());
 }

@@ -218,7 +218,10 @@ fn store_write(
     let effect = state.commit_change(object.home, Change::write(Some(asker), time, write, outcome))?;
     writeback::follow_stream(state, object.home, &effect);
     let answer = Answer::Written { count: length, offset };
-    let attr = if flags.append { state.set(object.home)?.store().attr(&object.gfid).ok() } else { None };
+    // This is probably all of a new file, and its mount can keep the attributes under the lease from the create.
+    let is_small_file = offset == 0 && length <= CONTENT_MAX_BYTES && state.map.stripes.is_none();
+    let has_attr = flags.append || is_small_file && state.options.has_cache_leases;
+    let attr = if has_attr { state.set(object.home)?.store().attr(&object.gfid).ok() } else { None };
     Ok(FopReply { result: Ok(answer), attr, ..done(asker.request) })
 }
 
