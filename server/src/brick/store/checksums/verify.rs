@@ -5,7 +5,7 @@
 
 use super::ledger::{Ledger, Verdict};
 use super::objects::{self, Read};
-use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
+use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, UNKNOWN, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
 use super::{Checksums, DAMAGED, sums};
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File};
@@ -201,13 +201,7 @@ impl Checksums {
         let end = size.div_ceil(PIECE_BYTES);
         digest.update(&size.to_le_bytes());
         while at < end {
-            self.prefetch(gfid, &(at..at + STEP_PIECES)).ok()?;
-            let step = self.run(|ledger| {
-                let start = ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, at)).unwrap_or(end).min(end);
-                let step = start..end.min(start + STEP_PIECES);
-                Ok((ledger.expected(gfid, &step)?, step))
-            });
-            let (sums, step) = step.ok()??;
+            let (sums, step) = self.next_sums(gfid, at..end)?;
             at = step.end;
             for (piece, sum) in step.zip(sums).filter(|(_, sum)| *sum != ZEROS) {
                 digest.update(&piece.to_le_bytes());
@@ -215,6 +209,32 @@ impl Checksums {
             }
         }
         (self.covers(gfid, 0..size) && !self.is_damaged(gfid, 0..u64::MAX)).then(|| digest.digest128())
+    }
+
+    /// The first stored checksums in a range that may not be those of zeros, and their pieces.
+    fn next_sums(&self, gfid: &Gfid, Range { start, end }: Range<u64>) -> Option<(Vec<Sum>, Range<u64>)> {
+        self.prefetch(gfid, &(start..end.min(start + STEP_PIECES))).ok()?;
+        let step = self.run(|ledger| {
+            let start = ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, start)).unwrap_or(end).min(end);
+            let step = start..end.min(start + STEP_PIECES);
+            Ok((ledger.expected(gfid, &step)?, step))
+        });
+        step.ok()?
+    }
+
+    /// Marks the first piece in a hole that should have data. `size` is the file's expected size.
+    pub(in crate::brick::store) fn check_hole(&self, gfid: &Gfid, hole: Range<u64>, size: u64) {
+        let end = if hole.end < size { hole.end / PIECE_BYTES } else { size.div_ceil(PIECE_BYTES) };
+        let mut at = hole.start.div_ceil(PIECE_BYTES);
+        while at < end
+            && let Some((sums, step)) = self.next_sums(gfid, at..end)
+        {
+            at = step.end;
+            if let Some((piece, _)) = step.zip(sums).find(|(_, sum)| ![ZEROS, UNKNOWN].contains(sum)) {
+                self.verify(gfid, bytes_of(&only(piece))).ok();
+                return;
+            }
+        }
     }
 
     /// The number of pieces that the disk fails to read.

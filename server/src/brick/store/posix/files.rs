@@ -129,8 +129,7 @@ impl FileStore for PosixStore {
             libc::SEEK_SET => SeekFrom::Start(offset),
             _ => return Err(Errno::EINVAL),
         };
-        let file = self.file(gfid)?;
-        self.disk.seek(&file, to)
+        tracked::open(self, gfid)?.seek(self.disk, to)
     }
 
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {

@@ -1,6 +1,6 @@
 //! An open file whose reads are verified and whose changes enter the change feed. All file data changes through it.
 
-use super::{PosixStore, errno, ranges};
+use super::{Disk, PosixStore, errno, ranges};
 use crate::brick::store::WritableFile;
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::feed::Edit;
@@ -11,6 +11,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
+use rustix::fs::SeekFrom;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -50,6 +51,20 @@ impl TrackedFile {
             if copied == data.len() as u64 { Ok(()) } else { Err(Errno::EIO) }
         });
         if copied > 0 { Ok(copied) } else { result.map(|()| 0) }
+    }
+
+    /// lseek(2). A damaged file has no holes, because programs would take lost data for zeros without reading it.
+    pub fn seek(&self, disk: Disk, to: SeekFrom) -> Result<u64, Errno> {
+        let (found, size) = (disk.seek(&self.file, to), self.size()?);
+        let (SeekFrom::Data(offset) | SeekFrom::Hole(offset)) = to else { return found };
+        let wants_data = matches!(to, SeekFrom::Data(_));
+        if wants_data {
+            self.checksums.check_hole(&self.gfid, offset..found.unwrap_or(size), size);
+        }
+        if size == self.file.size()? && !self.checksums.is_damaged(&self.gfid, offset..size) {
+            return found;
+        }
+        (offset < size).then_some(if wants_data { offset } else { size }).ok_or(Errno::ENXIO)
     }
 
     fn verified(

@@ -130,3 +130,15 @@ fn the_digest_of_a_file_depends_only_on_its_content() {
     other.write(FILE, 1 << 29, b"x").unwrap();
     assert_ne!(other.checksums().digest(&FILE).unwrap(), digest);
 }
+
+#[test]
+fn a_seek_does_not_skip_lost_data() {
+    let size = REGIONS[2] + REGION_BYTES as u64;
+    for size_on_brick in [0, size] {
+        let mut brick = Brick::with_file(0);
+        assert_eq!(brick.store.seek_in(&FILE, 30_000, libc::SEEK_DATA), Ok(REGIONS[1]));
+        fs::ftruncate(&brick.raw(), 0).and_then(|()| fs::ftruncate(&brick.raw(), size_on_brick)).unwrap();
+        let found = [libc::SEEK_DATA, libc::SEEK_HOLE].map(|whence| brick.store.seek_in(&FILE, 0, whence));
+        assert_eq!(found, [Ok(0), Ok(size)]);
+    }
+}
