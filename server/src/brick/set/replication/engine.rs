@@ -15,7 +15,7 @@ use crate::brick::store::files::DataFile;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::key::{Key, TO_END};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -151,10 +151,20 @@ impl SetEngine {
         check_xattr(&mut *self.store, replica.member.limits_of_others(), gfid, xattr)
     }
 
-    /// Whether the log on the disk names all files whose old data these keys overwrite. If not, the next
-    /// `flush::name_overwritten` adds them.
+    /// Whether the log on the disk names all files whose old data these keys overwrite, and the checksum ledger has its
+    /// intents for them. If not, the next `flush::name_overwritten` adds them.
     pub fn may_write_over(&mut self, keys: &[Key]) -> bool {
         let (Some(replica), mut may) = (&mut self.replication.replica, true) else { return true };
+        for key in keys {
+            let Key::Data { gfid, start, end } = *key else { continue };
+            // A deletion has the data key of a truncation, but needs no intent.
+            let has_entry = || keys.iter().any(|key| matches!(key, Key::Entry { .. }));
+            let may_delete = (start, end) == (0, TO_END) && (has_entry() || self.store.is_orphan(&gfid));
+            if !may_delete && !self.store.checksums().ask_to_change(&gfid, start) {
+                replica.overwrites.ask(gfid);
+                may = false;
+            }
+        }
         for (gfid, offset) in overwritten(keys) {
             if replica.overwrites.write_over(&gfid) {
                 continue;

@@ -140,7 +140,8 @@ pub fn name_overwritten<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
     state.make_log_room(set);
     let Some(engine) = state.brick(set) else { return };
     let (noted, flusher) = (actions::note_at_mark(engine, note), engine.store.log_flusher());
-    let work = move || noted.and_then(|()| flusher());
+    let checksums = engine.store.checksums().clone();
+    let work = move || noted.and_then(|()| flusher()).map(|()| checksums.store_intents());
     run(shard, engine, work, move |shard, mut state, named| end_naming(shard, &mut state, set, named));
 }
 

@@ -5,7 +5,7 @@
 
 use super::ledger::{Ledger, Verdict, hash_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_at, sum_of};
-use super::{Checksums, Mode, verify};
+use super::{Checksums, Mode, lock, verify};
 use crate::brick::store::feed::Edit;
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File};
@@ -23,6 +23,26 @@ struct Prepared {
 }
 
 impl Checksums {
+    /// Whether a file can be changed from an offset on without a sync. If not, the change syncs an intent itself, unless
+    /// the caller lets `store_intents` do that first on another thread.
+    pub fn ask_to_change(&self, gfid: &Gfid, offset: u64) -> bool {
+        let is_ready = self.run(|ledger| {
+            Ok(ledger.rows.get(gfid)?.is_none_or(|row| offset >= row.stored_size) || ledger.intend(gfid))
+        });
+        is_ready != Ok(Some(false))
+    }
+
+    /// Syncs the intents that `ask_to_change` has added. The ledger stays usable meanwhile.
+    pub fn store_intents(&self) {
+        let _turn = lock(&self.0.intents);
+        let copy =
+            self.run(|Ledger { header, .. }| header.has_pending_intents().then(|| header.begin_save()).transpose());
+        if let Ok(Some(Some(copy))) = copy {
+            let synced = copy.file.sync_data().map_err(Errno::from);
+            self.run(|ledger| synced.and_then(|()| ledger.header.end_save(copy))).ok();
+        }
+    }
+
     /// Runs `perform`, which makes this edit, or any part of it if it fails.
     pub(in crate::brick::store) fn edit<E: From<Errno>>(
         &self,

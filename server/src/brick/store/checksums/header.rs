@@ -33,21 +33,25 @@ pub struct Intents {
     pub tables: BTreeMap<u16, u64>,
 }
 
-impl Intents {
-    fn covers(&self, gfid: &Gfid) -> bool {
-        self.files.contains_key(&gfid.0) || self.tables.contains_key(&table_of(gfid))
-    }
+/// What one intent covers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    File(Gfid),
+    Table(u16),
+}
 
-    fn insert(&mut self, gfid: &Gfid, period: u64) {
+impl Intents {
+    /// Returns the intent that covers the file, and whether it is new.
+    fn insert(&mut self, gfid: &Gfid, period: u64) -> (Scope, bool) {
         let table = table_of(gfid);
         let has_room = || {
             let neighbours = self.files.range(gfids_of(table)).count();
             !self.tables.contains_key(&table) && neighbours < INTENTS_PER_TABLE && self.files.len() < INTENTS_MAX
         };
         match self.files.contains_key(&gfid.0) || has_room() {
-            true => self.files.insert(gfid.0, period),
-            false => self.tables.insert(table, period),
-        };
+            true => (Scope::File(*gfid), self.files.insert(gfid.0, period).is_none()),
+            false => (Scope::Table(table), self.tables.insert(table, period).is_none()),
+        }
     }
 
     /// Ends the intents that were last used before a period.
@@ -77,6 +81,16 @@ pub struct Header {
     written: State,
     /// The copy that was not synced last.
     spare: usize,
+    /// The intents that are not durable yet, each with the first generation that has it.
+    pending: BTreeMap<Scope, u64>,
+}
+
+/// A copy of the header that has been written, and has to be synced.
+pub struct Unsynced {
+    pub file: File,
+    bytes: Vec<u8>,
+    /// The ledger's ID and the generation.
+    version: (u64, u64),
 }
 
 /// Invalidates a brick's ledger, durably.
@@ -94,7 +108,7 @@ pub fn has_stamp(dot: &File) -> bool {
 
 impl Header {
     pub fn new(dir: Directory) -> Header {
-        Header { dir, state: State::default(), written: State::default(), spare: 0 }
+        Header { dir, state: State::default(), written: State::default(), spare: 0, pending: BTreeMap::new() }
     }
 
     /// The header of a brick's ledger, if it has a valid one. Its intents belong to period 0.
@@ -112,6 +126,7 @@ impl Header {
             written: state.clone(),
             state,
             spare: 1 - copy,
+            pending: BTreeMap::new(),
         })
     }
 
@@ -119,42 +134,61 @@ impl Header {
         &self.dir
     }
 
-    /// Returns when a durable intent covers the file.
-    pub fn intend(&mut self, gfid: &Gfid, period: u64) -> Result<(), Errno> {
+    /// Covers a file with an intent. Returns whether that is durable; if not, the next save makes it so.
+    pub fn intend(&mut self, gfid: &Gfid, period: u64) -> bool {
         #[cfg(test)]
         if crate::brick::sim::mistakes::Mistake::SkipsIntent.is_planted() {
-            return Ok(());
+            return true;
         }
-        let before = (!self.state.intents.covers(gfid)).then(|| self.state.intents.clone());
-        self.state.intents.insert(gfid, period);
-        let Some(before) = before else { return Ok(()) };
-        self.save().inspect_err(|_| self.state.intents = before)
+        let (scope, is_new) = self.state.intents.insert(gfid, period);
+        if is_new {
+            self.pending.insert(scope, self.state.generation + 1);
+        }
+        !self.pending.contains_key(&scope)
     }
 
-    fn write_spare(&mut self) -> Result<File, Errno> {
-        let mut bytes = self.dir.encode(PLACE, &self.state)?;
-        // With a constant size, a sync does not wait for the file system's journal.
-        bytes.resize(bytes.len().next_multiple_of(4096), 0);
-        self.dir.write(COPIES[self.spare], 0, &bytes).inspect(|_| self.written = self.state.clone())
+    pub fn has_pending_intents(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Stores the header durably.
     pub fn save(&mut self) -> Result<(), Errno> {
+        let copy = self.begin_save()?;
+        copy.file.sync_data()?;
+        self.end_save(copy)
+    }
+
+    /// Writes the next generation into the spare copy.
+    pub fn begin_save(&mut self) -> Result<Unsynced, Errno> {
         self.state.generation += 1;
         self.state.inode = fs::fstat(&self.dir.dot).map_err(errno)?.st_ino;
-        self.write_spare()?.sync_data()?;
+        let mut bytes = self.dir.encode(PLACE, &self.state)?;
+        // With a constant size, a sync does not wait for the file system's journal.
+        bytes.resize(bytes.len().next_multiple_of(4096), 0);
+        let file = self.dir.write(COPIES[self.spare], 0, &bytes)?;
+        self.written = self.state.clone();
+        Ok(Unsynced { file, bytes, version: (self.dir.id, self.state.generation) })
+    }
+
+    /// Takes a copy that has been synced. It does not count if it was overwritten meanwhile.
+    pub fn end_save(&mut self, Unsynced { bytes, version: (id, generation), .. }: Unsynced) -> Result<(), Errno> {
+        if (id, generation) != (self.dir.id, self.state.generation) {
+            return Ok(());
+        }
         self.spare = 1 - self.spare;
-        self.write_spare()?;
-        let stamp = postcard::to_stdvec(&(VERSION, self.dir.id, self.state.generation)).map_err(|_| Errno::EINVAL)?;
-        fs::fsetxattr(&self.dir.dot, STAMP_XATTR, &stamp).map_err(errno)
+        self.dir.write(COPIES[self.spare], 0, &bytes)?;
+        let stamp = postcard::to_stdvec(&(VERSION, id, generation)).map_err(|_| Errno::EINVAL)?;
+        fs::fsetxattr(&self.dir.dot, STAMP_XATTR, &stamp).map_err(errno)?;
+        self.pending.retain(|_, first| *first > generation);
+        Ok(())
     }
 
     /// Writes the changes that a power loss may undo, and returns the unsynced copy. Fails if the ledger was deleted.
     pub fn write_changes(&mut self) -> Result<File, Errno> {
         let file = self.dir.open(COPIES[self.spare], OFlags::RDONLY)?;
-        if self.state != self.written {
-            self.state.generation += 1;
-            self.write_spare()?;
+        // Pending intents are being saved, and on a slow disk that would never end if each tick overwrote them.
+        if self.state != self.written && !self.has_pending_intents() {
+            self.begin_save()?;
         }
         Ok(file)
     }

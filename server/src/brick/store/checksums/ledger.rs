@@ -101,6 +101,8 @@ impl Ledger {
                 ledger.rows.update(&Gfid(gfid), |row| row.forget(pieces))?;
             }
         }
+        // No request waits for this yet. If the disk refuses it, the first change tries again.
+        ledger.activate().ok();
         Ok(ledger)
     }
 
@@ -138,10 +140,17 @@ impl Ledger {
         self.journal.trim()
     }
 
+    /// See `Header::intend`.
+    pub fn intend(&mut self, gfid: &Gfid) -> bool {
+        self.header.intend(gfid, self.period)
+    }
+
     /// Ensures that the stored checksums of these pieces are not believed after a crash.
     pub fn announce(&mut self, gfid: &Gfid, pieces: Range<u64>) -> Result<(), Errno> {
         self.activate()?;
-        self.header.intend(gfid, self.period)?;
+        if !self.intend(gfid) {
+            self.header.save()?;
+        }
         self.journal.note(gfid, pieces)
     }
 

@@ -7,7 +7,7 @@
 //! | `ledger` | the open ledger and its recovery |
 //! | `rows`, `sums`, `header`, `journal` | its four kinds of files |
 //!
-//! The order of locks is: the shard's, `Shared::upkeep`, `Shared::slot`.
+//! The order of locks is: the shard's, `Shared::upkeep`, `Shared::intents`, `Shared::slot`.
 
 mod backlog;
 mod directory;
@@ -71,6 +71,8 @@ struct Shared {
     dot: Arc<File>,
     /// Held for a round of upkeep.
     upkeep: Mutex<()>,
+    /// Held by `store_intents`.
+    intents: Mutex<()>,
     /// Also held while file data changes, so its holder sees data and checksums agree.
     slot: Mutex<Slot>,
 }
@@ -151,7 +153,7 @@ impl Owner {
     /// `dot` is the brick's `.brickfs`. Call `load` next.
     pub fn new(brick: &Path, dot: Arc<File>) -> Owner {
         let slot = Mutex::new(Slot { brick: brick.to_owned(), dot: dot.clone(), mode: Mode::Revoking, problem: None });
-        Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), slot })))
+        Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), intents: Mutex::default(), slot })))
     }
 
     /// Opens the brick's ledger, if it has one.

@@ -47,6 +47,7 @@ impl Checksums {
     /// flushes the brick. Failures show in `status`.
     pub fn keep_up(&self, budget: Duration, checkpoint: Checkpoint, flush: Flush) {
         let _turn = lock(&self.0.upkeep);
+        self.store_intents();
         match self.step(|ledger| ledger.activate().and_then(|()| ledger.header.write_changes())) {
             Err(error) if error != Errno::ENOSPC && !is_transient(error) => self.lock().give_up(error),
             _ => {}

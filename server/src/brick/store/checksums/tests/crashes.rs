@@ -2,7 +2,7 @@
 
 use super::{Brick, FILE, REGION_BYTES, REGIONS, UNLIMITED};
 use crate::brick::records::effect::Step;
-use crate::brick::sim::disk::take_marks;
+use crate::brick::sim::disk::{Failure, take_marks};
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::checksums::{Checkpoint, DAMAGED};
@@ -99,6 +99,8 @@ fn raises_false_alarm(seed: u64) -> bool {
             11..=16 => brick.disks.lock().process.die_after(rng.below(20) as u64),
             17..=32 => keep_up(&mut brick, rng.pick(&files), rng),
             33..=52 => _ = brick.read(rng.pick(&files), rng.pick(&REGIONS), 2 * REGION_BYTES),
+            53..=55 => _ = brick.checksums().ask_to_change(&rng.pick(&files), 0),
+            56 => brick.checksums().store_intents(),
             _ => _ = change(&mut brick, &files, rng),
         }
         if brick.disks.lock().process.is_dead() {
@@ -188,4 +190,22 @@ fn a_power_loss_keeps_the_checksums_of_a_file_that_only_grew_since_the_sync() {
     brick.lose_power(|_| 0);
     brick.sync();
     assert_eq!((brick.read(FILE, 0, 1), brick.read(FILE, size - 3, 1)), (Err(DAMAGED), Err(DAMAGED)));
+}
+
+#[test]
+fn an_overwrite_whose_intent_was_stored_in_advance_syncs_nothing() {
+    let mut brick = Brick::with_file(0);
+    assert!(brick.checksums().ask_to_change(&FILE, 1 << 30) && !brick.checksums().ask_to_change(&FILE, 0));
+    brick.checksums().store_intents();
+    brick.disks.lock().fail(0, Some(Failure::Syncs));
+    assert!(brick.checksums().ask_to_change(&FILE, 0) && brick.write(FILE, 0, b"new").is_ok());
+}
+
+#[test]
+fn a_sync_of_the_header_does_not_count_for_a_later_intent() {
+    let brick = Brick::with_file(0);
+    let copy = brick.checksums().with(|ledger| ledger.header.begin_save().unwrap()).unwrap();
+    assert!(!brick.checksums().ask_to_change(&FILE, 0));
+    brick.checksums().with(|ledger| ledger.header.end_save(copy).unwrap());
+    assert!(!brick.checksums().ask_to_change(&FILE, 0));
 }
