@@ -24,8 +24,7 @@ const RECORD: &str = "trusted.brickfs.meta";
 
 /// A volume of one set with so many copies that are compared, and a mount of it.
 fn start(case: &Case, replica: usize, mode: &str) -> anyhow::Result<(Copies, Mount)> {
-    let copies = Copies::start(case, 1, replica)?;
-    copies.without_checksums()?;
+    let copies = Copies::start(case, 1, replica)?.without_checksums()?;
     set(&copies, mode)?;
     let mount = copies.mount(1, "m")?;
     Ok((copies, mount))
@@ -181,8 +180,7 @@ fn where_nobody_can_say_what_is_right_an_operator_does() {
 #[test]
 fn it_is_off_at_first_and_changes_without_a_restart() {
     case(MOUNT, |case| {
-        let copies = Copies::start(case, 1, 2)?;
-        copies.without_checksums()?;
+        let copies = Copies::start(case, 1, 2)?.without_checksums()?;
         let mount = copies.mount(1, "m")?;
         let refused = copies.nodes.brickctl(1, &["volume", "set", VOLUME, "read-check", "sometimes"])?.refused(1)?;
         ensure!(refused.contains("off, open, full"), "{refused}");
