@@ -41,6 +41,7 @@ Mount options:
   config=PATH       Same as --config
   log-file=PATH     Same as --log-file; the path must be absolute
   log-level=LEVEL   Same as --log-level
+  gateway           For a mount that is exported over NFS or SMB: strict, and no page cache or write buffering
   enable-ino32      Use 32-bit inode numbers and directory offsets, for 32-bit programs without large-file support
   async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
   idmap             Allow ID-mapped bind mounts, such as LXC's idmap=container. Weakens some permission checks
@@ -164,6 +165,8 @@ pub struct MountPlan {
     pub bg: bool,
     /// Exact close-to-open: no cached names and attributes.
     pub strict: bool,
+    /// Every file is opened as with O_DIRECT.
+    pub gateway: bool,
     /// Look for the next message for a moment before sleeping.
     pub poll: bool,
     /// See `Mount::async_dio`.
@@ -314,6 +317,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("remount", None) => plan.remount = true,
         (name @ ("bg" | "fg"), None) => plan.bg = name == "bg",
         ("strict", None) => plan.strict = true,
+        ("gateway", None) => (plan.gateway, plan.strict) = (true, true),
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
@@ -353,6 +357,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         timeout: Some(Duration::from_secs(30)),
         bg: false,
         strict: false,
+        gateway: false,
         poll: POLL_DEFAULT,
         async_dio: false,
         idmap: false,

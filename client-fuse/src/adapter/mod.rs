@@ -53,6 +53,9 @@ pub struct Mount {
     maps_direct_files: bool,
     /// With `enable-ino32`.
     short_offsets: Option<ShortOffsets>,
+    /// O_DIRECT on a gateway. An NFS server does not open and close files when its clients do, so cached pages would stay
+    /// stale, and the error of a buffered write could miss the descriptor that commits it.
+    added_open_flags: i32,
     /// If the mount can be exported.
     file_handles: Option<Arc<FileHandles>>,
     lock_waits: LockWaits,
@@ -71,6 +74,7 @@ impl Mount {
             shifts,
             async_dio: plan.async_dio,
             idmap: plan.idmap,
+            added_open_flags: if plan.gateway { libc::O_DIRECT } else { 0 },
             maps_direct_files: false,
             short_offsets,
             lock_waits: LockWaits::default(),
@@ -326,7 +330,8 @@ impl Filesystem for Mount {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        self.fs().open(caller(req), ino.0, flags.0, replies::opened(reply, self.maps_direct_files));
+        let flags = flags.0 | self.added_open_flags;
+        self.fs().open(caller(req), ino.0, flags, replies::opened(reply, self.maps_direct_files));
     }
 
     fn create(
@@ -342,6 +347,7 @@ impl Filesystem for Mount {
         reply: ReplyCreate,
     ) {
         let (parent, name) = at(parent, name);
+        let flags = flags | self.added_open_flags;
         let creating = Creating { parent, name, perm: mode & 0o7777, umask, flags };
         self.fs().create(creator(req, owner), creating, replies::created(reply, self.maps_direct_files));
     }
@@ -357,6 +363,7 @@ impl Filesystem for Mount {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        let flags = flags | self.added_open_flags;
         let creating = Creating { parent: parent.0, name: b"", perm: mode & 0o7777, umask, flags };
         self.fs().create_unnamed(creator(req, owner), creating, replies::created(reply, self.maps_direct_files));
     }

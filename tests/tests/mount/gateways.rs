@@ -2,15 +2,17 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
+use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::copies::Copies;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::file_handles::evict_inodes;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::Need;
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::net::Net;
 use brickfs_tests::process::Process;
 use brickfs_tests::run::{project_dir, run};
+use brickfs_tests::site::errno;
 use brickfs_tests::tree::{Detail, Tree};
 use std::fs::{self, File, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -30,7 +32,7 @@ const NEEDS: &[Need] = &[
     Need::Program("smbclient"),
     Need::Path(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/gateways")),
 ];
-const OPTIONS: &[&str] = &["-o", "timeout=0"];
+const OPTIONS: &[&str] = &["-o", "gateway,timeout=0"];
 const SCRIPTS: &str = "tests/tests/mount/gateways";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -138,6 +140,38 @@ fn a_file_that_is_open_over_nfs_survives_dropped_caches_a_killed_server_and_a_ne
         v3.expect("read", "start-a-b-c-d-e\n")?;
         let cold = volume.mount(primary % 3 + 1, "cold")?;
         ensure!(fs::read(cold.path().join("dir/renamed"))? == b"start-a-b-c-d-e");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_nfs_client_sees_an_overwrite_of_the_same_size_and_needs_a_privileged_port() {
+    case(NEEDS, |case| {
+        let (volume, [first, second]) = start(case)?;
+        let host = Host::new(&volume)?;
+        let _gateway = host.serve("nfs", &first)?;
+        let mut client = host.open("3", "/dir/file")?;
+        for text in ["first", "other", "third"] {
+            File::options().write(true).open(second.path().join("dir/file"))?.write_all(text.as_bytes())?;
+            client.expect("read", text)?;
+        }
+        let listed = run(&mut host.command(&["setpriv", "--reuid=1234", "nfs-ls", "nfs://127.0.0.1/mnt/data"]))?;
+        ensure!(listed.code != Some(0) && listed.stderr.contains("Failed to mount"), "{listed:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_gateway_mount_reports_a_refused_write_at_once() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("gateway", OPTIONS)?;
+        let path = mount.path().join("file");
+        let files = [File::create(&path)?, File::options().write(true).open(&path)?];
+        cluster.brickctl(&["volume", "set", VOLUME, "read-only", "on"])?.ok()?;
+        for mut file in files {
+            ensure!(errno(file.write(b"data")) == Some(libc::EROFS));
+        }
         Ok(())
     });
 }
