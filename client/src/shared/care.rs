@@ -67,7 +67,8 @@ impl Shared {
             (expired, trouble)
         };
         let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-        for pending in &expired {
+        // No program sees the failure of a prefetch.
+        for pending in expired.iter().filter(|pending| !pending.call.is_prefetch) {
             *counts.entry(pending.call.set).or_default() += 1;
         }
         let reason = if trouble.is_empty() { "connected, but no answer came in time" } else { &trouble };
