@@ -126,8 +126,7 @@ impl CacheView for View<'_> {
     }
 
     fn is_listed(&self, directory: ObjectRef) -> bool {
-        // The sets are always listed together, so one stands for all.
-        self.names(directory, directory.home, 1).is_some()
+        self.fs.backend.sets_in_use().into_iter().all(|set| self.names(directory, set, 1).is_some())
     }
 
     fn entries(&self, parent: ObjectRef) -> Vec<Entry> {

@@ -36,8 +36,8 @@ const LISTING_LIMITS: Limits = Limits { per_miss: 8, in_flight: 16, unused: 256 
 const FILE_LIMITS: Limits = Limits { per_miss: 64 << 10, in_flight: 1 << 20, unused: 8 << 20 };
 /// A request takes about as much work as this much data.
 const REQUEST_BYTES: u64 = 16 << 10;
-/// Candidate files that one call examines, because a program waits for it.
-const STEPS_MAX: usize = 256;
+/// Candidate files that one call adds or examines, because programs and recalls wait for its thread.
+const STEPS_MAX: usize = 1_024;
 const DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
 
 /// An entry of a cached listing.
@@ -248,11 +248,18 @@ impl Planner {
         }
     }
 
-    fn queue_files(&mut self, object: ObjectRef, at: Option<ObjectRef>, cached: &impl CacheView, now: Instant) {
+    /// Returns the number of new candidates.
+    fn queue_files(
+        &mut self,
+        object: ObjectRef,
+        at: Option<ObjectRef>,
+        cached: &impl CacheView,
+        now: Instant,
+    ) -> usize {
         let directory = self.directory(object, now);
         let is_queued = if directory.is_in_walk { directory.has_queued_tree } else { directory.has_queued_files };
         if is_queued || !cached.is_listed(object) {
-            return;
+            return 0;
         }
         (directory.has_queued_files, directory.has_queued_tree) = (true, directory.is_in_walk);
         let (descends, above) = (directory.is_in_walk, directory.parent);
@@ -260,7 +267,9 @@ impl Planner {
         entries.retain(|entry| entry.kind == Kind::File || entry.kind == Kind::Directory && descends);
         // The walk continues in the parent, which may have no file of its own to show that.
         entries.extend(above.map(|above| Entry { parent: object, object: above, kind: Kind::Directory }));
+        let count = entries.len();
         self.files.push_front(entries);
+        count
     }
 
     fn next_fetches(&mut self, cached: &impl CacheView, now: Instant) -> Vec<Fetch> {
@@ -275,10 +284,13 @@ impl Planner {
                 fetches.push(self.start_listing(object, cost));
             }
         }
-        for _ in 0..STEPS_MAX {
-            let Some(entry) = self.files.pop() else { break };
+        let mut steps = 0;
+        while steps < STEPS_MAX
+            && let Some(entry) = self.files.pop()
+        {
+            steps += 1;
             if entry.kind == Kind::Directory {
-                self.queue_files(entry.object, Some(entry.parent), cached, now);
+                steps += self.queue_files(entry.object, Some(entry.parent), cached, now);
             } else if let Some(size @ 1..=FILE_BYTES_MAX) = cached.leased_size(entry.object)
                 && !cached.has_data(entry.object)
             {

@@ -169,6 +169,7 @@ fn a_walk_over_more_files_than_the_lease_limit_keeps_memory_bounded() {
     const LIMIT: u64 = 25;
     /// Each file has an attribute of this size, so that a mount that kept them all would grow by 8 MiB.
     const XATTR_BYTES: usize = 16_384;
+    /// This cannot show the server's small entries. Their count does, and so do the unit tests of its table.
     const GROWTH_KIB_MAX: u64 = 6 << 10;
     case(MOUNT, |case| {
         let dir = case.in_memory()?;

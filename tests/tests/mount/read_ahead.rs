@@ -58,6 +58,7 @@ fn only_what_a_program_reads_gets_a_new_access_time() {
             ensure!(unread == "d d/5 d/6 d/7 d/8\n", "unread are {unread}");
             Ok(())
         })?;
+        ensure!(counted.count(&reader, "cat d/6")?.1.read_bytes < 4, "the fetched data was not kept");
         run_in(writer.path(), "echo new >d/8")?;
         ensure!(run_in(reader.path(), "cat d/7 d/8")? == "old\nnew\n", "fetched data has outlived a change");
         Ok(())
