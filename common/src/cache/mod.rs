@@ -82,12 +82,11 @@ struct Term {
 }
 
 /// A file that was opened without a request.
-#[derive(Clone, Copy)]
 struct LocalOpen {
     home: SetId,
     descriptors: usize,
-    /// Its only name, if that is known. The server learns of the open before anyone changes the file's names.
-    name: Option<Subject>,
+    /// The server learns of the open before anyone changes them.
+    names: Vec<Subject>,
 }
 
 /// The cache of one mount. See the module.
@@ -226,15 +225,17 @@ impl Cache {
 
     /// Opens a file for reading without a request, if its attributes are current. The caller tells the session before the
     /// cache handles another event.
+    ///
+    /// All its names must be known. Otherwise every removal would have to open it first, even if its set is down.
     pub fn open_locally(&mut self, file: ObjectRef, now: Instant) -> bool {
         let is_openable = |attr: &Attr| attr.kind == Kind::File && attr.nlink > 0 && attr.home == file.home;
+        let Some(names) = self.objects.get(file.gfid).and_then(Object::all_names) else { return false };
         let may_open = self.local_opens.len() < LOCAL_OPENS_MAX
             && self.is_running(file.home, now)
             && self.settled(file.gfid, now).and_then(|(object, _)| object.leased_attr()).is_some_and(is_openable);
         if may_open {
             let descriptors = self.local_opens.get(&file.gfid).map_or(1, |open| open.descriptors + 1);
-            let name = self.objects.get(file.gfid).and_then(Object::only_name);
-            self.local_opens.insert(file.gfid, LocalOpen { home: file.home, descriptors, name });
+            self.local_opens.insert(file.gfid, LocalOpen { home: file.home, descriptors, names });
         }
         may_open
     }
@@ -255,7 +256,7 @@ impl Cache {
                 let names = replies::changed_names(fop).into_iter();
                 let names: Vec<_> = names.map(|(parent, name)| Subject::name(parent, name)).collect();
                 let opens = self.local_opens.iter();
-                opens.filter(|(_, open)| open.name.is_none_or(|name| names.contains(&name))).map(file).collect()
+                opens.filter(|(_, open)| open.names.iter().any(|name| names.contains(name))).map(file).collect()
             }
             Fop::Link { object, .. } | Fop::Lock { object, kind: Some(_), .. } => {
                 Vec::from_iter(self.local_opens.get_key_value(&object.gfid).map(file))

@@ -86,11 +86,10 @@ impl Object {
         }
     }
 
-    pub fn only_name(&self) -> Option<Subject> {
-        match (self.links, &self.names[..]) {
-            (Some((_, 1)), [(parent, name)]) => Some(Subject::name(*parent, name)),
-            _ => None,
-        }
+    /// All its names, if they are known.
+    pub fn all_names(&self) -> Option<Vec<Subject>> {
+        let names = self.names.iter().map(|(parent, name)| Subject::name(*parent, name));
+        self.unnamed_subjects().is_empty().then(|| names.collect())
     }
 
     pub fn leased_attr(&self) -> Option<&Attr> {

@@ -211,9 +211,9 @@ fn a_removal_affects_every_file_that_may_have_its_name() {
     mount.call(&lookup("b"), with(Attr { nlink: 2, ..file(2) }), &[lease(2)]);
     mount.call(&lookup("c"), with(file(3)), &[lease(3)]);
     let open = |mount: &mut Mount| [1, 2, 3].map(|number| mount.cache.open_locally(object(number), mount.now));
-    assert_eq!(open(&mut mount), [true; 3]);
+    assert_eq!(open(&mut mount), [true, false, true]);
     let removing = mount.begin(&unlink("c"));
-    assert_eq!(mount.cache.opens_needed(&unlink("c")), [object(2), object(3)]);
+    assert_eq!(mount.cache.opens_needed(&unlink("c")), [object(3)]);
     assert_eq!(open(&mut mount), [true, false, false]);
     mount.cache.finish(removing, &FopReply::done(0), &[]);
     assert_eq!(mount.exist(["a", "b"]), [Some(true), None]);
