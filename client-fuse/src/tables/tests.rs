@@ -11,7 +11,7 @@ const TTL: Duration = Duration::from_secs(1);
 
 pub fn attr(n: u8, kind: Kind) -> Attr {
     let mtime = Timestamp { sec: 100, nsec: 0 };
-    Attr { perm: 0o644, mtime, ctime: mtime, ..Attr::empty(Gfid([n; 16]), SetId(0), kind) }
+    Attr { perm: 0o644, mtime, ctime: mtime, btime: mtime, ..Attr::empty(Gfid([n; 16]), SetId(0), kind) }
 }
 
 fn tables() -> Tables {

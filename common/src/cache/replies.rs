@@ -319,13 +319,11 @@ impl Cache {
 
     fn store_created(&mut self, arrival: &Arrival<'_>, attr: &Attr) {
         let Ticket { session, clock, sent, .. } = *arrival.ticket;
-        if !self.is_certain(arrival, Subject::Object(attr.gfid)) {
+        // Another mount can add a name before the reply is made, for example if the request is sent again.
+        if attr.ctime != attr.btime || !self.is_certain(arrival, Subject::Object(attr.gfid)) {
             return;
         }
-        // Another mount can add a name before the reply is made, for example if the request is sent again.
-        if attr.ctime == attr.btime {
-            self.update_share(arrival, (attr.gfid, None), |share| share.add_page(0, (&[], true), (clock, clock)));
-        }
+        self.update_share(arrival, (attr.gfid, None), |share| share.add_page(0, (&[], true), (clock, clock)));
         if !self.timeout.is_zero() {
             let created = Created { names: Names::default(), change: attr.change, session, as_of: sent };
             self.directories.upsert(attr.gfid, |directory| directory.created = Some(created));

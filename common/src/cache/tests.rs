@@ -292,3 +292,14 @@ fn memory_is_bounded_and_given_back() {
     }
     assert!((directories::BYTES_MAX / 2..=directories::BYTES_MAX).contains(&mount.cache.bytes()));
 }
+
+#[test]
+fn a_new_directory_counts_as_empty_unless_it_has_changed_before_the_reply() {
+    for sec in [0, 1] {
+        let (mut mount, mut directory) = (Mount::new(TERM), Attr { kind: Kind::Directory, ..file(2) });
+        directory.ctime.sec = sec;
+        let mkdir = Fop::Make { parent: ROOT, name: name("d"), making: Making::Directory, perm: 0, umask: 0 };
+        mount.call(&mkdir, with(directory), &[]);
+        assert_eq!(mount.reply(&Fop::Lookup { parent: object(2), name: name("x") }).is_some(), sec == 0);
+    }
+}

@@ -154,7 +154,7 @@ const OWNER: u64 = 77;
 fn attr(n: u8, kind: Kind, size: u64) -> Attr {
     let mtime = Timestamp { sec: 100, nsec: 0 };
     let nlink = if kind == Kind::Directory { 2 } else { 1 };
-    Attr { perm: 0o644, nlink, size, mtime, ctime: mtime, ..Attr::empty(Gfid([n; 16]), SetId(0), kind) }
+    Attr { perm: 0o644, nlink, size, mtime, ctime: mtime, btime: mtime, ..Attr::empty(Gfid([n; 16]), SetId(0), kind) }
 }
 
 fn root_attr(change: u64) -> Attr {
