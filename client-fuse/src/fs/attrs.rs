@@ -259,10 +259,6 @@ impl Fs {
                 Some((value, flags)) => Fop::SetXattr { object, name, value, flags },
                 None => Fop::RemoveXattr { object, name },
             };
-            // The cache can tell that there is nothing to remove.
-            if let Some((reply, _)) = caching::peek(fs, None, &fop) {
-                return done(reply.result.map(|_| ()));
-            }
             lock(&fs.tables).changed(ino);
             fs.submit(caller, fop, move |fs, reply, asked| {
                 fs.learn(reply.attr.as_ref(), asked);

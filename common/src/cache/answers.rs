@@ -41,9 +41,7 @@ fn reply_from(object: &Object, fop: &Fop) -> Option<FopReply> {
         Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { truncate: false, writes: false, .. } => {
             object.leased_attr().map(with_attr)
         }
-        Fop::GetXattr { name, .. } | Fop::RemoveXattr { name, .. }
-            if object.leased_attr().is_some_and(|attr| lacks_xattr(attr, name)) =>
-        {
+        Fop::GetXattr { name, .. } if object.leased_attr().is_some_and(|attr| lacks_xattr(attr, name)) => {
             Some(with_result(Err(Errno::ENODATA)))
         }
         Fop::Read { offset, size, .. } => {

@@ -303,3 +303,9 @@ fn a_new_directory_counts_as_empty_unless_it_has_changed_before_the_reply() {
         assert_eq!(mount.reply(&Fop::Lookup { parent: object(2), name: name("x") }).is_some(), sec == 0);
     }
 }
+
+#[test]
+fn the_removal_of_an_absent_acl_is_left_to_the_server() {
+    let remove = Fop::RemoveXattr { object: object(1), name: "system.posix_acl_default".into() };
+    assert_eq!(Mount::strict().reply(&remove), None);
+}
