@@ -41,6 +41,10 @@ pub trait Backend: Send + Sync {
     fn sets_in_use(&self) -> Vec<SetId> {
         (0..self.set_count() as u16).map(SetId).collect()
     }
+    /// The sets that have been removed.
+    fn retired_sets(&self) -> Vec<SetId> {
+        Vec::new()
+    }
     /// What a directory listing has to ask now.
     fn sources(&self) -> Sources {
         Sources::fixed(self.set_count())
@@ -120,6 +124,11 @@ impl Backend for Volume {
 
     fn sets_in_use(&self) -> Vec<SetId> {
         self.map().sets_in_use().collect()
+    }
+
+    fn retired_sets(&self) -> Vec<SetId> {
+        let map = self.map();
+        map.sets.iter().map(|set| set.id).filter(|set| map.is_retired(*set)).collect()
     }
 
     fn sources(&self) -> Sources {

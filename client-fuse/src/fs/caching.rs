@@ -51,10 +51,12 @@ pub(super) fn digesting(
 
 /// The cache's reply, or else the sets whose terms have to be renewed for it.
 fn look(fs: &Fs, set: Option<SetId>, fop: &Fop) -> Result<Found, Vec<SetId>> {
-    let volume = matches!(fop, Fop::Lookup { .. }).then(|| (fs.backend.session(), fs.backend.set_count()));
+    let volume = matches!(fop, Fop::Lookup { .. } | Fop::ReadDir { .. })
+        .then(|| (fs.backend.session(), fs.backend.set_count(), fs.backend.retired_sets()));
     let mut tables = lock(&fs.tables);
-    if let Some((session, set_count)) = volume {
+    if let Some((session, set_count, retired)) = volume {
         tables.cache().follow(session, set_count);
+        tables.cache().set_retired(retired);
     }
     match tables.cache().answer(set, fop, Instant::now()) {
         Cached::Hit(Hit { reply, as_of, is_current, lease, renew }) if is_current || tables.accepts_recent(fop) => {

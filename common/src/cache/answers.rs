@@ -123,12 +123,17 @@ impl Cache {
             return Some(vec![*set]);
         }
         let denies = |set| self.share(parent, set, now)?.is_unlisted(name).then_some(set);
-        (0..self.set_count as u16).map(SetId).map(denies).collect::<Option<Vec<_>>>().filter(|sets| !sets.is_empty())
+        let in_use = (0..self.set_count as u16).map(SetId).filter(|set| !self.retired.contains(set));
+        in_use.map(denies).collect::<Option<Vec<_>>>().filter(|sets| !sets.is_empty())
     }
 
     /// A page with attributes needs them for every entry, since one request for the page replaces many lookups.
     fn page(&self, (directory, set): (Gfid, SetId), page: (u64, u32, bool), now: Instant) -> Option<Covered> {
         let (after, limit, plus) = page;
+        if self.retired.contains(&set) {
+            let reply = with_result(Ok(Answer::Entries { entries: Vec::new(), end: true }));
+            return Some(Covered { reply, sets: Vec::new(), lease: None });
+        }
         if self.changes.is_in_flight(Subject::Object(directory)) {
             return None;
         }

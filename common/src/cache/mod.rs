@@ -95,6 +95,7 @@ pub struct Cache {
     timeout: Duration,
     session: u64,
     set_count: usize,
+    retired: Vec<SetId>,
     terms: BTreeMap<SetId, Term>,
     objects: Objects,
     directories: Bounded<Directory>,
@@ -110,6 +111,7 @@ impl Cache {
             timeout,
             session: 0,
             set_count: 0,
+            retired: Vec::new(),
             terms: BTreeMap::new(),
             objects: Objects::default(),
             directories: Bounded::default(),
@@ -121,6 +123,11 @@ impl Cache {
     /// Takes the number of the mount's newest session, and the number of sets that a listing asks. Call it before `answer`.
     pub fn follow(&mut self, session: u64, set_count: usize) {
         (self.session, self.set_count) = (session, set_count);
+    }
+
+    /// Takes the sets that have been removed from the volume. They grant no leases, and stay empty.
+    pub fn set_retired(&mut self, sets: Vec<SetId>) {
+        self.retired = sets;
     }
 
     /// How long the kernel may keep an answer that was true at `as_of`. For a server's reply that is the time of the request.

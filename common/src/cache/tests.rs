@@ -309,3 +309,13 @@ fn the_removal_of_an_absent_acl_is_left_to_the_server() {
     let remove = Fop::RemoveXattr { object: object(1), name: "system.posix_acl_default".into() };
     assert_eq!(Mount::strict().reply(&remove), None);
 }
+
+#[test]
+fn a_removed_set_is_empty_without_a_lease() {
+    let mut mount = Mount::strict();
+    mount.cache.follow(1, 2);
+    mount.cache.set_retired(vec![SetId(1)]);
+    assert_eq!(mount.exist(["b"]), [Some(false)]);
+    let listed = mount.cache.peek(Some(SetId(1)), &list(0), mount.now);
+    assert!(matches!(listed, Cached::Hit(hit) if hit.reply == page(None, true)));
+}
