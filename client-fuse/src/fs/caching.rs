@@ -5,8 +5,9 @@ use brickfs_client::volume::{Caller, Done};
 use brickfs_common::cache::{Cached, Hit};
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
+use rustix::time::{ClockId, clock_gettime};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A reply from the cache, stamped like one from a server.
 pub(super) type Found = Option<(FopReply, Asked)>;
@@ -49,6 +50,14 @@ pub(super) fn digesting(
     })
 }
 
+/// For how long the machine has been suspended since it booted. A delay between the two readings only lowers the result.
+fn time_suspended() -> Duration {
+    let [total, awake] = [ClockId::Boottime, ClockId::Monotonic]
+        .map(clock_gettime)
+        .map(|time| Duration::new(time.tv_sec as u64, time.tv_nsec as u32));
+    total.saturating_sub(awake)
+}
+
 /// The cache's reply, or else the sets whose terms have to be renewed for it.
 fn look(fs: &Fs, set: Option<SetId>, fop: &Fop) -> Result<Found, Vec<SetId>> {
     let volume = matches!(fop, Fop::Lookup { .. } | Fop::ReadDir { .. })
@@ -58,7 +67,9 @@ fn look(fs: &Fs, set: Option<SetId>, fop: &Fop) -> Result<Found, Vec<SetId>> {
         tables.cache().follow(session, set_count);
         tables.cache().set_retired(retired);
     }
-    match tables.cache().answer(set, fop, Instant::now()) {
+    let now = Instant::now();
+    tables.cache().note_sleep(time_suspended(), now);
+    match tables.cache().answer(set, fop, now) {
         Cached::Hit(Hit { reply, as_of, is_current, lease, renew }) if is_current || tables.accepts_recent(fop) => {
             let asked = tables.asked(as_of).under(lease);
             drop(tables);

@@ -32,7 +32,7 @@ pub use replies::{FILE_BYTES_MAX, Ticket};
 use crate::attr::{Attr, Kind};
 use crate::fop::{Fop, FopReply, ObjectRef};
 use crate::ids::{Gfid, SetId};
-use crate::leases::{Cause, LeaseEvent, LeaseKey};
+use crate::leases::{Cause, LeaseEvent, LeaseKey, TERM};
 use bounded::Bounded;
 use directories::Directory;
 use objects::{Held, Object, Objects, Seen};
@@ -42,6 +42,8 @@ use std::time::{Duration, Instant};
 
 /// Entries are fetched again after this time, because nothing recalls a lease when a file is changed directly on a brick.
 const AGE_MAX: Duration = Duration::from_secs(3600);
+/// A shorter suspend fits into the margin that the servers add to a term.
+const SLEEP_MIN: Duration = Duration::from_millis(10);
 /// Most files that are open under a lease alone. Each removal checks them all.
 const LOCAL_OPENS_MAX: usize = 256;
 
@@ -97,6 +99,10 @@ pub struct Cache {
     set_count: usize,
     retired: Vec<SetId>,
     terms: BTreeMap<SetId, Term>,
+    /// For how long the machine has been suspended since it booted.
+    slept: Option<Duration>,
+    /// A term that ends by this time may have begun before a suspend.
+    distrusted_until: Option<Instant>,
     objects: Objects,
     directories: Bounded<Directory>,
     changes: OwnChanges,
@@ -113,6 +119,8 @@ impl Cache {
             set_count: 0,
             retired: Vec::new(),
             terms: BTreeMap::new(),
+            slept: None,
+            distrusted_until: None,
             objects: Objects::default(),
             directories: Bounded::default(),
             changes: OwnChanges::new(),
@@ -139,7 +147,7 @@ impl Cache {
     pub fn handle(&mut self, event: &LeaseEvent) {
         match event {
             LeaseEvent::Term(set, until) => {
-                if self.terms.get(set).is_none_or(|term| term.until < *until) {
+                if self.terms.get(set).map(|term| term.until).max(self.distrusted_until) < Some(*until) {
                     self.terms.insert(*set, Term { until: *until, is_renewing: false });
                 }
             }
@@ -173,6 +181,14 @@ impl Cache {
     /// A set has not renewed its term. Requests go straight to it until it grants another one.
     pub fn end_term(&mut self, set: SetId) {
         self.terms.remove(&set);
+    }
+
+    /// Takes the total time for which the machine has been suspended. `Instant` does not count it, so a suspend ends all terms.
+    pub fn note_sleep(&mut self, slept: Duration, now: Instant) {
+        if slept > *self.slept.get_or_insert(slept) + SLEEP_MIN {
+            (self.slept, self.distrusted_until) = (Some(slept), Some(now + TERM));
+            self.terms.clear();
+        }
     }
 
     /// Whether any set has granted a term.

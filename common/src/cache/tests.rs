@@ -5,7 +5,7 @@ use crate::attr::SetAttr;
 use crate::errno::Errno;
 use crate::fop::{Answer, DirEntry, Making, RenameFlags};
 use crate::layout::slots::readdir_cookie;
-use crate::leases::{Lease, TERM};
+use crate::leases::Lease;
 use crate::name::Name;
 use bytes::Bytes;
 
@@ -318,4 +318,17 @@ fn a_removed_set_is_empty_without_a_lease() {
     assert_eq!(mount.exist(["b"]), [Some(false)]);
     let listed = mount.cache.peek(Some(SetId(1)), &list(0), mount.now);
     assert!(matches!(listed, Cached::Hit(hit) if hit.reply == page(None, true)));
+}
+
+#[test]
+fn a_suspend_ends_the_terms_of_all_earlier_requests() {
+    let mut mount = Mount::strict();
+    mount.cache.note_sleep(TERM, mount.now);
+    assert_eq!(mount.exist(["a"]), [Some(true)]);
+    mount.cache.note_sleep(TERM * 60, mount.now);
+    mount.renew();
+    assert_eq!(mount.exist(["a"]), [None]);
+    mount.now += TERM / 10;
+    mount.renew();
+    assert_eq!(mount.exist(["a"]), [Some(true)]);
 }
