@@ -106,7 +106,7 @@ fn a_locally_opened_file_outlives_its_name_until_it_is_closed() {
         play(volume(1, 3), |stage| {
             let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
             stage.run(write(file, 0, b"data"));
-            lease(stage, &mount, stat(file));
+            lease(stage, &mount, lookup((ROOT, "file")));
             assert!(mount.open_locally(file));
             mount.client.pause(Duration::from_secs(pause_s));
             if fails_over {
