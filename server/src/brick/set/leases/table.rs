@@ -105,14 +105,16 @@ pub struct Table {
     contended: BTreeMap<Lease, Instant>,
     /// Files that were not deleted because a holder may have them open.
     spared: BTreeSet<(Gfid, SetId)>,
+    /// Those that have lost a holder since.
+    freed: Vec<ObjectRef>,
     counts: LeaseCounts,
     outbox: Vec<(ClientId, Recall)>,
 }
 
 impl Table {
     pub fn new(limits: Limits) -> Table {
-        let (mounts, entries, awaited, recent, contended, spared, counts, outbox) = Default::default();
-        Table { limits, mounts, entries, awaited, recent, contended, spared, counts, outbox }
+        let (mounts, entries, awaited, recent, contended, spared, freed, counts, outbox) = Default::default();
+        Table { limits, mounts, entries, awaited, recent, contended, spared, freed, counts, outbox }
     }
 
     /// These clients may have a term from an earlier process. All replies wait until they reconnect or it has ended.
@@ -133,8 +135,15 @@ impl Table {
         for (set, holder) in self.mounts.remove(&client).map(|mount| mount.sets).unwrap_or_default() {
             self.counts.held -= holder.held.len() as u64;
             for key in holder.held.into_values().chain(holder.unacknowledged.into_iter().flat_map(|(.., keys)| keys)) {
-                self.entries.remove(&(key, set, client));
+                self.remove((key, set, client));
             }
+        }
+    }
+
+    fn remove(&mut self, entry @ (key, home, _): (LeaseKey, SetId, ClientId)) {
+        self.entries.remove(&entry);
+        if self.spared.remove(&(key.gfid(), home)) {
+            self.freed.push(ObjectRef { gfid: key.gfid(), home });
         }
     }
 
@@ -298,11 +307,11 @@ impl Table {
     pub fn acknowledge(&mut self, (client, set, number): RecallId) {
         let Some(holder) = self.mounts.get_mut(&client).and_then(|mount| mount.sets.get_mut(&set)) else { return };
         let count = holder.unacknowledged.partition_point(|(sent, ..)| *sent <= number);
-        for (number, _, keys) in holder.unacknowledged.drain(..count) {
+        for (number, _, keys) in Vec::from_iter(holder.unacknowledged.drain(..count)) {
             self.awaited.remove(&(client, set, number));
             for place in keys.into_iter().map(|key| (key, set, client)) {
                 if matches!(self.entries.get(&place), Some(Entry::Recalled(last, _)) if *last == number) {
-                    self.entries.remove(&place);
+                    self.remove(place);
                 }
             }
         }
@@ -353,11 +362,9 @@ impl Table {
         holder.is_some()
     }
 
-    /// The spared files whose last lease has ended.
+    /// The spared files that have lost a holder. The attempt to delete one spares it again if it has another.
     pub fn take_spared(&mut self) -> Vec<ObjectRef> {
-        let is_free = |(gfid, _): &(Gfid, SetId)| self.holders(LeaseKey::Object(*gfid)).next().is_none();
-        let free = Vec::from_iter(self.spared.iter().copied().filter(is_free));
-        free.into_iter().filter(|file| self.spared.remove(file)).map(|(gfid, home)| ObjectRef { gfid, home }).collect()
+        std::mem::take(&mut self.freed)
     }
 
     /// The mounts and sets that have leases or unacknowledged recalls between them.
