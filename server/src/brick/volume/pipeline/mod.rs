@@ -101,7 +101,7 @@ fn attempt(request: &Request, mut turn: Option<Ticket>) -> Result<Progress, Tick
 }
 
 /// Takes a request to its end, through any number of waits.
-async fn resume(request: Request, mut attempted: Result<Progress, Ticket>) -> Ran {
+async fn resume(mut request: Request, mut attempted: Result<Progress, Ticket>) -> Ran {
     let since = Instant::now();
     loop {
         let ticket = match attempted {
@@ -117,6 +117,8 @@ async fn resume(request: Request, mut attempted: Result<Progress, Ticket>) -> Ra
             turn = ticket.turn() => turn,
             never = route::keep_completing(&request.volume, &request.fop) => never,
         };
+        // Its mount may have given it up meanwhile.
+        recalls::note_author(&mut request);
         attempted = attempt(&request, Some(turn.ok_or(Retry::Unavailable)?));
     }
 }

@@ -10,9 +10,8 @@ use tokio::time::Instant;
 /// Makes a change known as its mount's own on all sets, so that it does not wait for that mount's acknowledgement.
 pub fn note_author(request: &mut Request) {
     let (client, number) = (request.client, request.number());
-    if request.fop.is_mutation() && request.volume.leases().with(|table| table.will_apply(client, number)) {
-        request.volume.author = Some(client);
-    }
+    let is_own = request.fop.is_mutation() && request.volume.leases().with(|table| table.will_apply(client, number));
+    request.volume.author = is_own.then_some(client);
 }
 
 /// Holds a reply for the recalls that concern the objects of the request or of the reply.
