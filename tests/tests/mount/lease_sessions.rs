@@ -6,9 +6,9 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::site::{Site, VOLUME};
-use std::fs::{self, File};
+use std::fs::{self, File, FileTimes};
 use std::io::read_to_string;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -69,5 +69,27 @@ fn a_squashed_client_gets_no_leases_and_an_unmount_returns_all() {
             ensure!(held_by(&site, pid)? == 0);
             Ok(())
         })
+    });
+}
+
+#[test]
+fn a_read_and_a_listing_move_the_access_time_in_the_caches_of_all_mounts() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 1, 1)?;
+        let machine = site.add(1, "free", &[])?;
+        let mounts = [site.mount(&machine, None, "writer")?, site.mount(&machine, None, "reader")?];
+        let paths = mounts.each_ref().map(|mount| ["dir", "file"].map(|name| mount.path().join(name)));
+        fs::create_dir(&paths[0][0])?;
+        fs::write(&paths[0][1], "text")?;
+        paths[0].iter().try_for_each(|path| File::open(path)?.set_times(FileTimes::new().set_accessed(UNIX_EPOCH)))?;
+        let all_are_old = |is_old| {
+            for path in paths.as_flattened() {
+                ensure!((fs::metadata(path)?.accessed()? == UNIX_EPOCH) == is_old, "{path:?}");
+            }
+            Ok(())
+        };
+        all_are_old(true)?;
+        ensure!(fs::read_dir(&paths[1][0])?.count() == 0 && fs::read(&paths[1][1])? == b"text");
+        eventually_ok("both mounts show the accesses", WITHIN, || all_are_old(false))
     });
 }

@@ -9,9 +9,9 @@ pub use table::{Application, Table};
 
 use crate::brick::set::{Retry, Stop};
 use brickfs_common::activity::LeaseCounts;
-use brickfs_common::ids::{ClientId, Gfid};
+use brickfs_common::ids::ClientId;
 use brickfs_common::leases::Recall;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use table::{Limits, RecallId};
 use tokio::sync::{mpsc, oneshot};
@@ -34,8 +34,6 @@ struct Driver {
     table: Table,
     sessions: BTreeMap<ClientId, mpsc::UnboundedSender<Recall>>,
     waiters: BTreeMap<RecallId, Vec<oneshot::Sender<()>>>,
-    /// Files whose access time a read has just moved.
-    accessed: BTreeSet<Gfid>,
     /// Whether ticks come. Without them, a wait would never end.
     is_ticking: bool,
 }
@@ -61,14 +59,8 @@ impl Wait {
 
 impl Default for Leases {
     fn default() -> Leases {
-        let (sessions, waiters, accessed) = Default::default();
-        Leases(Arc::new(Mutex::new(Driver {
-            table: Table::new(*LIMITS),
-            sessions,
-            waiters,
-            accessed,
-            is_ticking: false,
-        })))
+        let (sessions, waiters) = Default::default();
+        Leases(Arc::new(Mutex::new(Driver { table: Table::new(*LIMITS), sessions, waiters, is_ticking: false })))
     }
 }
 
@@ -130,16 +122,6 @@ impl Leases {
         let mut driver = self.lock();
         (driver.is_ticking, driver.waiters) = (false, BTreeMap::new());
         driver.sessions.clear();
-    }
-
-    /// A read has moved a file's access time, possibly on a disk's thread. Its reply calls `take_access`.
-    pub fn note_access(&self, file: Gfid) {
-        self.lock().accessed.insert(file);
-    }
-
-    /// Whether `note_access` was called since the last time.
-    pub fn take_access(&self, file: Gfid) -> bool {
-        self.lock().accessed.remove(&file)
     }
 
     /// The counts of the shard.

@@ -73,6 +73,8 @@ enum Entry {
 struct Mount {
     session: u64,
     last_abandoned: u64,
+    /// The unanswered reads for `take_access`.
+    accesses: BTreeSet<u64>,
     counts: LeaseCounts,
     sets: BTreeMap<SetId, Holder>,
 }
@@ -278,7 +280,7 @@ impl Table {
         }
     }
 
-    /// A read has moved a file's access time. Recalls the other mounts' leases, and makes nobody wait.
+    /// A client has moved an object's access time. Recalls the other mounts' leases, and makes nobody wait.
     pub fn access(&mut self, file: ObjectRef, reader: ClientId, now: Instant) {
         let key = LeaseKey::Object(file.gfid);
         self.recent.note((file.home, key), Some(reader));
@@ -287,6 +289,21 @@ impl Table {
                 self.recall(client, set, Some(vec![key]), Cause::Limit, now);
             }
         }
+    }
+
+    /// The same for a read, whose reply has no attributes unless `take_access` asks for them.
+    pub fn access_by_read(&mut self, file: ObjectRef, (reader, request): (ClientId, u64), now: Instant) {
+        self.access(file, reader, now);
+        let is_held =
+            matches!(self.entries.get(&(LeaseKey::Object(file.gfid), file.home, reader)), Some(Entry::Held(_)));
+        if let Some(mount) = self.mounts.get_mut(&reader).filter(|_| is_held) {
+            mount.accesses.insert(request);
+        }
+    }
+
+    /// Whether a read has moved the access time of a file on which its mount has a lease.
+    pub fn take_access(&mut self, reader: ClientId, request: u64) -> bool {
+        self.mounts.get_mut(&reader).is_some_and(|mount| mount.accesses.remove(&request))
     }
 
     /// The requests that are running get no lease on this key.
@@ -371,11 +388,6 @@ impl Table {
     pub fn in_use(&self) -> impl Iterator<Item = (ClientId, SetId)> {
         let used = self.all_holders().filter(|(.., it)| !it.held.is_empty() || !it.unacknowledged.is_empty());
         used.map(|(client, set, _)| (client, set))
-    }
-
-    /// Whether a mount has a lease on an object.
-    pub fn is_held(&self, object: ObjectRef, client: ClientId) -> bool {
-        matches!(self.entries.get(&(LeaseKey::Object(object.gfid), object.home, client)), Some(Entry::Held(_)))
     }
 
     /// Whether any session uses leases.

@@ -127,7 +127,7 @@ pub fn read(
     let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
     let atime = if ask.is_prefetch { Atime::Noatime } else { state.options.atime };
     let (request, size) = (ask.asker.request, size as usize);
-    let leases = state.clients.leases.clone();
+    let (leases, reader) = (state.clients.leases.clone(), ask.asker.client);
     let read = move |file: &dyn DataFile, data| {
         let may_have_moved = match &descriptor {
             Some(passed) => {
@@ -137,7 +137,7 @@ pub fn read(
             None => file.note_read(atime, ctime),
         };
         if may_have_moved {
-            leases.note_access(object.gfid);
+            leases.with(|table| table.access_by_read(object, (reader, request), tokio::time::Instant::now()));
         }
         FopReply { result: Ok(Answer::Data(data)), descriptor, ..done(request) }
     };

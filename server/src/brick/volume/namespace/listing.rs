@@ -8,7 +8,7 @@ use crate::brick::set::leases::recalls;
 use crate::brick::store::NameReader;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{Ask, State, Volume, done};
-use brickfs_common::attr::Kind;
+use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -187,8 +187,19 @@ pub async fn read_dir(
     if end {
         volume.lock().snapshots.remove(&(set, directory.gfid));
     }
-    let attr = attr.filter(|_| page.1);
+    let accessed = attr.as_ref().filter(|_| after == 0).and_then(|before| note_access(volume, ask, directory, before));
+    let attr = accessed.or(attr.filter(|_| page.1));
     Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
+}
+
+/// If a listing has moved the directory's access time, recalls the other mounts' leases and returns the new attributes.
+fn note_access(volume: &Volume, ask: Ask, directory: ObjectRef, before: &Attr) -> Option<Attr> {
+    if ask.is_prefetch || ask.set != directory.home {
+        return None;
+    }
+    let after = volume.lock().attr_at_home(directory).ok().filter(|after| after.atime != before.atime)?;
+    volume.leases().with(|table| table.access(directory, ask.asker.client, Instant::now()));
+    Some(after)
 }
 
 /// The names of a directory in the order of their cookies. A large one is read and sorted on another thread.

@@ -4,8 +4,7 @@
 use crate::brick::set::Stop;
 use crate::brick::set::leases::Wait;
 use crate::brick::volume::request::{Outcome, Request};
-use brickfs_common::fop::{Fop, FopReply, ObjectRef};
-use tokio::time::Instant;
+use brickfs_common::fop::{Fop, FopReply};
 
 /// Makes a change known as its mount's own on all sets, so that it does not wait for that mount's acknowledgement.
 pub fn note_author(request: &mut Request) {
@@ -42,9 +41,11 @@ async fn send_after(wait: Option<Wait>, reply: FopReply) -> FopReply {
 fn wait_of(request: &Request, reply: &mut FopReply) -> Option<Wait> {
     let leases = request.volume.leases();
     if let Fop::Read { object, .. } = request.fop
-        && leases.take_access(object.gfid)
+        && leases.with(|table| table.take_access(request.client, request.number()))
+        && reply.result.is_ok()
     {
-        report_access(request, object, reply);
+        // The reader keeps its lease, so it needs the new access time.
+        reply.attr = request.volume.lock().attr_at_home(object).ok().or(reply.attr.take());
     }
     if matches!(Stop::of_reply(reply), Some(Stop::Retry(_) | Stop::Redirect(_))) {
         return None;
@@ -52,15 +53,4 @@ fn wait_of(request: &Request, reply: &mut FopReply) -> Option<Wait> {
     let named = request.fop.objects().into_iter().flatten().map(|object| object.gfid);
     let wait = leases.wait(|table| table.awaited_about(|| named.chain(reply.gfids_mut().map(|gfid| *gfid)).collect()));
     (!wait.is_over()).then_some(wait)
-}
-
-/// An access time changes without an effect. The reader gets the new attributes, and the other holders a recall.
-fn report_access(request: &Request, file: ObjectRef, reply: &mut FopReply) {
-    let is_cached = request.volume.leases().with(|table| {
-        table.access(file, request.client, Instant::now());
-        table.is_held(file, request.client)
-    });
-    if is_cached && reply.result.is_ok() {
-        reply.attr = request.volume.lock().attr_at_home(file).ok().or(reply.attr.take());
-    }
 }
