@@ -92,8 +92,9 @@ fn the_metrics_and_the_page_show_damage_repairs_and_the_last_scrub() {
 fn metrics_and_volume_clients_count_leases_and_recalls() {
     case(MOUNT, |case| {
         let watched = Watched::start(case)?;
-        let (reader, writer) = (watched.volume.mount(3, "reader")?, watched.volume.mount(3, "writer")?);
+        let writer = watched.volume.mount(3, "writer")?;
         fs::write(writer.path().join("file"), "old")?;
+        let reader = watched.volume.mount(3, "reader")?;
         fs::metadata(reader.path().join("file"))?;
         fs::write(writer.path().join("file"), "new")?;
 

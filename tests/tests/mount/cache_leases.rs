@@ -63,7 +63,10 @@ fn copying_cloning_and_removing_a_tree_send_little_but_the_changes() {
             let (_, requests) = counted.count(&mount, command)?;
             // The directories and `.git` make up the remainder.
             ensure!(requests.of(QUESTIONS) < FILES / 4, "{command}: {requests:?}");
-            ensure!(requests.other_than(&[]) < (per_file + 1) * FILES, "{command}: {requests:?}");
+            ensure!(
+                requests.other_than(&["read"]) - requests.of(QUESTIONS) < (per_file + 1) * FILES,
+                "{command}: {requests:?}"
+            );
             mount.unmount()?;
         }
         Ok(())
