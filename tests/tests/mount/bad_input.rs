@@ -35,6 +35,10 @@ impl Place {
         while let Some(directory) = waiting.pop() {
             for entry in fs::read_dir(&directory).at(&directory)? {
                 let entry = entry.at(&directory)?;
+                // The bricks of the started volume write their checksums in the background.
+                if entry.path().ends_with(".brickfs/ledger") {
+                    continue;
+                }
                 if entry.file_type().at(&directory)?.is_dir() {
                     waiting.push(entry.path());
                 }
