@@ -47,6 +47,8 @@ pub struct Backlog {
     /// The present walk, if any, may miss a file.
     needs_walk: bool,
     retry_at: Option<Instant>,
+    /// The walks in a row that have missed a file.
+    failed_walks: u32,
 }
 
 impl Backlog {
@@ -66,6 +68,11 @@ impl Backlog {
     pub fn is_complete(&self) -> bool {
         let is_hashing = |task: &Task| matches!(task, Task::Hash(..) | Task::HashTable(_));
         !self.is_walking && !self.needs_walk && self.tasks.iter().all(is_hashing)
+    }
+
+    /// Whether the walk keeps failing. A single one can fail because a file is replaced meanwhile.
+    pub fn is_stuck(&self) -> bool {
+        self.failed_walks > 1
     }
 
     pub fn revisit(&mut self, gfid: Gfid) {
@@ -140,7 +147,10 @@ fn perform(checksums: &Checksums, task: &Task) -> Result<Vec<Task>, Errno> {
         }
         Task::Visit(gfid) => visit(checksums, gfid).map(|()| Vec::new())?,
         Task::EndWalk => {
-            checksums.with(|Ledger { backlog, .. }| backlog.is_walking = backlog.needs_walk);
+            checksums.with(|Ledger { backlog, .. }| {
+                backlog.is_walking = backlog.needs_walk;
+                backlog.failed_walks = if backlog.needs_walk { backlog.failed_walks + 1 } else { 0 };
+            });
             Vec::new()
         }
         Task::HashTable(table) => files(*table, |row| !row.unknown.is_empty())?.map(|it| Task::Hash(it, 0)).collect(),

@@ -53,7 +53,13 @@ impl Checksums {
     ) -> Result<(), E> {
         let mut slot = self.lock();
         let prepared = slot.before_change(|ledger| prepare(ledger, gfid, file, edit))?.flatten();
+        let old_size = (slot.kept.count(gfid, ALL) > 0).then(|| file.size()).transpose()?;
         let result = perform();
+        if let (Some(size), Ok(())) = (old_size, &result) {
+            let Range { start, end } = edit.changed(size);
+            let end = if end < size { end / PIECE_BYTES } else { end.div_ceil(PIECE_BYTES) };
+            slot.kept.remove(gfid, start.div_ceil(PIECE_BYTES)..end);
+        }
         if let Some(prepared) = prepared {
             // The row is loaded, so a transient error can only delay the saving of marks.
             let finished = slot.run(|ledger| match result {
@@ -68,7 +74,8 @@ impl Checksums {
     /// Runs a change that is costly to describe, unless there is a ledger that needs the description.
     pub(in crate::brick::store) fn if_off<T>(&self, change: impl FnOnce() -> T) -> Option<T> {
         let slot = self.lock();
-        matches!(slot.mode, Mode::Off).then(change)
+        let has_marks = slot.kept.files().next().is_some();
+        (matches!(slot.mode, Mode::Off) && !has_marks).then(change)
     }
 
     /// Runs `create`, which makes a new file with this gfid.
@@ -79,6 +86,7 @@ impl Checksums {
     ) -> Result<T, Errno> {
         let mut slot = self.lock();
         slot.before_change(|ledger| ledger.remove(gfid).and_then(|()| ledger.announce_new(gfid)))?;
+        slot.kept.remove(gfid, ALL);
         create()
     }
 
@@ -105,6 +113,9 @@ impl Checksums {
         if !range.start.is_multiple_of(PIECE_BYTES) {
             return Err(Errno::EINVAL);
         }
+        if !self.kept_marks(gfid, &range).is_empty() {
+            self.turn_on()?;
+        }
         let (mut slot, pieces) = (self.lock(), pieces_of(&range));
         let Some((size, actual)) = slot.run(|ledger| verify::check_size(ledger, gfid, file))?.flatten() else {
             return Ok(0);
@@ -130,6 +141,7 @@ impl Checksums {
         let count = repaired.all().iter().map(|pieces| pieces.end - pieces.start).sum();
         slot.run(|ledger| {
             ledger.repaired_pieces += count;
+            ledger.header.clear_wrong_size(gfid)?;
             ledger.unmark_rewritten(gfid, &repaired)
         })?;
         Ok(count)
@@ -157,9 +169,12 @@ impl Checksums {
         marked.map(drop)
     }
 
-    /// Takes the present size of a file and the content of its marked pieces as right.
+    /// Takes the present size of a file and the content of its marked pieces as right. Fails if one is unreadable.
     pub fn accept(&self, gfid: &Gfid) -> Result<(), Errno> {
         let Some(file) = self.open(gfid)? else { return Ok(()) };
+        for pieces in self.with(|ledger| ledger.header.state.unreadable.within(gfid, ALL)).unwrap_or_default() {
+            pieces.into_iter().try_for_each(|piece| file.read(piece * PIECE_BYTES, PIECE).map(drop))?;
+        }
         let accepted = self.run(|ledger| {
             let Some((size, actual)) = verify::check_size(ledger, gfid, &file)? else { return Ok(()) };
             let mut marked = ledger.marked(gfid, ALL);
@@ -170,6 +185,7 @@ impl Checksums {
                 ledger.announce(gfid, pieces.clone())?;
                 ledger.rows.update(gfid, |row| row.forget(pieces.clone()))?;
             }
+            ledger.header.clear_wrong_size(gfid)?;
             ledger.unmark_rewritten(gfid, &marked)?;
             ledger.size_for_reader(gfid, &file).map(drop)
         });
@@ -247,7 +263,8 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
         }
         row.limit_unknown();
     })?;
-    ledger.unmark_rewritten(gfid, &rewritten)
+    ledger.unmark_rewritten(gfid, &rewritten)?;
+    ledger.header.clear_wrong_size(gfid)
 }
 
 /// After a failed edit, its pieces may have the old content, the new one or a mixture.

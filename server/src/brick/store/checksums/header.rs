@@ -24,6 +24,7 @@ const PLACE: &str = "header";
 /// Each new intent costs a sync. Beyond so many files in one table, or in all, an intent covers a whole table.
 const INTENTS_PER_TABLE: usize = 4;
 const INTENTS_MAX: usize = 1024;
+const WRONG_SIZES_MAX: usize = 4096;
 
 /// The files and tables whose stored checksums may be outdated, each with the last period in which it was overwritten.
 /// A period ends when a checkpoint begins.
@@ -72,6 +73,10 @@ pub struct State {
     pub intents: Intents,
     /// The pieces whose content is known to be wrong.
     pub marks: Marks,
+    /// The pieces that the disk failed to read. That may pass, so they are reported but not refused.
+    pub unreadable: Marks,
+    /// The actual and the right size of files that were resized on the brick.
+    wrong_sizes: BTreeMap<[u8; 16], (u64, u64)>,
 }
 
 /// The header in memory and on the disk.
@@ -145,6 +150,21 @@ impl Header {
             self.pending.insert(scope, self.state.generation + 1);
         }
         !self.pending.contains_key(&scope)
+    }
+
+    pub fn note_wrong_size(&mut self, gfid: &Gfid, actual: u64, right: u64) {
+        if self.state.wrong_sizes.len() < WRONG_SIZES_MAX {
+            self.state.wrong_sizes.insert(gfid.0, (actual, right));
+        }
+    }
+
+    pub fn clear_wrong_size(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        if self.state.wrong_sizes.remove(&gfid.0).is_some() { self.save() } else { Ok(()) }
+    }
+
+    /// A file's `actual` size, or the right one if that is known to be wrong.
+    pub fn corrected_size(&self, gfid: &Gfid, actual: u64) -> u64 {
+        self.state.wrong_sizes.get(&gfid.0).filter(|(wrong, _)| *wrong == actual).map_or(actual, |(_, right)| *right)
     }
 
     pub fn has_pending_intents(&self) -> bool {

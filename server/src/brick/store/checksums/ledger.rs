@@ -6,7 +6,6 @@ use super::backlog::Backlog;
 use super::directory::{Directory, LEDGER, names};
 use super::header::Header;
 use super::journal::Journal;
-use super::marks::Marks;
 use super::objects;
 use super::pieces::{
     ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, pieces_of, sum_of,
@@ -39,8 +38,6 @@ pub struct Ledger {
     pub rows: Rows,
     pub sums: Sums,
     pub backlog: Backlog,
-    /// The pieces that the disk failed to read. That may pass, so they are reported but neither stored nor refused.
-    pub unreadable: Marks,
     pub found_pieces: u64,
     pub repaired_pieces: u64,
     journal: Journal,
@@ -59,7 +56,6 @@ impl Ledger {
             rows: Rows::new(dir.clone()),
             sums: Sums::new(dir.clone()),
             backlog: Backlog::walk(),
-            unreadable: Marks::default(),
             found_pieces: 0,
             repaired_pieces: 0,
             journal: Journal::new(dir.clone())?,
@@ -170,15 +166,19 @@ impl Ledger {
                 self.sums.remove(gfid);
             }
         }
-        self.unreadable.remove(gfid, ALL);
-        if self.header.state.marks.remove(gfid, ALL) { self.header.save() } else { Ok(()) }
+        self.header.clear_wrong_size(gfid)?;
+        if self.header.state.marks.remove(gfid, ALL) | self.header.state.unreadable.remove(gfid, ALL) {
+            self.header.save()
+        } else {
+            Ok(())
+        }
     }
 
     /// The size that a file should have, unless the ledger has to take the `actual` one.
     pub fn known_size(&mut self, gfid: &Gfid, actual: impl FnOnce() -> u64) -> Result<Option<u64>, Errno> {
         let size = self.rows.get(gfid)?.filter(|row| row.knows_size()).map(|row| row.size);
         // Growth needs no intent, so after a crash any file may be longer than its row.
-        Ok(size.filter(|size| !self.backlog.is_walking() || actual() <= *size))
+        Ok(size.filter(|size| !self.backlog.is_walking() || self.header.corrected_size(gfid, actual()) <= *size))
     }
 
     /// Gives a file a row if it lacks one, and returns the size that it should have. `None` if it cannot be verified.
@@ -189,14 +189,15 @@ impl Ledger {
         match file.size() {
             Ok(0) if self.rows.get(gfid)?.is_none() && self.marked(gfid, ALL).is_empty() => Ok(None),
             Ok(size) if objects::is_current(&self.dir.dot, gfid, file) == Some(true) => {
-                self.adopt_size(gfid, file, size).map(|()| Some(size))
+                self.adopt_size(gfid, file, size).map(|()| Some(self.header.corrected_size(gfid, size)))
             }
             _ => Ok(None),
         }
     }
 
-    /// Takes a file's actual size as right. The pieces that this affects lose their checksums.
-    pub fn adopt_size(&mut self, gfid: &Gfid, file: &File, size: u64) -> Result<(), Errno> {
+    /// Takes a file's actual size as right, unless it is known to be wrong. The affected pieces lose their checksums.
+    pub fn adopt_size(&mut self, gfid: &Gfid, file: &File, actual: u64) -> Result<(), Errno> {
+        let size = self.header.corrected_size(gfid, actual);
         let old = self.rows.get(gfid)?.map(|row| row.size);
         let (first, end) = (old.unwrap_or(0).min(size) / PIECE_BYTES, size.div_ceil(PIECE_BYTES));
         match old {
@@ -206,7 +207,7 @@ impl Ledger {
             }
             Some(_) => {}
         }
-        self.header.state.marks.remove(gfid, end..ALL.end);
+        self.header.state.marks.remove(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
         self.rows.update(gfid, |row| {
             row.size = size;
             row.unknown.remove(end..ALL.end);
@@ -261,7 +262,7 @@ impl Ledger {
     /// The damaged and the unreadable among some pieces.
     pub fn marked(&self, gfid: &Gfid, pieces: Range<u64>) -> Ranges {
         let mut all = Ranges::default();
-        for marks in [&self.header.state.marks, &self.unreadable] {
+        for marks in [&self.header.state.marks, &self.header.state.unreadable] {
             marks.within(gfid, pieces.clone()).into_iter().for_each(|marked| all.insert(marked));
         }
         all
@@ -272,7 +273,7 @@ impl Ledger {
     pub fn unmark_rewritten(&mut self, gfid: &Gfid, rewritten: &Ranges) -> Result<(), Errno> {
         let mut was_marked = false;
         for pieces in rewritten.all() {
-            self.unreadable.remove(gfid, pieces.clone());
+            was_marked |= self.header.state.unreadable.remove(gfid, pieces.clone());
             was_marked |= self.header.state.marks.remove(gfid, pieces.clone());
         }
         if !was_marked {

@@ -8,6 +8,8 @@ use std::ops::Range;
 
 /// Further damage gets no mark. Reads of it still fail, because its checksums do not match.
 const RANGES_MAX: usize = 4096;
+/// One ruined file must not prevent the repair of others.
+const FILE_RANGES_MAX: usize = 512;
 
 /// The marked pieces, by gfid.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -26,13 +28,14 @@ impl Marks {
         self.within(gfid, pieces).iter().map(|marked| marked.end - marked.start).sum()
     }
 
-    pub fn is_full(&self) -> bool {
-        self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX
+    pub fn is_full_for(&self, gfid: &Gfid) -> bool {
+        self.0.get(&gfid.0).is_some_and(|marked| marked.all().len() >= FILE_RANGES_MAX)
+            || self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX
     }
 
     /// Returns the number of new marks.
     pub fn insert(&mut self, gfid: &Gfid, pieces: Range<u64>) -> u64 {
-        if pieces.is_empty() || self.is_full() {
+        if pieces.is_empty() || self.is_full_for(gfid) {
             return 0;
         }
         let before = self.count(gfid, ALL);

@@ -30,6 +30,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use header::Header;
 use ledger::Ledger;
+use marks::Marks;
 use pieces::{ALL, bytes_of, only, pieces_of};
 pub use pieces::{PIECE_BYTES, Sum, sum_of};
 use rustix::fs::{AtFlags, OFlags};
@@ -94,6 +95,8 @@ struct Slot {
     brick: PathBuf,
     dot: Arc<File>,
     mode: Mode,
+    /// The marks of a ledger that was given up. They stay in force, and the next ledger takes them over.
+    kept: Marks,
     problem: Option<String>,
 }
 
@@ -131,7 +134,8 @@ impl Slot {
     }
 
     fn give_up(&mut self, error: Errno) {
-        if matches!(self.mode, Mode::On(_)) {
+        if let Mode::On(ledger) = &mut self.mode {
+            self.kept = std::mem::take(&mut ledger.header.state.marks);
             self.mode = Mode::Revoking;
             self.note_problem("has failed and will be rebuilt", error);
         }
@@ -152,7 +156,13 @@ pub(super) struct Owner(Checksums);
 impl Owner {
     /// `dot` is the brick's `.brickfs`. Call `load` next.
     pub fn new(brick: &Path, dot: Arc<File>) -> Owner {
-        let slot = Mutex::new(Slot { brick: brick.to_owned(), dot: dot.clone(), mode: Mode::Revoking, problem: None });
+        let slot = Mutex::new(Slot {
+            brick: brick.to_owned(),
+            dot: dot.clone(),
+            mode: Mode::Revoking,
+            kept: Marks::default(),
+            problem: None,
+        });
         Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), intents: Mutex::default(), slot })))
     }
 
@@ -205,6 +215,16 @@ impl Checksums {
         if self.is_on() { objects::open(&self.0.dot, gfid, OFlags::empty()) } else { Ok(None) }
     }
 
+    /// The parts of a range that are in `Slot::kept`.
+    fn kept_marks(&self, gfid: &Gfid, range: &Range<u64>) -> Vec<Range<u64>> {
+        self.lock().kept.within(gfid, pieces_of(range)).iter().map(bytes_of).collect()
+    }
+
+    /// Why the ledger cannot be used or saved.
+    pub fn problem(&self) -> Option<String> {
+        self.lock().problem.clone()
+    }
+
     /// Whether the brick has a ledger.
     pub fn is_on(&self) -> bool {
         matches!(self.lock().mode, Mode::On(_))
@@ -218,8 +238,11 @@ impl Checksums {
         let totals = ledger.rows.totals();
         Status {
             is_on: true,
-            is_rebuilding: !ledger.backlog.is_complete(),
-            problem,
+            is_rebuilding: !ledger.backlog.is_complete() && !ledger.backlog.is_stuck(),
+            problem: problem.or(ledger
+                .backlog
+                .is_stuck()
+                .then(|| "the checksum ledger is incomplete: some files cannot be opened".into())),
             files: totals.files,
             data_bytes: totals.bytes,
             covered_bytes: totals.bytes.saturating_sub(totals.unknown_bytes),
@@ -237,7 +260,9 @@ impl Checksums {
     pub fn damaged(&self) -> Vec<(Gfid, Range<u64>)> {
         let mut all = Vec::new();
         self.with(|ledger| {
-            for gfid in BTreeSet::from_iter(ledger.header.state.marks.files().chain(ledger.unreadable.files())) {
+            for gfid in
+                BTreeSet::from_iter(ledger.header.state.marks.files().chain(ledger.header.state.unreadable.files()))
+            {
                 all.extend(ledger.marked(&gfid, ALL).all().iter().map(|pieces| (gfid, bytes_of(pieces))));
             }
         });
@@ -264,7 +289,10 @@ impl Checksums {
     /// The size to report for a file of this `actual` size. If a file that was truncated on the brick looked short, nobody
     /// would read the missing part and notice the damage.
     pub(super) fn size_of(&self, gfid: &Gfid, actual: u64) -> u64 {
-        self.run(|ledger| ledger.known_size(gfid, || actual)).ok().flatten().flatten().unwrap_or(actual)
+        let size = self.run(|ledger| {
+            Ok(ledger.known_size(gfid, || actual)?.unwrap_or(ledger.header.corrected_size(gfid, actual)))
+        });
+        size.ok().flatten().unwrap_or(actual)
     }
 
     /// The stored checksum of the piece at an offset. If it is not known, the result matches no data.

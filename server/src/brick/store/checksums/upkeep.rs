@@ -87,6 +87,7 @@ impl Checksums {
     /// Deletes the ledger, if there is one.
     pub fn turn_off(&self) {
         let _turn = lock(&self.0.upkeep);
+        self.lock().kept = Default::default();
         match self.delete_ledger() {
             Ok(()) => self.lock().problem = None,
             Err(error) => self.lock().note_problem("cannot be deleted", error),
@@ -114,9 +115,10 @@ impl Checksums {
         let dot = self.0.dot.clone();
         fs::mkdirat(&dot, LEDGER, rustix::fs::Mode::RWXU).map_err(errno)?;
         // Files may change meanwhile, because a ledger without rows says nothing about them.
-        let ledger = Ledger::create(Directory { id: fs::random(&dot) as u64, dot })?;
+        let mut ledger = Ledger::create(Directory { id: fs::random(&dot) as u64, dot })?;
         let mut slot = self.lock();
         if matches!(slot.mode, Mode::Off) {
+            ledger.header.state.marks = std::mem::take(&mut slot.kept);
             slot.mode = Mode::On(Box::new(ledger));
         }
         Ok(())

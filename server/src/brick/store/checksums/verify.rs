@@ -4,6 +4,7 @@
 //! again under the lock, which excludes writes, and only that second reading marks a piece.
 
 use super::ledger::{Ledger, Verdict};
+use super::marks::Marks;
 use super::objects::{self, Read};
 use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, UNKNOWN, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
 use super::{Checksums, DAMAGED, sums};
@@ -55,6 +56,9 @@ impl Checksums {
         (offset, size): (u64, usize),
         read: impl FnOnce(u64, usize) -> Result<Option<Bytes>, Errno>,
     ) -> Result<Option<Bytes>, Errno> {
+        if !self.kept_marks(gfid, &(offset..offset.saturating_add(size as u64))).is_empty() {
+            return Err(DAMAGED);
+        }
         if size == 0 || offset >= OFFSET_MAX || !self.is_on() {
             return read(offset, size);
         }
@@ -80,16 +84,18 @@ impl Checksums {
             return Ok((data, Ranges::default()));
         }
         let data = read(file, pieces)?;
-        let damaged = slot.run(|ledger| {
-            let damaged = compare(ledger, subject, pieces, data.len(), &sums_of(&data))?;
+        let mut damaged = Ranges::default();
+        slot.run(|ledger| {
+            damaged = compare(ledger, subject, pieces, data.len(), &sums_of(&data))?;
             let mut recovered = ledger.marked(gfid, pieces.clone());
             for pieces in damaged.all() {
                 ledger.mark(gfid, pieces.clone());
                 recovered.remove(pieces.clone());
             }
-            ledger.unmark_rewritten(gfid, &recovered).map(|()| damaged)
+            check_size(ledger, gfid, file)?;
+            ledger.unmark_rewritten(gfid, &recovered)
         })?;
-        Ok((data, damaged.ok_or(Errno::EIO)?))
+        Ok((data, damaged))
     }
 
     /// Brings checksum pages into the page cache, so that no writer waits while a reader waits for the disk.
@@ -118,7 +124,7 @@ impl Checksums {
                 bad.insert(pieces.clone());
                 self.run(|ledger| {
                     if ledger.rows.get(subject.gfid)?.is_some() {
-                        ledger.found_pieces += ledger.unreadable.insert(subject.gfid, pieces.clone());
+                        ledger.found_pieces += ledger.header.state.unreadable.insert(subject.gfid, pieces.clone());
                     }
                     Ok(())
                 })?;
@@ -168,8 +174,9 @@ impl Checksums {
                 // A good copy in the page cache would clear the mark, and leave the disk as it is.
                 fs::drop_cache(&file).ok();
                 self.run(|ledger| ledger.header.save())?;
-                let has_no_room =
-                    |ledger: &mut Ledger| ledger.header.state.marks.is_full() || ledger.unreadable.is_full();
+                let has_no_room = |ledger: &mut Ledger| {
+                    ledger.header.state.marks.is_full_for(gfid) || ledger.header.state.unreadable.is_full_for(gfid)
+                };
                 let is_marked = |ledger: &Ledger| bad.within(ALL).all(|it| ledger.marked(gfid, it.clone()).covers(it));
                 if self.with(|ledger| has_no_room(ledger) && !is_marked(ledger)) == Some(true) {
                     return Err(Errno::EOVERFLOW);
@@ -185,9 +192,20 @@ impl Checksums {
 
     /// Verifies a range through the page cache and updates its marks. Returns the damaged and unreadable ranges.
     pub fn verify(&self, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
-        let Some(file) = self.open(gfid)? else { return Ok(Vec::new()) };
-        let (_, bad) = self.scan(Subject { gfid, file: &file, read: objects::read }, pieces_of(&range), u64::MAX)?;
-        Ok(bad.all().iter().map(bytes_of).collect())
+        Ok(self.verify_start(gfid, range, u64::MAX)?.0)
+    }
+
+    /// The same, but it stops after reading `max_bytes`, and also returns how far it got.
+    pub(in crate::brick::store) fn verify_start(
+        &self,
+        gfid: &Gfid,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<(Vec<Range<u64>>, u64), Errno> {
+        let Some(file) = self.open(gfid)? else { return Ok((self.kept_marks(gfid, &range), range.end)) };
+        let (done, bad) =
+            self.scan(Subject { gfid, file: &file, read: objects::read }, pieces_of(&range), max_bytes)?;
+        Ok((bad.all().iter().map(bytes_of).collect(), done.next.unwrap_or(range.end)))
     }
 
     /// Reads a range whether or not it is damaged.
@@ -239,8 +257,8 @@ impl Checksums {
 
     /// The number of pieces that the disk fails to read.
     pub fn unreadable_pieces(&self) -> u64 {
-        self.with(|Ledger { unreadable, .. }| unreadable.files().map(|gfid| unreadable.count(&gfid, ALL)).sum())
-            .unwrap_or(0)
+        let count = |marks: &Marks| marks.files().map(|gfid| marks.count(&gfid, ALL)).sum::<u64>();
+        self.with(|ledger| count(&ledger.header.state.unreadable)).unwrap_or(0)
     }
 
     /// Reads a range for a repair. Fails with `DAMAGED` if any of it is damaged.
@@ -282,6 +300,10 @@ pub fn check_size(ledger: &mut Ledger, gfid: &Gfid, file: &File) -> Result<Optio
         return Ok(None);
     }
     ledger.mark(gfid, pieces_of(&(size.min(actual)..size.max(actual))));
+    match size == actual {
+        true => ledger.header.clear_wrong_size(gfid)?,
+        false => ledger.header.note_wrong_size(gfid, actual, size),
+    }
     let beyond = ledger.marked(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
     ledger.unmark_rewritten(gfid, &beyond)?;
     Ok(Some((size, actual)))

@@ -244,7 +244,7 @@ impl BrickStore for PosixStore {
         let meta = self.meta(gfid)?;
         let mut stat = self.stat_raw(gfid, &meta)?;
         if meta.kind == Kind::File {
-            stat.st_size = self.checksums.size_of(gfid, stat.st_size as u64) as i64;
+            tracked::correct_stat(&self.checksums, gfid, &mut stat);
         }
         let change = if meta.kind == Kind::Directory { self.changes.of(gfid) } else { 0 };
         Ok(compute_attr(&meta, &stat, names_of(self, gfid, &stat), change))

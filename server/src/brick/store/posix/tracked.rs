@@ -32,6 +32,18 @@ pub(super) fn allocate(store: &mut PosixStore, gfid: &Gfid, mode: i32, offset: u
     open(store, gfid)?.edit(edit, |file| store.allocator.allocate(file, mode, offset, length))
 }
 
+/// Hides that a file has lost data on the brick. `tar` reads nothing of a file without blocks, and would store zeros.
+pub(super) fn correct_stat(checksums: &Checksums, gfid: &Gfid, stat: &mut fs::Stat) {
+    let size = checksums.size_of(gfid, stat.st_size as u64);
+    let is_emptied = || {
+        checksums.check_hole(gfid, 0..size, size);
+        checksums.is_damaged(gfid, 0..size)
+    };
+    if size != stat.st_size as u64 || (stat.st_blocks == 0 && is_emptied()) {
+        (stat.st_size, stat.st_blocks) = (size as i64, size.div_ceil(512) as i64);
+    }
+}
+
 impl TrackedFile {
     /// Runs `perform`, which makes this edit.
     pub fn edit<E: From<Errno>>(&self, edit: Edit<'_>, perform: impl FnOnce(&File) -> Result<(), E>) -> Result<(), E> {

@@ -115,8 +115,11 @@ fn a_piece_that_was_unreadable_for_a_while_is_served_again() {
     let mut brick = Brick::with_file(0);
     brick.disks.lock().fail(0, Some(Failure::Reads));
     brick.checksums().verify(&FILE, 0..8192).unwrap();
-    assert_eq!(brick.checksums().damaged(), [(FILE, 4096..8192)]);
+    assert_eq!(brick.checksums().accept(&FILE), Err(Errno::EIO));
     brick.disks.lock().fail(0, None);
+    brick.sync();
+    brick.restart();
+    assert_eq!(brick.checksums().damaged(), [(FILE, 4096..8192)]);
     assert_eq!((brick.read(FILE, 4096, 1), brick.checksums().damaged()), (Ok(vec![1]), Vec::new()));
 }
 
@@ -140,5 +143,47 @@ fn a_seek_does_not_skip_lost_data() {
         fs::ftruncate(&brick.raw(), 0).and_then(|()| fs::ftruncate(&brick.raw(), size_on_brick)).unwrap();
         let found = [libc::SEEK_DATA, libc::SEEK_HOLE].map(|whence| brick.store.seek_in(&FILE, 0, whence));
         assert_eq!(found, [Ok(0), Ok(size)]);
+        assert!(brick.store.attr(&FILE).unwrap().blocks > 0);
+    }
+}
+
+#[test]
+fn a_heal_from_a_file_that_was_resized_on_the_brick_leaves_a_good_replica_intact() {
+    let size = REGIONS[2] + REGION_BYTES as u64;
+    for wrong_size in [0, size + 10_000] {
+        let [mut source, mut good] = [0, 1].map(Brick::with_file);
+        source.rot(size + 5000);
+        fs::ftruncate(&source.raw(), wrong_size).unwrap();
+        good.heal_from(&mut source).unwrap();
+        assert_eq!(good.checksums().damaged(), []);
+        assert!(good.read(FILE, REGIONS[2], 2 * REGION_BYTES) == Ok(vec![1; REGION_BYTES]));
+    }
+}
+
+#[test]
+fn a_size_that_is_known_to_be_wrong_is_not_adopted_after_a_crash() {
+    let size = REGIONS[2] + REGION_BYTES as u64;
+    for wrong_size in [size - 10_000, size + 10_000] {
+        let mut brick = Brick::with_file(0);
+        brick.write(FILE, 0, b"new").unwrap();
+        fs::ftruncate(&brick.raw(), wrong_size).unwrap();
+        brick.checksums().scrub(&FILE, 0, u64::MAX).unwrap();
+        brick.lose_power(|count| count - 1);
+        brick.sync();
+        assert_eq!((brick.store.attr(&FILE).unwrap().size, brick.read(FILE, size - 1, 1)), (size, Err(DAMAGED)));
+    }
+}
+
+#[test]
+fn marks_outlive_a_ledger_that_fails() {
+    let mut brick = Brick::with_file(0);
+    brick.rot(4095);
+    assert_eq!(brick.read(FILE, 0, 8192), Err(DAMAGED));
+    fs::remove_tree(brick.own("ledger")).unwrap();
+    brick.write(FILE, 4000, &[2; 5000]).unwrap();
+    for is_on in [false, true] {
+        assert_eq!(brick.checksums().is_on(), is_on);
+        assert_eq!((brick.read(FILE, 0, 1), brick.read(FILE, 4096, 1)), (Err(DAMAGED), Ok(vec![2])));
+        brick.sync();
     }
 }

@@ -113,9 +113,15 @@ impl Brick {
     }
 
     fn heal_from(&mut self, source: &mut Brick) -> Result<(), Errno> {
-        for key in [Key::Object { gfid: FILE }, Key::Data { gfid: FILE, start: 0, end: TO_END }] {
+        let mut keys = vec![Key::Data { gfid: FILE, start: 0, end: TO_END }, Key::Object { gfid: FILE }];
+        while let Some(key) = keys.pop() {
             let (key, content) = source.store.read_key(&key, usize::MAX)?;
             self.store.take_over(&key, &content)?;
+            if let Key::Data { end: start, .. } = key
+                && start < TO_END
+            {
+                keys.push(Key::Data { gfid: FILE, start, end: TO_END });
+            }
         }
         Ok(())
     }

@@ -10,16 +10,17 @@ use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// So many damaged pieces of one payload are sent with their checksums.
-const SUMS_MAX: usize = 1024;
+/// A payload ends after so many damaged pieces, or when so much was read to verify it. Holes can make it very long.
+const DAMAGED_MAX: usize = 256;
+const VERIFIED_BYTES_MAX: u64 = 16 << 20;
 /// With more unreadable pieces, the disk counts as failed, and a heal from it would do more harm than good.
 const UNREADABLE_MAX: u64 = 16;
 
-/// A damaged range. A single piece comes with the checksum that it should have.
+/// The offset of a damaged piece, and the checksum that it should have.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Damage {
-    range: Range<u64>,
-    sum: Option<Sum>,
+    offset: u64,
+    sum: Sum,
 }
 
 /// As `data::read_piece`, with the damage in what it read. An unreadable piece is sent as a damaged hole.
@@ -29,7 +30,9 @@ pub(super) fn read_piece(
     (start, end): (u64, u64),
     max_bytes: usize,
 ) -> Result<(Reserved, Option<DataState>, Vec<Damage>), Errno> {
-    let (reserved, state) = match data::read_piece(store, gfid, (start, end), max_bytes) {
+    let checksums = store.checksums.clone();
+    let describe = |offset| Damage { offset, sum: checksums.stored_sum(gfid, offset) };
+    let (mut reserved, state) = match data::read_piece(store, gfid, (start, end), max_bytes) {
         Err(Errno::EIO) if store.checksums.is_on() => {
             let end = end.min(start.saturating_add(max_bytes as u64));
             match store.checksums.verify(gfid, start..end)?.first().map_or(end, |bad| bad.start) {
@@ -37,28 +40,28 @@ pub(super) fn read_piece(
                 bad if bad > start => data::read_piece(store, gfid, (start, bad), max_bytes)?,
                 bad => {
                     let hole = DataState { mtime: store.file(gfid)?.mtime()?, extents: Vec::new() };
-                    let damage = describe(store, gfid, Some(bad..bad + PIECE_BYTES));
+                    let damage = vec![describe(bad)];
                     return Ok((Reserved::nothing(end.min(bad + PIECE_BYTES)), Some(hole), damage));
                 }
             }
         }
         read => read?,
     };
-    let damage = describe(store, gfid, store.checksums.verify(gfid, start..reserved.end)?);
-    Ok((reserved, state, damage))
-}
-
-fn describe(store: &PosixStore, gfid: &Gfid, damaged: impl IntoIterator<Item = Range<u64>>) -> Vec<Damage> {
-    let mut found = Vec::new();
-    for mut range in damaged {
-        while !range.is_empty() && found.len() < SUMS_MAX {
-            let sum = Some(store.checksums.stored_sum(gfid, range.start));
-            found.push(Damage { range: range.start..range.start + PIECE_BYTES, sum });
-            range.start += PIECE_BYTES;
-        }
-        found.extend((!range.is_empty()).then_some(Damage { range, sum: None }));
-    }
-    found
+    let Some(mut state) = state else { return Ok((reserved, None, Vec::new())) };
+    // Bytes that were appended on this brick are no part of the file.
+    let size = checksums.size_of(gfid, store.file(gfid)?.size()?);
+    let (damaged, verified) = checksums.verify_start(gfid, start..reserved.end, VERIFIED_BYTES_MAX)?;
+    let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
+    let mut offsets = offsets.take_while(|offset| *offset < verified.min(size));
+    let damage = offsets.by_ref().take(DAMAGED_MAX).map(describe).collect();
+    let end = offsets.next().unwrap_or(verified);
+    let ranges = reserved.ranges.iter().map(|range| range.start..range.end.min(end)).filter(|range| !range.is_empty());
+    reserved = Reserved { ranges: ranges.collect(), end };
+    state.extents.retain_mut(|extent| {
+        extent.bytes.truncate(end.min(size).saturating_sub(extent.offset) as usize);
+        !extent.bytes.is_empty()
+    });
+    Ok((reserved, Some(state), damage))
 }
 
 /// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the ranges
@@ -70,10 +73,11 @@ pub(super) fn salvage(
     damage: Vec<Damage>,
 ) -> Vec<Range<u64>> {
     let mut left: Vec<Range<u64>> = Vec::new();
-    for Damage { range, sum } in damage {
+    for Damage { offset, sum } in damage {
+        let range = offset..offset.saturating_add(PIECE_BYTES);
         let own = store.file(gfid).and_then(|file| file.read(range.start, PIECE_BYTES as usize));
         match (own, left.last_mut()) {
-            (Ok(own), _) if sum == Some(sum_of(&own)) => {
+            (Ok(own), _) if sum == sum_of(&own) => {
                 patch(state, part(&Extent { offset: range.start, bytes: own.to_vec() }, sent.clone()));
             }
             (_, Some(last)) if last.end == range.start => last.end = range.end,
