@@ -140,7 +140,7 @@ pub enum BrickOrder {
         /// How many commands made that state.
         applied: u64,
     },
-    /// Make the checksums of a volume's bricks durable. Since cluster version 7.
+    /// Make the checksums of a volume's bricks durable. Answers the sets where that failed, and why. Since cluster version 7.
     StoreChecksums {
         /// The volume.
         volume: VolumeId,
@@ -262,8 +262,7 @@ impl Manager {
             }
             BrickOrder::StoreChecksums { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);
-                self.bricks.host().store_checksums(volume);
-                serde_json::to_vec(&())?
+                serde_json::to_vec(&self.bricks.host().store_checksums(volume))?
             }
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);

@@ -38,28 +38,33 @@ pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
             Some(_) => std::thread::sleep(RETRY_EVERY),
         }
     }
-    store_checksums(manager, &volume)?;
     // The kernel reports a write-back error once, so an earlier flush may have been the one to fail. A replica that
     // fails leaves its set; the only brick of a set stays in it.
     let is_alone = |set: SetId| volume.map.sets.get(usize::from(set.0)).is_some_and(|set| set.members.len() == 1);
     let (bricks, _) = manager.statuses(&volume)?;
     match bricks.iter().filter(|brick| is_alone(brick.set)).find_map(|brick| Some((brick.set, brick.error.as_ref()?))) {
         Some((set, error)) => bail!(not_synced(set, &format!("has a failed brick: {error}"))),
-        None => Ok(()),
+        None => store_checksums(manager, &*manager.volume(name)?)
+            .with_context(|| format!("the data of volume '{name}' is synced, but its newest checksums are not")),
     }
 }
 
-/// The data is durable already, so a node that fails here does not fail the command. It computes the checksums again.
+/// Only in-sync bricks count, because the others get their data and checksums from a heal.
 fn store_checksums(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
     if !has_checksums(&volume.map.options) {
         return Ok(());
     }
     let order = BrickOrder::StoreChecksums { volume: volume.map.id, applied: manager.state()?.applied };
-    let nodes: BTreeSet<_> = volume.bricks().map(|member| member.node).collect();
-    let away = manager.unreachable_among(nodes.clone())?;
-    let answers = manager.give::<()>(nodes.difference(&away).map(|node| (*node, order.clone())).collect())?;
-    for error in answers.into_iter().filter_map(Result::err) {
-        tracing::warn!(volume = volume.map.name, "the newest checksums may not be stored yet: {error:#}");
+    let mut bricks = BTreeSet::new();
+    for set in volume.map.live_sets() {
+        bricks.extend(set.members.iter().filter(|it| set.in_sync.contains(&it.brick)).map(|it| (it.node, set.id)));
+    }
+    let nodes: BTreeSet<_> = bricks.iter().map(|(node, _)| *node).collect();
+    let answers = manager.give::<Vec<(SetId, String)>>(nodes.iter().map(|node| (*node, order.clone())).collect())?;
+    for (node, answer) in nodes.into_iter().zip(answers) {
+        if let Some((set, problem)) = answer?.into_iter().find(|(set, _)| bricks.contains(&(node, *set))) {
+            bail!("set {set}: {problem}; see 'brickctl volume status {}'", volume.map.name);
+        }
     }
     Ok(())
 }

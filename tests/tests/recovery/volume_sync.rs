@@ -68,6 +68,23 @@ fn volume_sync_fails_if_it_cannot_flush() {
 }
 
 #[test]
+fn volume_sync_fails_if_it_cannot_store_the_checksums() {
+    case(LOOP_MOUNT, |case| {
+        let (safe, _disks) = start(case, 1, 1)?;
+        let (mount, sync) = (safe.mount(1, "m")?, || safe.nodes.brickctl(1, &["volume", "sync", VOLUME]));
+        sync()?.ok()?;
+        let ledger = File::open(safe.members(0)[0].1.join(".brickfs/ledger"))?;
+        let flags = rustix::fs::ioctl_getflags(&ledger)?;
+        rustix::fs::ioctl_setflags(&ledger, flags | rustix::fs::IFlags::IMMUTABLE)?;
+        fs::write(mount.path().join("file"), "text")?;
+        let line = sync()?.refused(1)?;
+        ensure!(line.contains("checksums are not: set 0: the checksum ledger cannot be saved"), "{line}");
+        rustix::fs::ioctl_setflags(&ledger, flags)?;
+        sync()?.ok().map(drop)
+    });
+}
+
+#[test]
 fn volume_sync_refuses_a_stopped_or_unknown_volume() {
     case(MOUNT, |case| {
         let safe = Copies::start(case, 1, 1)?;

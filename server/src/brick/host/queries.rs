@@ -77,12 +77,16 @@ impl Host {
         }
     }
 
-    /// Makes the checksums of a volume's bricks durable. May take seconds.
-    pub fn store_checksums(&self, id: VolumeId) {
-        let Some(served) = self.served(id) else { return };
+    /// Makes the checksums of a volume's bricks durable, and returns the bricks where that failed. May take seconds.
+    pub fn store_checksums(&self, id: VolumeId) -> Vec<(SetId, String)> {
+        let (Some(served), mut failed) = (self.served(id), Vec::new()) else { return Vec::new() };
         for shard in served.shards().iter().filter(|shard| !shard.health.is_stalled()) {
             checksums::tick(&shard.volume, Checkpoint::Complete);
+            let mut state = shard.volume.lock();
+            failed
+                .extend(state.bricks().filter_map(|engine| Some((engine.id(), engine.disk().checksums().problem()?))));
         }
+        failed
     }
 
     /// The replicas whose disks are missing or hang. This one does not block.
