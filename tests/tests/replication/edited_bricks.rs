@@ -106,3 +106,15 @@ fn no_read_returns_what_was_changed_on_any_one_brick() {
         wait_until_restored(&copies)
     });
 }
+
+#[test]
+fn a_hard_link_that_the_primary_had_lost_survives_the_removal_of_the_other_name() {
+    case(MOUNT, |case| {
+        let (copies, _) = start(case, 3)?;
+        through_mount(&copies, "ln d/1 link")?;
+        run_in(&copies.primary(0, 1)?.1, "rm link")?;
+        through_mount(&copies, "rm d/1")?;
+        copies.heal(2, "full", 0)?;
+        through_mount(&copies, "cmp link d/2").map(drop)
+    });
+}

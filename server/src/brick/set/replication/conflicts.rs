@@ -2,9 +2,8 @@
 //! side. One edit suggests more, so each conflict is followed by a comparison of the whole set.
 
 use super::shard::Shard;
-use crate::brick::records::effect::{Effect, Item, Place, Rest, Step};
+use crate::brick::records::effect::{Effect, Item, Place, Step};
 use crate::brick::set::SetEngine;
-use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::conflict::{VETO, can_spare_one};
@@ -44,17 +43,6 @@ fn needed_names(engine: &mut SetEngine, effect: &Effect) -> Vec<Place> {
     places
 }
 
-/// A file that an effect deletes with its last name, although it has another one here.
-fn deleted_with_other_names(engine: &mut SetEngine, effect: &Effect) -> Option<Gfid> {
-    let mut deleted = effect.steps.iter().filter_map(|step| match *step {
-        Step::Unlink { gfid, rest, .. } | Step::Move { replaced: Some((gfid, rest)), .. } => {
-            (rest != Rest::Linked).then_some(Gfid(gfid))
-        }
-        _ => None,
-    });
-    deleted.find(|gfid| engine.store.attr(gfid).is_ok_and(|it| it.kind != Kind::Directory && it.nlink > 1))
-}
-
 /// Frees the names that another replica's effect needs, or vetoes the effect if it would displace a file of the volume.
 ///
 /// A veto needs a client that retries, and a set that can do without its primary. Otherwise the effect stands. A displaced
@@ -64,11 +52,6 @@ pub fn make_way(engine: &mut SetEngine, effect: &Effect, keys: &[Key]) -> Result
         return Ok(());
     };
     let may_veto = effect.client().is_some() && !replica.is_primary() && can_spare_one(replica.member.map());
-    if may_veto && let Some(gfid) = deleted_with_other_names(engine, effect) {
-        note(engine);
-        tracing::warn!(set = %engine.id, %gfid, "the primary lacks a hard link, so its change is refused: a brick was edited");
-        return Err(VETO);
-    }
     for place in needed_names(engine, effect) {
         let (parent, name) = (place.parent(), place.name);
         let holder = match engine.store.peek_name(&parent, &name) {

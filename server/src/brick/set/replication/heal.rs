@@ -87,13 +87,11 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
                 healing.into_iter().for_each(|healing| healing.lock_directory(directory));
             }
             // The replica may ask for the file, and the recovery scan restores lost handles only after the heal.
-            Some((file, _)) => {
-                let is_after_loss = stream_of(engine, heal).is_some_and(|it| it.plan.lost_removals.are_possible());
-                if is_after_loss && engine.store.lacks_object(&file) {
-                    engine.repair(Repair::FileHandle(&file, parent, name))?;
-                }
+            // A primary that had lost a hard link may also have had the handle deleted here.
+            Some((file, _)) if engine.store.lacks_object(&file) => {
+                engine.repair(Repair::FileHandle(&file, parent, name))?
             }
-            None => {}
+            _ => {}
         },
         &Key::Object { gfid } => {
             let kind = engine.store.object_in(&content).map(|(_, kind)| kind);

@@ -88,16 +88,3 @@ fn a_set_that_cannot_spare_its_primary_keeps_taking_changes_and_keeps_the_displa
         assert_eq!(stage.stored_data(1, 0, old), b"kept");
     });
 }
-
-#[test]
-fn a_file_is_not_deleted_while_only_the_primary_lacks_its_other_name() {
-    play(volume(1, 3), |stage| {
-        let (dir, file) = make_file(stage);
-        stage.run(link(file, (dir, "other")));
-        stage.rest();
-        delete(stage, 0, "d/other");
-        assert_eq!(call_evicting(stage, 0, unlink((dir, "f"))), None);
-        assert_eq!(stage.read(file), b"kept");
-        stage.run(unlink((dir, "other")));
-    });
-}
