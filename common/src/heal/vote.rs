@@ -56,7 +56,9 @@ pub fn correct_replicas(states: &[(BrickId, KeyState)]) -> Vec<BrickId> {
         _ if is_restorable && is_nothing(state) => (*brick, Ballot::Absent),
         _ => (*brick, Ballot::Has(effect_of(state).unwrap_or_default(), state)),
     }));
-    let deletes = exists_anywhere(states) && states.iter().any(|(brick, it)| right.contains(brick) && is_nothing(it));
+    // What cannot be read now may be the last copy.
+    let may_exist = states.iter().any(|(_, state)| !is_nothing(state));
+    let deletes = may_exist && states.iter().any(|(brick, it)| right.contains(brick) && is_nothing(it));
     if deletes { Vec::new() } else { right }
 }
 
@@ -82,7 +84,7 @@ mod tests {
     #[test]
     fn a_vote_neither_breaks_a_tie_nor_deletes() {
         assert!(right(&["file 1", "file 2"]).is_empty() && right(&[NOTHING, "directory 1"]).is_empty());
-        for only in ["file 1", "directory 1"] {
+        for only in ["file 1", "directory 1", "!"] {
             assert!(right(&[NOTHING, NOTHING, only]).is_empty(), "{only}");
         }
     }

@@ -118,3 +118,16 @@ fn a_hard_link_that_the_primary_had_lost_survives_the_removal_of_the_other_name(
         through_mount(&copies, "cmp link d/2").map(drop)
     });
 }
+
+#[test]
+fn heal_full_does_not_vote_on_data_that_fails_its_checksums_everywhere() {
+    case(MOUNT, |case| {
+        let (copies, _) = start(case, 3)?;
+        for ((_, brick), text) in copies.members(0).iter().zip(["two", "two", "one"]) {
+            run_in(brick, &format!("printf {text} | dd of=d/1 conv=notrunc status=none"))?;
+        }
+        let report = copies.heal(2, "full", 1)?;
+        ensure!(report.to_string().contains("could not be repaired"), "{report:#}");
+        run_in(&copies.members(0)[2].1, "grep -q ^one d/1")
+    });
+}

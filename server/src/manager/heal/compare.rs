@@ -36,9 +36,11 @@ pub(super) type States = Vec<(BrickId, KeyState)>;
 /// How many differences a key has, and where the report shows them.
 type Listed = (u64, Range<usize>);
 
-/// Whether a name is the `lost+found` of a brick that is the root of its file system.
+/// Whether a name in a brick's root is not BrickFS's, like the `lost+found` or `aquota.user` of its file system.
 fn belongs_to_file_system(key: &Key, states: &States) -> bool {
-    matches!(key, Key::Entry { parent: Gfid::ROOT, name } if name == b"lost+found") && holders(states).is_empty()
+    matches!(key, Key::Entry { parent: Gfid::ROOT, .. })
+        && holders(states).is_empty()
+        && states.iter().any(|(_, state)| state.is_damaged)
 }
 
 /// See the file's head.
@@ -361,8 +363,14 @@ impl Comparing {
                     if self.action == HealAction::Check {
                         return Ok(true);
                     }
-                    if let Key::Data { start, .. } = key {
-                        self.repair(gfid, *start)?;
+                    // A copy that a second repair still finds damaged must not outvote a good one.
+                    if let Key::Data { start, .. } = key
+                        && self.repair(gfid, *start)?
+                        && self.repair(gfid, *start)?
+                    {
+                        self.note_unrepaired();
+                        differs = true;
+                        continue;
                     }
                     differs |= self.mend_if_different(key, &states, listed.unwrap_or_default())?;
                     if among.is_none() && self.mends.are_many() {
@@ -461,19 +469,21 @@ impl Comparing {
     }
 
     /// Repairs the data around an offset by its checksums, which needs no vote and takes no brick out of sync.
-    fn repair(&mut self, gfid: Gfid, offset: u64) -> anyhow::Result<()> {
-        if self.has_checksums()? {
-            let read = |answer| if let Answer::Repaired(damaged) = answer { Some(damaged) } else { None };
-            let damaged = self.ask_primary(&Question::Repair(gfid, offset), read)?;
-            self.mends.distrust(gfid, damaged);
+    /// Returns whether a replica was damaged.
+    fn repair(&mut self, gfid: Gfid, offset: u64) -> anyhow::Result<bool> {
+        if !self.has_checksums()? {
+            return Ok(false);
         }
-        Ok(())
+        let read = |answer| if let Answer::Repaired(damaged) = answer { Some(damaged) } else { None };
+        let damaged = self.ask_primary(&Question::Repair(gfid, offset), read)?;
+        self.mends.distrust(gfid, damaged.iter().copied());
+        Ok(!damaged.is_empty())
     }
 
     /// The same where the shortest copy of a file ends. Zeros that were added or removed there are no difference in data.
     fn repair_end(&mut self, gfid: Gfid, states: &States) -> anyhow::Result<()> {
         let sizes = find_differences(states).into_iter().filter(|it| it.what == "size").flat_map(|it| it.values);
-        sizes.filter_map(|(_, size)| size.parse().ok()).min().map_or(Ok(()), |end| self.repair(gfid, end))
+        sizes.filter_map(|(_, size)| size.parse().ok()).min().map_or(Ok(()), |end| self.repair(gfid, end).map(drop))
     }
 
     /// Has a key healed, unless a repair has made it equal on the bricks of `before`. Returns whether it still differs.
@@ -486,6 +496,13 @@ impl Comparing {
             false => self.note_healed(count, shown),
         }
         Ok(differs)
+    }
+
+    fn note_unrepaired(&mut self) {
+        let note = "some data fails its checksums and could not be repaired: see 'brickctl volume scrub VOLUME status'";
+        if !self.report.notes.iter().any(|other| other == note) {
+            self.report.notes.push(note.to_owned());
+        }
     }
 
     pub(super) fn note_healed(&mut self, count: u64, shown: Range<usize>) {

@@ -118,6 +118,11 @@ impl Mends {
         let chosen = match holders.iter().find(|(brick, _)| self.is_named && *brick == self.preferred) {
             None if self.is_unattended => self.certain_source(key, states),
             None if self.is_named => choose_source(self.preferred, states),
+            // A foreign file is moved aside, which loses nothing.
+            None if matches!(key, Key::Entry { .. }) && holders.is_empty() => {
+                let mut sources = std::iter::once(self.preferred).chain(states.iter().map(|(brick, _)| *brick));
+                sources.find_map(|source| choose_source(source, states))
+            }
             None => self.certain_source(key, states).or_else(|| choose_source(self.preferred, states)),
             // Bricks that lack the name or object have no vote against the named brick.
             Some((named, own)) if choose_source(*named, &holders).is_some_and(|(source, _)| source == *named) => {
