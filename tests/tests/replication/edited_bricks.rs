@@ -80,7 +80,9 @@ fn writing_files_that_the_primary_has_lost_keeps_the_good_bricks_and_restores_th
         let (_, edited) = copies.primary(0, 1)?;
         run_in(edited, "rm -r d/[1-4] d/sub")?;
         through_mount(&copies, "echo 70001 >> d/1; echo new > d/2")?;
-        wait_until_restored(&copies)?;
+        // The volume is unhealthy until everything is back.
+        copies.wait_whole(1)?;
+        copies.members_are_equal()?;
         run_in(edited, "seq 70001 | cmp - d/1; echo new | cmp - d/2; cmp d/3 d/7; cmp d/sub/deep/f d/7")?;
         ensure!((1..=3).all(|node| !copies.nodes.log(node).contains("reason: Failed")), "a disk was blamed");
         Ok(())

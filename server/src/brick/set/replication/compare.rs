@@ -51,6 +51,8 @@ pub struct Compares {
     pub repairs: Repairs,
     /// When an effect last showed that a brick was edited, until the comparison has been requested.
     pub conflict_at_ms: Option<u64>,
+    /// The node has stored a finding about it.
+    pub is_conflict_stored: bool,
 }
 
 impl Compares {

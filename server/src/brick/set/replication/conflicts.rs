@@ -3,6 +3,7 @@
 
 use super::shard::Shard;
 use crate::brick::records::effect::{Effect, Item, Place, Step};
+use crate::brick::records::findings::Finding;
 use crate::brick::set::SetEngine;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -83,8 +84,13 @@ pub(super) fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let Some(replica) = engine.replica_mut() else { return };
     let Some(since_ms) = replica.compares.conflict_at_ms else { return };
     let map = replica.member.map().clone();
+    if !std::mem::replace(&mut replica.compares.is_conflict_stored, true) {
+        // The request or the comparison may fail, and the volume must not look healthy then.
+        let others = map.members.iter().map(|member| member.brick).filter(|brick| *brick != replica.me);
+        shard.note_finding(map.id, &Finding::differing(&map, others.map(|brick| (replica.me, brick))));
+    }
     if map.is_whole() && replica.now_ms() >= since_ms + COMPARE_AFTER_MS {
-        replica.compares.conflict_at_ms = None;
+        (replica.compares.conflict_at_ms, replica.compares.is_conflict_stored) = (None, false);
         match replica.is_primary() {
             true => drop(shard.restore(map.id, None)),
             false => replica.tell(map.primary, Message::Differed),

@@ -1,6 +1,7 @@
 //! What replication needs from the shard that owns a set: its lock, its threads and its clients' results.
 
 use crate::brick::records::effect::Effect;
+use crate::brick::records::findings::Finding;
 use crate::brick::set::commit::Results;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
@@ -40,6 +41,8 @@ pub trait Shard: Clone + Send + Sync + 'static {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
     /// Starts work that waits for a disk on another thread.
     fn run_blocking(&self, work: impl FnOnce(&Self) + Send + 'static);
+    /// Makes the volume unhealthy until a comparison clears the finding. It may be called under the lock.
+    fn note_finding(&self, set: SetId, finding: &Finding);
     /// Has the replicas of one file, or of the whole set, compared and restored. The receiver learns whether they are equal
     /// afterwards. It may be called under the lock.
     fn restore(&self, set: SetId, file: Option<Gfid>) -> oneshot::Receiver<bool>;

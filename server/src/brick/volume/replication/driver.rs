@@ -1,6 +1,7 @@
 //! Passes messages and maps to the sets of a shard, and gives their replication what it needs (`set::replication::shard`).
 
 use crate::brick::records::effect::{Effect, Step};
+use crate::brick::records::findings::Finding;
 use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::replication::driver::{self, RolledBack};
 use crate::brick::set::replication::replies;
@@ -19,6 +20,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
 use brickfs_common::replicate::message::Message;
 use brickfs_common::replicate::position::Position;
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::sync::MutexGuard;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -131,6 +133,13 @@ impl Shard for Volume {
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.world().spawn(Box::pin(task));
+    }
+
+    fn note_finding(&self, set: SetId, finding: &Finding) {
+        // An older node would not clear it.
+        if self.world().cluster_version() >= CLUSTER_VERSION_0_3 {
+            self.world().note_finding(set, finding);
+        }
     }
 
     fn restore(&self, set: SetId, file: Option<Gfid>) -> oneshot::Receiver<bool> {
