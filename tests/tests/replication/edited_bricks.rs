@@ -43,8 +43,11 @@ fn wait_until_restored(copies: &Copies) -> anyhow::Result<()> {
 fn heal_full_repairs_the_primary() {
     case(MOUNT, |case| {
         let (copies, good) = start(case, 3)?;
-        run_in(&copies.primary(0, 1)?.1, &format!("{EDITS}; chmod 700 d"))?;
+        let (_, edited) = copies.primary(0, 1)?;
+        let mtime = edited.join("d/7").metadata()?.modified()?;
+        run_in(edited, &format!("{EDITS}; chmod 700 d"))?;
         copies.heal(2, "full", 0)?;
+        ensure!(edited.join("d/7").metadata()?.modified()? == mtime, "the file keeps the time of the edit");
         copies.members_are_equal()?;
         through_mount(&copies, ":")?.must_equal(&good)
     });

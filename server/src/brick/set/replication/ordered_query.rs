@@ -168,15 +168,14 @@ pub fn describe(store: &mut dyn BrickStore, keys: &[Key]) -> Vec<KeyState> {
     keys.iter().map(describe_one).collect()
 }
 
-/// Answers the primary. A piece that is not cached is first read without the shard's lock, and the primary asks again.
-pub(super) fn answer(
+/// Reads an uncached piece without the shard's lock, and then lets the primary ask again. False if that is not needed.
+pub(super) fn prefetch(
     shard: &impl Shard,
     engine: &mut SetEngine,
     (stream, from): (Stream, BrickId),
     number: u64,
     keys: &[Key],
-) {
-    let reply = move |content| Message::ToPrimary(stream, ToPrimary::Compared { number, content });
+) -> bool {
     if let [key @ Key::Data { gfid, start, end }] = keys
         && let (start, size) = (*start, end.saturating_sub(*start).min(PIECE_BYTES as u64) as usize)
         && let Ok(Some((_, file))) = engine.store.inspect_file(gfid)
@@ -185,11 +184,27 @@ pub(super) fn answer(
         && replica.compares.begin_prefetch(key)
         && let Some(tell) = replica.teller(from)
     {
-        return shard.run_blocking(move |_| {
+        shard.run_blocking(move |_| {
             // The repeated query reports an error.
             file.read(start, size).ok();
-            tell(reply(None));
+            tell(Message::ToPrimary(stream, ToPrimary::Compared { number, content: None }));
         });
+        return true;
+    }
+    false
+}
+
+/// Answers the primary.
+pub(super) fn answer(
+    shard: &impl Shard,
+    engine: &mut SetEngine,
+    (stream, from): (Stream, BrickId),
+    number: u64,
+    keys: &[Key],
+) {
+    let reply = |content| Message::ToPrimary(stream, ToPrimary::Compared { number, content });
+    if prefetch(shard, engine, (stream, from), number, keys) {
+        return;
     }
     let states = describe(engine.store(), keys);
     if let Some(replica) = engine.replica() {

@@ -295,6 +295,11 @@ impl Checksums {
         size.ok().flatten().unwrap_or(actual)
     }
 
+    /// The checksum that the piece at an offset should have, if that is known.
+    pub fn known_sum(&self, gfid: &Gfid, offset: u64) -> Option<Sum> {
+        Some(self.stored_sum(gfid, offset)).filter(|sum| ![pieces::UNKNOWN, pieces::POISON].contains(sum))
+    }
+
     /// The stored checksum of the piece at an offset. If it is not known, the result matches no data.
     pub fn stored_sum(&self, gfid: &Gfid, offset: u64) -> Sum {
         let sums = self.run(|ledger| ledger.expected(gfid, &only(offset / PIECE_BYTES)));

@@ -31,7 +31,7 @@ use brickfs_common::replicate::key::{Key, overlap};
 use brickfs_common::volume_spec::has_checksums;
 use bytes::Bytes;
 pub(super) use pieces::answer;
-use pieces::{Piece, Step};
+use pieces::{Mtimes, Piece, Step};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -153,6 +153,13 @@ async fn repair_chunk(shard: &impl Shard, set: SetId, chunk: Chunk) -> Result<Fo
 }
 
 async fn repeat(shard: &impl Shard, set: SetId, chunk: Chunk) -> Result<Found, Stop> {
+    let (file, start) = (shard.lock().set(set)?.store().open_file(&chunk.0), range_of(chunk).start);
+    if let Ok(file) = file
+        && file.read_cached(start, CHUNK_BYTES as usize) == Ok(None)
+    {
+        // `Fetch` reads under the shard's lock, and meets any error again.
+        shard.blocking(move || drop(file.read(start, CHUNK_BYTES as usize))).await.ok();
+    }
     let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
     while begun.elapsed() < PATIENCE {
         if hold(shard.lock().set(set)?, chunk) {
@@ -188,13 +195,17 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
         let mut state = shard.lock();
         let engine = state.set(set).ok()?;
         let fetch = |engine: &mut SetEngine| pieces::fetch(engine, chunk);
-        (term_of(engine), Query::send(engine, (&keys, &Step::Fetch.topic(chunk)?), fetch, receive)?)
+        // The modification time depends on all writes to the file.
+        let file = [Key::Object { gfid: chunk.0 }];
+        (term_of(engine), Query::send(engine, (&file, &Step::Fetch.topic(chunk)?), fetch, receive)?)
     };
-    let copies = query.wait(shard, set, answers, waited).await?;
+    let fetched = query.wait(shard, set, answers, waited).await?;
+    let mtimes: BTreeMap<_, _> = fetched.iter().filter_map(|(brick, (_, mtime))| Some((*brick, (*mtime)?))).collect();
+    let copies: Vec<(BrickId, Vec<Piece>)> = fetched.into_iter().map(|(brick, (copy, _))| (brick, copy)).collect();
     let those =
         |fits: fn(&[Piece]) -> bool| copies.iter().filter(|(_, it)| fits(it)).map(|(brick, _)| *brick).collect();
     let mut found = Found {
-        damaged: those(|copy| copy.contains(&Piece::Damaged)),
+        damaged: those(|copy| copy.iter().any(|piece| matches!(piece, Piece::Damaged(_)))),
         intact: those(|copy| copy.iter().all(|piece| matches!(piece, Piece::Good { .. }))),
         is_unstored: false,
     };
@@ -202,13 +213,14 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
     if runs.is_empty() {
         return Some(found);
     }
-    let (receive, answers) = mailbox();
+    let good = found.intact.iter().filter_map(|brick| mtimes.get(brick)).min().copied();
+    let (mtimes, (receive, answers)) = (Mtimes { fetched: mtimes.into_values().collect(), good }, mailbox());
     let query = {
         let mut state = shard.lock();
         let engine = state.set(set).ok().filter(|engine| term_of(engine) == term)?;
         engine.replica()?.compares.repairs.unchanged.get(&chunk).filter(|is_unchanged| **is_unchanged)?;
-        let store = |engine: &mut SetEngine| pieces::store(engine, chunk.0, &runs);
-        Query::send(engine, (&keys, &Step::Store(runs.clone()).topic(chunk)?), store, receive)?
+        let store = |engine: &mut SetEngine| pieces::store(engine, chunk.0, &runs, &mtimes);
+        Query::send(engine, (&keys, &Step::Store(runs.clone(), mtimes.clone()).topic(chunk)?), store, receive)?
     };
     found.is_unstored = !query.wait(shard, set, answers, waited).await?[0].1;
     Some(found)
