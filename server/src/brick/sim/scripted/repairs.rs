@@ -106,6 +106,7 @@ fn a_primary_whose_disk_cannot_be_repaired_lets_a_backup_serve() {
             corrupt(stage, 0, file, 5, FlippedByte);
             stage.fail_disk(0, 0, Some(failure));
             assert!(stage.read(file) == GOOD && stage.primary(0) == 1, "{failure:?}");
+            assert_eq!(stage.in_sync(0).contains(&0), failure == Failure::Reads);
         });
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::brick::set::Stop;
 use crate::brick::set::replication::read_check::PART_BYTES_MAX;
-use crate::brick::set::replication::repair::make_readable;
+use crate::brick::set::replication::repair::{give_up, make_readable};
 use crate::brick::store::checksums::DAMAGED;
 use crate::brick::volume::request::{Ran, Request};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 
-/// A disk that still returns bad data after so many repairs for one request has failed.
+/// After so many repairs for one request, another replica has to serve it.
 const REPAIRS_MAX: u8 = 3;
 
 /// Whether an operation has stopped at damaged data.
@@ -23,10 +23,11 @@ pub async fn repair(request: &Request) -> Result<Request, Stop> {
         Fop::CopyRange { source, source_offset, length, .. } => (source, source_offset, length.min(PART_BYTES_MAX)),
         _ => return Err(DAMAGED.into()),
     };
+    let range = offset..offset.saturating_add(length);
     if request.repairs >= REPAIRS_MAX {
-        return Err(request.volume.lock().set(file.home)?.disk_failed("a read of repaired data", Errno::EIO));
+        return give_up(&request.volume, file.home, file.gfid, range).await.and(Err(Stop::UNAVAILABLE));
     }
-    make_readable(&request.volume, file.home, file.gfid, offset..offset.saturating_add(length)).await?;
+    make_readable(&request.volume, file.home, file.gfid, range).await?;
     Ok(Request { repairs: request.repairs + 1, ..request.clone() })
 }
 

@@ -132,6 +132,15 @@ pub async fn make_readable(shard: &impl Shard, set: SetId, gfid: Gfid, range: Ra
     Ok(())
 }
 
+/// Lets another replica serve a short range that repairs have not made readable here. Fails if none can.
+pub async fn give_up(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range<u64>) -> Result<(), Stop> {
+    let damaged = verify_all(shard, set, gfid, range).await?;
+    let mut state = shard.lock();
+    let member = &mut state.replica(set).ok_or(DAMAGED)?.member;
+    let intact: Vec<BrickId> = member.map().in_sync.iter().copied().filter(|brick| !damaged.contains(brick)).collect();
+    if member.hand_over(&intact) { Ok(()) } else { Err(DAMAGED.into()) }
+}
+
 /// Verifies a short range on all in-sync replicas, and repairs what it can. Returns the replicas that were damaged.
 pub async fn verify_all(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range<u64>) -> Result<Vec<BrickId>, Stop> {
     let mut damaged = Vec::new();

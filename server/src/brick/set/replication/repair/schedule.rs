@@ -15,12 +15,19 @@ const REPORTED_MAX: usize = 16;
 const QUEUED_MAX: usize = 256;
 /// The pause after a replica has reported its last mark.
 const AGAIN_AFTER_MS: u64 = 2_000;
+/// After a round that has repaired nothing, the pause grows by this for each chunk, up to `PAUSE_MAX_MS`.
+const PAUSE_PER_CHUNK_MS: u64 = 200;
+const PAUSE_MAX_MS: u64 = 600_000;
 
 /// Where a replica is in its marks, and what the primary has to repair.
 #[derive(Default)]
 pub(super) struct Schedule {
     reported: Option<Chunk>,
     resumes_at_ms: u64,
+    /// The chunks that this round has reported.
+    count: u64,
+    /// The epoch and the number of repaired pieces when it began.
+    began_with: (u64, u64),
     queue: VecDeque<Chunk>,
     has_worker: bool,
 }
@@ -29,8 +36,17 @@ pub(super) struct Schedule {
 pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let Some(replica) = engine.replication.replica.as_deref_mut() else { return };
     let (now_ms, has_sources) = (replica.now_ms(), replica.is_in_sync() && replica.member.map().in_sync.len() > 1);
+    let progress = (replica.member.map().epoch, engine.store.checksums().repaired_pieces());
     let schedule = &mut replica.compares.repairs.schedule;
-    if !has_sources || now_ms < schedule.resumes_at_ms {
+    if schedule.reported.is_none() {
+        let is_futile = progress == schedule.began_with;
+        let extra_ms = if is_futile { (schedule.count * PAUSE_PER_CHUNK_MS).min(PAUSE_MAX_MS) } else { 0 };
+        if now_ms < schedule.resumes_at_ms + extra_ms {
+            return;
+        }
+        (schedule.count, schedule.began_with) = (0, progress);
+    }
+    if !has_sources {
         return;
     }
     let mut next = BTreeSet::new();
@@ -40,6 +56,7 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
         next.extend(chunks.filter(|chunk| Some(*chunk) > schedule.reported));
     }
     let chunks: Vec<Chunk> = next.into_iter().take(REPORTED_MAX).collect();
+    schedule.count += chunks.len() as u64;
     match (std::mem::replace(&mut schedule.reported, chunks.last().copied()), chunks.is_empty()) {
         (None, true) => {}
         (Some(_), true) => schedule.resumes_at_ms = now_ms + AGAIN_AFTER_MS,
