@@ -50,6 +50,8 @@ pub trait HealStore {
     fn describe(&mut self, key: &Key) -> KeyState;
     /// The attributes that a read of a file depends on, and the open file. `None` if there is no such file.
     fn inspect_file(&mut self, gfid: &Gfid) -> Result<Option<(FileSeen, OpenFile)>, Errno>;
+    /// Opens a file for reads that neither verify nor mark its data.
+    fn open_unverified(&mut self, gfid: &Gfid) -> Option<OpenFile>;
     /// The digest and the kind of an object, and its directory if it is one.
     fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir);
     /// Opens an object for `Scanner::keys` if it is a directory.

@@ -178,7 +178,7 @@ pub(super) fn prefetch(
 ) -> bool {
     if let [key @ Key::Data { gfid, start, end }] = keys
         && let (start, size) = (*start, end.saturating_sub(*start).min(PIECE_BYTES as u64) as usize)
-        && let Ok(Some((_, file))) = engine.store.inspect_file(gfid)
+        && let Some(file) = engine.store.open_unverified(gfid)
         && file.read_cached(start, size) == Ok(None)
         && let Some(replica) = &mut engine.replication.replica
         && replica.compares.begin_prefetch(key)

@@ -60,6 +60,10 @@ impl HealStore for PosixStore {
         digest::see_file(self, gfid)?.map(|(seen, _)| Ok((seen, self.open_file(gfid)?))).transpose()
     }
 
+    fn open_unverified(&mut self, gfid: &Gfid) -> Option<OpenFile> {
+        digest::see_file(self, gfid).ok()?.map(|(_, file)| file as OpenFile)
+    }
+
     fn outline(&mut self, gfid: &Gfid) -> (u128, Option<Kind>, OpenDir) {
         look::outline(self, gfid)
     }
