@@ -16,6 +16,7 @@ use crate::brick::records::effect::Effect;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
+use crate::brick::set::scrub::Reader;
 use crate::brick::store::WritableStore;
 use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::pipeline;
@@ -243,11 +244,25 @@ pub async fn run(process: Arc<Process>) {
             async move { checksums::tick(&server.volume, checkpoint) }
         });
     }
+    if process.cluster.scenario.checkpoint_ticks.is_some() && !process.cluster.scenario.is_scripted {
+        every(&process, 10_000, scrub);
+    }
     // Raft repeats what a node has missed.
     loop {
         sleep(process.cluster.up_to(600)).await;
         if process.cluster.network.connects(process.host(), network::Host::Manager) {
             take_map(&process, process.cluster.manager.map()).await;
+        }
+    }
+}
+
+/// Scrubs the node's bricks in whatever state the faults have left them. The oracle objects to any mark on good data.
+async fn scrub(Server { volume, .. }: Server) {
+    let sets = volume.lock().set_ids();
+    for set in sets {
+        let mut reader = Reader::new(Default::default());
+        while reader.step(&volume, set).is_some_and(|batch| batch.next.is_some()) {
+            sleep(Duration::from_millis(100)).await;
         }
     }
 }

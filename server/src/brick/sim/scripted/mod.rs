@@ -19,6 +19,7 @@ mod replica_crashes;
 mod resizing;
 mod retried_writes;
 mod sabotage;
+mod scrubs;
 mod support;
 mod torn_changes;
 mod transactions;
