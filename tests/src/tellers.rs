@@ -40,7 +40,7 @@ impl Program for Teller {
 /// Rounds of stories, power loss and looking.
 pub fn rounds(case: &Case, machine: &mut impl Powered, rounds: Rounds) -> anyhow::Result<()> {
     let (mut stories_told, mut names) = (0, 0);
-    for (round, parts) in rounds.each() {
+    for (count, (round, parts)) in (1..).zip(rounds.each()) {
         let mount = machine.mount()?;
         let mut tellers = Vec::new();
         for teller in 0..TELLERS {
@@ -60,7 +60,9 @@ pub fn rounds(case: &Case, machine: &mut impl Powered, rounds: Rounds) -> anyhow
             stories_told += teller.stories.len();
         }
         names += check_readable(mount.path()).with_context(|| format!("round {round}, parts {parts:?}"))?;
-        machine.scrub().must_find_nothing().with_context(|| format!("round {round}, parts {parts:?}"))?;
+        if count == rounds.count() || crate::needs::is_soak() {
+            machine.scrub().must_find_nothing().with_context(|| format!("round {round}, parts {parts:?}"))?;
+        }
         for entry in fs::read_dir(mount.path()).at(mount.path())? {
             let path = entry.at(mount.path())?.path();
             fs::remove_dir_all(&path).at(&path)?;
