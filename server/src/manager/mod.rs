@@ -329,9 +329,7 @@ impl Manager {
         let node = self.node.clone();
         Ok(match call {
             AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
-            AdminCall::VolumeList {} => {
-                AdminResult::Volumes(self.state()?.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
-            }
+            AdminCall::VolumeList {} => AdminResult::Volumes(reports::volume_list(&self.node)?),
             AdminCall::VolumeInfo { name } => AdminResult::Volume(VolumeInfo::from(&*self.volume(&name)?)),
             AdminCall::VolumeRemoveReplicas { .. } | AdminCall::ScraperAdd { .. } => AdminResult::Done {},
             AdminCall::VolumeCreate { name, replica, .. } | AdminCall::VolumeAddReplicas { name, replica, .. } => {
@@ -380,9 +378,7 @@ impl Manager {
             }
             AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
             AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
-            AdminCall::ClusterStatus {} => {
-                AdminResult::Cluster(reports::cluster_report(self, &health::assess(self, health::Purpose::Cluster)?))
-            }
+            AdminCall::ClusterStatus {} => AdminResult::Cluster(reports::cluster_status(self)?),
             AdminCall::ClusterRaft {} => {
                 AdminResult::Raft(self.block_on(async move { reports::raft_report(&node).await })??)
             }

@@ -9,7 +9,7 @@ use crate::manager::peers::look::Look;
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
 use crate::manager::scrub::paths;
-use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeStatus};
+use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::report::{
     ClusterReport, DEGRADED_SHOWN, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable,
 };
@@ -173,6 +173,14 @@ pub(super) fn node_info(manager: &Manager) -> NodeInfo {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: std::process::id(),
     }
+}
+
+pub(super) fn cluster_status(manager: &Manager) -> anyhow::Result<ClusterReport> {
+    Ok(cluster_report(manager, &assess(manager, Purpose::Cluster)?))
+}
+
+pub(super) fn volume_list(node: &Node) -> Result<Vec<VolumeInfo>, CommandError> {
+    Ok(node.state()?.volumes.values().map(|volume| VolumeInfo::from(&**volume)).collect())
 }
 
 pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<VolumeStatus> {
