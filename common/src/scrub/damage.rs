@@ -72,21 +72,17 @@ pub(super) fn percent(part: u64, whole: u64) -> u8 {
     (u128::from(part.min(whole)) * 100).checked_div(whole.into()).map_or(100, |percent| percent as u8)
 }
 
-/// Whether some byte of a range is damaged on every working brick of the set. What a brick's list leaves out for lack
-/// of room counts as damaged.
+/// Whether every working brick of the set lists some byte of a range as damaged. A full list may leave it out. It then
+/// counts as repairable, so that nobody is advised to delete a file that has a good replica.
 pub fn is_unreadable(mark: Mark, set: &SetMap, statuses: &Statuses) -> bool {
     let mut left = vec![mark];
     for status in working(set, statuses) {
-        let is_truncated = status.ledger.as_ref().is_some_and(|ledger| ledger.damaged_ranges > status.marks.len());
-        if is_truncated && status.marks.last().is_none_or(|last| (last.gfid, last.end) < (mark.gfid, mark.end)) {
-            continue;
-        }
         left = left.iter().flat_map(|part| status.marks.iter().filter_map(|other| part.overlap(*other))).collect();
     }
     !left.is_empty()
 }
 
-/// Whether the set has such a range, or may have one beyond the ends of all lists.
+/// Whether the set has such a range.
 pub fn has_unreadable(set: &SetMap, statuses: &Statuses) -> bool {
     working(set, statuses).flat_map(|status| &status.marks).any(|mark| is_unreadable(*mark, set, statuses))
 }

@@ -64,7 +64,7 @@ fn one_replica_compares_and_one_that_was_absent_compares_again() {
 }
 
 #[test]
-fn data_is_unreadable_only_where_all_replicas_may_be_damaged() {
+fn data_is_unreadable_only_where_all_replicas_are_known_to_be_damaged() {
     let (mut observed, unreadable) = (healthy(2), (Cause::CorruptData, Impact::Damaged));
     damage(&mut observed, 1, (0, 10), 1);
     damage(&mut observed, 2, (10, 20), 1);
@@ -72,7 +72,7 @@ fn data_is_unreadable_only_where_all_replicas_may_be_damaged() {
     damage(&mut observed, 1, (0, 11), 1);
     assert_eq!(found(&observed)[0], unreadable);
     damage(&mut observed, 1, (0, 10), 2);
-    assert_eq!(found(&observed)[0], unreadable, "the range that is not listed may overlap");
+    assert_eq!(found(&observed), [(Cause::CorruptReplica, Impact::Degraded); 2], "one range is not listed");
 }
 
 #[test]
