@@ -151,7 +151,7 @@ impl SetView<'_> {
                 faults.push(Fault::new(Cause::LedgerFailed, error));
             }
         }
-        if let Some(error) = status.scrub.as_ref().and_then(|scrub| scrub.error.as_ref()) {
+        if let Some(error) = status.scrub.as_ref().and_then(|scrub| scrub.failure()) {
             faults.push(Fault::new(Cause::ScrubFailed, format!("its scrub is incomplete: {error}")));
         }
         faults

@@ -114,6 +114,8 @@ pub struct Progress {
     pub bytes: u64,
     /// The first error that left something unchecked.
     pub error: Option<String>,
+    /// The error of an earlier pass, which counts until this one has ended.
+    pub earlier_error: Option<String>,
     /// The replicas that this brick's node has compared at the end of the pass.
     pub compared: Vec<BrickId>,
     /// The differences that this comparison has repaired.
@@ -132,12 +134,18 @@ impl Progress {
         }
         let Progress { since_ms, ended_ms, completed_ms, .. } = *self;
         let phase = Phase::Reading(Cursor::default());
-        Progress { since_ms, pass, phase, ended_ms, completed_ms, ..Progress::default() }
+        let earlier_error = self.failure().cloned();
+        Progress { since_ms, pass, phase, earlier_error, ended_ms, completed_ms, ..Progress::default() }
+    }
+
+    /// Why something has been left unchecked.
+    pub fn failure(&self) -> Option<&String> {
+        self.error.as_ref().or(self.earlier_error.as_ref())
     }
 
     /// Ends the pass.
     pub fn end(&mut self, now_ms: u64) {
-        (self.phase, self.ended_ms) = (Phase::Ended, Some(now_ms));
+        (self.phase, self.ended_ms, self.earlier_error) = (Phase::Ended, Some(now_ms), None);
         if self.error.is_none() {
             self.completed_ms = Some(now_ms);
         }

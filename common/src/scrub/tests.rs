@@ -81,6 +81,9 @@ fn a_failed_ledger_or_pass_is_not_healthy() {
     let mut progress = Progress { error: Some("EIO".into()), ..Progress::default() };
     progress.end(9);
     assert_eq!(progress.completed_ms, None);
+    let (progress, mut repeated) = (progress.in_pass(10), progress.in_pass(10));
+    repeated.end(11);
+    assert_eq!((repeated.failure(), repeated.completed_ms), (None, Some(11)));
     brick(&mut observed, 1).scrub = Some(progress);
     brick(&mut observed, 1).ledger = Some(LedgerStatus { error: Some("EIO".into()), ..LedgerStatus::default() });
     assert_eq!(found(&observed), [(Cause::LedgerFailed, Impact::Degraded), (Cause::ScrubFailed, Impact::Degraded)]);

@@ -55,14 +55,15 @@ impl Reader {
         if !is_on {
             return problem.map(|problem| Batch { error: Some(problem), ..Batch::default() });
         }
-        let mut batch = Batch::default();
-        if let Err(error) = scanner.and_then(|scanner| self.read(&checksums, &*scanner, &mut batch)) {
-            (batch.error, batch.next) = (Some(format!("cannot list its files: {error}")), None);
-        }
-        if !checksums.is_on() || open(shard, set).is_none() {
-            // The brick was closed or lost its ledger meanwhile, so this batch proves nothing.
+        let mut batch = Batch { error: problem, ..Batch::default() };
+        let result = scanner.and_then(|scanner| self.read(&checksums, &*scanner, &mut batch));
+        if result.is_err_and(is_transient) || !checksums.is_on() || open(shard, set).is_none() {
+            // A batch also proves nothing if the brick was closed or lost its ledger meanwhile.
             *self = Reader::new(start);
             return None;
+        }
+        if let Err(error) = result {
+            (batch.error, batch.next) = (Some(format!("cannot list its files: {error}")), None);
         }
         Some(Batch { found_damage: checksums.status().found_pieces != found_pieces, ..batch })
     }
@@ -81,6 +82,7 @@ impl Reader {
                     }
                     batch.files += u64::from(offset > 0 || scrubbed.bytes > 0);
                 }
+                Err(error) if is_transient(error) => return Err(error),
                 Err(error) => {
                     batch.error.get_or_insert_with(|| format!("cannot verify <gfid:{gfid}>: {error}"));
                 }
@@ -104,6 +106,10 @@ impl Reader {
     }
 }
 
+fn is_transient(error: Errno) -> bool {
+    matches!(error.0, libc::EMFILE | libc::ENFILE | libc::ENOMEM)
+}
+
 type Opened = (Checksums, Result<Box<dyn Scanner>, Errno>);
 
 /// Access to a brick that has all the data of its set, and whose ledger is complete or has failed.
@@ -125,12 +131,14 @@ pub fn marks(checksums: &Checksums) -> Vec<Mark> {
 pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
     let checksums = engine.disk().checksums();
     let (ledger, mut marks) = (checksums.status(), marks(checksums));
+    let damaged_bytes = marks.iter().map(|mark| mark.end - mark.start).fold(0, u64::saturating_add);
+    let is_hashing = ledger.covered_bytes.saturating_add(damaged_bytes) < ledger.data_bytes;
     status.ledger = Some(LedgerStatus {
-        building: ledger.is_rebuilding || !ledger.is_on,
+        building: ledger.is_rebuilding || !ledger.is_on || is_hashing,
         error: ledger.problem,
         data_bytes: ledger.data_bytes,
         checksummed_bytes: ledger.covered_bytes,
-        damaged_bytes: marks.iter().map(|mark| mark.end - mark.start).fold(0, u64::saturating_add),
+        damaged_bytes,
         damaged_ranges: marks.len(),
         repaired_bytes: ledger.repaired_pieces * PIECE_BYTES,
     });

@@ -146,6 +146,10 @@ impl BrickPass {
             Ok(report) => {
                 let is_compared = |it: &MemberMap| report.compared.contains(&format!("{}:{}", it.node_name, it.path));
                 ready.retain(|brick| set.member(*brick).is_some_and(is_compared));
+                if !ready.contains(&self.member.brick) && set != before {
+                    // This brick dropped out meanwhile, and is compared when it is back.
+                    return None;
+                }
                 (progress.compared, progress.restored) = (ready, report.healed_count);
             }
             // A failover interrupted it, so it starts again.
