@@ -58,7 +58,7 @@ impl Stored {
 
     /// Reads the file through a new mount, which has nothing cached.
     fn read(&self) -> anyhow::Result<std::io::Result<Vec<u8>>> {
-        let mount = self.copies.mount_with(1, "m", &[])?;
+        let mount = self.copies.mount_with(3, "m", &[])?;
         let data = fs::read(mount.path().join(&PATH[1..]));
         mount.unmount().map(|()| data)
     }
@@ -130,6 +130,24 @@ fn a_mount_that_has_cached_a_file_sees_its_accepted_size() {
         ensure!(stored.scrub.volume("scrub", &["start", "--watch"])?.code == Some(3) && has_size(SIZE as u64));
         stored.scrub.volume("scrub", &["accept", PATH])?.ok()?;
         brickfs_tests::eventually::eventually("the mount shows the new size", WITHIN, || has_size(PIECE))
+    });
+}
+
+#[test]
+fn an_accepted_truncation_reaches_the_backup() {
+    case(MOUNT, |case| {
+        let mut stored = Stored::start(case, 2)?;
+        for replica in 0..2 {
+            fs::File::options().write(true).open(stored.on_brick(0, replica)?)?.set_len(10_000)?;
+        }
+        stored.scrub.pass()?;
+        stored.scrub.volume("scrub", &["accept", PATH])?.ok()?;
+        stored.copies.wait_whole(3)?;
+        let accepted = stored.read()??;
+        ensure!(accepted.starts_with(&stored.data[..10_000]));
+        stored.copies.nodes.stop(stored.copies.primary(0, 3)?.0)?;
+        ensure!(stored.read()?? == accepted, "the backup has other contents");
+        Ok(())
     });
 }
 

@@ -6,7 +6,7 @@ use super::compare::Comparing;
 use super::jobs::{IsWanted, Job, lock};
 use crate::brick::lifecycle::ways::AskRestore;
 use brickfs_common::cluster::heal_report::{HealAction, SetCompare};
-use brickfs_common::ids::{Gfid, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -29,6 +29,18 @@ fn begin(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> any
 /// Compares and restores a set, and publishes the differences that remain. It blocks until then.
 pub fn compare_set(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<SetCompare> {
     begin(asker, volume, set, is_wanted)?.run()
+}
+
+/// Gives all replicas the version of some files that the operator has accepted on `source`. Returns whether they have it.
+pub fn copy_files(
+    asker: Asker,
+    volume: VolumeId,
+    source: (SetId, BrickId),
+    files: &BTreeSet<Gfid>,
+) -> anyhow::Result<bool> {
+    let job = Arc::new(Job::unattended(Arc::new(|| true)));
+    let report = Comparing::new(asker, volume, source, HealAction::Full, job).named(true).run_on(files)?;
+    Ok(report.differences_count == report.healed_count)
 }
 
 /// The function with which this node's bricks request comparisons.

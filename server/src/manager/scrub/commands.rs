@@ -2,6 +2,7 @@
 
 use super::{paths, request};
 use crate::brick::set::scrub::marks;
+use crate::manager::heal::restore::copy_files;
 use crate::manager::health::{Assessment, Purpose, assess};
 use crate::manager::{BrickOrder, CommandId, Manager, locate};
 use anyhow::{Context as _, bail, ensure};
@@ -84,11 +85,20 @@ pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Admin
         let primary = set.member(set.primary).context("its set has no primary")?;
         let lost = lost_pieces(manager, set, primary, &file).with_context(|| format!("cannot accept '{shown}'"))?;
         if !lost.is_empty() {
-            orders.push((primary.node, BrickOrder::AcceptDamage(FileOnBrick { pieces: lost, ..file })));
+            orders.push((set, primary.node, BrickOrder::AcceptDamage(FileOnBrick { pieces: lost, ..file })));
         }
     }
     ensure!(!orders.is_empty(), "'{shown}' has no unreadable data: see 'brickctl volume scrub {name} status'");
-    manager.give::<()>(orders)?.into_iter().collect::<anyhow::Result<()>>()?;
+    for (set, node, order) in orders {
+        let resized: BTreeSet<Gfid> = manager.give(vec![(node, order)])?.pop().context("a node has not answered")??;
+        // A repair restores the size that the backup's own ledger expects.
+        if !resized.is_empty() && set.members.len() > 1 {
+            let advice =
+                format!("'{shown}' is accepted, but its replicas differ: see 'brickctl volume heal {name} check'");
+            let is_copied = copy_files(manager.asker(), map.id, (set.id, set.primary), &resized);
+            ensure!(is_copied.context(advice.clone())?, advice);
+        }
+    }
     Ok(AdminResult::Done {})
 }
 
@@ -121,10 +131,12 @@ pub fn list_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<Vec<Ma
     Ok(marks(&checksums).into_iter().filter(|mark| file.pieces.contains(&mark.gfid)).collect())
 }
 
-/// Answers `BrickOrder::AcceptDamage`.
-pub fn accept_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<()> {
+/// Answers `BrickOrder::AcceptDamage` with the pieces whose size it has changed.
+pub fn accept_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<BTreeSet<Gfid>> {
     let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
+    let sizes: Vec<_> = file.pieces.iter().map(|gfid| (*gfid, checksums.expected_size(gfid))).collect();
     let accepted = file.pieces.iter().try_for_each(|gfid| checksums.accept(gfid));
     manager.bricks.host().recall_leases(file.volume, file.set);
-    accepted.context("cannot update the ledger")
+    accepted.context("cannot accept the damage, so overwrite or delete the file instead")?;
+    Ok(sizes.into_iter().filter(|(gfid, size)| checksums.expected_size(gfid) != *size).map(|(gfid, _)| gfid).collect())
 }
