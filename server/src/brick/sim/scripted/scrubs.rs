@@ -5,13 +5,15 @@ use crate::brick::set::scrub::Reader;
 use crate::brick::sim::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_common::scrub::Cursor;
 
+const GOOD: [u8; 4096] = [7; 4096];
+
 #[test]
 fn a_scrub_that_is_interrupted_by_a_restart_verifies_each_file_of_a_backup_once() {
     play(Scenario { checkpoint_ticks: Some(1), ..volume(1, 2) }, |stage| {
         let mut files: Vec<_> = (0..260).map(|number| stage.create((ROOT, number.to_string().as_str()))).collect();
         files.sort_by_key(|file| file.gfid);
         for file in &files {
-            stage.run(write(*file, 0, b"good"));
+            stage.run(write(*file, 0, &GOOD));
         }
         stage.rest();
         stage.sleep(6_000);
@@ -30,6 +32,6 @@ fn a_scrub_that_is_interrupted_by_a_restart_verifies_each_file_of_a_backup_once(
         let second = step(first.next.unwrap());
         assert_eq!((first.files + second.files, second.next, first.error.or(second.error)), (260, None, None));
         assert!(first.found_damage && second.found_damage);
-        stage.until(|| damaged.iter().all(|(file, _)| stage.stored_data(1, 0, *file) == b"good"));
+        stage.until(|| damaged.iter().all(|(file, _)| stage.stored_data(1, 0, *file) == GOOD));
     });
 }
