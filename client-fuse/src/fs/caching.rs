@@ -99,7 +99,7 @@ pub(super) fn consult(
         Err(lapsed) => lapsed,
     };
     // The last renewal to end gets the only remaining reference. The mutex only makes `then` shareable.
-    let waiting = vec![Arc::new(Mutex::new((fs.clone(), fop.clone(), then))); lapsed.len()];
+    let waiting = std::iter::repeat_n(Arc::new(Mutex::new((fs.clone(), fop.clone(), then))), lapsed.len());
     for (lapsed, waiting) in lapsed.into_iter().zip(waiting) {
         let renewed = move || {
             let Some(Ok((fs, fop, then))) = Arc::into_inner(waiting).map(Mutex::into_inner) else { return };
