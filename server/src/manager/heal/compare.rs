@@ -412,8 +412,12 @@ impl Comparing {
 
     /// What the members in sync have of each key, at one place of the order of effects.
     pub(super) fn compare_exactly(&self, keys: &[Key]) -> anyhow::Result<Vec<States>> {
+        // The primary may learn later than this node that a brick has joined, and would leave it out.
+        let is_complete = |states: &Vec<(BrickId, Vec<KeyState>)>| {
+            self.now().is_ok_and(|now| now.set.in_sync.iter().all(|brick| states.iter().any(|(of, _)| of == brick)))
+        };
         let read = |answer| match answer {
-            Answer::Exactly(states) => states,
+            Answer::Exactly(states) => states.filter(is_complete),
             _ => None,
         };
         let members = match &self.idle {
