@@ -5,6 +5,7 @@ use crate::case::Case;
 use crate::eventually::eventually_ok;
 use crate::mount::Mount;
 use crate::nodes::{Nodes, brick_on, name_of};
+use crate::scrub::wait_without_ledger;
 use crate::tree::Tree;
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
@@ -70,6 +71,7 @@ impl Copies {
     /// Turns checksums off, as on a volume of an earlier release.
     pub fn without_checksums(self) -> anyhow::Result<Copies> {
         self.nodes.brickctl(1, &["volume", "set", VOLUME, "checksums", "off"])?.ok()?;
+        self.sets.iter().flatten().try_for_each(|(_, brick)| wait_without_ledger(brick))?;
         Ok(self)
     }
 

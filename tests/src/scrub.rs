@@ -82,3 +82,11 @@ pub fn flip(path: &Path, offset: u64) -> anyhow::Result<()> {
     file.write_all_at(&[!byte[0]], offset)?;
     file.set_modified(modified).at(path)
 }
+
+/// Waits until a brick has deleted its checksums, which it does a moment after the option is turned off.
+pub fn wait_without_ledger(brick: &Path) -> anyhow::Result<()> {
+    eventually_ok("the ledger is deleted", WITHIN, || {
+        ensure!(!brick.join(".brickfs/ledger").exists(), "{} has one", brick.display());
+        Ok(())
+    })
+}

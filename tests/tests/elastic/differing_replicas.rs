@@ -8,6 +8,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::shell;
+use brickfs_tests::scrub::wait_without_ledger;
 use brickfs_tests::tree::{Detail, Tree};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
 /// Fills the volume with a script, and returns its contents. It gets no checksums, which would settle most differences.
 fn fill(pool: &Pool, script: &str) -> anyhow::Result<Tree> {
     pool.volume("set", &["checksums", "off"])?.ok()?;
-    pool.volume("sync", &[])?.ok()?;
+    (0..pool.bricks(0).len()).try_for_each(|member| wait_without_ledger(&pool.path(0, member)))?;
     let mount = pool.mount("fill")?;
     run_in(mount.path(), script)?;
     mount.unmount()?;
