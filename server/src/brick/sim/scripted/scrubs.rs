@@ -5,7 +5,8 @@ use crate::brick::set::scrub::Reader;
 use crate::brick::sim::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_common::scrub::Cursor;
 
-const GOOD: [u8; 4096] = [7; 4096];
+/// Less than a page, so writing it again does not replace a bad sector.
+const GOOD: [u8; 100] = [7; 100];
 
 #[test]
 fn a_scrub_that_is_interrupted_by_a_restart_verifies_each_file_of_a_backup_once() {

@@ -132,8 +132,16 @@ impl Checksums {
             let (start, length) = ((piece - pieces.start) as usize * PIECE, length_in(&only(piece), size) as usize);
             let Some(good) = data.get(start..start + length) else { break };
             slot.before_change(|ledger| expect(ledger, gfid, piece, sum_of(good)))?;
-            // A hole stays one.
-            if good.iter().any(|byte| *byte != 0) || hash_piece(file, piece, size) != sum_of(good) {
+            if length < PIECE && hash_piece(file, piece, size) == UNKNOWN {
+                // Only a write of the whole block replaces a bad sector. A crash must not leave the padding in the file.
+                slot.before_change(|ledger| {
+                    ledger.header.note_wrong_size(gfid, (piece + 1) * PIECE_BYTES, size);
+                    ledger.header.save()
+                })?;
+                file.write_all_at(&[good, &[0; PIECE][length..]].concat(), piece * PIECE_BYTES)?;
+                fs::ftruncate(file, size).map_err(errno)?;
+            } else if good.iter().any(|byte| *byte != 0) || hash_piece(file, piece, size) != sum_of(good) {
+                // Otherwise it may be a hole, which stays one.
                 file.write_all_at(good, piece * PIECE_BYTES)?;
             }
             repaired.insert(only(piece));
@@ -141,8 +149,8 @@ impl Checksums {
         let count = repaired.all().iter().map(|pieces| pieces.end - pieces.start).sum();
         slot.run(|ledger| {
             ledger.repaired_pieces += count;
-            ledger.header.clear_wrong_size(gfid)?;
-            ledger.unmark_rewritten(gfid, &repaired)
+            ledger.unmark_rewritten(gfid, &repaired)?;
+            ledger.header.clear_wrong_size(gfid)
         })?;
         Ok(count)
     }
