@@ -3,8 +3,8 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::case;
-use brickfs_tests::cluster::Cluster;
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
@@ -28,6 +28,13 @@ const RING_OFFSETS: [u64; 2] = [16 << 20, (16 << 20) + (260 << 10)];
 const POLLING_OFFSET: u64 = if cfg!(target_endian = "little") { 7 } else { 0 };
 const POLLING: u8 = 0x80;
 const WITHIN: Duration = Duration::from_secs(20);
+
+/// A cluster whose strict mounts send every lookup to the server.
+fn cluster_without_leases(case: &Case) -> anyhow::Result<Cluster> {
+    let cluster = Cluster::in_memory(case)?;
+    cluster.brickctl(&["volume", "set", VOLUME, "cache-leases", "off"])?.ok()?;
+    Ok(cluster)
+}
 
 /// How often a process has written to anything.
 fn writes_of(pid: u32) -> anyhow::Result<u64> {
@@ -108,7 +115,7 @@ fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
 #[test]
 fn messages_use_the_rings_only_while_their_receiver_polls() {
     case(MOUNT, |case| {
-        let cluster = Cluster::in_memory(case)?;
+        let cluster = cluster_without_leases(case)?;
         let sleeping = cluster.second_mount("sleeping", &["-o", "strict,poll=off"])?;
         let writes = writes_for_lookups(&cluster, &sleeping)?;
         ensure!(writes >= LOOKUPS, "a mount that sleeps is woken for each reply, not {writes} times");
@@ -122,7 +129,7 @@ fn messages_use_the_rings_only_while_their_receiver_polls() {
 #[ignore = "measures speed: make bench"]
 fn speed_of_an_idle_machine_keeps_most_lookups_off_the_socket() {
     case(MOUNT, |case| {
-        let cluster = Cluster::in_memory(case)?;
+        let cluster = cluster_without_leases(case)?;
         let (mount, rounds) = (cluster.second_mount("polling", &["-o", "strict"])?, 250);
         let writes = (0..rounds).map(|_| writes_for_lookups(&cluster, &mount)).sum::<anyhow::Result<u64>>()?;
         let mut head = [0; 8];
