@@ -158,6 +158,8 @@ fn a_handle_of_another_file_is_reported_or_repaired() {
 fn a_garbled_claim_is_reported_and_the_rest_served() {
     case(MOUNT, |case| {
         let mut cluster = filled(case)?;
+        // A leased listing would find the file at its home, without the claim.
+        cluster.brickctl(&["volume", "set", VOLUME, "cache-leases", "off"])?.ok()?;
         let claims = shell("find \"$1/.brickfs/claims\" -type l -name 'f*'", &[&cluster.bricks()[0]])?.ok()?;
         let claim = PathBuf::from(claims.lines().next().context("the first brick has no claim")?);
         let number: usize = claim.file_name().context("name")?.to_string_lossy().trim_start_matches('f').parse()?;
