@@ -265,6 +265,8 @@ fn requests_for_small_files(case: &Case, name: &str, stripe: &str) -> anyhow::Re
         (0..4).map(|at| brickfs_tests::nodes::brick_on(1, &volume.dir.join(format!("b{at}")))).collect();
     let create: Vec<&str> = bricks.iter().map(String::as_str).chain(["--force", stripe]).collect();
     volume.command("create", &create)?.ok()?;
+    // With leases the counts vary, because recalls and read-ahead run in the background.
+    volume.command("set", &["cache-leases", "off"])?.ok()?;
     volume.command("start", &[])?.ok()?;
     let mount = volume.mount("m")?;
     for number in 0..10 {
