@@ -93,13 +93,27 @@ pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Admin
         let resized: BTreeSet<Gfid> = manager.give(vec![(node, order)])?.pop().context("a node has not answered")??;
         // A repair restores the size that the backup's own ledger expects.
         if !resized.is_empty() && set.members.len() > 1 {
-            let advice =
-                format!("'{shown}' is accepted, but its replicas differ: see 'brickctl volume heal {name} check'");
-            let is_copied = copy_files(manager.asker(), map.id, (set.id, set.primary), &resized);
-            ensure!(is_copied.context(advice.clone())?, advice);
+            let file = FileOnBrick { volume: map.id, set: set.id, pieces: resized };
+            accept_on_backups(manager, set, &file).with_context(|| {
+                format!("'{shown}' is accepted only on the primary, so copy it to a new file and delete it")
+            })?;
         }
     }
     Ok(AdminResult::Done {})
+}
+
+/// Gives the backups the primary's bytes, and then has their ledgers accept those.
+fn accept_on_backups(manager: &Manager, set: &SetMap, file: &FileOnBrick) -> anyhow::Result<()> {
+    let copy = || -> anyhow::Result<()> {
+        ensure!(copy_files(manager.asker(), file.volume, (set.id, set.primary), &file.pieces)?, "its replicas differ");
+        Ok(())
+    };
+    copy()?;
+    let backups = set.members.iter().filter(|member| member.brick != set.primary);
+    let orders = backups.map(|member| (member.node, BrickOrder::AcceptDamage(file.clone()))).collect();
+    manager.give::<BTreeSet<Gfid>>(orders)?.into_iter().try_for_each(|answer| answer.map(drop))?;
+    // A repair may have restored the old size in between.
+    copy()
 }
 
 /// The pieces that are damaged on the primary. An error if another replica may still have the right bytes.
