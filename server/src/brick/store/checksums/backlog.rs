@@ -190,7 +190,9 @@ fn hash(checksums: &Checksums, gfid: &Gfid, from: u64) -> Result<Option<u64>, Er
         return Ok(None);
     };
     let step_of = |unknown: &Range<u64>| unknown.start..unknown.end.min(unknown.start + STEP_PIECES);
-    let is_readable = objects::read(&file, &step_of(&unknown)).is_ok();
+    // Reading reserved space would make it look like data.
+    let is_hole = objects::next_data(&file, unknown.start) != Some(unknown.start);
+    let is_readable = is_hole || objects::read(&file, &step_of(&unknown)).is_ok();
     let next = checksums.run(|ledger| {
         let is_current = objects::is_current(&ledger.dir.dot, gfid, &file) == Some(true);
         let Some((unknown, size)) = next_unknown(ledger, gfid, &file, from)?.filter(|_| is_current) else {

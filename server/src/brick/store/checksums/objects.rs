@@ -47,6 +47,12 @@ pub fn next_data(file: &File, from: u64) -> Option<u64> {
     }
 }
 
+/// The first piece that begins in or after the next hole. `from` has data.
+pub fn data_end(file: &File, from: u64) -> u64 {
+    let hole = Disk::of(file).and_then(|disk| disk.seek(file, SeekFrom::Hole(from * PIECE_BYTES)));
+    hole.map_or(u64::MAX, |offset| offset.div_ceil(PIECE_BYTES).max(from + 1))
+}
+
 /// Reads whole pieces, or up to the end of the file.
 pub type Read = fn(&File, &Range<u64>) -> Result<Bytes, Errno>;
 

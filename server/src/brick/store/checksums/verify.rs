@@ -134,7 +134,13 @@ impl Checksums {
     }
 
     /// Examines a file's size and some of its pieces. Skips the holes that should be holes.
-    fn scan(&self, subject: Subject<'_>, pieces: Range<u64>, max_bytes: u64) -> Result<(Scrubbed, Ranges), Errno> {
+    fn scan(
+        &self,
+        subject: Subject<'_>,
+        is_direct: bool,
+        pieces: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<(Scrubbed, Ranges), Errno> {
         let (Subject { gfid, file, .. }, mut done, mut bad) = (subject, Scrubbed::default(), Ranges::default());
         let Some((size, actual)) = self.run(|ledger| check_size(ledger, gfid, file))?.flatten() else {
             return Ok((done, bad));
@@ -147,14 +153,19 @@ impl Checksums {
                 done.next = Some(at * PIECE_BYTES);
                 break;
             }
-            let expected = self.run(|ledger| {
-                let marked = ledger.marked(gfid, at..end).all().first().map_or(end, |marked| marked.start);
-                Ok(ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, at)).unwrap_or(end).min(marked))
-            })?;
-            if expected != Some(at) {
-                at = objects::next_data(file, at).unwrap_or(end).min(expected.unwrap_or(end));
+            let data = objects::next_data(file, at).unwrap_or(end).min(end);
+            if at < data {
+                let marked = self.with(|ledger| ledger.marked(gfid, at..data).all().first().map(|it| it.start));
+                let marked = marked.flatten().unwrap_or(data);
+                at = self.first_expected_data(gfid, at..marked).unwrap_or(marked);
             }
-            let step = at..end.min(at + STEP_PIECES.min((max_bytes - done.bytes).div_ceil(PIECE_BYTES)));
+            // Reserved space looks like data once it is in the page cache, and moves and heals would then send it.
+            let limit = match at < data {
+                true => data,
+                false if is_direct || at + 1 >= end => end,
+                false => objects::data_end(file, at).min(end),
+            };
+            let step = at..limit.min(at + STEP_PIECES.min((max_bytes - done.bytes).div_ceil(PIECE_BYTES)));
             if !step.is_empty() {
                 self.examine(subject, &step, &mut bad)?;
             }
@@ -169,7 +180,8 @@ impl Checksums {
         let scrub = |flags: OFlags, read: Read| {
             let Some(file) = objects::open(&self.0.dot, gfid, flags)? else { return Ok(Scrubbed::default()) };
             let subject = Subject { gfid, file: &file, read };
-            let (done, bad) = self.scan(subject, from / PIECE_BYTES..ALL.end, max_bytes.max(1))?;
+            let (done, bad) =
+                self.scan(subject, flags == OFlags::DIRECT, from / PIECE_BYTES..ALL.end, max_bytes.max(1))?;
             if !bad.is_empty() {
                 // A good copy in the page cache would clear the mark, and leave the disk as it is.
                 fs::drop_cache(&file).ok();
@@ -204,7 +216,7 @@ impl Checksums {
     ) -> Result<(Vec<Range<u64>>, u64), Errno> {
         let Some(file) = self.open(gfid)? else { return Ok((self.kept_marks(gfid, &range), range.end)) };
         let (done, bad) =
-            self.scan(Subject { gfid, file: &file, read: objects::read }, pieces_of(&range), max_bytes)?;
+            self.scan(Subject { gfid, file: &file, read: objects::read }, false, pieces_of(&range), max_bytes)?;
         Ok((bad.all().iter().map(bytes_of).collect(), done.next.unwrap_or(range.end)))
     }
 
@@ -243,16 +255,22 @@ impl Checksums {
     /// Marks the first piece in a hole that should have data. `size` is the file's expected size.
     pub(in crate::brick::store) fn check_hole(&self, gfid: &Gfid, hole: Range<u64>, size: u64) {
         let end = if hole.end < size { hole.end / PIECE_BYTES } else { size.div_ceil(PIECE_BYTES) };
-        let mut at = hole.start.div_ceil(PIECE_BYTES);
+        if let Some(piece) = self.first_expected_data(gfid, hole.start.div_ceil(PIECE_BYTES)..end) {
+            self.verify(gfid, bytes_of(&only(piece))).ok();
+        }
+    }
+
+    /// The first of some pieces that has a checksum other than that of zeros.
+    fn first_expected_data(&self, gfid: &Gfid, Range { start: mut at, end }: Range<u64>) -> Option<u64> {
         while at < end
             && let Some((sums, step)) = self.next_sums(gfid, at..end)
         {
             at = step.end;
             if let Some((piece, _)) = step.zip(sums).find(|(_, sum)| ![ZEROS, UNKNOWN].contains(sum)) {
-                self.verify(gfid, bytes_of(&only(piece))).ok();
-                return;
+                return Some(piece);
             }
         }
+        None
     }
 
     /// The number of pieces that the disk fails to read.

@@ -187,3 +187,9 @@ fn marks_outlive_a_ledger_that_fails() {
         brick.sync();
     }
 }
+
+#[test]
+fn verifying_a_sparse_file_reads_none_of_its_holes() {
+    let brick = Brick::with_file(0);
+    assert_eq!(brick.checksums().verify_start(&FILE, 0..u64::MAX, 3 * 20_480), Ok((Vec::new(), u64::MAX)));
+}
