@@ -146,7 +146,7 @@ impl Node {
         let Some(member) = &mut self.member else { return };
         match self.sabotage.incoming(member, from, message) {
             Ok((from, message)) => member.on_message(now_ms, from, message),
-            Err(answer) => self.out.push(Out::Peer(from, answer)),
+            Err(answer) => self.out.push(Out::Peer(from, *answer)),
         }
         self.work(now_ms);
     }

@@ -96,13 +96,18 @@ impl Sabotage {
     }
 
     /// A message as the machine gets it, or what is answered instead without its knowledge.
-    pub fn incoming(self, member: &Member, from: BrickId, message: Message) -> Result<(BrickId, Message), Message> {
+    pub fn incoming(
+        self,
+        member: &Member,
+        from: BrickId,
+        message: Message,
+    ) -> Result<(BrickId, Message), Box<Message>> {
         match (self, message) {
             (Sabotage::PromisesNothing, Message::Request(request)) => {
                 let mut forgetful = member.lease().clone();
                 let grant = forgetful.on_request(0, &request);
                 let message = Message::Request(request);
-                grant.map_or(Ok((from, message)), |grant| Err(Message::Grant(grant)))
+                grant.map_or(Ok((from, message)), |grant| Err(Message::Grant(grant).into()))
             }
             (Sabotage::TakesLowerEpochs, Message::ToMember(stream, ToMember::Apply { effect, acked, .. }))
                 if stream.epoch < member.stream().epoch && member.map().primary != from =>
@@ -123,7 +128,7 @@ impl Sabotage {
                 if position.seq % 3 == 0 =>
             {
                 let keys = vec![key];
-                Err(Message::ToPrimary(stream, ToPrimary::Healed { position, keys }))
+                Err(Message::ToPrimary(stream, ToPrimary::Healed { position, keys }).into())
             }
             (Sabotage::StatesItsHighest, Message::ToPrimary(stream, ToPrimary::Report(report))) => {
                 let highest = report.records.iter().map(|record| record.position).max().unwrap_or(report.mark);

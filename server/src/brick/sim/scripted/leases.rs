@@ -177,8 +177,10 @@ fn any_change(rng: &mut Rng, entries: &[Entry], file: ObjectRef) -> Fop {
     }
 }
 
+type SeenEntry = (Option<Name>, Option<Attr>);
+
 /// What a program sees of a reply, without access times.
-fn visible(reply: Result<FopReply, Errno>) -> Result<Vec<(Option<Name>, Option<Attr>)>, Errno> {
+fn visible(reply: Result<FopReply, Errno>) -> Result<Vec<SeenEntry>, Errno> {
     let plain = |attr: Option<Attr>| attr.map(|attr| Attr { atime: Default::default(), ..attr });
     let reply = reply?;
     Ok(match reply.result? {
