@@ -1,4 +1,4 @@
-//! The checksums of a brick's file data, and the *ledger* that stores them. `docs/internals/checksums.md` has the design.
+//! The checksums of a brick's file data, and the *ledger* that stores them. `docs/internals/checksums.md` describes them.
 //!
 //! | Module | Job |
 //! |---|---|
