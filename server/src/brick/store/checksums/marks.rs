@@ -54,3 +54,19 @@ impl Marks {
         was_marked
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::brick::store::checksums::pieces::only;
+
+    #[test]
+    fn a_ruined_file_leaves_room_for_the_marks_of_others() {
+        let (mut marks, ruined, other) = (Marks::default(), Gfid([1; 16]), Gfid([2; 16]));
+        for range in 0..RANGES_MAX as u64 {
+            marks.insert(&ruined, only(2 * range));
+        }
+        assert!(marks.is_full_for(&ruined));
+        assert_eq!(marks.insert(&other, only(0)), 1);
+    }
+}

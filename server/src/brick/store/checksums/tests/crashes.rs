@@ -209,3 +209,25 @@ fn a_sync_of_the_header_does_not_count_for_a_later_intent() {
     brick.checksums().with(|ledger| ledger.header.end_save(copy).unwrap());
     assert!(!brick.checksums().ask_to_change(&FILE, 0));
 }
+
+#[test]
+fn upkeep_does_not_overwrite_a_header_whose_intents_are_being_synced() {
+    let brick = Brick::with_file(0);
+    assert!(!brick.checksums().ask_to_change(&FILE, 0));
+    brick.checksums().with(|ledger| {
+        let copy = ledger.header.begin_save().unwrap();
+        ledger.intend(&Gfid([9; 16]));
+        ledger.header.write_changes().unwrap();
+        ledger.header.end_save(copy).unwrap();
+    });
+    assert!(brick.checksums().is_on() && brick.checksums().ask_to_change(&FILE, 0));
+}
+
+#[test]
+fn the_first_append_after_a_restart_syncs_nothing() {
+    let mut brick = Brick::with_file(0);
+    brick.restart();
+    brick.disks.lock().fail(0, Some(Failure::Syncs));
+    assert_eq!(brick.write(FILE, REGIONS[2] + REGION_BYTES as u64, b"new"), Ok(()));
+    assert!(brick.checksums().is_on());
+}

@@ -1,8 +1,8 @@
 //! Damaged data is never handed out, and never gets a valid checksum.
 
-use super::{Brick, FILE, REGION_BYTES, REGIONS};
+use super::{Brick, FILE, REGION_BYTES, REGIONS, UNLIMITED};
 use crate::brick::sim::disk::Failure;
-use crate::brick::store::checksums::DAMAGED;
+use crate::brick::store::checksums::{Checkpoint, DAMAGED};
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::{BrickStore as _, WritableStore as _, fs};
 use brickfs_common::errno::Errno;
@@ -175,6 +175,19 @@ fn a_size_that_is_known_to_be_wrong_is_not_adopted_after_a_crash() {
 }
 
 #[test]
+fn a_wrong_size_that_a_read_has_found_is_not_adopted_after_a_crash() {
+    let (mut brick, size) = (Brick::with_file(0), REGIONS[2] + REGION_BYTES as u64);
+    // The intent of this overwrite makes the ledger forget the file's size in a power loss.
+    brick.write(FILE, 0, b"new").unwrap();
+    fs::ftruncate(&brick.raw(), size - 10_000).unwrap();
+    assert_eq!(brick.read(FILE, size - 1, 1), Err(DAMAGED));
+    brick.checksums().keep_up(UNLIMITED, Checkpoint::IfLarge, brick.store.flusher());
+    brick.lose_power(|count| count - 1);
+    brick.sync();
+    assert_eq!((brick.store.attr(&FILE).unwrap().size, brick.read(FILE, size - 1, 1)), (size, Err(DAMAGED)));
+}
+
+#[test]
 fn marks_outlive_a_ledger_that_fails() {
     let mut brick = Brick::with_file(0);
     brick.rot(4095);
@@ -186,6 +199,54 @@ fn marks_outlive_a_ledger_that_fails() {
         assert_eq!((brick.read(FILE, 0, 1), brick.read(FILE, 4096, 1)), (Err(DAMAGED), Ok(vec![2])));
         brick.sync();
     }
+}
+
+/// A brick that has marked the first piece of `FILE`. Its ledger is deleted, which the next save will notice.
+fn with_mark_and_deleted_ledger() -> Brick {
+    let mut brick = Brick::with_file(0);
+    brick.rot(100);
+    assert_eq!(brick.read(FILE, 0, 1), Err(DAMAGED));
+    fs::remove_tree(brick.own("ledger")).unwrap();
+    brick
+}
+
+/// The same after it has given the ledger up, and before it has made a new one.
+fn with_mark_and_no_ledger() -> Brick {
+    let mut brick = with_mark_and_deleted_ledger();
+    brick.write(FILE, 8192, b"new").unwrap();
+    assert!(!brick.checksums().is_on());
+    brick
+}
+
+#[test]
+fn a_heal_passes_on_the_marks_of_a_failed_ledger() {
+    let (mut source, mut new) = (with_mark_and_no_ledger(), Brick::new(1));
+    new.heal_from(&mut source).unwrap();
+    new.sync();
+    assert_eq!((new.read(FILE, 100, 1), new.read(FILE, 4096, 1)), (Err(DAMAGED), Ok(vec![1])));
+}
+
+#[test]
+fn a_copy_refuses_data_that_a_failed_ledger_had_marked() {
+    let mut brick = with_mark_and_no_ledger();
+    brick.create(OTHER).unwrap();
+    assert_eq!(brick.store.copy_range((&FILE, 100), (&OTHER, 0), 10), Err(DAMAGED));
+}
+
+#[test]
+fn data_that_a_failed_ledger_had_marked_can_be_repaired_at_once() {
+    let mut brick = with_mark_and_no_ledger();
+    assert_eq!(brick.store.repair_data(&FILE, 0..4096, &[1; 4096]), Ok(1));
+    assert_eq!(brick.read(FILE, 100, 1), Ok(vec![1]));
+}
+
+#[test]
+fn a_read_of_good_data_succeeds_although_the_ledger_fails_during_it() {
+    let mut brick = with_mark_and_deleted_ledger();
+    // The read finds the piece good again, and cannot store the removal of its mark.
+    brick.raw().write_all_at(&[1; 3], 100).unwrap();
+    assert_eq!(brick.read(FILE, 100, 1), Ok(vec![1]));
+    assert!(!brick.checksums().is_on());
 }
 
 #[test]
