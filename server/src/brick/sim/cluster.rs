@@ -7,6 +7,7 @@ use super::process::Node;
 use super::rng::Rng;
 use super::scenario::Scenario;
 use brickfs_common::attr::Timestamp;
+use brickfs_common::health::Cause;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -104,6 +105,8 @@ pub struct Cluster {
     pub runs_flushes: AtomicBool,
     /// Whether they settle unfinished transactions periodically.
     pub settles_transactions: AtomicBool,
+    /// The causes of the findings that the nodes have stored for the verdict on health.
+    pub stored_findings: Mutex<Vec<Cause>>,
     rng: Mutex<Rng>,
     report: Mutex<Report>,
 }
@@ -125,6 +128,7 @@ impl Cluster {
             manager,
             runs_flushes,
             settles_transactions: true.into(),
+            stored_findings: Mutex::default(),
             rng,
             report,
         };

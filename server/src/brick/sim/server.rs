@@ -13,6 +13,7 @@ use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::lifecycle::{checksums, upkeep};
 use crate::brick::records::effect::Effect;
+use crate::brick::records::findings::Finding;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
@@ -157,6 +158,10 @@ impl World for Simulated {
         if !self.0.cluster.scenario.is_scripted {
             self.0.cluster.fail(format!("set {set} suspects an edited brick, although none was edited"));
         }
+    }
+
+    fn note_finding(&self, _: SetId, finding: &Finding) {
+        lock(&self.0.cluster.stored_findings).extend(finding.message.is_some().then_some(finding.cause));
     }
 
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {

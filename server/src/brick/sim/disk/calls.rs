@@ -74,6 +74,9 @@ impl Descriptor {
     }
 
     fn reopen(self, flags: OFlags) -> Result<File> {
+        if let Some(error) = self.disks.lock().inodes[self.inode].open_error {
+            return Err(error);
+        }
         let kind = self.disks.lock().inodes[self.inode].kind();
         match () {
             () if flags.contains(OFlags::DIRECTORY) && !kind.is_dir() => return Err(Errno::NOTDIR),
@@ -268,6 +271,9 @@ impl Descriptor {
     }
 
     pub fn pread_cached(&self, data: &mut Vec<u8>, offset: u64) -> Result<usize> {
+        if self.disks.lock().has_cold_cache {
+            return Err(Errno::AGAIN);
+        }
         self.pread_spare(data, offset)
     }
 

@@ -103,6 +103,8 @@ pub struct Disks {
     rng: Rng,
     /// The pages that `corrupt` has damaged.
     pub corrupted: Vec<(Gfid, u64)>,
+    /// Reads that must not wait for the disk find nothing in the page cache.
+    pub has_cold_cache: bool,
 }
 
 /// The disks, shared by the processes that use them one after the other.
@@ -112,10 +114,10 @@ pub struct SharedDisks(Arc<Mutex<Disks>>);
 impl SharedDisks {
     /// Empty disks, which serve the node's paths on this thread from now on.
     pub fn new(node: usize, seed: u64, clock: impl Fn() -> Timestamp + Send + 'static) -> SharedDisks {
-        let (inodes, devices, bricks, log_writes, process, now) = Default::default();
+        let (inodes, devices, bricks, log_writes, process, now, corrupted, has_cold_cache) = Default::default();
         let (clock, rng) = (Box::new(clock), Rng::new(Rng::new(seed << 8 | node as u64).next()));
         let mut disks =
-            Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng, corrupted: Vec::new() };
+            Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng, corrupted, has_cold_cache };
         disks.add_root(SYSTEM_DEVICE);
         let shared = SharedDisks(Arc::new(Mutex::new(disks)));
         take_marks();
@@ -166,6 +168,12 @@ impl Disks {
         let number = self.fs(set).inodes[&gfid].number;
         self.inodes[number].data.corrupt(offset, how);
         self.corrupted.push((gfid, offset - offset % content::PAGE_BYTES));
+    }
+
+    /// Makes every attempt to open a file of a set's brick fail with this error, or ends that.
+    pub fn fail_opens(&mut self, set: SetId, gfid: Gfid, error: Option<Errno>) {
+        let number = self.fs(set).inodes[&gfid].number;
+        self.inodes[number].open_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
     }
 
     /// Mounts an empty directory of a device at the path of a set's brick.

@@ -41,6 +41,8 @@ pub struct Inode {
     pub data: Data,
     /// The directory of the effect log of which this file is a segment.
     pub log: Option<Number>,
+    /// The error with which every attempt to open it fails.
+    pub open_error: Option<Errno>,
 }
 
 impl Inode {

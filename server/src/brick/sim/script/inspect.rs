@@ -5,6 +5,7 @@ use crate::brick::records::effect::{Effect, Stamp, Step};
 use crate::brick::set::Stop;
 use crate::brick::sim::disk::Fs;
 use crate::brick::sim::server;
+use crate::brick::store::checksums::Checksums;
 use crate::brick::volume::recovery::{scan, transactions};
 
 impl Stage<'_> {
@@ -15,6 +16,13 @@ impl Stage<'_> {
 
     pub fn brick_on(&self, node: usize, set: u16) -> Fs {
         self.cluster.nodes[node].disks.lock().fs(SetId(set))
+    }
+
+    /// The checksums of a node's brick.
+    #[track_caller]
+    pub fn checksums_on(&self, node: usize, set: u16) -> Checksums {
+        let volume = self.process(node).server().unwrap().volume;
+        volume.lock().brick(SetId(set)).unwrap().disk().checksums().clone()
     }
 
     pub fn log(&self, set: u16) -> Vec<Effect> {

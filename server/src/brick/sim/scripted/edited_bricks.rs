@@ -1,10 +1,13 @@
 //! Changes through the volume that meet an edit which was made directly on one brick.
 
+use crate::brick::sim::cluster::lock;
 use crate::brick::sim::disk::brick_path;
 use crate::brick::sim::script::*;
 use crate::brick::store::fs;
 use crate::brick::store::posix::handle_path;
+use brickfs_common::health::Cause;
 use brickfs_common::membership::left::LeftReason;
+use brickfs_common::replicate::message::Message;
 use rustix::fs::{Mode, OFlags};
 
 fn delete(stage: &Stage, node: usize, path: &str) {
@@ -73,6 +76,18 @@ fn a_foreign_file_on_a_backup_makes_way() {
         assert_eq!(stage.map().sets[0].epoch, epoch);
         assert_eq!(stage.brick_on(1, 0).strays.len(), 1, "the file is kept");
         delete(stage, 1, ".brickfs/aside");
+    });
+}
+
+#[test]
+fn a_conflict_makes_the_volume_unhealthy_before_the_replicas_are_compared() {
+    play_unchecked(volume(1, 2), |stage| {
+        let plant = || fs::open(brick_path(1, 0).join("f"), OFlags::CREATE | OFlags::WRONLY, Mode::RUSR);
+        stage.cluster.nodes[1].disks.as_operator(plant).unwrap();
+        let request = stage.hold(body!(Replica(_, Message::Differed)));
+        stage.create((ROOT, "f"));
+        stage.until_caught(request);
+        assert_eq!(*lock(&stage.cluster.stored_findings), [Cause::ReplicasDiffer]);
     });
 }
 

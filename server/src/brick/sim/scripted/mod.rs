@@ -1,5 +1,6 @@
 //! Scripted tests of the namespace protocol, of recovery and of resizing.
 
+mod checksums;
 mod common_outages;
 mod crashes;
 mod directories;

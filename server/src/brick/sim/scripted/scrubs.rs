@@ -1,9 +1,12 @@
-//! A scrub finds damage that no read meets.
+//! A scrub finds damage that no read meets, and does not pass for complete if it has left something unchecked.
 
 use super::support::*;
-use crate::brick::set::scrub::Reader;
+use crate::brick::set::scrub::{Batch, Reader, describe};
 use crate::brick::sim::disk::content::Corruption::{BadSector, FlippedByte};
+use crate::brick::store::checksums::Checkpoint;
+use brickfs_common::health::BrickStatus;
 use brickfs_common::scrub::Cursor;
+use std::time::Duration;
 
 /// Less than a page, so writing it again does not replace a bad sector.
 const GOOD: [u8; 100] = [7; 100];
@@ -34,5 +37,87 @@ fn a_scrub_that_is_interrupted_by_a_restart_verifies_each_file_of_a_backup_once(
         assert_eq!((first.files + second.files, second.next, first.error.or(second.error)), (260, None, None));
         assert!(first.found_damage && second.found_damage);
         stage.until(|| damaged.iter().all(|(file, _)| stage.stored_data(1, 0, *file) == GOOD));
+    });
+}
+
+/// Runs a script on a single brick with one file. The brick has no ledger until the script calls `keep_up`.
+fn with_file(script: impl FnOnce(&Stage, ObjectRef)) {
+    play_unchecked(volume(1, 1), |stage| {
+        let file = stage.create((ROOT, "file"));
+        stage.run(write(file, 0, &GOOD));
+        script(stage, file);
+    });
+}
+
+/// Does all the work on the ledger that is due, without a checkpoint.
+fn keep_up(stage: &Stage) {
+    stage.checksums_on(0, 0).keep_up(Duration::from_secs(1), Checkpoint::IfLarge, Box::new(|| Ok(())));
+}
+
+fn next_batch(stage: &Stage, reader: &mut Reader) -> Option<Batch> {
+    reader.step(&stage.process(0).server().unwrap().volume, SetId(0))
+}
+
+fn fail_opens(stage: &Stage, file: ObjectRef, error: Option<Errno>) {
+    stage.cluster.nodes[0].disks.lock().fail_opens(file.home, file.gfid, error);
+}
+
+#[test]
+fn a_shortage_of_descriptors_repeats_a_batch_instead_of_failing_the_scrub() {
+    with_file(|stage, file| {
+        keep_up(stage);
+        let mut reader = Reader::new(Cursor::default());
+        fail_opens(stage, file, Some(Errno::EMFILE));
+        assert!(next_batch(stage, &mut reader).is_none());
+        fail_opens(stage, file, None);
+        let batch = next_batch(stage, &mut reader).unwrap();
+        assert_eq!((batch.files, batch.error, batch.next), (1, None, None));
+    });
+}
+
+#[test]
+fn a_scrub_fails_while_the_ledger_has_a_problem() {
+    with_file(|stage, _| {
+        let flush = Box::new(|| Err(Errno::ENOSPC));
+        stage.checksums_on(0, 0).keep_up(Duration::from_secs(1), Checkpoint::Periodic, flush);
+        let batch = next_batch(stage, &mut Reader::new(Cursor::default())).unwrap();
+        assert!(batch.error.as_ref().is_some_and(|error| error.contains("cannot be saved")), "{batch:?}");
+    });
+}
+
+#[test]
+fn a_file_that_cannot_be_opened_fails_the_scrub_instead_of_delaying_it_forever() {
+    with_file(|stage, file| {
+        fail_opens(stage, file, Some(Errno::EIO));
+        keep_up(stage);
+        let mut reader = Reader::new(Cursor::default());
+        assert!(next_batch(stage, &mut reader).is_none(), "one failed walk may only have met a replaced file");
+        for _ in 0..4 {
+            stage.sleep(15_000);
+            keep_up(stage);
+        }
+        let status = stage.checksums_on(0, 0).status();
+        assert!(status.problem.as_ref().is_some_and(|problem| problem.contains("is incomplete")), "{status:?}");
+        assert!(next_batch(stage, &mut reader).is_some_and(|batch| batch.error.is_some()));
+    });
+}
+
+#[test]
+fn a_ledger_counts_as_building_until_the_existing_data_is_hashed() {
+    with_file(|stage, file| {
+        let (checksums, volume) = (stage.checksums_on(0, 0), stage.process(0).server().unwrap().volume);
+        let shown = || {
+            let mut status = BrickStatus::new(file.home, &stage.map().sets[0].members[0]);
+            describe(volume.lock().brick(file.home).unwrap(), &mut status);
+            status.ledger.map(|ledger| (ledger.building, ledger.checksummed_bytes))
+        };
+        // Without a budget each round does one task, so this ends between the walk and the hashing.
+        stage.until(|| {
+            checksums.keep_up(Duration::ZERO, Checkpoint::IfLarge, Box::new(|| Ok(())));
+            !checksums.status().is_rebuilding
+        });
+        assert_eq!(shown(), Some((true, 0)));
+        keep_up(stage);
+        assert_eq!(shown(), Some((false, GOOD.len() as u64)));
     });
 }
