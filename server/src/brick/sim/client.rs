@@ -63,6 +63,8 @@ pub struct Client {
     handshakes: Vec<tokio::sync::Mutex<()>>,
     /// Numbers both requests and sessions.
     last_number: Cell<u64>,
+    /// See `LeaseRequest::last_abandoned`.
+    last_abandoned: Cell<u64>,
     unanswered: RefCell<BTreeMap<u64, (SetId, Fop)>>,
     /// The number, the call and the error of each answered request of a script.
     pub answers: RefCell<Vec<(u64, Fop, Option<Errno>)>>,
@@ -85,6 +87,7 @@ impl Client {
             connections: RefCell::new(vec![None; cluster.nodes.len()]),
             handshakes: cluster.nodes.iter().map(|_| Default::default()).collect(),
             last_number: Cell::new(0),
+            last_abandoned: Cell::new(0),
             unanswered: RefCell::default(),
             fence: Cell::new(0),
             leases: None,
@@ -118,6 +121,11 @@ impl Client {
     /// Sends a set a report about cache leases, once.
     pub async fn report(&self, node: usize, set: SetId, report: Report) {
         self.send_with(node, self.next_number(), set, &Fop::Renew, Some(report)).await;
+    }
+
+    /// Later calls tell the servers that the mount's cache will not get the replies to the calls so far.
+    pub fn abandon_calls(&self) {
+        self.last_abandoned.set(self.last_number.get());
     }
 
     fn close(&self, connection: &Connection) {
@@ -274,7 +282,8 @@ impl Client {
         };
         let (cluster, session, host, fop) =
             (self.cluster.clone(), connection.session.clone(), self.host(), fop.clone());
-        let (sent, lease) = (Instant::now(), self.leases.as_ref().map(|_| LeaseRequest { last_abandoned: 0, report }));
+        let last_abandoned = self.last_abandoned.get();
+        let (sent, lease) = (Instant::now(), self.leases.as_ref().map(|_| LeaseRequest { last_abandoned, report }));
         let call = async move {
             cluster.rules.pass(host, Host::Node(node), Body::Call(set, &fop)).await?;
             let (reply, grants) = session.call_with(header, fop.clone(), lease).await?;

@@ -1,14 +1,18 @@
 //! Cache leases of a strict mount that is stopped or cut off at a chosen moment.
 
+use super::parking::hold_file;
 use crate::brick::sim::manager;
 use crate::brick::sim::mount::Mount;
 use crate::brick::sim::rng::Rng;
 use crate::brick::sim::script::*;
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::{Answer, FopReply, RenameFlags};
+use brickfs_common::leases::Report;
 use brickfs_common::name::Name;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Turns leases on, and starts a mount.
 fn mount(stage: &Stage) -> Rc<Mount> {
@@ -119,6 +123,44 @@ fn a_locally_opened_file_outlives_its_name_until_it_is_closed() {
             assert_eq!(stage.call(stat(file)).err(), Some(Errno::ESTALE));
         });
     }
+}
+
+#[test]
+fn a_parked_unlink_spares_the_file_if_its_mount_has_given_it_up_and_opened_the_file() {
+    play_unchecked(volume(1, 1), |stage| {
+        let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
+        stage.run(write(file, 0, b"data"));
+        lease(stage, &mount, lookup((ROOT, "file")));
+        let release = hold_file(stage, file);
+        // The call bypasses the cache, which thus is as if it had given the call up and looked the name up again.
+        let mut unlinks = pin!(mount.client.call(unlink((ROOT, "file"))));
+        assert!(stage.block_on(timeout(Duration::from_millis(100), unlinks.as_mut())).is_err());
+        mount.client.abandon_calls();
+        stage.block_on(mount.client.report(0, file.home, Report::default()));
+        assert!(mount.open_locally(file));
+        release();
+        assert!(stage.block_on(unlinks).is_ok());
+        assert_eq!(call(stage, &mount, read(file, 0, 4)).result, Ok(Answer::Data("data".into())));
+    });
+}
+
+#[test]
+fn a_read_that_moves_the_access_time_recalls_leases_even_if_it_is_never_answered() {
+    play_unchecked(volume(1, 3), |stage| {
+        let (mount, [file, other]) = (mount(stage), ["a", "b"].map(|name| stage.create((ROOT, name))));
+        stage.run(write(file, 0, b"data"));
+        lease(stage, &mount, stat(file));
+        let primary = stage.process(0).server().unwrap().volume;
+        let held = || primary.lock().clients.leases.counts().held;
+        // All replies wait until the backups have this write.
+        stage.hold(body!(Replica(..)));
+        stage.begin(0, write(other, 0, b"data"));
+        stage.sleep(50);
+        assert_eq!(held(), 1);
+        let reads = stage.begin(0, read(file, 0, 4));
+        stage.sleep(50);
+        assert_eq!((reads.waits(), held()), (true, 0));
+    });
 }
 
 #[test]

@@ -24,7 +24,7 @@ impl rules::Rule for HoldFile {
 }
 
 /// Adds the rule on the file's primary, and returns what releases the file.
-fn hold_file(stage: &Stage, file: ObjectRef) -> impl FnOnce() + use<> {
+pub(super) fn hold_file(stage: &Stage, file: ObjectRef) -> impl FnOnce() + use<> {
     let rule = Arc::new(HoldFile { file, is_held: true.into() });
     let volume = stage.process(stage.primary(file.home.0)).server().unwrap().volume;
     volume.lock().set(file.home).unwrap().add_rule(rule.clone());
