@@ -43,6 +43,14 @@ fn belongs_to_file_system(key: &Key, states: &States) -> bool {
         && states.iter().any(|(_, state)| state.is_damaged)
 }
 
+/// The states in the primary's answer, unless it leaves out an in-sync brick. The primary may learn later than this node
+/// that a brick has joined.
+fn states_of_all(answer: Answer, in_sync: &[BrickId]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
+    let Answer::Exactly(Some(states)) = answer else { return None };
+    let is_complete = in_sync.iter().all(|brick| states.iter().any(|(of, _)| of == brick));
+    is_complete.then_some(states)
+}
+
 /// See the file's head.
 pub struct Comparing {
     pub(super) asker: Asker,
@@ -412,14 +420,7 @@ impl Comparing {
 
     /// What the members in sync have of each key, at one place of the order of effects.
     pub(super) fn compare_exactly(&self, keys: &[Key]) -> anyhow::Result<Vec<States>> {
-        // The primary may learn later than this node that a brick has joined, and would leave it out.
-        let is_complete = |states: &Vec<(BrickId, Vec<KeyState>)>| {
-            self.now().is_ok_and(|now| now.set.in_sync.iter().all(|brick| states.iter().any(|(of, _)| of == brick)))
-        };
-        let read = |answer| match answer {
-            Answer::Exactly(states) => states.filter(is_complete),
-            _ => None,
-        };
+        let read = |answer| states_of_all(answer, &self.now().ok()?.set.in_sync);
         let members = match &self.idle {
             Some(bricks) => self.ask_states(bricks, keys)?,
             None => self.ask_primary(&Question::Exactly(keys.to_vec()), read)?,
@@ -542,5 +543,31 @@ impl Comparing {
                 differences.into_iter().zip(self.asker.paths(&now, brick, keys)).for_each(|(it, path)| it.path = path);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickfs_common::heal::verdict::NOTHING;
+
+    const BRICKS: [BrickId; 3] = [BrickId([0; 16]), BrickId([1; 16]), BrickId([2; 16])];
+
+    #[test]
+    fn an_answer_without_a_brick_that_has_just_joined_is_not_taken() {
+        let answer = |count: usize| Answer::Exactly(Some(BRICKS[..count].iter().map(|it| (*it, Vec::new())).collect()));
+        assert_eq!([2, 3].map(|count| states_of_all(answer(count), &BRICKS).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn a_foreign_file_in_the_root_of_a_brick_belongs_to_its_file_system_whatever_its_name() {
+        // `!` is a file that BrickFS did not create.
+        let belongs = |parent: Gfid, values: [&str; 2]| {
+            let state = |it: &str| KeyState { aspects: vec![("name".into(), it.into())], is_damaged: it == "!" };
+            let states: States = BRICKS.into_iter().zip(values.map(state)).collect();
+            belongs_to_file_system(&Key::Entry { parent, name: b"aquota.user".to_vec() }, &states)
+        };
+        assert!(belongs(Gfid::ROOT, ["!", NOTHING]));
+        assert!(!belongs(Gfid::ROOT, ["!", "file 1"]) && !belongs(Gfid([7; 16]), ["!", NOTHING]));
     }
 }

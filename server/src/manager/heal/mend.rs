@@ -296,3 +296,22 @@ impl Comparing {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickfs_common::heal::verdict::{KeyState, NOTHING};
+
+    #[test]
+    fn a_foreign_file_is_healed_away_even_if_it_is_on_the_preferred_brick() {
+        let (edited, other) = (BrickId([0; 16]), BrickId([1; 16]));
+        let state = |value: &str, is_damaged| KeyState { aspects: vec![("name".into(), value.into())], is_damaged };
+        let states = vec![(edited, state("a foreign file", true)), (other, state(NOTHING, false))];
+        let key = Key::Entry { parent: Gfid([7; 16]), name: b"extra".to_vec() };
+        for preferred in [edited, other] {
+            let mut mends = Mends::new(preferred);
+            mends.add(&key, &states, 1, 0..1);
+            assert_eq!(mends.of, BTreeMap::from([((other, edited), vec![key.clone()])]));
+        }
+    }
+}

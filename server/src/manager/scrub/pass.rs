@@ -138,24 +138,52 @@ impl BrickPass {
         }
     }
 
-    fn compare(&self, mut ready: Vec<BrickId>, progress: &mut Progress) -> Option<()> {
+    fn compare(&self, ready: Vec<BrickId>, progress: &mut Progress) -> Option<()> {
         let (this, before) = (self.clone(), self.wanted()?.set);
         let result = compare_set(self.asker.clone(), self.volume, self.set, Arc::new(move || this.wanted().is_some()));
         let set = self.wanted()?.set;
         match result {
             Ok(report) => {
-                let is_compared = |it: &MemberMap| report.compared.contains(&format!("{}:{}", it.node_name, it.path));
-                ready.retain(|brick| set.member(*brick).is_some_and(is_compared));
-                if !ready.contains(&self.member.brick) && set != before {
-                    // This brick dropped out meanwhile, and is compared when it is back.
-                    return None;
-                }
-                (progress.compared, progress.restored) = (ready, report.healed_count);
+                progress.compared = compared_bricks(self.member.brick, ready, &report.compared, (&before, &set))?;
+                progress.restored = report.healed_count;
             }
             // A failover interrupted it, so it starts again.
             Err(_) if set.epoch != before.epoch => return None,
             Err(error) => progress.error = Some(format!("cannot compare the replicas: {error:#}")),
         }
         Some(())
+    }
+}
+
+/// Those of the `ready` bricks whose `names` a comparison reports as compared in full. `None` if the `own` brick dropped out
+/// meanwhile, and has to be compared when it is back.
+fn compared_bricks(
+    own: BrickId,
+    mut ready: Vec<BrickId>,
+    names: &[String],
+    (before, after): (&SetMap, &SetMap),
+) -> Option<Vec<BrickId>> {
+    let is_compared = |it: &MemberMap| names.contains(&format!("{}:{}", it.node_name, it.path));
+    ready.retain(|brick| after.member(*brick).is_some_and(is_compared));
+    (ready.contains(&own) || after == before).then_some(ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickfs_common::ids::NodeId;
+
+    #[test]
+    fn a_brick_that_leaves_its_set_during_the_comparison_does_not_end_its_pass() {
+        let [a, b, c] = [1, 2, 3].map(|number| BrickId([number; 16]));
+        let member = |brick: BrickId| {
+            let node_name = format!("n{}", brick.0[0]);
+            MemberMap { brick, incarnation: 1, node: NodeId(brick.0), node_name, path: "/b".into() }
+        };
+        let before = SetMap::first(SetId(0), [a, b, c].map(member).into());
+        let after = SetMap { epoch: before.epoch + 1, in_sync: vec![a, b], ..before.clone() };
+        let names = ["n1:/b", "n2:/b"].map(String::from);
+        let compared = |own| compared_bricks(own, vec![a, b, c], &names, (&before, &after));
+        assert_eq!([a, c].map(compared), [Some(vec![a, b]), None]);
     }
 }
