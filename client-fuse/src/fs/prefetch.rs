@@ -93,14 +93,14 @@ fn finish(fs: &Arc<Fs>, running: Arc<Running>) {
 }
 
 /// The current entries of the cache. Looking at them renews no term.
-struct View<'a> {
+pub(super) struct View<'a> {
     fs: &'a Fs,
     set_count: usize,
     now: Instant,
 }
 
 impl View<'_> {
-    fn of(fs: &Fs) -> View<'_> {
+    pub(super) fn of(fs: &Fs) -> View<'_> {
         View { fs, set_count: fs.backend.set_count(), now: Instant::now() }
     }
 

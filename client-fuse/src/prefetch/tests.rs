@@ -2,6 +2,7 @@
 
 use super::*;
 use brickfs_common::ids::SetId;
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet, VecDeque};
 
 const ROOT: ObjectRef = ObjectRef { gfid: Gfid([0; 16]), home: SetId(0) };
@@ -12,6 +13,8 @@ struct Tree {
     objects: u128,
     file_bytes: u64,
     cached: HashSet<ObjectRef>,
+    /// How often the planner has asked for the entries of a directory.
+    listings_read: Cell<usize>,
 }
 
 impl Tree {
@@ -41,6 +44,7 @@ impl CacheView for Tree {
     }
 
     fn entries(&self, directory: ObjectRef) -> Vec<Entry> {
+        self.listings_read.set(self.listings_read.get() + 1);
         if self.is_listed(directory) { self.directories[&directory].clone() } else { Vec::new() }
     }
 
@@ -172,6 +176,28 @@ fn wrong_guesses_and_failures_do_not_widen_the_read_ahead() {
     let mut failing = Run { fetches_fail: true, ..Run::new(&[], 2_000, size) };
     failing.read_in_root(0..100);
     assert_eq!((backwards.fetched, failing.fetched), (99, 99));
+}
+
+#[test]
+fn read_ahead_dies_down_when_a_program_goes_on_to_read_only_every_third_file() {
+    let mut run = Run::new(&[], 2_000, FILE_LIMITS.per_miss - REQUEST_BYTES);
+    run.read_in_root((0..10).chain((10..310).step_by(3)));
+    // Each of the 110 reads that misses earns one fetch.
+    assert!(run.fetched < 150, "{}", run.fetched);
+}
+
+#[test]
+fn one_read_does_not_plan_a_whole_tree_of_large_cached_directories() {
+    let Run { mut tree, mut planner, now, .. } = Run::new(&[1; 20], STEPS_MAX, 1);
+    for (directory, entries) in &mut tree.directories {
+        // With its subdirectory first, each directory leads to the next before any file is fetched.
+        entries.reverse();
+        tree.cached.insert(*directory);
+        planner.directory(*directory, now).is_in_walk = true;
+    }
+    let object = tree.directories[&ROOT].last().unwrap().object;
+    planner.observe(Access { action: Action::Read, object, parent: Some(ROOT), is_miss: true }, &tree, now);
+    assert_eq!(tree.listings_read.get(), 2, "only the file's own directory and the next one");
 }
 
 #[test]

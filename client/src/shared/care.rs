@@ -8,6 +8,7 @@ use crate::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FENCE_NO_LOCKS, Fop};
 use brickfs_common::ids::SetId;
+use brickfs_proto::v1::Call;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
@@ -66,13 +67,8 @@ impl Shared {
             self.abandon(state, &expired);
             (expired, trouble)
         };
-        let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-        // No program sees the failure of a prefetch.
-        for pending in expired.iter().filter(|pending| !pending.call.is_prefetch) {
-            *counts.entry(pending.call.set).or_default() += 1;
-        }
         let reason = if trouble.is_empty() { "connected, but no answer came in time" } else { &trouble };
-        for (set, calls) in counts {
+        for (set, calls) in count_operations(expired.iter().map(|pending| &pending.call)) {
             tracing::warn!(volume = %self.options.volume, set, calls, "operations failed with EIO: {reason}");
         }
         answer_all(expired, Errno::EIO);
@@ -157,5 +153,26 @@ impl Shared {
             let new = NewCall { set, placed: self.told.place(set), caller, fop: Fop::Renew };
             self.send(state, new, Box::new(|_| ()));
         }
+    }
+}
+
+/// The number of failed calls to each set, without the prefetches: no program sees their failure.
+fn count_operations<'a>(failed: impl Iterator<Item = &'a Call>) -> BTreeMap<u32, usize> {
+    let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
+    for call in failed.filter(|call| !call.is_prefetch) {
+        *counts.entry(call.set).or_default() += 1;
+    }
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetches_that_time_out_do_not_count_as_failed_operations() {
+        let call = |set, is_prefetch| Call { set, is_prefetch, ..Call::default() };
+        let failed = [call(0, false), call(0, true), call(1, true)];
+        assert_eq!(count_operations(failed.iter()), BTreeMap::from([(0, 1)]));
     }
 }

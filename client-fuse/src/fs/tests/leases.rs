@@ -2,6 +2,9 @@
 
 use super::*;
 use crate::fs::Creating;
+use crate::fs::caching::{Digest, digesting};
+use crate::fs::prefetch::View;
+use crate::prefetch::CacheView as _;
 use brickfs_common::leases::{Cause, LeaseEvent, LeaseKey};
 use brickfs_common::locks::LockKind;
 use std::time::Instant;
@@ -100,4 +103,17 @@ fn fstat_and_the_acl_of_a_new_file_add_no_round_trip_to_its_write() {
     rig.write(ino, handle, 1, b"x");
     let acl = rig.ask(|fs, done| fs.set_xattr(ME, ino, b"system.posix_acl_access", Some((b"acl", 0)), done));
     assert!(rig.waiting() == ["Write", "SetXattr"] && !acl.is_there());
+}
+
+#[test]
+fn read_ahead_takes_a_directory_for_listed_only_when_the_parts_of_all_sets_are_cached() {
+    let (rig, root) = (Rig::new(), ObjectRef { gfid: Gfid::ROOT, home: SET });
+    let list = Fop::ReadDir { directory: root, after: 0, limit: 100, plus: false };
+    for (set, is_listed) in [(SET, false), (SetId(1), true)] {
+        rig.fs.handle_lease_event(&LeaseEvent::Term(set, Instant::now() + LONG));
+        lock(&rig.brick.grants).push((set, LeaseKey::Names(root.gfid)));
+        let answer = digesting(&rig.fs, Some(set), &list, Digest::All, |_, _, _| ());
+        answer(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done() });
+        assert_eq!(View::of(&rig.fs).is_listed(root), is_listed, "after the page of set {set}");
+    }
 }
