@@ -13,6 +13,7 @@
 use super::catch_up::{HealStep, PIECE_BYTES};
 use super::key::{Key, overlap};
 use crate::ids::Gfid;
+use std::collections::BTreeSet;
 
 /// A heal that is under way.
 #[derive(Clone, Debug)]
@@ -27,13 +28,15 @@ pub struct Healing {
     pub sent_ms: Option<u64>,
     /// The primary has listed the directory for this heal, which a resend need not repeat.
     pub has_listed: bool,
+    /// The directories in which the states that were sent place the healed directory. Each resend reads the state again.
+    parents: BTreeSet<Gfid>,
 }
 
 impl Healing {
     /// A heal that begins: its keys are locked.
     pub fn new(step: HealStep) -> Healing {
         let held = step.keys().iter().map(first_piece).collect();
-        Healing { step, held, sure_to: u64::MAX, sent_ms: None, has_listed: false }
+        Healing { step, held, sure_to: u64::MAX, sent_ms: None, has_listed: false, parents: BTreeSet::new() }
     }
 
     /// Also locks the directory whose name this heal brings. An effect that removes or moves a directory does not have
@@ -43,6 +46,25 @@ impl Healing {
         if !self.held.contains(&key) {
             self.held.push(key);
         }
+    }
+
+    /// The state that is being sent places a directory in `parent`.
+    pub fn note_parent(&mut self, parent: Gfid) {
+        self.parents.insert(parent);
+    }
+
+    /// Whether an effect with these keys removes such a parent. The replica must not apply it, because the heal could
+    /// arrive later and would create the parent again. The parent is locked from now on, so its own heal comes last.
+    ///
+    /// Locking it from the start would stall all changes in a directory while its many subdirectories are healed.
+    pub fn lock_removed_parent(&mut self, keys: &[Key]) -> bool {
+        let removed = keys.iter().filter_map(|key| match key {
+            Key::Data { gfid, .. } if self.parents.contains(gfid) => Some(*gfid),
+            _ => None,
+        });
+        let removed = Vec::from_iter(removed);
+        removed.iter().for_each(|parent| self.lock_directory(*parent));
+        !removed.is_empty()
     }
 
     /// Whether it locks one of these keys.

@@ -179,8 +179,11 @@ impl MemberStream {
             Key::Data { gfid, .. } => self.plan.dirty().has_entry_of(gfid),
             _ => *key == SHAPE_OF_TREE && self.plan.dirty().objects().next().is_some(),
         };
-        let is_dropped = self.is_dirty(&effect.keys) || effect.keys.iter().any(may_fail);
-        self.heals.values_mut().for_each(|heal| heal.disturb(&effect.keys));
+        let mut is_dropped = self.is_dirty(&effect.keys) || effect.keys.iter().any(may_fail);
+        for heal in self.heals.values_mut() {
+            heal.disturb(&effect.keys);
+            is_dropped |= heal.lock_removed_parent(&effect.keys);
+        }
         if is_dropped {
             self.plan.add(&effect.keys);
         }

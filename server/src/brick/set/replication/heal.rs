@@ -95,6 +95,12 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
         },
         &Key::Object { gfid } => {
             let kind = engine.store.object_in(&content).map(|(_, kind)| kind);
+            if kind == Some(Kind::Directory)
+                && let Some((parent, _)) = engine.store.dir_place(&gfid)?
+                && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
+            {
+                healing.note_parent(parent);
+            }
             if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
                 return Ok((Key::Touch { gfid }, content));
             }

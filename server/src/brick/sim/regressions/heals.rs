@@ -123,3 +123,26 @@ fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
         stage.release(removal);
     });
 }
+
+#[test] // PROTOCOL 17
+fn the_late_heal_of_a_subdirectory_does_not_bring_back_its_removed_parent() {
+    play(separate_sets(), |stage| {
+        let outer = stage.name(ROOT, 0);
+        let inner = stage.name(stage.mkdir(outer), 2);
+        let copied = stage.mkdir(inner);
+        let file = stage.name(copied, 0);
+        stage.create(file);
+        age(stage);
+        stage.kill(1);
+        stage.run(unlink(file));
+        // Set 0 keeps its copy of the subdirectory until the transaction finishes.
+        let finish = stage.hold(peer!(Finish { .. }));
+        let heal = stage.hold(to_backup!(Heal { key: Key::Object { gfid }, .. } if *gfid == copied.gfid));
+        stage.run(rmdir(inner));
+        stage.boot(1);
+        stage.until_caught(heal);
+        stage.run(rmdir(outer));
+        stage.release(heal);
+        stage.release(finish);
+    });
+}
