@@ -11,8 +11,8 @@ use super::{Asker, SetEngine};
 use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::count_change;
-use crate::brick::set::replication::conflicts;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
+use crate::brick::set::replication::{conflicts, resend};
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::files::ShortWrite;
@@ -148,7 +148,7 @@ impl SetEngine {
         if self.has_failed() {
             return Err(Errno::EROFS);
         }
-        let (Payload { effect, mtime }, data) = decode_payload(&ordered.payload)?;
+        let (Payload { effect, mtime, damaged }, data) = decode_payload(&ordered.payload)?;
         if effect.position != ordered.position {
             return Err(Errno::EPROTO);
         }
@@ -169,6 +169,9 @@ impl SetEngine {
                 conflicts::note(self);
             }
             return Err(error);
+        }
+        if !is_dropped {
+            resend::mark_received(self.store.checksums(), &effect, &damaged)?;
         }
         self.count_unflushed();
         Ok(effect)

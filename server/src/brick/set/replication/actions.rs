@@ -4,15 +4,14 @@
 use super::heal::{self, Heal};
 use super::key_listing::{self, Wanted};
 use super::overwrites::overwritten;
-use super::payload::{decode_payload, encode_payload};
+use super::resend::load;
 use super::shard::{Event, Shard, ShardState};
 use super::{Replica, Replicas as _, disks, flush, ordered_query, read_check, repair};
-use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::records::effect::{Effect, Note};
 use crate::brick::set::SetEngine;
 use crate::brick::set::transactions::power_loss;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
-use crate::brick::store::BrickStore;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
 use brickfs_common::replicate::compare::Topic;
@@ -239,39 +238,4 @@ fn keep_floor(replica: &Replica, floor: Position) -> Result<(), Errno> {
         return Err(Errno::EIO);
     }
     Ok(())
-}
-
-/// Effects above the mark. A write gets the file's present data: whatever has overwritten it is above the mark too.
-fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordered> {
-    let load_one = |position: &Position| {
-        let ordered = Ordered::clone(engine.replica()?.recent(*position)?);
-        // The replica that lacks it asks again, here or on the next primary.
-        let payload = with_data(&mut *engine.store, &ordered.payload).inspect_err(|error| {
-            tracing::error!(set = %engine.id, %position, "the data of a write cannot be read again: {error}");
-            engine.disk_failed("a read", *error);
-        });
-        Some(Ordered { payload: payload.ok()?, ..ordered })
-    };
-    positions.iter().filter_map(load_one).collect()
-}
-
-/// Adds the data to the payload of a write that lacks it.
-fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno> {
-    let (payload, data) = decode_payload(encoded)?;
-    let write = payload.effect.steps.iter().find_map(|step| match *step {
-        Step::Write { gfid, offset, length, .. } => Some((Gfid(gfid), offset, length as usize)),
-        _ => None,
-    });
-    let Some((gfid, offset, length)) = write.filter(|(.., length)| data.len() < *length) else {
-        return Ok(encoded.clone());
-    };
-    let (mut data, mtime) = match store.open_file(&gfid) {
-        // A write into a damaged piece leaves it marked, although the bytes of that write are good.
-        Ok(file) => (store.checksums().read_unverified(&gfid, offset, length)?.to_vec(), Some(file.mtime()?)),
-        Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), payload.mtime),
-        Err(error) => return Err(error),
-    };
-    // A later effect has truncated or removed the file, so the missing bytes do not matter.
-    data.resize(length, 0);
-    encode_payload(&payload.effect, mtime, Some(&data.into()))
 }

@@ -51,6 +51,7 @@ pub mod payload;
 pub mod read_check;
 pub mod repair;
 pub mod replies;
+pub(super) mod resend;
 pub mod rules;
 pub mod shard;
 mod single;

@@ -2,26 +2,44 @@
 //! bytes of writes and of heals lie beside the message, so that they are not copied into it.
 
 use crate::brick::records::effect::Effect;
+use crate::brick::store::checksums::Sum;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::replicate::message::{Message, Ordered, ToMember};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// An effect as it travels.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Payload {
     /// The record of the log.
     pub effect: Effect,
     /// The file's mtime after a write at the primary, by whose clock it goes on all members.
     pub mtime: Option<Timestamp>,
+    /// The pieces that were damaged when the data of a write was read from its file again.
+    pub damaged: Vec<DamagedPiece>,
 }
+
+/// The offset of a piece, and the checksum that it should have if that is known.
+pub type DamagedPiece = (u64, Option<Sum>);
 
 /// The bytes of a `Payload`, with the data of a write behind it.
 pub fn encode_payload(effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<Bytes, Errno> {
-    // Written like the struct, without a copy for it.
-    let head = postcard::to_allocvec(&(effect, mtime)).map_err(|_| Errno::EIO)?;
+    encode_with_damage(effect, mtime, &[], data)
+}
+
+/// The same with damaged pieces. They end the head, and are left out if there are none, as in older releases.
+pub fn encode_with_damage(
+    effect: &Effect,
+    mtime: Option<Timestamp>,
+    damaged: &[DamagedPiece],
+    data: Option<&Bytes>,
+) -> Result<Bytes, Errno> {
+    let head = match damaged {
+        [] => postcard::to_allocvec(&(effect, mtime)),
+        _ => postcard::to_allocvec(&(effect, mtime, damaged)),
+    };
+    let head = head.map_err(|_| Errno::EIO)?;
     let length = u32::try_from(head.len()).map_err(|_| Errno::EFBIG)?;
     let mut bytes = Vec::with_capacity(4 + head.len() + data.map_or(0, Bytes::len));
     bytes.extend_from_slice(&length.to_le_bytes());
@@ -45,8 +63,10 @@ pub fn without_data(bytes: &Bytes) -> Result<Bytes, Errno> {
 /// Reads them.
 pub fn decode_payload(bytes: &Bytes) -> Result<(Payload, Bytes), Errno> {
     let end = data_start(bytes)?;
-    let payload = postcard::from_bytes(bytes.get(4..end).ok_or(Errno::EPROTO)?).map_err(|_| Errno::EPROTO)?;
-    Ok((payload, bytes.slice(end..)))
+    let head = bytes.get(4..end).ok_or(Errno::EPROTO)?;
+    let ((effect, mtime), rest) = postcard::take_from_bytes(head).map_err(|_| Errno::EPROTO)?;
+    let damaged = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).map_err(|_| Errno::EPROTO)? };
+    Ok((Payload { effect, mtime, damaged }, bytes.slice(end..)))
 }
 
 /// A message, and the bytes that lie beside it.
@@ -109,7 +129,7 @@ mod tests {
 
     #[test]
     fn an_effect_travels_with_its_data() {
-        let payload = Payload { effect: effect(), mtime: Some(Timestamp { sec: 1, nsec: 2 }) };
+        let payload = Payload { effect: effect(), mtime: Some(Timestamp { sec: 1, nsec: 2 }), damaged: Vec::new() };
         let data = Bytes::from_static(b"data");
         let with_data = encode_payload(&payload.effect, payload.mtime, Some(&data)).unwrap();
         assert_eq!(decode_payload(&with_data).unwrap(), (payload.clone(), data));

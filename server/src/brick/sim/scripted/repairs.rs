@@ -127,3 +127,33 @@ fn a_crash_at_any_moment_of_a_repair_leaves_the_data_readable() {
     });
     assert!(calls > 2);
 }
+
+/// Only node 1 has a write when the primary dies, and a byte of the file rots there. Returns what a read gives afterwards.
+fn read_after_resend(data: &'static [u8], rotten: u64) -> Result<u8, Errno> {
+    play(checksummed(3), |stage| {
+        let file = make_file(stage);
+        let effects = stage.lose(|message| {
+            message.to == Host::Node(2)
+                && matches!(message.body, Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. })))
+        });
+        start_waiting(stage, write(file, 0, data)).abandon();
+        corrupt(stage, 1, file, rotten, FlippedByte);
+        stage.kill(0);
+        stage.discard(effects);
+        let result = stage.call(read(file, 0, 1)).map(|_| stage.read(file)[rotten as usize]);
+        assert_eq!(stage.stored_data(2, 0, file)[0], data[0], "node 2 has got the write from node 1");
+        stage.run(write(file, 0, &GOOD));
+        result
+    })
+}
+
+#[test]
+fn a_write_that_is_resent_from_a_damaged_file_gets_no_valid_checksum() {
+    assert_eq!(read_after_resend(&[9; 4096], 5), Err(Errno::EIO));
+    assert_eq!(read_after_resend(&[9; 10], 5), Err(Errno::EIO));
+}
+
+#[test]
+fn damage_beside_a_resent_write_is_repaired_from_its_receiver() {
+    assert_eq!(read_after_resend(&[9; 10], 50), Ok(7));
+}
