@@ -101,6 +101,20 @@ fn an_interrupted_create_in_the_middle_of_the_log_is_no_damage() {
     assert!(states > 6);
 }
 
+#[test] // PROTOCOL 20
+fn a_write_to_a_file_whose_creation_was_torn_leaves_no_damage() {
+    let change = |stage: &Stage| {
+        // The recovery scan waits for this.
+        (stage.create(stage.name(ROOT, 0)), stage.hold(peer!(Outbox { .. })))
+    };
+    let states = each_state(volume(2, 1), (0, false), change, |stage, (file, outbox)| {
+        stage.start(write(file, 0, b"data"));
+        stage.sleep(2_000);
+        stage.release(outbox);
+    });
+    assert!(states > 3);
+}
+
 /// What happens to the object that has the new name.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Target {

@@ -34,6 +34,10 @@ impl PosixStore {
         if let Some(fd) = self.files.get(gfid) {
             return Ok(fd.clone());
         }
+        // A client may know the gfid from before a power loss. Its data would go into a file that nobody can reach.
+        if !self.metas.contains(gfid) && self.is_unfinished_file(gfid)? {
+            return Err(Errno::ESTALE);
+        }
         let fd = Arc::new(self.open_object(gfid, OFlags::RDWR | OFlags::NOATIME)?);
         self.syncing.close(self.files.put(*gfid, fd.clone()));
         Ok(fd)
