@@ -98,6 +98,7 @@ fn a_file_that_cannot_be_opened_fails_the_scrub_instead_of_delaying_it_forever()
         }
         let status = stage.checksums_on(0, 0).status();
         assert!(status.problem.as_ref().is_some_and(|problem| problem.contains("is incomplete")), "{status:?}");
+        assert!(stage.checksums_on(0, 0).problem().is_some(), "'volume sync' would succeed");
         assert!(next_batch(stage, &mut reader).is_some_and(|batch| batch.error.is_some()));
     });
 }

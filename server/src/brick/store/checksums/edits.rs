@@ -59,6 +59,10 @@ impl Checksums {
             let Range { start, end } = edit.changed(size);
             let end = if end < size { end / PIECE_BYTES } else { end.div_ceil(PIECE_BYTES) };
             slot.kept.remove(gfid, start.div_ceil(PIECE_BYTES)..end);
+            let right = slot.kept_sizes.correct(gfid, size);
+            if slot.kept_sizes.remove(gfid) && edit.size_after(size) != edit.size_after(right) {
+                slot.kept_sizes.insert(gfid, edit.size_after(size), edit.size_after(right));
+            }
         }
         if let Some(prepared) = prepared {
             // The row is loaded, so a transient error can only delay the saving of marks.
@@ -87,6 +91,7 @@ impl Checksums {
         let mut slot = self.lock();
         slot.before_change(|ledger| ledger.remove(gfid).and_then(|()| ledger.announce_new(gfid)))?;
         slot.kept.remove(gfid, ALL);
+        slot.kept_sizes.remove(gfid);
         create()
     }
 
@@ -272,7 +277,14 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
         row.limit_unknown();
     })?;
     ledger.unmark_rewritten(gfid, &rewritten)?;
-    ledger.header.clear_wrong_size(gfid)
+    if !ledger.header.state.wrong_sizes.remove(gfid) {
+        return Ok(());
+    }
+    // An edit that does not reach the end of the file leaves its size wrong.
+    if let Some(actual) = file.size().ok().filter(|actual| actual != new_size) {
+        ledger.header.note_wrong_size(gfid, actual, *new_size);
+    }
+    ledger.header.save()
 }
 
 /// After a failed edit, its pieces may have the old content, the new one or a mixture.

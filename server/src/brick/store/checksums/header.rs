@@ -5,7 +5,7 @@
 //! its header. It exposes an old copy of the ledger, and removing it revokes the ledger in one step.
 
 use super::directory::Directory;
-use super::marks::Marks;
+use super::marks::{Marks, WrongSizes};
 use super::rows::{gfids_of, table_of};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::errno;
@@ -24,7 +24,6 @@ const PLACE: &str = "header";
 /// Each new intent costs a sync. Beyond so many files in one table, or in all, an intent covers a whole table.
 const INTENTS_PER_TABLE: usize = 4;
 const INTENTS_MAX: usize = 1024;
-const WRONG_SIZES_MAX: usize = 4096;
 
 /// The files and tables whose stored checksums may be outdated, each with the last period in which it was overwritten.
 /// A period ends when a checkpoint begins.
@@ -75,8 +74,7 @@ pub struct State {
     pub marks: Marks,
     /// The pieces that the disk failed to read. That may pass, so they are reported but not refused.
     pub unreadable: Marks,
-    /// The actual and the right size of files that were resized on the brick.
-    wrong_sizes: BTreeMap<[u8; 16], (u64, u64)>,
+    pub wrong_sizes: WrongSizes,
 }
 
 /// The header in memory and on the disk.
@@ -153,18 +151,16 @@ impl Header {
     }
 
     pub fn note_wrong_size(&mut self, gfid: &Gfid, actual: u64, right: u64) {
-        if self.state.wrong_sizes.len() < WRONG_SIZES_MAX {
-            self.state.wrong_sizes.insert(gfid.0, (actual, right));
-        }
+        self.state.wrong_sizes.insert(gfid, actual, right);
     }
 
     pub fn clear_wrong_size(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        if self.state.wrong_sizes.remove(&gfid.0).is_some() { self.save() } else { Ok(()) }
+        if self.state.wrong_sizes.remove(gfid) { self.save() } else { Ok(()) }
     }
 
     /// A file's `actual` size, or the right one if that is known to be wrong.
     pub fn corrected_size(&self, gfid: &Gfid, actual: u64) -> u64 {
-        self.state.wrong_sizes.get(&gfid.0).filter(|(wrong, _)| *wrong == actual).map_or(actual, |(_, right)| *right)
+        self.state.wrong_sizes.correct(gfid, actual)
     }
 
     pub fn has_pending_intents(&self) -> bool {

@@ -1,4 +1,4 @@
-//! A bounded set of pieces of several files.
+//! The known damage of a brick: bounded sets of pieces, and of files with a wrong size.
 
 use super::pieces::{ALL, Ranges};
 use brickfs_common::ids::Gfid;
@@ -10,6 +10,29 @@ use std::ops::Range;
 const RANGES_MAX: usize = 4096;
 /// One ruined file must not prevent the repair of others.
 const FILE_RANGES_MAX: usize = 512;
+const WRONG_SIZES_MAX: usize = 4096;
+
+/// The actual and the right size of files that were resized on the brick.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct WrongSizes(BTreeMap<[u8; 16], (u64, u64)>);
+
+impl WrongSizes {
+    pub fn insert(&mut self, gfid: &Gfid, actual: u64, right: u64) {
+        if self.0.len() < WRONG_SIZES_MAX {
+            self.0.insert(gfid.0, (actual, right));
+        }
+    }
+
+    /// Returns whether the file had an entry.
+    pub fn remove(&mut self, gfid: &Gfid) -> bool {
+        self.0.remove(&gfid.0).is_some()
+    }
+
+    /// A file's `actual` size, or the right one if that is known to be wrong.
+    pub fn correct(&self, gfid: &Gfid, actual: u64) -> u64 {
+        self.0.get(&gfid.0).filter(|(wrong, _)| *wrong == actual).map_or(actual, |(_, right)| *right)
+    }
+}
 
 /// The marked pieces, by gfid.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -30,7 +30,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use header::Header;
 use ledger::Ledger;
-use marks::Marks;
+use marks::{Marks, WrongSizes};
 use pieces::{ALL, bytes_of, only, pieces_of};
 pub use pieces::{PIECE_BYTES, Sum, sum_of};
 use rustix::fs::{AtFlags, OFlags};
@@ -97,6 +97,8 @@ struct Slot {
     mode: Mode,
     /// The marks of a ledger that was given up. They stay in force, and the next ledger takes them over.
     kept: Marks,
+    /// The same for its wrong sizes.
+    kept_sizes: WrongSizes,
     problem: Option<String>,
 }
 
@@ -136,6 +138,7 @@ impl Slot {
     fn give_up(&mut self, error: Errno) {
         if let Mode::On(ledger) = &mut self.mode {
             self.kept = std::mem::take(&mut ledger.header.state.marks);
+            self.kept_sizes = std::mem::take(&mut ledger.header.state.wrong_sizes);
             self.mode = Mode::Revoking;
             self.note_problem("has failed and will be rebuilt", error);
         }
@@ -161,6 +164,7 @@ impl Owner {
             dot: dot.clone(),
             mode: Mode::Revoking,
             kept: Marks::default(),
+            kept_sizes: WrongSizes::default(),
             problem: None,
         });
         Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), intents: Mutex::default(), slot })))
@@ -220,9 +224,9 @@ impl Checksums {
         self.lock().kept.within(gfid, pieces_of(range)).iter().map(bytes_of).collect()
     }
 
-    /// Why the ledger cannot be used or saved.
+    /// Why the ledger cannot be used, saved or completed.
     pub fn problem(&self) -> Option<String> {
-        self.lock().problem.clone()
+        self.status().problem
     }
 
     /// Whether the brick has a ledger.
@@ -289,10 +293,11 @@ impl Checksums {
     /// The size to report for a file of this `actual` size. If a file that was truncated on the brick looked short, nobody
     /// would read the missing part and notice the damage.
     pub(super) fn size_of(&self, gfid: &Gfid, actual: u64) -> u64 {
-        let size = self.run(|ledger| {
+        let mut slot = self.lock();
+        let size = slot.run(|ledger| {
             Ok(ledger.known_size(gfid, || actual)?.unwrap_or(ledger.header.corrected_size(gfid, actual)))
         });
-        size.ok().flatten().unwrap_or(actual)
+        size.ok().flatten().unwrap_or_else(|| slot.kept_sizes.correct(gfid, actual))
     }
 
     /// The checksum that the piece at an offset should have, if that is known.

@@ -88,6 +88,7 @@ impl Checksums {
     pub fn turn_off(&self) {
         let _turn = lock(&self.0.upkeep);
         self.lock().kept = Default::default();
+        self.lock().kept_sizes = Default::default();
         match self.delete_ledger() {
             Ok(()) => self.lock().problem = None,
             Err(error) => self.lock().note_problem("cannot be deleted", error),
@@ -119,6 +120,7 @@ impl Checksums {
         let mut slot = self.lock();
         if matches!(slot.mode, Mode::Off) {
             ledger.header.state.marks = std::mem::take(&mut slot.kept);
+            ledger.header.state.wrong_sizes = std::mem::take(&mut slot.kept_sizes);
             slot.mode = Mode::On(Box::new(ledger));
         }
         Ok(())

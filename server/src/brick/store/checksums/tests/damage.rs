@@ -188,6 +188,27 @@ fn a_wrong_size_that_a_read_has_found_is_not_adopted_after_a_crash() {
 }
 
 #[test]
+fn a_size_that_is_known_to_be_wrong_outlives_an_overwrite_and_a_ledger_that_fails() {
+    let size = REGIONS[2] + REGION_BYTES as u64;
+    for ledger_fails in [false, true] {
+        let mut brick = Brick::with_file(0);
+        fs::ftruncate(&brick.raw(), 8192).unwrap();
+        brick.checksums().scrub(&FILE, 0, u64::MAX).unwrap();
+        if ledger_fails {
+            fs::remove_tree(brick.own("ledger")).unwrap();
+        }
+        brick.write(FILE, 0, b"new").unwrap();
+        if !ledger_fails {
+            brick.lose_power(|count| count - 1);
+        }
+        for _ in 0..2 {
+            assert_eq!((brick.store.attr(&FILE).unwrap().size, brick.read(FILE, 8192, 1)), (size, Err(DAMAGED)));
+            brick.sync();
+        }
+    }
+}
+
+#[test]
 fn marks_outlive_a_ledger_that_fails() {
     let mut brick = Brick::with_file(0);
     brick.rot(4095);
