@@ -205,7 +205,16 @@ def brickfs(lab: Lab) -> str:
     return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle"
 
 
-SYSTEMS: dict[str, Callable[[Lab], str]] = {start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs)}
+def brickfs_raw(lab: Lab) -> str:
+    """BrickFS without checksums, to measure their cost."""
+    mount = brickfs(lab)
+    sh(f"{lab.admin} volume set bench checksums off")
+    return mount
+
+
+SYSTEMS: dict[str, Callable[[Lab], str]] = {
+    start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs, brickfs_raw)
+}
 
 
 def measure(lab: Lab, system: str, args: argparse.Namespace) -> Rates:
@@ -226,7 +235,7 @@ def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, R
         line = f"{case:20s}{''.join(f'{row[s]:12.0f}' for s in systems)}"
         if row.get("gluster") and "brickfs" in row:
             row["ratio"] = row["brickfs"] / row["gluster"]
-            row["ratio_to_best"] = row["brickfs"] / max(row[s] for s in systems if s != "brickfs")
+            row["ratio_to_best"] = row["brickfs"] / max(row[s] for s in systems if not s.startswith("brickfs"))
             line += f"{row['ratio']:12.2f}{row['ratio_to_best']:12.2f}"
         print(line)
     return rows
