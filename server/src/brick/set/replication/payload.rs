@@ -2,7 +2,7 @@
 //! bytes of writes and of heals lie beside the message, so that they are not copied into it.
 
 use crate::brick::records::effect::Effect;
-use crate::brick::store::checksums::Sum;
+use crate::brick::store::checksums::DamagedPiece;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::replicate::message::{Message, Ordered, ToMember};
@@ -19,9 +19,6 @@ pub struct Payload {
     /// The pieces that were damaged when the data of a write was read from its file again.
     pub damaged: Vec<DamagedPiece>,
 }
-
-/// The offset of a piece, and the checksum that it should have if that is known.
-pub type DamagedPiece = (u64, Option<Sum>);
 
 /// The bytes of a `Payload`, with the data of a write behind it.
 pub fn encode_payload(effect: &Effect, mtime: Option<Timestamp>, data: Option<&Bytes>) -> Result<Bytes, Errno> {

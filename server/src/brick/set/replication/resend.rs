@@ -1,10 +1,10 @@
 //! Rebuilds unacknowledged effects for a replica that lacks them. The log has no write data, so that is read from the file.
 
-use super::payload::{DamagedPiece, decode_payload, encode_with_damage};
+use super::payload::{decode_payload, encode_with_damage};
 use crate::brick::records::effect::{Effect, Step};
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
-use crate::brick::store::checksums::{Checksums, PIECE_BYTES};
+use crate::brick::store::checksums::{Checksums, DamagedPiece, PIECE_BYTES};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::message::Ordered;
@@ -29,13 +29,9 @@ pub(super) fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordere
 /// Marks the pieces that an applied write has filled with damaged data, which would otherwise have valid checksums now.
 pub fn mark_received(checksums: &Checksums, effect: &Effect, damaged: &[DamagedPiece]) -> Result<(), Errno> {
     let Some((gfid, _)) = written_by(effect) else { return Ok(()) };
-    for &(offset, sum) in damaged {
-        // The sums are equal if the damage was outside the written bytes.
-        if sum.is_none() || sum != checksums.known_sum(&gfid, offset) {
-            checksums.mark_damaged(&gfid, offset..offset.saturating_add(PIECE_BYTES))?;
-        }
-    }
-    Ok(())
+    // The sums are equal if the damage was outside the written bytes.
+    let is_bad = |(offset, sum): &DamagedPiece| sum.is_none() || *sum != checksums.known_sum(&gfid, *offset);
+    checksums.mark_damaged(&gfid, &Vec::from_iter(damaged.iter().copied().filter(is_bad)))
 }
 
 fn written_by(effect: &Effect) -> Option<(Gfid, Range<u64>)> {

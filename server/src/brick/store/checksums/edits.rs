@@ -5,7 +5,7 @@
 
 use super::ledger::{Ledger, Verdict, hash_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_at, sum_of};
-use super::{Checksums, Mode, lock, verify};
+use super::{Checksums, DamagedPiece, Mode, lock, patches, verify};
 use crate::brick::store::feed::Edit;
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File};
@@ -160,22 +160,20 @@ impl Checksums {
         Ok(count)
     }
 
-    /// Declares a range damaged although it matches its checksums, because it was copied from damaged data.
-    pub fn mark_damaged(&self, gfid: &Gfid, range: Range<u64>) -> Result<(), Errno> {
+    /// Declares pieces damaged although they match their checksums, because they were copied from damaged data.
+    pub fn mark_damaged(&self, gfid: &Gfid, damaged: &[DamagedPiece]) -> Result<(), Errno> {
+        if damaged.is_empty() {
+            return Ok(());
+        }
         // A heal can reach a new brick before its first upkeep.
         self.turn_on()?;
         let Some(file) = self.open(gfid)? else { return Ok(()) };
         let marked = self.run(|ledger| {
             let size = ledger.size_for_reader(gfid, &file)?.unwrap_or(0);
-            let pieces = pieces_of(&(range.start..range.end.min(size)));
-            if pieces.is_empty() {
-                return Ok(());
-            }
-            ledger.announce(gfid, pieces.clone())?;
-            ledger.mark(gfid, pieces.clone());
-            match ledger.header.state.marks.count(gfid, pieces.clone()) == pieces.end - pieces.start {
-                true => ledger.rows.update(gfid, |row| row.forget(pieces))?,
-                false => pieces.into_iter().try_for_each(|piece| expect(ledger, gfid, piece, POISON))?,
+            for &(offset, sum) in damaged.iter().filter(|(offset, _)| *offset < size) {
+                let piece = offset / PIECE_BYTES;
+                ledger.mark(gfid, only(piece));
+                expect(ledger, gfid, piece, sum.unwrap_or(POISON))?;
             }
             ledger.header.save()
         });
@@ -232,7 +230,11 @@ fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Res
     for border in [Some(changed.start), Some(changed.end).filter(|end| *end < size)].into_iter().flatten() {
         let piece = border / PIECE_BYTES;
         if !border.is_multiple_of(PIECE_BYTES) && edges.iter().all(|(other, _)| *other != piece) {
-            edges.push((piece, ledger.check_piece(gfid, file, piece, size)?));
+            let verdict = ledger.check_piece(gfid, file, piece, size)?;
+            if verdict == Verdict::Damaged {
+                patches::note(ledger, (gfid, file), piece, edit, size)?;
+            }
+            edges.push((piece, verdict));
         }
     }
     if changed.start < stored_size {

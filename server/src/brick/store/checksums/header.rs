@@ -6,6 +6,7 @@
 
 use super::directory::Directory;
 use super::marks::{Marks, WrongSizes};
+use super::patches::Patches;
 use super::rows::{gfids_of, table_of};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::errno;
@@ -75,6 +76,7 @@ pub struct State {
     /// The pieces that the disk failed to read. That may pass, so they are reported but not refused.
     pub unreadable: Marks,
     pub wrong_sizes: WrongSizes,
+    pub patches: Patches,
 }
 
 /// The header in memory and on the disk.

@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
+//! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `upkeep`, `backlog` | checkpoints, the walk after a crash, and hashing in the background |
 //! | `ledger` | the open ledger and its recovery |
 //! | `rows`, `sums`, `header`, `journal` | its four kinds of files |
@@ -17,6 +18,7 @@ mod journal;
 mod ledger;
 mod marks;
 mod objects;
+mod patches;
 mod pieces;
 mod rows;
 mod sums;
@@ -31,6 +33,7 @@ use brickfs_common::ids::Gfid;
 use header::Header;
 use ledger::Ledger;
 use marks::{Marks, WrongSizes};
+pub use patches::Patch;
 use pieces::{ALL, bytes_of, only, pieces_of};
 pub use pieces::{PIECE_BYTES, Sum, sum_of};
 use rustix::fs::{AtFlags, OFlags};
@@ -42,6 +45,9 @@ pub use upkeep::Checkpoint;
 
 /// The error for data that does not match its checksums. Unlike EIO, it does not mean that the disk has failed.
 pub const DAMAGED: Errno = Errno(libc::EILSEQ);
+
+/// The offset of a damaged piece, and the checksum that it should have if that is known.
+pub type DamagedPiece = (u64, Option<Sum>);
 
 /// The state of a brick's checksums.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -302,12 +308,7 @@ impl Checksums {
 
     /// The checksum that the piece at an offset should have, if that is known.
     pub fn known_sum(&self, gfid: &Gfid, offset: u64) -> Option<Sum> {
-        Some(self.stored_sum(gfid, offset)).filter(|sum| ![pieces::UNKNOWN, pieces::POISON].contains(sum))
-    }
-
-    /// The stored checksum of the piece at an offset. If it is not known, the result matches no data.
-    pub fn stored_sum(&self, gfid: &Gfid, offset: u64) -> Sum {
-        let sums = self.run(|ledger| ledger.expected(gfid, &only(offset / PIECE_BYTES)));
-        sums.ok().flatten().map_or(pieces::UNKNOWN, |sums| sums[0])
+        let sums = self.run(|ledger| ledger.expected(gfid, &only(offset / PIECE_BYTES))).ok()??;
+        Some(sums[0]).filter(|sum| ![pieces::UNKNOWN, pieces::POISON].contains(sum))
     }
 }

@@ -83,6 +83,51 @@ fn a_heal_passes_marks_on_and_keeps_good_pieces() {
 }
 
 #[test]
+fn a_heal_applies_the_changes_of_a_damaged_piece_to_a_good_copy() {
+    for missed in 0..=3 {
+        let [mut source, mut good, mut right] = [0, 1, 2].map(Brick::with_file);
+        let change = |brick: &mut Brick, nth| match nth {
+            0 => brick.write(FILE, 4500, b"first"),
+            1 => brick.write(FILE, 4000, &[2; 200]),
+            _ => brick.write(FILE, 4502, b"third"),
+        };
+        source.rot(5000);
+        for nth in 0..3 {
+            change(&mut source, nth).and(change(&mut right, nth)).unwrap();
+        }
+        (0..3 - missed).for_each(|nth| change(&mut good, nth).unwrap());
+        source.restart();
+        good.heal_from(&mut source).unwrap();
+        assert!(good.read(FILE, 0, REGION_BYTES) == right.read(FILE, 0, REGION_BYTES), "{missed} missed");
+    }
+}
+
+#[test]
+fn a_heal_applies_no_changes_that_may_be_damaged_themselves() {
+    for is_between_changes in [false, true] {
+        let [mut source, mut good] = [0, 1].map(Brick::with_file);
+        source.rot(5000);
+        source.write(FILE, 4500, b"first").unwrap();
+        if is_between_changes {
+            source.write(FILE, 5500, b"second").unwrap()
+        } else {
+            source.rot(4501)
+        }
+        good.heal_from(&mut source).unwrap();
+        assert_eq!(good.read(FILE, 4096, 1), Err(DAMAGED));
+    }
+}
+
+#[test]
+fn a_brick_that_was_healed_with_damage_still_recognises_a_good_copy() {
+    let (mut source, mut second, mut good) = (Brick::with_file(0), Brick::new(1), Brick::with_file(2));
+    source.rot(5000);
+    second.heal_from(&mut source).unwrap();
+    good.heal_from(&mut second).unwrap();
+    assert_eq!(good.read(FILE, 5000, 1), Ok(vec![1]));
+}
+
+#[test]
 fn a_heal_passes_a_few_unreadable_pieces_but_not_a_failed_disk() {
     use crate::brick::store::heal::HealStore as _;
     let key = |start| brickfs_common::replicate::key::Key::Data { gfid: FILE, start, end: start + 100_000 };

@@ -3,7 +3,7 @@
 
 use super::PosixStore;
 use super::data::{self, DataState, Extent};
-use crate::brick::store::checksums::{PIECE_BYTES, Sum, sum_of};
+use crate::brick::store::checksums::{DamagedPiece, PIECE_BYTES, Patch, Sum, sum_of};
 use crate::brick::store::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -16,11 +16,12 @@ const VERIFIED_BYTES_MAX: u64 = 16 << 20;
 /// With more unreadable pieces, the disk counts as failed, and a heal from it would do more harm than good.
 const UNREADABLE_MAX: u64 = 16;
 
-/// The offset of a damaged piece, and the checksum that it should have.
+/// A damaged piece, and what identifies a good copy of it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Damage {
     offset: u64,
-    sum: Sum,
+    sum: Option<Sum>,
+    patch: Option<Patch>,
 }
 
 /// As `data::read_piece`, with the damage in what it read. An unreadable piece is sent as a damaged hole.
@@ -31,7 +32,8 @@ pub(super) fn read_piece(
     max_bytes: usize,
 ) -> Result<(Reserved, Option<DataState>, Vec<Damage>), Errno> {
     let checksums = store.checksums.clone();
-    let describe = |offset| Damage { offset, sum: checksums.stored_sum(gfid, offset) };
+    let describe =
+        |offset| Damage { offset, sum: checksums.known_sum(gfid, offset), patch: checksums.patch(gfid, offset) };
     let (mut reserved, state) = match data::read_piece(store, gfid, (start, end), max_bytes) {
         Err(Errno::EIO) if store.checksums.is_on() => {
             let end = end.min(start.saturating_add(max_bytes as u64));
@@ -64,24 +66,24 @@ pub(super) fn read_piece(
     Ok((reserved, Some(state), damage))
 }
 
-/// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the ranges
+/// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the pieces
 /// that remain damaged.
 pub(super) fn salvage(
     store: &mut PosixStore,
     (gfid, sent): (&Gfid, Range<u64>),
     state: &mut DataState,
     damage: Vec<Damage>,
-) -> Vec<Range<u64>> {
-    let mut left: Vec<Range<u64>> = Vec::new();
-    for Damage { offset, sum } in damage {
-        let range = offset..offset.saturating_add(PIECE_BYTES);
-        let own = store.file(gfid).and_then(|file| file.read(range.start, PIECE_BYTES as usize));
-        match (own, left.last_mut()) {
-            (Ok(own), _) if sum == sum_of(&own) => {
-                patch(state, part(&Extent { offset: range.start, bytes: own.to_vec() }, sent.clone()));
-            }
-            (_, Some(last)) if last.end == range.start => last.end = range.end,
-            _ => left.push(range),
+) -> Vec<DamagedPiece> {
+    let mut left = Vec::new();
+    for Damage { offset, sum, patch } in damage {
+        let own = store.file(gfid).and_then(|file| file.read(offset, PIECE_BYTES as usize));
+        let right = own.ok().and_then(|own| match sum {
+            Some(sum) => (sum == sum_of(&own)).then(|| own.to_vec()),
+            None => patch?.apply(&own),
+        });
+        match right {
+            Some(bytes) => replace(state, part(&Extent { offset, bytes }, sent.clone())),
+            None => left.push((offset, sum)),
         }
     }
     left
@@ -94,7 +96,7 @@ fn part(extent: &Extent, range: Range<u64>) -> Extent {
     Extent { offset: extent.offset.max(range.start), bytes }
 }
 
-fn patch(state: &mut DataState, new: Extent) {
+fn replace(state: &mut DataState, new: Extent) {
     let (start, end) = (new.offset, new.offset.saturating_add(new.bytes.len() as u64));
     let before = state.extents.iter().map(|extent| part(extent, 0..start));
     let after = state.extents.iter().map(|extent| part(extent, end..u64::MAX));

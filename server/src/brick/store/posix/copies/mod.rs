@@ -207,7 +207,7 @@ pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<()
         (Key::Data { gfid, start, end }, Content::Data(mut state)) => {
             let damaged = state.as_mut().map(|state| damage::salvage(store, (gfid, *start..*end), state, damage));
             data::take_data(store, gfid, (*start, *end), state.as_ref(), reserved.as_deref())?;
-            damaged.into_iter().flatten().try_for_each(|range| store.checksums.mark_damaged(gfid, range))
+            store.checksums.mark_damaged(gfid, &damaged.unwrap_or_default())
         }
         _ => Err(Errno::EPROTO),
     }
