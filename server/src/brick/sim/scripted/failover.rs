@@ -1,6 +1,7 @@
 //! A replica set loses its primary at a chosen moment.
 
 use crate::brick::sim::script::*;
+use brickfs_common::replicate::message::Message;
 
 #[test] // R1, R6
 fn a_call_whose_reply_is_lost_has_its_result_at_the_next_primary() {
@@ -42,5 +43,21 @@ fn a_new_primary_continues_the_removal_of_its_set() {
         stage.commit_removal(&[0]);
         assert_eq!(stage.find((ROOT, "file")), Ok(ObjectRef { home: SetId(1), ..file }));
         assert_eq!(stage.read(file), b"data");
+    });
+}
+
+#[test] // PROTOCOL 25
+fn the_roots_home_releases_the_rename_lock_although_its_lease_lapses() {
+    play(volume(2, 2), |stage| {
+        let [old, parent] = stage.names(ROOT, [0, 0]);
+        stage.mkdir(old);
+        let new = stage.name(stage.mkdir(parent), 1);
+        let prepare = stage.hold(peer!(Prepare { .. }));
+        let renames = stage.start(rename(old, new));
+        let grants = stage.hold(body!(Replica(SetId(0), Message::Grant(_))));
+        stage.sleep(2_100);
+        stage.release(prepare);
+        stage.release(grants);
+        assert_eq!(stage.errno(&renames), None);
     });
 }

@@ -104,13 +104,15 @@ fn an_interrupted_create_in_the_middle_of_the_log_is_no_damage() {
 #[test] // PROTOCOL 20
 fn a_write_to_a_file_whose_creation_was_torn_leaves_no_damage() {
     let change = |stage: &Stage| {
-        // The recovery scan waits for this.
-        (stage.create(stage.name(ROOT, 0)), stage.hold(peer!(Outbox { .. })))
+        let file = stage.create(stage.name(ROOT, 0));
+        // The recovery scan waits for this node.
+        stage.kill(1);
+        file
     };
-    let states = each_state(volume(2, 1), (0, false), change, |stage, (file, outbox)| {
-        stage.start(write(file, 0, b"data"));
-        stage.sleep(2_000);
-        stage.release(outbox);
+    let states = each_state(volume(2, 1), (0, false), change, |stage, file| {
+        let errno = stage.call(write(file, 0, b"data")).err();
+        assert!(matches!(errno, None | Some(Errno::ESTALE)), "{errno:?}");
+        assert_eq!(stage.take_damage(0), Vec::<String>::new());
     });
     assert!(states > 3);
 }

@@ -178,11 +178,14 @@ pub async fn unlock_renames(volume: &Volume, set: SetId, tx: TxId) {
     let root_home = {
         let mut state = volume.lock();
         if let Ok(engine) = state.set(set) {
-            coordinator::abandon(engine, &id);
+            // A set never asks itself about a lock, so this must not depend on a call that can fail.
+            coordinator::abort(engine, &id);
         }
         state.map.root_home
     };
-    if let Err(error) = volume.tell(set, root_home, PeerCall::UnlockRenames { tx: id }).await {
+    if root_home != set
+        && let Err(error) = volume.tell(set, root_home, PeerCall::UnlockRenames { tx: id }).await
+    {
         tracing::warn!("cannot release the directory rename lock: {error}; its holder will be asked");
     }
 }
