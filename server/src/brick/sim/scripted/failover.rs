@@ -48,15 +48,18 @@ fn a_new_primary_continues_the_removal_of_its_set() {
 
 #[test] // PROTOCOL 25
 fn the_roots_home_releases_the_rename_lock_although_its_lease_lapses() {
-    play(volume(2, 2), |stage| {
+    // Node 0 leads two sets, so its calls to its own sets wait for the backups.
+    play(Scenario { nodes: 2, ..volume(3, 2) }, |stage| {
         let [old, parent] = stage.names(ROOT, [0, 0]);
         stage.mkdir(old);
         let new = stage.name(stage.mkdir(parent), 1);
         let prepare = stage.hold(peer!(Prepare { .. }));
         let renames = stage.start(rename(old, new));
         let grants = stage.hold(body!(Replica(SetId(0), Message::Grant(_))));
+        stage.lose(body!(Membership(SetId(0), _)));
         stage.sleep(2_100);
         stage.release(prepare);
+        stage.sleep(30_000);
         stage.release(grants);
         assert_eq!(stage.errno(&renames), None);
     });
