@@ -60,12 +60,11 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
     encode_with_damage(&payload.effect, mtime, &damaged, Some(&data.into()))
 }
 
-/// The pieces that have been damaged since `written` was stored. A partial write into a piece that was damaged before leaves
-/// that piece without a checksum, although the bytes of the write are good.
+/// The pieces in which the `written` bytes may be damaged. They are good if they went into a piece that was damaged before.
 fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<Vec<DamagedPiece>, Errno> {
     let damaged = checksums.verify(gfid, written.clone())?;
     let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
-    let is_overwritten = |offset: u64| written.start <= offset && offset + PIECE_BYTES <= written.end;
+    let is_good = |offset| checksums.patch(gfid, offset).is_some_and(|patch| patch.covers(offset, written.clone()));
     let pieces = offsets.map(|offset| (offset, checksums.known_sum(gfid, offset)));
-    Ok(pieces.filter(|(offset, sum)| sum.is_some() || is_overwritten(*offset)).collect())
+    Ok(pieces.filter(|(offset, sum)| sum.is_some() || !is_good(*offset)).collect())
 }

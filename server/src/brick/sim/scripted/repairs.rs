@@ -128,20 +128,36 @@ fn a_crash_at_any_moment_of_a_repair_leaves_the_data_readable() {
     assert!(calls > 2);
 }
 
-/// Only node 1 has a write when the primary dies, and a byte of the file rots there. Returns what a read gives afterwards.
-fn read_after_resend(data: &'static [u8], rotten: u64) -> Result<u8, Errno> {
+/// A change of the file, or the offset of a byte that rots on node 1.
+#[derive(Clone, Copy)]
+enum Event {
+    Write(u64, usize),
+    Truncate(u64),
+    Rot(u64),
+}
+
+/// Only node 1 has got the changes when the primary dies. Returns the first 60 bytes that a read gives afterwards.
+fn read_after_resend(events: &[Event]) -> Result<Vec<u8>, Errno> {
     play(checksummed(3), |stage| {
         let file = make_file(stage);
         let effects = stage.lose(|message| {
             message.to == Host::Node(2)
                 && matches!(message.body, Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. })))
         });
-        start_waiting(stage, write(file, 0, data)).abandon();
-        corrupt(stage, 1, file, rotten, FlippedByte);
+        // A repair would wait for the changes, and delay the later ones.
+        let reports = stage.lose(body!(Replica(_, Message::Damaged { .. })));
+        for event in events {
+            match *event {
+                Event::Write(offset, length) => start_waiting(stage, write(file, offset, &vec![9; length])).abandon(),
+                Event::Truncate(size) => start_waiting(stage, truncate(file, size)).abandon(),
+                Event::Rot(offset) => corrupt(stage, 1, file, offset, FlippedByte),
+            }
+        }
         stage.kill(0);
+        stage.cluster.rules.end(reports, false);
         stage.discard(effects);
-        let result = stage.call(read(file, 0, 1)).map(|_| stage.read(file)[rotten as usize]);
-        assert_eq!(stage.stored_data(2, 0, file)[0], data[0], "node 2 has got the write from node 1");
+        let result = stage.call(read(file, 0, 1)).map(|_| stage.read(file)[..60].to_vec());
+        assert_eq!(stage.stored_data(2, 0, file)[0], 9, "node 2 has got the write from node 1");
         stage.run(write(file, 0, &GOOD));
         result
     })
@@ -149,11 +165,18 @@ fn read_after_resend(data: &'static [u8], rotten: u64) -> Result<u8, Errno> {
 
 #[test]
 fn a_write_that_is_resent_from_a_damaged_file_gets_no_valid_checksum() {
-    assert_eq!(read_after_resend(&[9; 4096], 5), Err(Errno::EIO));
-    assert_eq!(read_after_resend(&[9; 10], 5), Err(Errno::EIO));
+    use Event::{Rot, Write};
+    assert_eq!(read_after_resend(&[Write(0, 4096), Rot(5)]), Err(Errno::EIO));
+    assert_eq!(read_after_resend(&[Write(0, 10), Rot(5)]), Err(Errno::EIO));
+    assert_eq!(read_after_resend(&[Write(0, 10), Rot(5), Write(100, 10)]), Err(Errno::EIO));
 }
 
 #[test]
 fn damage_beside_a_resent_write_is_repaired_from_its_receiver() {
-    assert_eq!(read_after_resend(&[9; 10], 50), Ok(7));
+    use Event::{Rot, Truncate, Write};
+    let right = [&[9; 10][..], &[7; 50]].concat();
+    assert_eq!(read_after_resend(&[Write(0, 10), Rot(50)]), Ok(right.clone()));
+    assert_eq!(read_after_resend(&[Rot(50), Write(0, 10)]), Ok(right.clone()));
+    assert_eq!(read_after_resend(&[Write(0, 10), Write(100, 10), Rot(50)]), Ok(right.clone()));
+    assert_eq!(read_after_resend(&[Write(0, 10), Truncate(100), Rot(50)]), Ok(right));
 }

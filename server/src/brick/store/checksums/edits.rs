@@ -56,10 +56,11 @@ impl Checksums {
         let old_size = (slot.kept.count(gfid, ALL) > 0).then(|| file.size()).transpose()?;
         let result = perform();
         if let (Some(size), Ok(())) = (old_size, &result) {
-            let Range { start, end } = edit.changed(size);
-            let end = if end < size { end / PIECE_BYTES } else { end.div_ceil(PIECE_BYTES) };
-            slot.kept.remove(gfid, start.div_ceil(PIECE_BYTES)..end);
+            // The marks between a wrong size and the right one stay, unless their pieces are overwritten.
             let right = slot.kept_sizes.correct(gfid, size);
+            let Range { start, end } = edit.changed(size.max(right));
+            let end = if end < size.max(right) { end / PIECE_BYTES } else { end.div_ceil(PIECE_BYTES) };
+            slot.kept.remove(gfid, start.div_ceil(PIECE_BYTES)..end);
             if slot.kept_sizes.remove(gfid) && edit.size_after(size) != edit.size_after(right) {
                 slot.kept_sizes.insert(gfid, edit.size_after(size), edit.size_after(right));
             }
@@ -173,6 +174,7 @@ impl Checksums {
             for &(offset, sum) in damaged.iter().filter(|(offset, _)| *offset < size) {
                 let piece = offset / PIECE_BYTES;
                 ledger.mark(gfid, only(piece));
+                ledger.header.state.patches.remove(gfid, piece);
                 expect(ledger, gfid, piece, sum.unwrap_or(POISON))?;
             }
             ledger.header.save()
@@ -252,6 +254,14 @@ fn written_sums(offset: u64, data: &[u8]) -> Vec<Sum> {
 
 fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepared: &Prepared) -> Result<(), Errno> {
     let Prepared { pieces, edges, new_size } = prepared;
+    let mut edges = edges.clone();
+    for (piece, verdict) in edges.iter_mut().filter(|(_, verdict)| *verdict == Verdict::Damaged) {
+        // The edit may have brought the content that was expected, as the last of several resent ones does.
+        let expected = ledger.expected(gfid, &only(*piece))?[0];
+        if ledger.judge(gfid, *piece, expected, hash_piece(file, *piece, *new_size)) == Verdict::Good {
+            *verdict = Verdict::Good;
+        }
+    }
     let (mut rewritten, sums) = (ledger.marked(gfid, pieces.clone()), &mut ledger.sums);
     ledger.rows.update(gfid, |row| {
         row.size = *new_size;
@@ -262,7 +272,7 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
             }
             Edit::Allocate(..) | Edit::Resize(_) => sums.clear(gfid, row, pieces.clone()),
         }
-        for &(piece, verdict) in edges {
+        for (piece, verdict) in edges {
             let sum = match verdict {
                 Verdict::Good => hash_piece(file, piece, *new_size),
                 Verdict::Damaged => POISON,
@@ -279,14 +289,16 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
         row.limit_unknown();
     })?;
     ledger.unmark_rewritten(gfid, &rewritten)?;
-    if !ledger.header.state.wrong_sizes.remove(gfid) {
-        return Ok(());
-    }
+    let Some(known) = ledger.header.state.wrong_sizes.get(gfid) else { return Ok(()) };
     // An edit that does not reach the end of the file leaves its size wrong.
-    if let Some(actual) = file.size().ok().filter(|actual| actual != new_size) {
-        ledger.header.note_wrong_size(gfid, actual, *new_size);
+    match file.size().ok().filter(|actual| actual != new_size) {
+        Some(actual) if (actual, *new_size) == known => Ok(()),
+        Some(actual) => {
+            ledger.header.note_wrong_size(gfid, actual, *new_size);
+            ledger.header.save()
+        }
+        None => ledger.header.clear_wrong_size(gfid),
     }
-    ledger.header.save()
 }
 
 /// After a failed edit, its pieces may have the old content, the new one or a mixture.

@@ -18,9 +18,13 @@ pub struct WrongSizes(BTreeMap<[u8; 16], (u64, u64)>);
 
 impl WrongSizes {
     pub fn insert(&mut self, gfid: &Gfid, actual: u64, right: u64) {
-        if self.0.len() < WRONG_SIZES_MAX {
+        if self.0.len() < WRONG_SIZES_MAX || self.0.contains_key(&gfid.0) {
             self.0.insert(gfid.0, (actual, right));
         }
+    }
+
+    pub fn get(&self, gfid: &Gfid) -> Option<(u64, u64)> {
+        self.0.get(&gfid.0).copied()
     }
 
     /// Returns whether the file had an entry.

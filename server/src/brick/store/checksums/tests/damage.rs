@@ -89,7 +89,7 @@ fn a_heal_applies_the_changes_of_a_damaged_piece_to_a_good_copy() {
         let change = |brick: &mut Brick, nth| match nth {
             0 => brick.write(FILE, 4500, b"first"),
             1 => brick.write(FILE, 4000, &[2; 200]),
-            _ => brick.write(FILE, 4502, b"third"),
+            _ => brick.write(FILE, 5500, b"third"),
         };
         source.rot(5000);
         for nth in 0..3 {
@@ -103,19 +103,32 @@ fn a_heal_applies_the_changes_of_a_damaged_piece_to_a_good_copy() {
 }
 
 #[test]
-fn a_heal_applies_no_changes_that_may_be_damaged_themselves() {
-    for is_between_changes in [false, true] {
-        let [mut source, mut good] = [0, 1].map(Brick::with_file);
-        source.rot(5000);
-        source.write(FILE, 4500, b"first").unwrap();
-        if is_between_changes {
-            source.write(FILE, 5500, b"second").unwrap()
-        } else {
-            source.rot(4501)
-        }
-        good.heal_from(&mut source).unwrap();
-        assert_eq!(good.read(FILE, 4096, 1), Err(DAMAGED));
-    }
+fn a_heal_applies_a_change_that_has_overwritten_a_part_of_the_damage() {
+    let [mut source, mut good] = [0, 1].map(Brick::with_file);
+    source.raw().write_all_at(&[0; 4096], 4096).unwrap();
+    source.write(FILE, 4500, &[2; 2]).unwrap();
+    good.heal_from(&mut source).unwrap();
+    assert_eq!(good.read(FILE, 4499, 4), Ok(vec![1, 2, 2, 1]));
+}
+
+#[test]
+fn a_heal_applies_no_change_that_is_damaged_itself() {
+    let [mut source, mut good] = [0, 1].map(Brick::with_file);
+    source.rot(5000);
+    source.write(FILE, 4500, b"first").unwrap();
+    source.rot(4501);
+    good.heal_from(&mut source).unwrap();
+    assert_eq!(good.read(FILE, 4096, 1), Err(DAMAGED));
+}
+
+#[test]
+fn damaged_bytes_from_another_brick_do_not_count_as_a_change() {
+    let [mut source, mut good] = [0, 1].map(Brick::with_file);
+    source.rot(5000);
+    source.write(FILE, 4500, b"rotten").unwrap();
+    source.checksums().mark_damaged(&FILE, &[(4096, None)]).unwrap();
+    good.heal_from(&mut source).unwrap();
+    assert_eq!(good.read(FILE, 4500, 1), Err(DAMAGED));
 }
 
 #[test]
@@ -250,6 +263,21 @@ fn a_size_that_is_known_to_be_wrong_outlives_an_overwrite_and_a_ledger_that_fail
             assert_eq!((brick.store.attr(&FILE).unwrap().size, brick.read(FILE, 8192, 1)), (size, Err(DAMAGED)));
             brick.sync();
         }
+    }
+}
+
+#[test]
+fn an_append_without_a_ledger_does_not_turn_a_lost_tail_into_zeros() {
+    let mut brick = Brick::with_file(0);
+    fs::ftruncate(&brick.raw(), 8192).unwrap();
+    brick.checksums().scrub(&FILE, 0, u64::MAX).unwrap();
+    fs::remove_tree(brick.own("ledger")).unwrap();
+    brick.write(FILE, 0, b"new").unwrap();
+    assert!(!brick.checksums().is_on());
+    brick.write(FILE, REGIONS[2] + REGION_BYTES as u64, b"appended").unwrap();
+    for _ in 0..2 {
+        assert_eq!(brick.read(FILE, 8192, 1), Err(DAMAGED));
+        brick.sync();
     }
 }
 
