@@ -185,6 +185,22 @@ fn nor_does_it_where_it_reaches_the_next_primary_before_it_has_heard_of_it() {
     lose_lock_behind_a_cut(true);
 }
 
+/// A mount's first lock reaches the backup in the background, and a failover before that does not wait for it
+/// (`docs/limits.md`). A restart makes it part of a handshake, whose end can be seen.
+fn tell_backup_of_locks(copies: &mut Copies, primary: usize, mount: &Mount) -> anyhow::Result<()> {
+    let (backup, pid) = (3 - primary, mount.process()?.pid());
+    copies.nodes.stop(backup)?;
+    copies.nodes.start(backup)?;
+    eventually_ok("the mount has a session with the backup", SEEN_WITHIN, || {
+        let report = copies.nodes.json(NODES, &["volume", "clients", VOLUME])?;
+        let entry = report["mounts"].as_array().into_iter().flatten().find(|entry| entry["pid"] == pid);
+        let mut nodes = entry.and_then(|entry| entry["nodes"].as_array()).into_iter().flatten();
+        ensure!(nodes.any(|node| *node == name_of(backup)), "{report:#}");
+        Ok(())
+    })?;
+    copies.wait_whole(NODES)
+}
+
 /// `stands_still`: the former primary does when the cut ends, and so tells its mount no news.
 fn lose_lock_behind_a_cut(stands_still: bool) {
     /// A read from the kernel's pages takes microseconds.
@@ -192,7 +208,7 @@ fn lose_lock_behind_a_cut(stands_still: bool) {
     case(NEEDS, |case| {
         let dir = case.in_memory()?;
         let net = Net::make(&dir, NODES)?;
-        let safe = Copies::start_on(Nodes::cluster_in(&dir, &net, NODES)?, dir, 1, 2)?;
+        let mut safe = Copies::start_on(Nodes::cluster_in(&dir, &net, NODES)?, dir, 1, 2)?;
         let mount = |node: usize| {
             let (source, point) = (format!("{}:/{VOLUME}", name_of(node)), safe.dir.join(format!("mount-{node}")));
             Mount::start_at(&net.place(node), &safe.nodes.socket(node), &source, &point)
@@ -203,6 +219,7 @@ fn lose_lock_behind_a_cut(stands_still: bool) {
         fs::write(&paths[0], [b'o'; 8192]).at(&paths[0])?;
         let (first, next) = (File::open(&paths[0])?, File::options().write(true).open(&paths[1])?);
         first.lock()?;
+        tell_backup_of_locks(&mut safe, primary, &mounts[0])?;
         let read = || {
             let mut byte = [0];
             first.read_exact_at(&mut byte, 0).map(|()| char::from(byte[0])).map_err(|error| error.raw_os_error())

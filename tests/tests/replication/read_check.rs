@@ -99,7 +99,8 @@ fn copies_that_are_wrong_in_different_places_are_healed_from_the_third() {
         edit(&primary, 2_500_000)?;
         is_read_and_healed(&copies, &path, &backup, &content)?;
         is_read_and_healed(&copies, &path, &primary, &content)?;
-        copies.heal(1, "check", 0)?;
+        // Two primaries have each started a restore, and the second may still heal a replica again.
+        eventually_ok("both restores have ended", WITHIN, || copies.heal(1, "check", 0))?;
         mount.unmount()
     });
 }
