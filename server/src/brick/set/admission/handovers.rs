@@ -107,6 +107,8 @@ impl SetEngine {
             if let (Role::Arrive(arrival), true) = (role, is_committed) {
                 self.note_arrived_names(&arrival.places);
                 self.transit.await_holders(Gfid(*gfid), &arrival.holders);
+                let is_part = self.transit.map.as_ref().is_some_and(|map| map.is_part(Gfid(*gfid)));
+                self.transit.has_new_orphans |= arrival.places.is_empty() && !is_part;
             }
         }
     }
@@ -133,6 +135,11 @@ impl SetEngine {
     /// Whether files with holders have arrived since the last call.
     pub fn take_arrival_news(&mut self) -> bool {
         std::mem::take(&mut self.transit.has_news)
+    }
+
+    /// Whether deleted files have arrived since the last call.
+    pub fn take_new_orphans(&mut self) -> bool {
+        std::mem::take(&mut self.transit.has_new_orphans)
     }
 
     /// Notes whether staged files of aborted handovers may be left, and returns what was noted before.

@@ -125,6 +125,8 @@ pub struct Transit {
     pub awaited: BTreeMap<Gfid, BTreeSet<ClientId>>,
     /// Clients have to be told of `awaited`.
     pub has_news: bool,
+    /// A deleted file has arrived, and may have been closed during its move.
+    pub has_new_orphans: bool,
     /// Staged files of aborted handovers may be left.
     pub has_garbage: bool,
     /// Directories that have got an entry, whose cached listings are out of date.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::brick::sim::manager;
+use crate::brick::volume::rebalance::calls::Call;
 use std::collections::BTreeSet;
 
 /// Adds a set, and unlinks the files of a directory while the sweep's claims for them are held.
@@ -97,6 +98,28 @@ fn a_striped_file_does_not_move_during_a_truncation() {
         assert!(truncates.waits(), "the truncation is answered while a part has its old data");
         stage.discard(resize);
         assert_eq!(stage.errno(&truncates), None);
+        stage.commit_removal(&[0, 1]);
+    });
+}
+
+#[test]
+fn a_deleted_file_that_is_closed_while_it_moves_is_freed_at_its_new_home() {
+    play(striped(1), |stage| {
+        let entry = stage.name(ROOT, 0);
+        let object = stage.create(entry);
+        stage.run(truncate(object, 2 * BLOCK_BYTES));
+        stage.add_set();
+        // The sweep that follows a start is over.
+        stage.sleep(20_000);
+        stage.run(Fop::Open { object, truncate: false, writes: true, wants_descriptor: false, wants_content: false });
+        stage.run(unlink(entry));
+        let copy =
+            stage.hold(peer!(Elastic(call) if matches!(**call, Call::Stage { gfid, .. } if gfid == object.gfid)));
+        stage.start_rebalance(&[0, 1]);
+        stage.run_flushes(true);
+        stage.until_caught(copy);
+        stage.run(Fop::Release { object });
+        stage.release(copy);
         stage.commit_removal(&[0, 1]);
     });
 }

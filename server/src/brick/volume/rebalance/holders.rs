@@ -36,6 +36,9 @@ pub fn note_announced(state: &mut State, client: ClientId, objects: &[(ObjectRef
 
 /// Stops waiting for clients whose lease has ended. Returns whether there are arrivals to tell clients of.
 pub fn tick(state: &mut State) -> bool {
+    if state.open_sets().any(|engine| engine.take_new_orphans()) {
+        state.are_orphans_swept = false;
+    }
     if state.open_sets().all(|engine| engine.transit().awaited.is_empty()) {
         return false;
     }
