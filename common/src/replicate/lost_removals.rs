@@ -8,6 +8,7 @@
 //! the replica lacks a name    the primary heals Data(directory) ──▶ all its own names there become dirty
 //! ... and its object          the replica answers the name's heal with Object(object) ──▶ healed first
 //! ... which is a directory    the replica answers that heal with Data(directory) ──▶ as in the first row
+//! ... or a nameless record    the primary heals Object(root) ──▶ its transactions, parked objects and orphans become dirty
 //!
 //! the primary lacks a name    it heals the directory as Touch(directory) ──▶ the replica answers with its names
 //! ... and its object          the replica answers the removal of names with their objects ──▶ deleted, if gone
@@ -28,6 +29,8 @@ pub struct LostRemovals {
     pub on_replica: bool,
     /// The primary may.
     pub on_primary: bool,
+    /// The primary's records without a name have been made dirty.
+    pub has_added_nameless: bool,
     /// Names that need no second heal when their directory is listed.
     healed_names: KeySet,
 }

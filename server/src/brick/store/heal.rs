@@ -43,6 +43,8 @@ pub trait HealStore {
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool;
     /// The keys of everything that changed at `time` or later.
     fn scan_changed_since(&mut self, time: Timestamp) -> Result<Scan, Errno>;
+    /// The keys of all transactions, parked objects and orphans.
+    fn nameless_keys(&mut self) -> Result<Vec<Key>, Errno>;
 
     /// A digest of a key's state, equal on equal replicas. An error means that the state is damaged.
     fn digest(&mut self, key: &Key) -> Result<u128, Errno>;

@@ -101,6 +101,9 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
             {
                 healing.note_parent(parent);
             }
+            if gfid == Gfid::ROOT {
+                add_own_nameless(engine, heal)?;
+            }
             if stream_of(engine, heal).is_some_and(|stream| stream.plan.needs_replicas_names(gfid, kind)) {
                 return Ok((Key::Touch { gfid }, content));
             }
@@ -109,6 +112,17 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
         Key::Touch { .. } => {}
     }
     Ok((key, content))
+}
+
+/// Makes the primary's transactions, parked objects and orphans dirty, once, if the replica may lack some.
+fn add_own_nameless(engine: &mut SetEngine, heal: Heal) -> Result<(), Errno> {
+    let (store, Some(replica)) = (&mut *engine.store, &mut engine.replication.replica) else { return Ok(()) };
+    let Some(MemberStream { plan, .. }) = replica.member.stream_to(heal.peer, heal.stream) else { return Ok(()) };
+    if plan.lost_removals.on_replica && !plan.lost_removals.has_added_nameless {
+        plan.add(&store.nameless_keys()?);
+        plan.lost_removals.has_added_nameless = true;
+    }
+    Ok(())
 }
 
 /// Makes the primary's names in a directory dirty, if the replica may lack some. A file has no names in it.

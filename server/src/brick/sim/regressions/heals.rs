@@ -146,3 +146,30 @@ fn the_late_heal_of_a_subdirectory_does_not_bring_back_its_removed_parent() {
         stage.release(finish);
     });
 }
+
+#[test] // PROTOCOL 19
+fn a_former_primary_gets_back_a_transaction_that_it_released_without_a_log_record() {
+    play(separate_sets(), |stage| {
+        let [old, new] = stage.names(ROOT, [2, 0]);
+        stage.create(old);
+        let release = stage.hold(peer!(Release { .. }));
+        stage.run(rename(old, new));
+        age(stage);
+        stage.run_flushes(true);
+        stage.until_caught(release);
+        stage.run_flushes(false);
+        let effects = stage.hold(to_backup!(Apply { .. }));
+        stage.release(release);
+        stage.hold(peer!(Release { .. }));
+        stage.lose_power(0, UNLOGGED);
+        stage.lose(|message| {
+            message.from == Host::Node(0) && matches!(message.body, Body::Replica(_, Message::ToMember(..)))
+        });
+        stage.discard(effects);
+        assert!(stage.brick_on(0, 0).pending.is_empty() && !stage.brick_on(1, 0).pending.is_empty());
+        stage.until(|| stage.in_sync(0) == [1]);
+        stage.boot(0);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        assert_eq!(stage.brick_on(0, 0).pending, stage.brick_on(1, 0).pending);
+    });
+}

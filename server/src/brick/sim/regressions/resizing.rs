@@ -3,6 +3,7 @@
 use super::*;
 use crate::brick::sim::manager;
 use crate::brick::volume::rebalance::calls::Call;
+use brickfs_common::fop::WriteFlags;
 use std::collections::BTreeSet;
 
 /// Adds a set, and unlinks the files of a directory while the sweep's claims for them are held.
@@ -122,4 +123,25 @@ fn a_deleted_file_that_is_closed_while_it_moves_is_freed_at_its_new_home() {
         stage.release(copy);
         stage.commit_removal(&[0, 1]);
     });
+}
+
+#[test] // R6
+fn an_append_is_stored_once_if_its_client_is_cut_off_until_the_set_is_removed() {
+    for replicas in [1, 2] {
+        play(Scenario { nodes: 4, ..volume(2, replicas) }, |stage| {
+            let object = stage.create(stage.name(ROOT, 0));
+            let flags = WriteFlags { append: true, ..WriteFlags::default() };
+            let reply = stage.hold(body!(Reply(Fop::Write { .. }, reply) if reply.result.is_ok()));
+            let appends = stage.start(Fop::Write { object, offset: 0, data: b"data".to_vec().into(), flags });
+            stage.until_caught(reply);
+            stage.partition(&[Host::Client(0)]);
+            stage.start_rebalance(&[0]);
+            stage.commit_removal(&[0]);
+            stage.discard(reply);
+            stage.kill(0);
+            stage.reconnect();
+            assert_eq!(stage.errno(&appends), None);
+            assert_eq!(stage.read(object), b"data");
+        });
+    }
 }

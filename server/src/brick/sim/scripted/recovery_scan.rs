@@ -184,3 +184,20 @@ fn a_scan_ends_while_names_keep_changing() {
         assert!((0..1_500).any(ends));
     });
 }
+
+#[test]
+fn a_name_in_a_lost_directory_goes_with_its_claim_on_a_set_that_is_not_scanned() {
+    play(volume(3, 1), |stage| {
+        let [old, new] = stage.names(stage.mkdir(stage.name(ROOT, 0)), [1, 2]);
+        let file = stage.create(old);
+        stage.run(rename(old, new));
+        stage.sync_node(1);
+        stage.sync_node(2);
+        power_cycle(stage, 0);
+        stage.rest();
+        assert_eq!(stage.brick(2).claims.len(), 1);
+        stage.scan(1);
+        assert_rescued(stage, file, false);
+        assert_eq!(stage.brick(2).claims, Default::default());
+    });
+}

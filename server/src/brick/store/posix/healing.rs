@@ -48,6 +48,10 @@ impl HealStore for PosixStore {
         walk::scan_changed_since(self, time)
     }
 
+    fn nameless_keys(&mut self) -> Result<Vec<Key>, Errno> {
+        walk::nameless_keys(self)
+    }
+
     fn digest(&mut self, key: &Key) -> Result<u128, Errno> {
         digest::digest(self, key)
     }

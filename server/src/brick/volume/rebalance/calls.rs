@@ -1,7 +1,9 @@
 //! What sets ask each other when a volume is resized. It travels as postcard, so the order of variants and fields is the
 //! format. A set that is asked never asks a third one.
 
-use super::{Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, steps, sweep, xattrs};
+use super::{
+    Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, results, steps, sweep, xattrs,
+};
 use crate::brick::records::effect::{Item, Old, Place};
 use crate::brick::records::handover::{Image, Piece, Xattrs};
 use crate::brick::records::meta::Position;
@@ -60,6 +62,8 @@ pub enum Call {
     Relink(relink::Order),
     /// Extended attributes that did not fit into an image.
     Xattrs { of: xattrs::Owner, xattrs: Xattrs },
+    /// Results of requests that a leaving set has run.
+    Results(Vec<results::Copied>),
 }
 
 /// A change of a staged file's data.
@@ -122,6 +126,7 @@ impl Call {
     pub fn version(&self) -> u32 {
         match self {
             Call::LocateOnReplicas { .. } | Call::Capacity { .. } | Call::HasCounted { .. } => 3,
+            Call::Results(_) => 3,
             Call::Relink(_) | Call::Xattrs { .. } | Call::Edit { edit: Edit::Reserve { .. }, .. } => 3,
             _ => 2,
         }
@@ -159,6 +164,7 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
         Call::HasCounted { step } => Ok(if driver::has_counted(site, *step)? { Reply::Done } else { Reply::Busy }),
         Call::Relink(order) => relink::serve(site, order).map(|()| Reply::Done),
         Call::Xattrs { of, xattrs } => xattrs::add(site, *of, xattrs).map(|()| Reply::Done),
+        Call::Results(copied) => results::store(site, copied),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }
 }

@@ -14,6 +14,7 @@
 //! | `arrival` | the side of the destination and the other participants |
 //! | `locate`, `holders` | tell clients where an object has gone |
 //! | `inquiry` | answers `plan` and the checks of the commands |
+//! | `results` | copies the results that clients may still ask a leaving set for |
 //! | `retired` | answers in place of a set that was removed |
 //! | `overflow` | makes new files elsewhere when their set is nearly full |
 //! | `parts` | where the parts of striped files belong |
@@ -39,6 +40,7 @@ pub(super) mod owner;
 pub(super) mod parts;
 mod placement;
 mod relink;
+mod results;
 pub(super) mod retired;
 pub(super) mod steps;
 mod sweep;

@@ -94,12 +94,7 @@ pub(super) async fn restore_claims(site: Site<'_>, gfid: Gfid, places: &[Place])
 }
 
 /// Removes a claim from the owner if its home denies it. The owner keeps it if any of its names has changed meanwhile.
-pub(super) async fn withdraw(
-    volume: &Volume,
-    owner: SetId,
-    (parent, name): (Gfid, &Name),
-    claim: Claim,
-) -> Result<(), Stop> {
+pub async fn withdraw(volume: &Volume, owner: SetId, (parent, name): (Gfid, &Name), claim: Claim) -> Result<(), Stop> {
     let place = Place::new(parent, name);
     let (old, name_changes) = lookup::see_elsewhere(volume, owner, parent, name).await?;
     if old == Old::Claim(claim)

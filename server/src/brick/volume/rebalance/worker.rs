@@ -8,7 +8,7 @@ use super::links::Links;
 use super::mover::{Candidate, Refused, move_all};
 use super::placement::{Destinations, is_linked, proper_set};
 use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, flush, inquiry, is_upgraded, parts, relink, steps};
+use super::{Site, flush, inquiry, is_upgraded, parts, relink, results, steps};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::RECORD_INODES;
@@ -199,6 +199,9 @@ impl Worker {
             self.pass =
                 (!is_empty).then(|| Pass { skipped: self.report.skipped.clone(), left: pass.left, ..Pass::default() });
             return Ok(Worked::Blocked);
+        }
+        if is_empty {
+            Box::pin(results::hand_over(site)).await?;
         }
         flush(site.volume, site.set).await?;
         self.report.has_failed = self.is_leaving && !is_empty;

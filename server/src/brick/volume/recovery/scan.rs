@@ -14,6 +14,7 @@ use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{inheritance, lookup};
 use crate::brick::volume::rebalance::calls::Call;
+use crate::brick::volume::rebalance::owner;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -284,8 +285,13 @@ async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> 
     for name in names {
         let found = volume.lock().set(set)?.native(&dir, &name)?;
         let Some(meta) = found else { continue };
-        let place = Place { parent: dir.0, name };
-        mended += displace(volume, set, place, &meta, pass).await?;
+        let name = Name::new(name)?;
+        mended += displace(volume, set, Place::new(dir, &name), &meta, pass).await?;
+        // No `rmdir` will delete the name's claim, and its set may not be scanned.
+        let dentry_set = volume.lock().dentry_set(&dir, &name);
+        if dentry_set != set {
+            owner::withdraw(volume, dentry_set, (dir, &name), Claim { gfid: meta.gfid.0, home: set }).await?;
+        }
     }
     let mut state = volume.lock();
     let now = state.now();

@@ -85,6 +85,14 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
     walk_transactions(store, each)
 }
 
+/// See `HealStore::nameless_keys`.
+pub fn nameless_keys(store: &mut PosixStore) -> Result<Vec<Key>, Errno> {
+    let mut keys = Vec::new();
+    walk_nameless(store, &mut |key| keys.push(key));
+    walk_transactions(store, &mut |key| keys.push(key))?;
+    Ok(keys)
+}
+
 fn walk_file(store: &mut PosixStore, gfid: Gfid, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
     match object::reach(store, &gfid)? {
         Some(at) if is_since(&fs::lstat(&at.path).map_err(errno)?, since) => {}
