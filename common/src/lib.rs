@@ -24,6 +24,7 @@ pub mod locks;
 pub mod membership;
 pub mod name;
 pub mod path_window;
+pub mod quota;
 pub mod replicate;
 pub mod scrub;
 #[cfg(test)]

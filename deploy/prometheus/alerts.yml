@@ -109,6 +109,14 @@ groups:
         annotations:
           summary: "The scrub of brick {{ $labels.path }} on {{ $labels.instance }} is a week overdue"
           description: "It is paused, failing or too slow. See 'brickctl volume scrub {{ $labels.volume }} status'."
+      - alert: BrickfsQuotaNearlyFull
+        expr: >
+          brickfs_quota_used_bytes / (brickfs_quota_limit_bytes > 0) >= 0.8
+          or brickfs_quota_used_inodes / (brickfs_quota_limit_inodes > 0) >= 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.path }} of volume {{ $labels.volume }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "Delete files there, or raise the limit with 'brickctl volume quota {{ $labels.volume }} set'."
       - alert: BrickfsBrickNearlyFull
         expr: (brickfs_brick_free_bytes - brickfs_brick_reserve_bytes) / (brickfs_brick_total_bytes > 0) < 0.1
         for: 10m

@@ -2,6 +2,7 @@
 
 use super::Global;
 use crate::UsageError;
+use brickfs_common::size_text;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -47,13 +48,8 @@ pub struct ImageFormat {
 
 /// Parses a layer's size, such as `20G` or `1.5TiB`, and rounds it up to whole MiB.
 fn parse_size(text: &str) -> Result<u64, &'static str> {
-    let lower = text.trim().to_ascii_lowercase();
-    let (number, unit) = lower.split_at(lower.find(char::is_alphabetic).unwrap_or(lower.len()));
-    let units = [["", "b", "bytes"], ["k", "kb", "kib"], ["m", "mb", "mib"], ["g", "gb", "gib"], ["t", "tb", "tib"]];
-    let power = (-2..).zip(units).find_map(|(power, names)| names.contains(&unit).then_some(power));
-    let mib = number.trim().parse::<f64>().ok().zip(power).map(|(number, power)| number * 1024f64.powi(power));
-    let mib = mib.filter(|mib| (32.0..=f64::from(8 << 20)).contains(mib));
-    mib.map(|mib| (mib.ceil() as u64) << 20).ok_or("the size must be from 32MiB to 8TiB, such as 20GiB")
+    let bytes = size_text::parse_size(text).filter(|bytes| (32 << 20..=8 << 40).contains(bytes));
+    bytes.map(|bytes| bytes.next_multiple_of(1 << 20)).ok_or("the size must be from 32MiB to 8TiB, such as 20GiB")
 }
 
 /// `brickctl image ...`

@@ -8,6 +8,7 @@ mod doctor;
 mod heal;
 mod peer;
 mod playground;
+mod quota;
 mod resize;
 mod scrub;
 
@@ -22,6 +23,7 @@ pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
+pub use quota::{Quota, QuotaCommand};
 pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 pub use scrub::{Scrub, ScrubWord};
 
@@ -191,6 +193,8 @@ pub enum VolumeCommand {
     },
     /// Verify all data against its checksums, and repair damage from the replicas
     Scrub(Scrub),
+    /// Limit the space and the number of files of directories
+    Quota(Quota),
     /// Set an option
     Set {
         /// The volume

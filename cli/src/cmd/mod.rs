@@ -11,6 +11,7 @@ mod evict;
 pub mod heal;
 mod locate;
 pub mod peer;
+mod quota;
 pub mod replicas;
 pub mod resize;
 mod rotate_ca;

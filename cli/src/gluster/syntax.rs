@@ -17,6 +17,8 @@ const PROFILING: &str = "profiling needs no start or stop, because the counters 
     VOLUME' shows them";
 const BITROT: &str = "'volume bitrot VOLUME' takes enable, disable, scrub-throttle VALUE, scrub-frequency VALUE, or scrub \
     with ondemand, status, pause or resume; see also 'brickctl volume scrub --help'";
+const SOFT_LIMIT: &str =
+    "there are no soft limits: leave the percentage out; the alert BrickfsQuotaNearlyFull fires at 80%";
 const NEW_DISK: &str = "a brick gets a new disk without 'start' and 'commit', and is then always refilled from the other \
     replicas: read 'Replace a failed disk' in docs/operations.md first";
 
@@ -31,7 +33,9 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         ["peer", "detach", node] | ["peer", "detach", node, "force"] => vec!["peer", "remove", node],
         ["peer", "detach"] => vec!["peer", "remove"],
         ["snapshot", ..] => return Err(missing("snapshots")),
-        ["volume", "quota", ..] => return Err(missing("quotas")),
+        ["volume", "quota", name, action, ref rest @ ..] => {
+            [vec!["volume", "quota", name], translate_quota(action, rest, &mut options)?].concat()
+        }
         ["volume", "geo-replication", ..] => return Err(missing("geo-replication")),
         ["volume", "clear-locks", ..] => {
             return Err("a lock ends with its mount's lease: 'brickctl volume locks VOLUME' shows the holders".into());
@@ -55,6 +59,30 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         _ => words.clone(),
     };
     Ok(Typed { words: words.into_iter().map(str::to_owned).collect(), options })
+}
+
+fn translate_quota<'a>(
+    action: &'a str,
+    rest: &[&'a str],
+    options: &mut Vec<String>,
+) -> Result<Vec<&'a str>, &'static str> {
+    let (path, option) = match (action, rest) {
+        ("limit-usage", [path, size]) => (*path, format!("--bytes={size}")),
+        ("limit-objects", [path, count]) => (*path, format!("--inodes={count}")),
+        ("remove-objects", [path]) => (*path, "--inodes=none".to_owned()),
+        ("limit-usage" | "limit-objects", [_, _, _]) | ("default-soft-limit" | "alert-time", _) => {
+            return Err(SOFT_LIMIT);
+        }
+        ("limit-usage" | "limit-objects", _) => {
+            return Err("give a path and a limit, as in 'limit-usage /projects 10GB'");
+        }
+        ("soft-timeout" | "hard-timeout", _) => return Err("quotas have no timeouts: the servers always enforce them"),
+        ("disable", _) => return Err("quotas are removed one by one: run 'brickctl volume quota VOLUME remove PATH'"),
+        ("list-objects", _) => return Ok([&["list"], rest].concat()),
+        _ => return Ok([&[action], rest].concat()),
+    };
+    options.push(option);
+    Ok(vec!["set", path])
 }
 
 fn translate_bitrot<'a>(words: &[&'a str]) -> Result<Vec<&'a str>, &'static str> {

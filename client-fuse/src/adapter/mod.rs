@@ -525,8 +525,8 @@ impl Filesystem for Mount {
         sync_all(&self.fs(), caller(req), replies::empty(reply));
     }
 
-    fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        self.fs().stat_fs(caller(req), replies::space(reply));
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        self.fs().stat_fs(caller(req), ino.0, replies::space(reply));
     }
 
     fn setxattr(

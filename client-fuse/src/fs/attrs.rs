@@ -6,6 +6,7 @@ use brickfs_client::write_behind::{Change, Range};
 use brickfs_common::attr::{Attr, Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Fop, FopReply, ObjectRef};
+use brickfs_common::quota::report::{self as quota, Room};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -272,10 +273,20 @@ impl Fs {
     }
 
     /// Space of the volume.
-    pub fn stat_fs(self: &Arc<Self>, caller: Caller, done: Reply<StatFs>) {
+    pub fn stat_fs(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<StatFs>) {
+        let Some(object) = self.object(ino).ok().filter(|_| self.backend.has_quotas()) else {
+            return self.stat_volume(caller, None, done);
+        };
+        let fs = self.clone();
+        self.submit(caller, quota::query(object), move |_, reply, _| {
+            fs.stat_volume(caller, data_of(reply).ok().and_then(|data| Room::decode(&data)), done);
+        });
+    }
+
+    fn stat_volume(self: &Arc<Self>, caller: Caller, room: Option<Room>, done: Reply<StatFs>) {
         self.submit(caller, Fop::StatFs, move |_, reply, _| {
             done(match reply.result {
-                Ok(Answer::Space(space)) => Ok(space),
+                Ok(Answer::Space(space)) => Ok(room.map_or(space, |room| room.restrict(space))),
                 Ok(_) => Err(Errno::EIO),
                 Err(errno) => Err(errno),
             });

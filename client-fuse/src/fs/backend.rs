@@ -5,6 +5,7 @@ use brickfs_client::volume::{Caller, Done, Volume};
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::Lease;
+use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::volume_spec::{Atime, ReadCheck, atime_of, read_check_of};
 use std::time::Duration;
 
@@ -56,6 +57,10 @@ pub trait Backend: Send + Sync {
     /// The volume option `atime`.
     fn atime(&self) -> Atime {
         Atime::Relatime
+    }
+    /// Whether the volume has quotas.
+    fn has_quotas(&self) -> bool {
+        false
     }
     /// Counts the sessions.
     fn session(&self) -> u64;
@@ -139,6 +144,10 @@ impl Backend for Volume {
     fn must_see_reads(&self) -> bool {
         let map = self.map();
         atime_of(&map.options) == Atime::Strict || read_check_of(&map.options) != ReadCheck::Off
+    }
+
+    fn has_quotas(&self) -> bool {
+        self.map().options.contains_key(HAS_QUOTAS)
     }
 
     fn atime(&self) -> Atime {

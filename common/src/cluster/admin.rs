@@ -13,6 +13,7 @@ use crate::cluster::state::{NodeRole, VolumeState};
 use crate::cluster::stop_report::StopReport;
 use crate::health::Problem;
 use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
+use crate::quota::report::{QuotaOrder, QuotaReport};
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -184,6 +185,11 @@ pub enum AdminCall {
     },
     /// The releases of all mounts.
     MountVersions {},
+    /// Sets, removes or lists quotas.
+    VolumeQuota {
+        name: String,
+        order: QuotaOrder,
+    },
     /// Whether a node can be stopped safely now.
     PeerCanStop {
         /// Its name; by default the node that is asked.
@@ -286,6 +292,7 @@ impl AdminCall {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => true,
+            AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
             AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
             AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
@@ -320,6 +327,8 @@ pub enum AdminResult {
     Survey(SurveyAnswer),
     /// To `VolumeScrub` and `VolumeScrubStatus`.
     Scrub(Box<crate::scrub::report::ScrubStatus>),
+    /// Quotas with their usage.
+    Quotas(QuotaReport),
     /// To `VolumeLocate`.
     Location(crate::stripes::Location),
     /// To `VolumeActivity` and `VolumeEvict`.

@@ -73,7 +73,10 @@ pub fn restored_state(
     // Every node joins anew, and has to know what sets with copies wait for.
     state.cluster_version = CLUSTER_VERSION;
     for volume in state.volumes.values_mut() {
-        let sets = &mut Arc::make_mut(volume).map.sets;
+        let volume = Arc::make_mut(volume);
+        // Quotas may have been set or removed since the backup.
+        volume.quotas.retag_all();
+        let sets = &mut volume.map.sets;
         sets.iter_mut().filter(|set| set.members.len() > 1).for_each(begin_recall);
     }
     state.tokens.clear();

@@ -6,6 +6,7 @@ use crate::cluster::elastic::Progress;
 use crate::cluster::map::{MemberMap, VolumeMap};
 use crate::cluster::token::{TokenHash, TokenState};
 use crate::ids::{CertSerial, ClusterId, GrantKey, NodeId, VolumeId};
+use crate::quota::Quotas;
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -155,6 +156,9 @@ pub struct VolumeState {
     /// Its current or last scrub, from cluster version 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<crate::scrub::Pass>,
+    /// Its quotas, from cluster version 7.
+    #[serde(default, skip_serializing_if = "Quotas::is_unused")]
+    pub quotas: Quotas,
 }
 
 /// What a state says of a node that has a certificate of its cluster. One that has joined is told the cluster's past
@@ -264,6 +268,11 @@ impl VolumeState {
     /// The same with those that are to take the place of others.
     pub fn bricks(&self) -> impl Iterator<Item = &MemberMap> {
         self.map.sets.iter().flat_map(|set| set.bricks())
+    }
+
+    /// Whether the bricks have to be told of a change from the other state.
+    pub fn differs_for_bricks(&self, other: &VolumeState) -> bool {
+        self.map != other.map || self.quotas != other.quotas
     }
 
     /// Its type as `volume info` prints it.

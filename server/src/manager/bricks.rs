@@ -65,6 +65,7 @@ impl Bricks {
             return;
         }
         self.host.note_cluster_version(state.cluster_version);
+        self.host.note_volumes(state.volumes.values());
         if let Some(key) = state.lock_key {
             self.host.note_lock_key(key);
         }

@@ -88,6 +88,7 @@ fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
         per_second: activity.as_ref().map(|activity| activity.per_second()).unwrap_or_default(),
         bricks: bricks.iter().map(|brick| figures_of_brick(volume, brick, activity.as_deref())).collect(),
         backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),
+        quotas: super::quotas::figures(manager, volume),
         resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
     }
 }
@@ -130,6 +131,7 @@ fn gather_overview(manager: &Manager) -> anyhow::Result<Overview> {
             figures.clients = figures.clients.max(other.clients);
             figures.per_second += other.per_second;
             figures.bricks.extend(other.bricks.iter().cloned());
+            figures.quotas.extend(other.quotas.iter().cloned());
             figures.backlogs.extend(other.backlogs.iter().cloned());
         }
         (volume.clone(), figures)

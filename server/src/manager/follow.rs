@@ -23,7 +23,8 @@ pub enum Step {
 pub fn plan_steps(old: &ClusterState, new: &ClusterState) -> Vec<Step> {
     let stops = started(old).filter(|volume| find(new, volume).is_none()).map(|volume| Step::Stop(volume.map.id));
     let known = started(new).filter_map(|volume| Some((find(old, volume)?, volume)));
-    let updates = known.filter(|(old, new)| old.map != new.map).map(|(_, volume)| Step::Update(volume.map.clone()));
+    let updates =
+        known.filter(|(old, new)| new.differs_for_bricks(old)).map(|(_, volume)| Step::Update(volume.map.clone()));
     let starts = started(new).filter(|volume| find(old, volume).is_none());
     stops.chain(updates).chain(starts.map(|volume| Step::Start(volume.map.clone()))).collect()
 }

@@ -39,6 +39,7 @@ pub mod node;
 mod node_removal;
 mod old_store;
 pub mod peers;
+mod quotas;
 mod raft;
 mod read_index;
 mod records;
@@ -191,6 +192,7 @@ impl Manager {
                 resize::add::add_brick(self, id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
             }
             AdminCall::VolumeScrub { name, action } => scrub::commands::control(self, id, name, *action)?,
+            AdminCall::VolumeQuota { name, order } => quotas::change(self, id, name, order)?,
             AdminCall::VolumeRebalance { name, action } => resize::rebalance(self, id, name, *action)?,
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
                 resize::remove_brick(self, id, (name, bricks), *replica, *action)?;
@@ -248,6 +250,7 @@ impl Manager {
             }
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => bail!("needs checks first"),
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => bail!("needs checks first"),
+            AdminCall::VolumeQuota { .. } => bail!("needs checks first"),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => bail!("not a change"),
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => bail!("not a change"),
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
@@ -347,6 +350,7 @@ impl Manager {
             AdminCall::VolumeScrub { name, .. } => scrub::commands::report(self, &name, false)?,
             AdminCall::VolumeScrubStatus { name, find_paths } => scrub::commands::report(self, &name, find_paths)?,
             AdminCall::VolumeScrubAccept { name, path } => scrub::commands::accept(self, &name, &path)?,
+            AdminCall::VolumeQuota { name, order } => AdminResult::Quotas(quotas::report(self, &name, &order)?),
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job, from } => {
                 AdminResult::HealJob(heal::jobs::begin(self, &name, action, from.as_deref(), job)?)
@@ -416,7 +420,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
         AdminCall::VolumeScrubStatus { .. } => false,
         AdminCall::VolumeScrub { .. } | AdminCall::VolumeScrubAccept { .. } => true,
-        AdminCall::VolumeHealBegin { .. } => true,
+        AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } => true,
         AdminCall::VolumeHealJob { .. } => false,

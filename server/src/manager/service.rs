@@ -76,6 +76,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         }
         AdminCall::VolumeScrub { name, action } => format!("volume scrub {name} {}", word(action)),
         AdminCall::VolumeScrubAccept { name, path } => format!("volume scrub {name} accept {path}"),
+        AdminCall::VolumeQuota { name, order } => format!("volume quota {name} {}", super::quotas::describe(order)?),
         AdminCall::VolumeEvict { name, mount } => format!("volume evict {name} {mount}"),
         AdminCall::VolumeLocate { .. } | AdminCall::VolumeActivity { .. } | AdminCall::MountVersions {} => return None,
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,
@@ -85,21 +86,16 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
             format!("volume remove-brick {name} --replica {replica} {}", bricks.join(" "))
         }
-        AdminCall::PeerToken { valid_s } => match valid_s {
-            Some(valid_s) => format!("peer token for {valid_s} s"),
-            None => "peer token".to_owned(),
-        },
+        AdminCall::PeerToken { valid_s: Some(valid_s) } => format!("peer token for {valid_s} s"),
+        AdminCall::PeerToken { valid_s: None } => "peer token".to_owned(),
         AdminCall::PeerJoin { address, .. } => {
             format!("peer join {}", address.as_deref().unwrap_or("by the token's addresses"))
         }
         AdminCall::PeerRemove { node } => format!("peer remove {node}"),
         AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } => {
-            let volume = volume.as_ref().map(|volume| format!(" --volume {volume}"));
-            let subdir = subdir.as_ref().map(|subdir| format!(" --subdir {subdir}"));
-            let flag = |is_set: &bool, text: &'static str| if *is_set { text } else { "" };
-            let (ro, squash) = (flag(read_only, " --ro"), flag(squash_root, " --squash-root"));
-            let (volume, subdir) = (volume.unwrap_or_default(), subdir.unwrap_or_default());
-            format!("client add {name}{}{volume}{ro}{subdir}{squash}", flag(is_admin, " --admin"))
+            let flags = [(is_admin, " --admin"), (read_only, " --ro"), (squash_root, " --squash-root")];
+            let [admin, ro, squash] = flags.map(|(is_set, text)| if *is_set { text } else { "" });
+            format!("client add {name}{admin}{}{ro}{}{squash}", option("volume", volume), option("subdir", subdir))
         }
         AdminCall::ScraperAdd { name } => format!("client add {name} --metrics"),
         AdminCall::ClientReissue { name } => format!("client reissue {name}"),
@@ -120,6 +116,11 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
         AdminCall::VolumeScrubStatus { .. } => return None,
     })
+}
+
+/// An option as it is typed, after a space, if it has a value.
+pub(super) fn option(name: &str, value: &Option<impl std::fmt::Display>) -> String {
+    value.as_ref().map(|value| format!(" --{name} {value}")).unwrap_or_default()
 }
 
 /// A subcommand as it is typed.

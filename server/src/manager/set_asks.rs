@@ -70,7 +70,12 @@ impl Node {
 
     /// Proposes a step of a layout change or a run, on the manager thread. The future is true if it was applied.
     pub fn propose_resize(self: &Arc<Self>, volume: VolumeId, action: ResizeAction) -> BoxFuture<bool> {
-        let (node, command) = (self.clone(), Command::Resize(Resize { volume, action, now_ms: now_ms() }));
+        self.propose_for_brick(Command::Resize(Resize { volume, action, now_ms: now_ms() }))
+    }
+
+    /// The same for any command.
+    pub fn propose_for_brick(self: &Arc<Self>, command: Command) -> BoxFuture<bool> {
+        let node = self.clone();
         let proposed = self.peers.runtime().spawn(async move { node.run(rand::random(), command).await });
         Box::pin(async move { matches!(proposed.await, Ok(Ok(outcome)) if outcome.refusal.is_none()) })
     }

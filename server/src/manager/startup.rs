@@ -13,6 +13,7 @@
 use crate::brick::lifecycle::open::LocalMachine;
 use crate::brick::lifecycle::ways::{AskManager, Ways};
 use crate::brick::set::replication::SetAsk;
+use crate::brick::volume::Propose;
 use crate::brick::volume::rebalance::driver::AskResize;
 use crate::config::Config;
 use crate::manager::ca_rotation::{self, staging::Staging};
@@ -317,6 +318,8 @@ impl Opened {
             tell,
             manager: self.ask_manager(),
             resize: self.ask_resize(),
+            propose: self.propose(),
+            volumes: Arc::default(),
             machine: Arc::new(LocalMachine { notes: notes.clone() }),
             notes,
             cluster_version: Arc::default(),
@@ -332,6 +335,15 @@ impl Opened {
             if let Some(node) = node.upgrade() {
                 node.ask_for_set(volume, set, epoch, change);
             }
+        })
+    }
+
+    /// The way of the bricks' other commands to the cluster.
+    fn propose(&self) -> Propose {
+        let node = Arc::downgrade(&self.node);
+        Arc::new(move |command| match node.upgrade() {
+            Some(node) => node.propose_for_brick(command),
+            None => Box::pin(std::future::ready(false)),
         })
     }
 

@@ -4,6 +4,7 @@ use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{LeaseCounts, Traffic};
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::health::Verdict;
+use brickfs_common::quota::report::QuotaRow;
 use brickfs_common::scrub::damage::LedgerStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -82,6 +83,8 @@ pub struct VolumeFigures {
     pub bricks: Vec<BrickFigures>,
     /// What the primaries on this node have to send to replicas that are out of sync.
     pub backlogs: Vec<Backlog>,
+    /// Its quotas, on the node that leads the home of its root directory.
+    pub quotas: Vec<QuotaRow>,
     /// Its current or last rebalance or remove-brick.
     #[serde(skip)]
     pub resize: Option<ResizeStatus>,

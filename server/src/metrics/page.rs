@@ -9,6 +9,7 @@ use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatu
 use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{NodeRole, VolumeState};
 use brickfs_common::health::{Cause, Health, Impact, PROBLEMS_SHOWN, Problem, Verdict};
+use brickfs_common::quota::report::{QuotaRow, QuotaState, WARN_PERCENT};
 use brickfs_common::size_text::size;
 use brickfs_common::volume_spec::has_checksums;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -17,6 +18,8 @@ use std::sync::Arc;
 
 /// Most sets of one volume that are listed. Those in trouble are chosen first.
 const SETS_MAX: usize = 128;
+/// The same for quotas, of which the fullest are chosen.
+const QUOTAS_SHOWN: usize = 50;
 
 /// The cluster as one node sees it.
 pub struct Overview {
@@ -188,7 +191,40 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
                 }
             }
             @if hidden > 0 { p.faint { (hidden) " more sets are listed by 'brickctl volume status'." } }
+            @if !figures.quotas.is_empty() { (quotas(&figures.quotas)) }
         }
+    }
+}
+
+fn quotas(rows: &[QuotaRow]) -> Markup {
+    let mut fullest: Vec<&QuotaRow> = rows.iter().collect();
+    fullest.sort_by_key(|row| Reverse(row.percent()));
+    html! {
+        table.quotas {
+            tr { th { "Quota" } th { "Data" } th { "Inodes" } th { "State" } }
+            @for row in fullest.iter().take(QUOTAS_SHOWN) {
+                tr {
+                    td.brick { (row.path) }
+                    td {
+                        @if let Some(limit) = row.limits.bytes {
+                            meter max=(limit) high=(limit / 100 * WARN_PERCENT) value=(row.used.bytes) {}
+                        }
+                        (size(row.used.bytes)) @if let Some(limit) = row.limits.bytes { " of " (size(limit)) }
+                    }
+                    td { (row.used.inodes) @if let Some(limit) = row.limits.inodes { " of " (limit) } }
+                    td {
+                        @match row.percent() {
+                            Some(100..) => (Badge::Bad("full")),
+                            Some(percent @ WARN_PERCENT..) => (Badge::Warn(&format!("{percent}% full"))),
+                            _ if row.state == QuotaState::Active => (Badge::Good("active")),
+                            _ => {},
+                        }
+                        @if row.state != QuotaState::Active { " " (Badge::Warn(row.state.name())) }
+                    }
+                }
+            }
+        }
+        @if rows.len() > QUOTAS_SHOWN { p.faint { "'brickctl volume quota' lists all " (rows.len()) " quotas." } }
     }
 }
 

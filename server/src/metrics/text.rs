@@ -1,11 +1,12 @@
 //! Encodes a node's figures in Prometheus's text format 0.0.4. Metric names and labels are a released interface. File
-//! names never appear in them.
+//! names never appear in them, except for the paths of quotas.
 
 use super::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
 use brickfs_common::activity::operations::{BUCKETS, OperationStats, bound_us};
 use brickfs_common::cluster::resize_report::{ResizeState, ResizeStatus};
 use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::health::Verdict;
+use brickfs_common::quota::report::{QuotaRow, QuotaState};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
@@ -51,6 +52,7 @@ impl Collector for Figures {
         }
         text.backlogs(&nested(&volumes, |volume| &volume.backlogs, |it| brick_labels(it.set, &it.brick, &it.path)))?;
         text.rebalances(&nested(&volumes, |volume| volume.resize.as_slice(), |_| Vec::new()))?;
+        text.quotas(&nested(&volumes, |volume| &volume.quotas, |it| vec![("path", it.path.clone())]))?;
         text.bricks(&bricks)?;
         text.checksums(&bricks)?;
         text.operations(&bricks)
@@ -178,6 +180,18 @@ impl Text<'_> {
         self.gauges("rebalance_left_files", "Files that it still has to move.", runs, |run| run.left.files)?;
         self.gauges("rebalance_left_bytes", "Bytes that it still has to move.", runs, |run| run.left.bytes)?;
         self.gauges("rebalance_skipped_files", "Files that it could not move.", runs, |run| run.skipped_count)
+    }
+
+    fn quotas(&mut self, quotas: &[(Labels, &QuotaRow)]) -> fmt::Result {
+        self.gauges("quota_used_bytes", "File data below the quota.", quotas, |it| size(it.used.bytes))?;
+        self.gauges("quota_used_inodes", "Files and directories below the quota.", quotas, |it| size(it.used.inodes))?;
+        let limit = |limit: Option<u64>| size(limit.unwrap_or(0));
+        self.gauges("quota_limit_bytes", "The limit on file data, or 0.", quotas, |it| limit(it.limits.bytes))?;
+        self.gauges("quota_limit_inodes", "The limit on files and directories, or 0.", quotas, |it| {
+            limit(it.limits.inodes)
+        })?;
+        let help = "Whether the usage is exact: all files are counted and all sets answer.";
+        self.gauges("quota_exact", help, quotas, |it| u64::from(it.state == QuotaState::Active))
     }
 
     fn bricks(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {

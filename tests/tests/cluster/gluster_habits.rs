@@ -286,7 +286,7 @@ fn what_has_no_equivalent_names_the_brickfs_way() {
             ("volume profile v start", "always on"),
             ("volume profile v stop", "always on"),
             ("volume clear-locks v / kind all posix", "volume locks"),
-            ("volume quota v enable", "no quotas"),
+            ("volume quota v limit-usage / 1GB 70%", "no soft limits"),
             ("volume info --xml", "-o json"),
         ] {
             let message = without_server(case, line)?.refused(2)?;

@@ -160,6 +160,13 @@ pub enum Command {
         /// The time of the sender, in milliseconds since 1970.
         now_ms: u64,
     },
+    /// A change of a volume's quotas.
+    Quota {
+        /// The volume.
+        volume: VolumeId,
+        /// The change.
+        action: crate::quota::QuotaAction,
+    },
     /// Set the key for proofs of locks, unless the cluster has one.
     SetLockKey(GrantKey),
     /// Raise the replica count of a volume.
@@ -184,7 +191,7 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
-            Command::SetLockKey(_) | Command::Scrub { .. } => 7,
+            Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if OPTIONS_0_3.contains(&key.as_str()) =>
             {
@@ -231,6 +238,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::SetOption { name, key, value } => volume::set_option(&mut next, name, key, value)?,
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,
         Command::Scrub { name, action, seen, now_ms } => volume::scrub(&mut next, name, *action, *seen, *now_ms)?,
+        Command::Quota { volume, action } => volume::by_id_mut(&mut next, *volume)?.quotas.apply(action)?,
         Command::RenameNode { node, name } => node::rename(&mut next, *node, name)?,
         Command::AddToken(add) => token::add(&mut next, add)?,
         Command::AddNode(add) => node::add(&mut next, add)?,

@@ -20,6 +20,9 @@ pub enum Refusal {
     /// An add-brick, rebalance or remove-brick that does not fit the volume's state.
     #[error(transparent)]
     Resize(#[from] ResizeRefusal),
+    /// A change that does not fit the volume's quotas.
+    #[error(transparent)]
+    Quota(#[from] crate::quota::QuotaRefusal),
     /// A step that does not fit the state of the CA rotation.
     #[error(transparent)]
     Ca(#[from] crate::cluster::ca_rotation::CaRefusal),

@@ -206,6 +206,11 @@ pub(super) fn volume_mut<'a>(state: &'a mut ClusterState, name: &str) -> Result<
     Ok(Arc::make_mut(volume))
 }
 
+pub(super) fn by_id_mut(state: &mut ClusterState, id: VolumeId) -> Result<&mut VolumeState, Refusal> {
+    let volume = state.volumes.values_mut().find(|volume| volume.map.id == id);
+    volume.map(Arc::make_mut).ok_or_else(|| Refusal::NoSuchVolume(id.to_string()))
+}
+
 /// Refuses a block size that a volume of this stripe count cannot have.
 pub fn check_block_size(stripe: u16, block_bytes: u64) -> Result<(), Refusal> {
     match (stripe, stripes::is_block_size(block_bytes)) {
@@ -245,6 +250,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_byte
         stripe: create.stripe,
         started: false,
         force: create.force,
+        quotas: Default::default(),
         progress: None,
         scrub: None,
     };

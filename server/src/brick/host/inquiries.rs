@@ -4,13 +4,17 @@
 use crate::brick::host::Host;
 use crate::brick::set::Stop;
 use crate::brick::volume::Volume;
+use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::rebalance::inquiry;
 use crate::brick::volume::rebalance::inquiry::Answered;
 use crate::brick::volume::stripes;
 use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
+use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
+use brickfs_common::quota::report::QuotaReport;
+use brickfs_common::quota::{Project, Quotas};
 use brickfs_common::stripes::Location;
 use futures::executor::block_on;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +47,19 @@ impl Host {
     /// Where the object at a path is stored.
     pub fn locate(&self, id: VolumeId, names: &[Name]) -> Result<Location, Stop> {
         block_on(stripes::inquiry::locate(&self.responding_volume(id)?, names))
+    }
+
+    /// The directory at a path, with its project.
+    pub fn find_quota_directory(&self, id: VolumeId, names: Vec<Name>) -> Result<(ObjectRef, Project), Stop> {
+        block_on(surveys::find_directory(&self.responding_volume(id)?, &names))
+    }
+
+    /// See `surveys::report`.
+    pub fn quota_report(&self, id: VolumeId, quotas: Quotas, finds_paths: bool) -> Result<QuotaReport, Stop> {
+        let shard = self.served(id).map(|served| served.any_shard().clone()).ok_or(Stop::UNAVAILABLE)?;
+        // It needs the worker's timers.
+        let report = shard.run(|volume| async move { surveys::report(&volume, &quotas, finds_paths).await });
+        block_on(shard.health.unless_stalled(report)).flatten().ok_or(Stop::UNAVAILABLE)
     }
 
     /// How many names the other sets know to lead to the `lost` ones, and the first of them.

@@ -46,8 +46,10 @@ use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
 use crate::workers::Scheduler;
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
+use brickfs_common::quota::report::HAS_QUOTAS;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -181,6 +183,15 @@ impl Host {
         self.context.ways.cluster_version.store(version, Ordering::Relaxed);
     }
 
+    /// Takes over the volumes of a cluster state, before its maps.
+    pub fn note_volumes<'a>(&self, volumes: impl Iterator<Item = &'a Arc<VolumeState>>) {
+        *lock(&self.context.ways.volumes) = volumes.map(|volume| (volume.map.id, volume.clone())).collect();
+    }
+
+    fn has_quotas(&self, id: VolumeId) -> bool {
+        lock(&self.context.ways.volumes).get(&id).is_some_and(|volume| !volume.quotas.all.is_empty())
+    }
+
     /// Takes over the cluster's key for proofs of locks, which never changes.
     pub fn note_lock_key(&self, key: GrantKey) {
         self.context.ways.lock_key.get_or_init(|| key);
@@ -229,7 +240,10 @@ impl Host {
     pub fn news(&self, served: &Served) -> Result<VolumeNews, String> {
         // In this order, the news never claim a newer state than their map has.
         let followed = lock(&self.nodes).applied;
-        let (applied, map) = served.map_as_of(followed);
+        let (applied, mut map) = served.map_as_of(followed);
+        if self.has_quotas(served.id) {
+            Arc::make_mut(&mut map).options.insert(HAS_QUOTAS.to_owned(), "on".to_owned());
+        }
         let map_json = Bytes::from(serde_json::to_vec(&*map).map_err(|error| error.to_string())?);
         let having: BTreeSet<NodeId> = map.sets.iter().flat_map(|set| set.bricks()).map(|member| member.node).collect();
         let known = lock(&self.nodes);

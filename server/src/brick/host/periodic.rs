@@ -7,7 +7,7 @@ use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::stripes;
+use crate::brick::volume::{quotas, stripes};
 use futures::executor::block_on;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,6 +37,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, _| block_on(transactions::settle_unfinished(&shard.volume)));
     timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
     timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
+    timers.every(TICK, |_, shard, _| block_on(quotas::tick_usage(&shard.volume)));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |_, shard, round| {
         checksums::tick(&shard.volume, Checkpoint::in_round(round, CHECKPOINT_TICKS));
@@ -90,6 +91,7 @@ async fn repeat(served: Arc<Served>, shard: Arc<Shard>, (pause, follows_maps): (
 async fn tick_replicas(served: Arc<Served>, shard: Arc<Shard>) {
     while !served.is_stopped() {
         upkeep::tick_replicas(&shard.volume);
+        quotas::round::tick(&shard.volume, &shard.ways.propose);
         if leaseless_reads::look_at_stand_in(&shard.volume, served.context.is_voter_lost.load(Ordering::Relaxed)) {
             served.note_change();
         }

@@ -8,9 +8,11 @@ use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use futures::executor::block_on;
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -33,6 +35,7 @@ pub struct ThisNode {
     blocking: Lane,
     lock_key: Arc<OnceLock<GrantKey>>,
     cluster_version: Arc<AtomicU32>,
+    volumes: Arc<Mutex<HashMap<VolumeId, Arc<VolumeState>>>>,
 }
 
 /// The node of the primary of each set.
@@ -56,6 +59,7 @@ impl ThisNode {
             blocking,
             lock_key,
             cluster_version,
+            volumes: ways.volumes.clone(),
         })
     }
 
@@ -108,6 +112,10 @@ impl World for ThisNode {
 
     fn cluster_version(&self) -> u32 {
         self.cluster_version.load(Ordering::Relaxed)
+    }
+
+    fn volume_state(&self) -> Option<Arc<VolumeState>> {
+        super::lock(&self.volumes).get(&self.volume).cloned()
     }
 
     fn lock_key(&self) -> Option<GrantKey> {

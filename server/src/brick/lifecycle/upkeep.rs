@@ -7,6 +7,7 @@ use crate::brick::lifecycle::slots::tell_map;
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::replication::{disks, driver, durability};
 use crate::brick::store::format::note_layout;
+use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::recovery::pending_scan;
 use crate::brick::volume::replication;
 use crate::brick::volume::sessions::{leases, locks, orphans};
@@ -33,7 +34,9 @@ pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
     driver::tick(volume);
     leases::tick(&mut volume.lock());
+    volume.lock().follow_quotas();
     volume.lock().bricks().for_each(|engine| engine.tick_parked());
+    surveys::start_all(volume);
     volume.lock().bricks().for_each(disks::watch);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
         volume.lock().bricks().for_each(|engine| engine.store().finish_upgrade());

@@ -4,11 +4,13 @@ use crate::brick::lifecycle::open::Machine;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::rebalance::driver::AskResize;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Propose};
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::oneshot;
 
 /// Asks a set of a volume on another node.
@@ -34,6 +36,10 @@ pub struct Ways {
     pub manager: AskManager,
     /// To the manager, for layout changes and runs.
     pub resize: AskResize,
+    /// To the manager, for other commands.
+    pub propose: Propose,
+    /// See `World::volume_state`.
+    pub volumes: Arc<Mutex<HashMap<VolumeId, Arc<VolumeState>>>>,
     /// To the manager, for comparisons. It starts later than the host.
     pub restore: Arc<OnceLock<AskRestore>>,
     /// Where this node notes what it knows of its bricks (`notes`).

@@ -220,6 +220,8 @@ pub enum Step {
     Note(Note),
     /// A part of giving an object another home.
     Handover(HandoverStep),
+    /// Gives an object the project of a quota, and keeps its times (cluster version 7).
+    Tag { gfid: [u8; 16], project: u32 },
 }
 
 /// What the log of a member says beside its effects.
@@ -357,6 +359,7 @@ impl std::fmt::Display for Step {
             Step::Forget { tx } => ("forget", tx.0),
             Step::DeleteOrphan { gfid } => ("delete orphan", *gfid),
             Step::TouchFrom { gfid, .. } => ("touch directory from elsewhere", *gfid),
+            Step::Tag { gfid, .. } => ("tag", *gfid),
             Step::Note(_) => ("note", [0; 16]),
             Step::Handover(step) => ("hand over", step.gfid().0),
         };

@@ -30,6 +30,11 @@ const VERSION: u8 = 1;
 const PACKED_VERSION: u8 = 2;
 /// Version 1 without the bytes of `PROJECT_AT`, for a record that has project 0 and no spread entries.
 const COMPACT_VERSION: u8 = 3;
+/// Version 1 without the bytes of `NUMBER_AT`, for a record that has a project and no spread entries. The number takes the
+/// place of their count, so it has to be below 65,536.
+const COMPACT_PROJECT_VERSION: u8 = 4;
+const SPREAD_LEN_AT: std::ops::Range<usize> = 54..56;
+const NUMBER_AT: std::ops::Range<usize> = 56..60;
 const PROJECT_AT: std::ops::Range<usize> = 4..8;
 const COMPACT_LEN: usize = META_LEN - 4;
 const CRC_AT: usize = 60;
@@ -79,7 +84,7 @@ pub enum MetaError {
     #[error("the record is damaged")]
     Damaged,
     /// Written by a later version.
-    #[error("the record has version {0}, this brickd reads versions 1 to 3")]
+    #[error("the record has version {0}, this brickd reads versions 1 to 4")]
     Newer(u8),
 }
 
@@ -131,6 +136,10 @@ impl Meta {
         if self.project == 0 && self.spread.is_empty() {
             b.drain(PROJECT_AT);
             b[0] = COMPACT_VERSION;
+        } else if self.spread.is_empty() && b[NUMBER_AT][2..] == [0, 0] {
+            b.drain(NUMBER_AT.start + 2..NUMBER_AT.end);
+            b.drain(SPREAD_LEN_AT);
+            b[0] = COMPACT_PROJECT_VERSION;
         }
         b
     }
@@ -139,7 +148,11 @@ impl Meta {
     pub fn decode(b: &[u8]) -> Result<Meta, MetaError> {
         match b.first() {
             Some(&COMPACT_VERSION) if b.len() == COMPACT_LEN => return Meta::decode(&expand(b)),
-            Some(version) if *version > COMPACT_VERSION => return Err(MetaError::Newer(*version)),
+            Some(&COMPACT_PROJECT_VERSION) if b.len() == COMPACT_LEN => {
+                let (head, number, crc) = (&b[1..SPREAD_LEN_AT.start], &b[SPREAD_LEN_AT], &b[SPREAD_LEN_AT.end..]);
+                return Meta::decode(&[&[VERSION], head, &[0, 0], number, &[0, 0], crc].concat());
+            }
+            Some(version) if *version > COMPACT_PROJECT_VERSION => return Err(MetaError::Newer(*version)),
             Some(_) if b.len() >= META_LEN => {}
             _ => return Err(MetaError::Damaged),
         }
@@ -288,7 +301,17 @@ mod tests {
             assert_eq!(Meta::decode(&damaged), Err(MetaError::Damaged), "byte {at}");
         }
         let spread = Meta { kind: Kind::Directory, spread: vec![(SetId(1), 2)], ..meta };
-        assert_eq!((example().encode_compact(), spread.encode_compact()), (example().encode(), spread.encode()));
+        assert_eq!(spread.encode_compact(), spread.encode());
+    }
+
+    #[test]
+    fn the_compact_form_with_a_project_has_a_short_number_in_place_of_the_spread_count() {
+        let meta = Meta { kind: Kind::Directory, rdev: 0, subdirs: 0x1234, ..example() };
+        let (full, compact) = (meta.encode(), meta.encode_compact());
+        assert_eq!(hex(&compact), format!("04{}3412{}", hex(&full[1..54]), hex(&full[60..])));
+        assert_eq!(Meta::decode(&compact), Ok(meta.clone()));
+        let large = Meta { subdirs: 1 << 16, ..meta };
+        assert_eq!(large.encode_compact(), large.encode());
     }
 
     #[test]
@@ -313,8 +336,8 @@ mod tests {
         assert_eq!(Meta::decode(&bytes), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(&bytes[..10]), Err(MetaError::Damaged));
         assert_eq!(Meta::decode(b""), Err(MetaError::Damaged));
-        bytes[0] = 4;
-        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(4)));
+        bytes[0] = 5;
+        assert_eq!(Meta::decode(&bytes), Err(MetaError::Newer(5)));
         let mut dir = Meta { kind: Kind::Directory, spread: vec![(SetId(1), 2)], ..example() }.encode();
         dir[70] ^= 1;
         assert_eq!(Meta::decode(&dir), Err(MetaError::Damaged));

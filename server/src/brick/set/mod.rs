@@ -6,6 +6,7 @@ pub mod commit;
 pub mod directories;
 pub mod effects;
 pub mod leases;
+pub mod quotas;
 pub mod replication;
 pub mod scrub;
 mod stop;
@@ -62,6 +63,7 @@ pub struct SetEngine {
     transit: Transit,
     admission: admission::Admission,
     replication: replication::Replication,
+    quotas: quotas::QuotaState,
     /// The cache leases of the shard.
     leases: leases::Leases,
     /// See `leases::recalls::act_for`.
@@ -80,6 +82,7 @@ impl SetEngine {
             transit: Transit::default(),
             admission: Default::default(),
             replication: Default::default(),
+            quotas: Default::default(),
             leases: Default::default(),
             acting_for: None,
             position,

@@ -43,10 +43,11 @@ pub enum Event {
     MountKilled,
     FlippedByte,
     BadSector,
+    QuotaChange,
 }
 
 impl Event {
-    pub const ALL: [Event; 15] = [
+    pub const ALL: [Event; 16] = [
         Event::Failover,
         Event::Heal,
         Event::KillAtStoreCall,
@@ -62,6 +63,7 @@ impl Event {
         Event::MountKilled,
         Event::FlippedByte,
         Event::BadSector,
+        Event::QuotaChange,
     ];
 }
 

@@ -5,7 +5,7 @@ use super::cluster::lock;
 use super::network::Host;
 use crate::brick::set::Stop;
 use crate::brick::volume::{PeerCall, PeerReply};
-use brickfs_common::cluster::command::ResizeAction;
+use brickfs_common::cluster::command::{Command, ResizeAction};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
@@ -31,6 +31,7 @@ pub enum Body<'a> {
     /// A node's requests to the manager.
     Membership(SetId, &'a SetChange),
     Resize(&'a ResizeAction),
+    Command(&'a Command),
 }
 
 /// A message as a rule sees it.

@@ -9,16 +9,18 @@ use super::process::{Process, node_id, node_index};
 use super::scenario::{Resizing, Scenario};
 use super::server;
 use crate::brick::set::replication::SetAsk;
+use brickfs_common::attr::Attr;
 use brickfs_common::cluster::command::{
     ChangeSet, Command, CreateVolume, NewBrick, Resize, ResizeAction, SetAt, apply,
 };
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::set_care::{plan_set_care, refuse_ask};
-use brickfs_common::cluster::state::{ClusterState, NodeState};
+use brickfs_common::cluster::state::{ClusterState, NodeState, VolumeState};
 use brickfs_common::ids::{BrickId, ClusterId, SetId, VolumeId};
 use brickfs_common::membership::care::Heard;
 use brickfs_common::membership::transition::{SetChange, apply_change};
+use brickfs_common::quota::{Limits, QuotaAction};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -51,6 +53,8 @@ fn bricks(scenario: &Scenario, sets: Range<usize>) -> Vec<NewBrick> {
 struct State {
     cluster: ClusterState,
     map: VersionedMap,
+    /// The volume at each version of the map, from 1.
+    volumes: Vec<Arc<VolumeState>>,
     heard: Heard,
     /// The nodes that have ever lost power.
     lost_power: BTreeSet<usize>,
@@ -94,12 +98,23 @@ impl Manager {
         }
         let map = (1, Arc::new(cluster.volumes[VOLUME_NAME].map.clone()));
         let (heard, lost_power, may_lose) = Default::default();
-        Manager(Mutex::new(State { cluster, map, heard, lost_power, may_lose }))
+        let volumes = vec![cluster.volumes[VOLUME_NAME].clone()];
+        Manager(Mutex::new(State { cluster, map, volumes, heard, lost_power, may_lose }))
     }
 
     /// The newest map.
     pub fn map(&self) -> VersionedMap {
         lock(&self.0).map.clone()
+    }
+
+    /// The newest state of the volume.
+    pub fn volume(&self) -> Arc<VolumeState> {
+        lock(&self.0).cluster.volumes[VOLUME_NAME].clone()
+    }
+
+    /// Its state when the map had this version.
+    pub fn volume_at(&self, version: u64) -> Arc<VolumeState> {
+        lock(&self.0).volumes[version as usize - 1].clone()
     }
 
     pub fn note_power_loss(&self, node: usize) {
@@ -124,11 +139,13 @@ pub async fn commit(cluster: &Cluster, command: Command) -> bool {
     sleep(cluster.up_to(if network::strikes(cluster, 5) { 1_500 } else { 15 })).await;
     let mut state = lock(&cluster.manager.0);
     let Ok(next) = apply(&state.cluster, &command) else { return false };
-    let map = Arc::new(next.volumes[VOLUME_NAME].map.clone());
+    let (volume, previous) = (next.volumes[VOLUME_NAME].clone(), state.cluster.volumes[VOLUME_NAME].clone());
     state.cluster = next;
-    if map == state.map.1 {
+    if !volume.differs_for_bricks(&previous) {
         return true;
     }
+    let map = Arc::new(volume.map.clone());
+    state.volumes.push(volume);
     tracing::info!("committed: {command:?}");
     for (old, new) in state.map.1.sets.iter().zip(&map.sets).filter(|(_, new)| !new.is_retired()) {
         cluster.count(Event::Failover, u64::from(old.primary != new.primary));
@@ -175,6 +192,25 @@ pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
         && cluster.rules.pass(from.host(), Host::Manager, Body::Resize(&action)).await.is_some()
         && commit(cluster, resizing(action)).await
         && network::travel(cluster, Host::Manager, from.host()).await
+}
+
+/// A node proposes any other command. True if it hears that the command was applied.
+pub async fn propose(from: Arc<Process>, command: Command) -> bool {
+    let cluster = &from.cluster;
+    from.is_alive()
+        && network::travel(cluster, from.host(), Host::Manager).await
+        && cluster.rules.pass(from.host(), Host::Manager, Body::Command(&command)).await.is_some()
+        && commit(cluster, command).await
+        && network::travel(cluster, Host::Manager, from.host()).await
+}
+
+pub fn quota(action: QuotaAction) -> Command {
+    Command::Quota { volume: VOLUME, action }
+}
+
+/// Sets a quota on the directory with these attributes.
+pub fn set_quota(project: u32, dir: &Attr, limits: Limits) -> QuotaAction {
+    QuotaAction::Set { project, root: dir.gfid, home: dir.home, path: String::new(), parent: dir.project, limits }
 }
 
 /// Sets the option `cache-leases`.

@@ -86,6 +86,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &[Mount]) {
     workload.check_names(&tree);
     // Lookups may have removed stale claims.
     come_to_rest(cluster).await;
+    oracle::quotas::check(cluster, &tree).await;
     oracle::check_bricks(cluster, tree, true);
 }
 

@@ -51,6 +51,8 @@ pub struct Scenario {
     pub segment_records: Option<usize>,
     /// The seconds between two checkpoints of the checksums. With `None`, the bricks keep no checksums.
     pub checkpoint_ticks: Option<u64>,
+    /// Whether the operator sets and removes quotas.
+    pub has_quotas: bool,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -79,6 +81,7 @@ impl Scenario {
             shares_device: rng.is_one_in(2),
             segment_records: rng.pick(&[None, None, Some(100)]),
             checkpoint_ticks: rng.pick(&[None, Some(1), Some(2), Some(4), Some(15)]),
+            has_quotas: rng.is_one_in(2),
             is_scripted: false,
         }
     }

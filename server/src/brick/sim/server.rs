@@ -24,9 +24,10 @@ use crate::brick::volume::pipeline;
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::request::{Outcome, Request};
 use crate::brick::volume::sessions::{handshake, leases};
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, rebalance, replication, stripes};
+use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, quotas, rebalance, replication, stripes};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
@@ -71,12 +72,14 @@ struct Simulated(Arc<Process>);
 
 impl Simulated {
     fn ways(self: &Arc<Self>) -> Ways {
-        let [asker, teller, member, resizer] = [(); 4].map(|()| self.0.clone());
+        let [asker, teller, member, resizer, proposer] = [(); 5].map(|()| self.0.clone());
         Ways {
             ask: Arc::new(move |node, _, set, call| ask_set(&asker, node, set, call)),
             tell: Arc::new(move |node, message| tell_replica(&teller, node, message)),
             manager: Arc::new(move |ask| manager::ask_for_change(&member, ask)),
             resize: Arc::new(move |_, action| Box::pin(manager::ask_for_resize(resizer.clone(), action))),
+            propose: Arc::new(move |command| Box::pin(manager::propose(proposer.clone(), command))),
+            volumes: Arc::default(),
             notes: notes_path(self.0.node),
             machine: self.clone(),
             cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
@@ -154,6 +157,11 @@ impl World for Simulated {
         self.0.spawn(task);
     }
 
+    fn volume_state(&self) -> Option<Arc<VolumeState>> {
+        let version = lock(&self.0.machine().map).0;
+        Some(self.0.cluster.manager.volume_at(version))
+    }
+
     fn restore(&self, set: SetId, _: Option<Gfid>, _: oneshot::Sender<bool>) {
         if !self.0.cluster.scenario.is_scripted {
             self.0.cluster.fail(format!("set {set} suspects an edited brick, although none was edited"));
@@ -222,7 +230,9 @@ pub async fn run(process: Arc<Process>) {
     every(&process, 100, async |Server { volume, ways, .. }| {
         upkeep::tick_replicas(&volume);
         rebalance::driver::tick(&volume, &ways.resize);
+        quotas::round::tick(&volume, &ways.propose);
     });
+    every(&process, 1_000, async |server| quotas::tick_usage(&server.volume).await);
     every(&process, 1_000, move |Server { volume, ways, .. }| async move {
         upkeep::tick_clients(&volume);
         upkeep::open_bricks(&volume, node, &ways, true);

@@ -16,6 +16,7 @@ pub mod notes;
 pub mod posix;
 pub mod renew;
 pub mod requirements;
+pub mod usage;
 mod write;
 pub mod xattrs;
 
@@ -108,7 +109,7 @@ pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
 
 /// The store of one brick without the means to change its contents, which are in `WritableStore`. Lookups take
 /// `&mut self` because they fill caches.
-pub trait BrickStore: FileStore + HealStore + BrickCondition + Send + 'static {
+pub trait BrickStore: FileStore + HealStore + BrickCondition + usage::UsageStore + Send + 'static {
     /// The device of the brick's file system: bricks of one device share journal and power loss.
     fn device(&self) -> u64;
     /// Free and total space of that file system.

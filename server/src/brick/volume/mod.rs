@@ -14,6 +14,7 @@ mod options;
 mod peer;
 mod peer_call;
 pub mod pipeline;
+pub mod quotas;
 pub mod rebalance;
 pub mod recovery;
 pub mod replication;
@@ -39,7 +40,7 @@ pub use request::{Ask, Ran};
 pub use state::{Slot, State, TO_OPEN};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-pub use world::{BoxFuture, World};
+pub use world::{BoxFuture, Propose, World};
 
 /// A handle to a volume. Clones are cheap and share the state.
 #[derive(Clone)]
@@ -61,6 +62,8 @@ struct Shared {
     stands_in: AtomicBool,
     /// The threads that work on a layout change or a run.
     jobs: rebalance::driver::Jobs,
+    /// Whether `quotas::round` has a thread.
+    is_tagging: AtomicBool,
     /// `VolumeMap::stripes`, which never changes.
     stripes: Option<Stripes>,
     stripe_turns: stripes::Turns,
@@ -78,6 +81,7 @@ impl Volume {
 
             stands_in: AtomicBool::new(false),
             jobs: Default::default(),
+            is_tagging: AtomicBool::new(false),
             stripes,
             stripe_turns: Default::default(),
             unsynced_tails: Default::default(),

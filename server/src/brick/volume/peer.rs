@@ -2,9 +2,9 @@
 //! A set of this node is asked by a plain call; the answer is there when the call returns. A set of another
 //! node is asked through `World::send`. A set that is asked never asks a third one.
 
-use super::Volume;
 use super::peer_call::{Described, PeerCall, PeerReply};
 use super::rebalance::{Site, calls, late_claims, retired};
+use super::{Volume, quotas};
 use crate::brick::records::effect::{CopyOf, Item, Place, Step};
 use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
@@ -143,6 +143,9 @@ impl Volume {
             return calls::serve(Site { volume: self, set: to }, call)
                 .await
                 .map(|reply| PeerReply::Elastic(Box::new(reply)));
+        }
+        if let PeerCall::Quota(call) = call {
+            return quotas::calls::serve(self, to, call).await.map(|reply| PeerReply::Quota(Box::new(reply)));
         }
         loop {
             let unknown_parent;
@@ -304,7 +307,9 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         }
         PeerCall::Release { tx } => outcome::release(set, context, tx).map(|()| PeerReply::DoneIn { life: set.life() }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
-        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Errno::EPROTO.into()),
+        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {
+            Err(Errno::EPROTO.into())
+        }
         PeerCall::Ask { tx } => coordinator::state_of(set, tx).map(PeerReply::Tx),
         PeerCall::Touch { dir, set: from, touch, subdirs } => {
             let step = Step::TouchFrom { gfid: dir.0, set: *from, touch: *touch, subdirs: *subdirs };

@@ -1,6 +1,7 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
+use super::quotas;
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place, TouchedAt};
@@ -72,6 +73,8 @@ pub enum PeerCall {
     PrepareFor { author: [u8; 16], tx: TxId, coordinator: SetId, items: Vec<Item>, is_patient: bool },
     /// `Touch`, likewise.
     TouchFor { author: [u8; 16], dir: Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32> },
+    /// A call about quotas.
+    Quota(Box<quotas::calls::Call>),
 }
 
 impl PeerCall {
@@ -133,7 +136,7 @@ impl PeerCall {
             PeerCall::GetAttr { .. } | PeerCall::Touch { .. } | PeerCall::Inherit { .. } => Phase::Asking,
             // What was let go would look like lost, were it asked for before and answered after that.
             PeerCall::Release { .. } => Phase::Naming,
-            PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => Phase::Asking,
+            PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } | PeerCall::Quota(_) => Phase::Asking,
             PeerCall::Await { .. } | PeerCall::Finish { .. } => Phase::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
@@ -152,6 +155,7 @@ impl PeerCall {
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
             PeerCall::Elastic(_) => false,
+            PeerCall::Quota(call) => matches!(**call, quotas::calls::Call::TagDirectory { .. }),
             PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => false,
         }
@@ -159,7 +163,11 @@ impl PeerCall {
 
     /// Whether its answer waits for the disk for long.
     pub fn is_slow(&self) -> bool {
-        matches!(self, PeerCall::Barrier) || matches!(self, PeerCall::Elastic(call) if call.is_slow())
+        match self {
+            PeerCall::Elastic(call) => call.is_slow(),
+            PeerCall::Quota(call) => call.is_slow(),
+            other => matches!(other, PeerCall::Barrier),
+        }
     }
 }
 
@@ -210,6 +218,8 @@ pub enum PeerReply {
     Disks(SetDisks),
     /// To `Stripe`: the file's fencing token.
     Token(u64),
+    /// To `Quota`.
+    Quota(Box<quotas::calls::Reply>),
 }
 
 impl PeerCall {

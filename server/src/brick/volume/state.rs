@@ -23,9 +23,11 @@ use crate::brick::volume::request::running::RunningRequests;
 use brickfs_common::attr::Kind;
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::quota::Quotas;
 use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
@@ -49,6 +51,10 @@ pub struct State {
     pub applied: u64,
     /// The sets, by number.
     pub sets: Vec<Slot>,
+    /// The quotas in force.
+    pub quotas: Arc<Quotas>,
+    /// The state that they come from.
+    quotas_from: Option<Arc<VolumeState>>,
     /// The clients.
     pub clients: Clients,
     /// Their locks.
@@ -89,6 +95,8 @@ impl State {
             map: Arc::new(map),
             applied: 0,
             sets,
+            quotas: Arc::default(),
+            quotas_from: None,
             clients: Clients::new(),
             locks: NodeLocks::default(),
             is_stopped: false,
@@ -137,6 +145,21 @@ impl State {
         self.bricks().for_each(|engine| engine.configure_rules(&map, &room));
         let leases = self.clients.leases.clone();
         self.bricks().for_each(|engine| engine.share_leases(&leases));
+        self.follow_quotas();
+    }
+
+    /// Takes over the newest quotas that this node knows.
+    pub fn follow_quotas(&mut self) {
+        let newest = self.world.volume_state();
+        if let Some(newest) = newest.filter(|it| self.quotas_from.as_ref().is_none_or(|known| !Arc::ptr_eq(known, it)))
+        {
+            if *self.quotas != newest.quotas {
+                self.quotas = Arc::new(newest.quotas.clone());
+            }
+            self.quotas_from = Some(newest);
+        }
+        let (quotas, sets) = (self.quotas.clone(), self.map.sets_in_use().count());
+        self.bricks().for_each(|engine| engine.configure_quotas(&quotas, sets));
     }
 
     fn read_options(&mut self) {

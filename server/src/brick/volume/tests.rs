@@ -69,6 +69,8 @@ pub fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         tell: Arc::new(|_: NodeId, _: MemberMessage| {}),
         manager: Arc::new(move |ask: SetAsk| asked.lock().unwrap().push(ask)),
         resize: Arc::new(|_, _| Box::pin(std::future::ready(false))),
+        propose: Arc::new(|_| Box::pin(std::future::ready(false))),
+        volumes: Arc::default(),
         machine: Arc::new(open::LocalMachine { notes: notes.to_owned() }),
         notes: notes.to_owned(),
         cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),

@@ -4,16 +4,21 @@ use super::{PeerCall, PeerReply};
 use crate::brick::records::findings::Finding;
 use crate::brick::set::Stop;
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_common::cluster::state::CLUSTER_VERSION;
+use brickfs_common::cluster::state::{CLUSTER_VERSION, VolumeState};
 use brickfs_common::ids::{Gfid, GrantKey, SetId};
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// A future that another set's answer or a background task is.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Proposes a command to the cluster. The future is true if it was applied.
+pub type Propose = Arc<dyn Fn(Command) -> BoxFuture<bool> + Send + Sync>;
 
 /// What a volume takes from around it: clock, randomness, other nodes, background work.
 pub trait World: Send + Sync + 'static {
@@ -45,6 +50,10 @@ pub trait World: Send + Sync + 'static {
     /// The cluster version, as far as this node knows. It never falls, and other nodes may learn of a rise later.
     fn cluster_version(&self) -> u32 {
         CLUSTER_VERSION
+    }
+    /// The volume in the newest cluster state that this node knows, for what the map does not have.
+    fn volume_state(&self) -> Option<Arc<VolumeState>> {
+        None
     }
     /// The key for proofs of locks, once this node knows it.
     fn lock_key(&self) -> Option<GrantKey> {

@@ -88,6 +88,8 @@ fn add_step(Changed { named, others, transaction, .. }: &mut Changed, step: &Ste
         })),
         // Clients see neither directory copies nor denied claims.
         Step::Copy { .. } | Step::Follow { .. } | Step::Inherit { .. } | Step::DropClaim { .. } => {}
+        // No program sees a project.
+        Step::Tag { .. } => {}
         Step::Prepare { .. } | Step::Flushed { .. } | Step::Forget { .. } | Step::Note(_) => {}
     }
 }

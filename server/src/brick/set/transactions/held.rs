@@ -293,6 +293,12 @@ impl Held {
             .filter_map(|tx| self.txs.get(tx))
     }
 
+    /// The unfinished transactions that bring an object into a directory here.
+    pub fn arriving(&self) -> Vec<TxId> {
+        let brings = |item: &Item| matches!(item, Item::Move { .. }) || item.arrival().is_some();
+        self.txs.iter().filter(|(_, it)| !it.is_finished && it.items.iter().any(brings)).map(|(tx, _)| *tx).collect()
+    }
+
     /// Number of transactions.
     pub fn len(&self) -> usize {
         self.txs.len()

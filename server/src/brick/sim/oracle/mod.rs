@@ -3,6 +3,7 @@
 pub(super) mod answers;
 pub mod bricks;
 mod checksums;
+pub(super) mod quotas;
 pub mod tree;
 
 use super::cluster::{Cluster, lock};
@@ -35,7 +36,7 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
             }
         }
     }
-    if let Some(missing) = checksums::unrest(cluster) {
+    if let Some(missing) = checksums::unrest(cluster).or_else(|| quotas::unrest(cluster)) {
         return Some(missing);
     }
     (!map.awaited_sets().is_empty()).then(|| format!("the resizing is not finished: {:?}", map.awaited_sets()))

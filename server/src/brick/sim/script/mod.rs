@@ -217,6 +217,7 @@ impl Stage<'_> {
             oracle::answers::check_claims(self, &tree).await;
             oracle::answers::check(self, &tree);
             super::come_to_rest(cluster).await;
+            oracle::quotas::check(cluster, &tree).await;
             oracle::check_bricks(cluster, tree, self.allows_known_gaps.get());
         });
         checked.unwrap_or_else(|state| cluster.fail(format!("the volume does not come to rest: {state}")));

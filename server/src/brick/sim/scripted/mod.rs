@@ -13,6 +13,7 @@ mod inheritance;
 mod leases;
 mod lost_transactions;
 mod parking;
+mod quotas;
 mod races;
 mod recovery_scan;
 mod repairs;

@@ -8,6 +8,7 @@
 //! | `old_trees` | remove trees that have long been synced | replicas agree on a removal that no log has kept |
 //! | `rot` | read and write a file that disks damage | no wrong byte is read; damage is repaired; no false alarm |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
+//! | `tenants` | change a tree while quotas are set and removed | usage equals a recount |
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 
 mod appends;
@@ -18,6 +19,7 @@ mod private_names;
 mod registers;
 mod rot;
 mod shared_names;
+mod tenants;
 
 use super::client::{Answered, Client};
 use super::cluster::Cluster;
@@ -40,6 +42,7 @@ use registers::Registers;
 use rot::Rot;
 use shared_names::SharedNames;
 use std::time::Duration;
+use tenants::Tenants;
 use tokio::time::{Instant, sleep};
 
 /// Programs start operations for this long, which covers the failovers and heals after the last fault.
@@ -61,6 +64,7 @@ pub struct Workload<'a> {
     pruner: Pruner<'a>,
     rot: Rot<'a>,
     shared_names: SharedNames<'a>,
+    tenants: Tenants<'a>,
     watchers: Watchers<'a>,
 }
 
@@ -83,6 +87,7 @@ impl<'a> Workload<'a> {
                 pruner: Pruner::set_up(cluster, client, root).await?,
                 watchers: Watchers::set_up(cluster, client, root).await?,
                 rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?).await?,
+                tenants: Tenants::set_up(cluster, client, root).await?,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
             client.call(fsync(root)).await.map(|_| workload)
@@ -107,6 +112,8 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),
+            self.repeat(end, || self.tenants.change(one)),
+            self.tenants.operate(other).boxed_local(),
             self.watchers.run(self.cluster, one, mounts).boxed_local(),
         ];
         programs.into_iter().collect::<FuturesUnordered<_>>().count().await;

@@ -31,6 +31,7 @@ const BUCKET_OBJECTS: u32 = 512;
 
 impl WritableStore for PosixStore {
     fn open_writable(&mut self, gfid: &Gfid) -> Result<Arc<dyn WritableFile>, Errno> {
+        self.expect_changes([*gfid]);
         Ok(Arc::new(tracked::open(self, gfid)?))
     }
 
@@ -44,6 +45,7 @@ impl WritableStore for PosixStore {
     }
 
     fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
+        self.expect_step(step);
         match self.apply_step(step, at) {
             // Steps are idempotent.
             Err(Errno::ENOSPC) if self.ballast.makes_room_for(step) => self.apply_step(step, at),
@@ -52,14 +54,17 @@ impl WritableStore for PosixStore {
     }
 
     fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {
+        effect.steps.iter().for_each(|step| self.expect_step(step));
         redo::redo_effect(self, effect)
     }
 
     fn undo_make(&mut self, gfid: &Gfid, kind: Kind) {
+        self.expect_changes([*gfid]);
         self.undo_make_object(gfid, kind);
     }
 
     fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
+        self.doubt_usage();
         let dir = self.dir(parent)?;
         self.make_bucket(gfid)?;
         apply::unless(fs::linkat(&dir, name, &self.handles, handle_path(gfid)), rustix::io::Errno::EXIST)?;
@@ -68,6 +73,7 @@ impl WritableStore for PosixStore {
     }
 
     fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.expect_changes([*gfid]);
         self.forget_dir(gfid)
     }
 
@@ -79,6 +85,7 @@ impl WritableStore for PosixStore {
         if !self.orphaned.contains(gfid) {
             return Ok(());
         }
+        self.expect_changes([*gfid]);
         self.files.pop(gfid);
         self.metas.pop(gfid);
         apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
@@ -89,19 +96,23 @@ impl WritableStore for PosixStore {
     }
 
     fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
+        self.expect_changes([*target.0]);
         let from = tracked::open(self, source.0)?;
         tracked::open(self, target.0)?.copy_from((&from, source.1), target.1, length)
     }
 
     fn repair_data(&mut self, gfid: &Gfid, range: std::ops::Range<u64>, data: &[u8]) -> Result<u64, Errno> {
+        self.expect_changes([*gfid]);
         copies::repair_data(self, gfid, range, data)
     }
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
+        self.doubt_usage();
         copies::take_over(self, key, content)
     }
 
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
+        self.doubt_usage();
         copies::take_out(self, keys)
     }
 }

@@ -74,6 +74,9 @@ impl PosixStore {
             }
             Step::DeleteOrphan { gfid } => self.delete_orphan(&Gfid(*gfid)),
             Step::TouchFrom { gfid, set, touch, subdirs } => self.take_touch(&Gfid(*gfid), *set, *touch, *subdirs),
+            Step::Tag { gfid, project } => {
+                self.rewrite_meta(&Gfid(*gfid), |meta| (meta.project, meta.position) = (*project, at.position))
+            }
             Step::Note(_) => Ok(()),
             Step::Handover(step) => handover::apply_handover(self, step, at),
         }

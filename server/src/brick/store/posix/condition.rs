@@ -74,6 +74,7 @@ impl BrickCondition for PosixStore {
     fn note_clean(&mut self) {
         if super::syncing::flusher(self)().is_ok() {
             self.checksums.shut_down(super::syncing::flusher(self));
+            self.close_usage();
             self.mount.note_clean();
         }
     }

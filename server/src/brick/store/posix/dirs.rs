@@ -76,6 +76,7 @@ impl PosixStore {
             return Ok(());
         }
         tracing::warn!(brick = %self.path.display(), gfid = %meta.gfid, "the handle of a directory was missing");
+        self.doubt_usage();
         self.put_dir_handle(&meta.gfid, parent, name)
     }
 

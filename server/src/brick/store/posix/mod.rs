@@ -12,6 +12,7 @@
 //! - `ballast` holds space back for a full disk;
 //! - `disk-error` says that a sync has failed;
 //! - `ledger` has the checksums, see `store::checksums`;
+//! - `usage` has the usage of quotas, see `store::usage`;
 //! - `mounted` says under which mount the brick is used.
 //!
 //! `PosixStore` holds the open directories and the caches. Its methods find objects (`dirs`, `objects`) and apply steps
@@ -29,6 +30,7 @@ mod changes;
 mod claims;
 mod condition;
 pub mod copies;
+mod counting;
 mod descriptors;
 mod dirs;
 pub mod disk_error;
@@ -117,6 +119,7 @@ pub struct PosixStore {
     upgrade: upgrade::Upgrade,
     mount: MountRecord,
     checksums: checksums::Owner,
+    counting: Option<counting::Counting>,
     /// Reading a file sets its access time as with the mount option `relatime`.
     keeps_relatime: bool,
     disk: Disk,
@@ -229,6 +232,7 @@ impl PosixStore {
             // After all else that can fail to open: it records that the brick is in use.
             mount: MountRecord::open(path, root.clone())?,
             checksums: checksums::Owner::new(path, dot.clone()),
+            counting: None,
             root,
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
@@ -259,6 +263,7 @@ impl PosixStore {
             self.mount.assume_power_loss();
             self.report_damage(format!("{DOT_DIR}/{name} was missing and has been re-created"));
         }
+        self.counting = counting::Counting::load(&self.path, !self.mount.follows_crash() && !self.mount.lost_power());
         self.count_parked_links()?;
         self.heal_limbo()?;
         self.heal_moved()?;

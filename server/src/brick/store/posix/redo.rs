@@ -68,6 +68,7 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
                 store.apply_step(&Step::TouchDir { gfid: *gfid, subdirs }, &at)?;
             }
             Step::TouchDir { gfid, .. } if is_before(store, &Gfid(*gfid), &at)? => store.apply_step(step, &at)?,
+            Step::Tag { gfid, .. } if is_before(store, &Gfid(*gfid), &at)? => store.apply_step(step, &at)?,
             Step::Make { .. } | Step::TouchDir { .. } | Step::Inherit { .. } => {}
             Step::Finish { parts: 0, .. } if is_cut => store.apply_step(step, &at)?,
             Step::Prepare { .. } | Step::Finish { .. } | Step::Release { .. } => {}

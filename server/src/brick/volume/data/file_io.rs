@@ -174,16 +174,16 @@ pub fn write(
         return store_write(state, asker, object, offset, data, flags);
     }
     let (writer, range) = ((asker.client, object.gfid), offset..offset.saturating_add(data.len() as u64));
-    if let Some(gap_end) = state.gaps.skipped_by(writer, &range)
+    if let Some((gap_end, error)) = state.gaps.skipped_by(writer, &range)
         && stored_size(state, object)? < gap_end.min(offset)
     {
-        return Err(Errno::ENOSPC.into());
+        return Err(error.into());
     }
     let written = store_write(state, asker, object, offset, data, flags);
-    if matches!(written, Err(Stop::Failed(Errno::ENOSPC)))
+    if let Err(Stop::Failed(error @ (Errno::ENOSPC | Errno::EDQUOT))) = written
         && stored_size(state, object).is_ok_and(|size| size < range.end)
     {
-        state.gaps.note(writer, range);
+        state.gaps.note(writer, range, error);
     }
     written
 }

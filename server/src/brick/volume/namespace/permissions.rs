@@ -72,6 +72,7 @@ pub async fn judge(volume: &Volume, who: u32, fop: &Fop) -> Checked {
         Fop::SetXattr { object, name, .. } | Fop::RemoveXattr { object, name } => {
             check_xattr(&attr_to_check(volume, who, *object).await?, who, name, true)
         }
+        _ if brickfs_common::quota::report::queried_object(fop).is_some() => Ok(()),
         Fop::GetXattr { object, name } => check_xattr(&attr_to_check(volume, who, *object).await?, who, name, false),
         Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs | Fop::Renew => Ok(()),
         Fop::Release { .. } | Fop::Fsync { .. } | Fop::SyncFs => Ok(()),

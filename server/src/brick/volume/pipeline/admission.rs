@@ -8,6 +8,7 @@ use crate::brick::set::replication::flush;
 use crate::brick::set::replication::read_check::Part;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::State;
+use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::replication::read_check;
 use crate::brick::volume::request::{Ran, Request};
@@ -143,5 +144,6 @@ pub fn park_delayed(request: &Request, turn: &mut Option<Ticket>, since: Instant
     let call = call_of(&state.clients, request);
     let ticket = state.brick(request.set())?.park_delayed(&call, turn, since)?;
     flush::name_overwritten(&request.volume, &mut state, request.set());
+    surveys::start(&request.volume, &mut state, request.set());
     Some(ticket)
 }

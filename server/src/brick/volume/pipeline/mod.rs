@@ -251,6 +251,7 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
         confirmations
             .extend(state.brick(set).filter(|_| !is_release).map(replies::confirm).filter(|it| !it.is_given()));
         driver::drive(volume, state, set);
+        super::quotas::surveys::start(volume, state, set);
     }
     #[cfg(test)]
     confirmations.retain(|_| !Mistake::RepliesEarly.is_planted());

@@ -6,13 +6,15 @@ use crate::brick::set::Retry;
 use crate::brick::volume::data::ranges::Span;
 use crate::brick::volume::data::{disks, file_io, fsync, ranges, truncation};
 use crate::brick::volume::namespace::{attrs, file_handles, inheritance, link, listing, lookup, make, remove, rename};
-use crate::brick::volume::request::{Ask, Progress, Ran, Request, from_reply, running, with_others};
+use crate::brick::volume::quotas::surveys;
+use crate::brick::volume::request::{Ask, Outcome, Progress, Ran, Request, from_reply, running, with_others};
 use crate::brick::volume::sessions::locks;
 use crate::brick::volume::stripes::route;
 use crate::brick::volume::{Volume, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Fop, Making};
+use brickfs_common::quota::report::queried_object;
 
 /// Runs a new request as far as it can go without waiting.
 pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
@@ -21,6 +23,12 @@ pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
     }
     if let Some(ino) = queried_inode(&fop) {
         return file_handles::find_inode(volume, &ask, ino).into();
+    }
+    if let Some(object) = queried_object(&fop) {
+        let volume = volume.clone();
+        return Outcome::Waiting(Box::pin(
+            async move { surveys::answer_query(&volume, ask.asker.request, object).await },
+        ));
     }
     if let Some(truncation) = truncation::long_truncation(volume, &ask, &fop) {
         let handle = volume.clone();

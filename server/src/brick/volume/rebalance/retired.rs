@@ -31,6 +31,8 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Stop> {
         PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } => Err(Stop::UNAVAILABLE),
         PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Stop::UNAVAILABLE),
         PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Stop::UNAVAILABLE),
-        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Err(Stop::UNAVAILABLE),
+        PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {
+            Err(Stop::UNAVAILABLE)
+        }
     }
 }

@@ -135,7 +135,7 @@ pub fn make_lost_and_found(
         perm: LOST_AND_FOUND_PERM,
         uid: 0,
         gid: 0,
-        project: 0,
+        project: engine.store().meta(&Gfid::ROOT)?.project,
         rdev: 0,
         target: Vec::new(),
         access_acl: None,

@@ -9,6 +9,7 @@ use super::outbox::may_pass;
 use super::{lost_and_found, outbox, transactions};
 use crate::brick::records::effect::{Claim, NOWHERE, Old, Place, Step, TouchedAt};
 use crate::brick::records::meta::Meta;
+use crate::brick::set::quotas::tags;
 use crate::brick::set::transactions::{outcome, participant, power_loss};
 use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
@@ -397,6 +398,10 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
         if meta.kind != Kind::Directory && matches!(engine.store().link_count(&meta.gfid), Err(Errno::ESTALE)) {
             tracing::info!(%set, gfid = %meta.gfid, "restoring a file's handle");
             engine.repair(Repair::FileHandle(&meta.gfid, &dir, &text))?;
+        }
+        if tags::note_entry(engine, &dir, &meta.gfid) {
+            // The queue would not survive a restart, and the scan does.
+            pass.leave();
         }
         meta
     };

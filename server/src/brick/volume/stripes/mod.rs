@@ -20,6 +20,7 @@ mod discard;
 pub(super) mod fencing;
 pub mod inquiry;
 pub mod pieces;
+pub(super) mod projects;
 pub mod reaper;
 mod resize;
 pub(super) mod route;

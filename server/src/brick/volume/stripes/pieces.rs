@@ -11,6 +11,7 @@ use crate::brick::set::admission::space::expect_object;
 use crate::brick::set::replication::{disks, durability, flush};
 use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::data::file_io;
+use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
@@ -63,6 +64,8 @@ pub enum Action {
     Permit,
     /// Makes a part forget its fencing token, and ignore the appends up to the number `abandoned`.
     Fence { abandoned: u64 },
+    /// Gives a part the project `to` and syncs it, if it has the project `from`.
+    Tag { from: u32, to: u32 },
 }
 
 impl Action {
@@ -71,7 +74,7 @@ impl Action {
         match self {
             Action::Look | Action::Resize { .. } | Action::Write { .. } | Action::Check { .. } | Action::Delete => 2,
             Action::CheckCut { .. } | Action::ResizeUnsynced { .. } | Action::Disks => 3,
-            Action::Permit | Action::Fence { .. } => 3,
+            Action::Permit | Action::Fence { .. } | Action::Tag { .. } => 3,
         }
     }
 }
@@ -150,15 +153,28 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
     }
     let answer = match call.action {
         Action::Permit => fencing::grant_permit(volume, piece).await,
+        Action::Write { .. } => write(volume, piece, &call.action).await,
         _ => act(volume, piece, &call.action),
     };
     if matches!(call.action, Action::Disks) {
         return answer;
     }
-    if answer.is_ok() && matches!(call.action, Action::Resize { .. }) {
+    if answer.is_ok() && matches!(call.action, Action::Resize { .. } | Action::Tag { .. }) {
         sync(volume, piece).await?;
     }
     if replication::driver::settle_reply(volume, set).await { answer } else { Err(Stop::UNAVAILABLE) }
+}
+
+/// Calls between sets are not parked, so this one makes the surveys that a quota needs: for the usage, for a
+/// reservation, and before a refusal.
+async fn write(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Stop> {
+    for _ in 0..3 {
+        let answer = act(volume, piece, action);
+        if !matches!(answer, Err(Stop::Retry(_))) || !Box::pin(surveys::run_now(volume, piece.home)).await {
+            return answer;
+        }
+    }
+    act(volume, piece, action)
 }
 
 /// Frees the end of a large part, as `truncation` does for plain files. False once the rest can be freed in one go. An
@@ -234,6 +250,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
                 store(state, piece, Record { number: abandoned.saturating_add(1), ..Record::default() })?;
             }
         }
+        Action::Tag { from, to } => super::projects::tag_part(state, &found, *from, *to)?,
         Action::Delete => {
             let now = state.now();
             let engine = state.set(piece.home)?;

@@ -259,6 +259,10 @@ impl Home {
                 answer.map_err(moved_meanwhile)?;
             }
             head?;
+            let project = before.attr.project;
+            if project != 0 && parts.iter().any(|part| part.as_ref().is_none_or(|part| part.attr.project != project)) {
+                Box::pin(super::projects::tag_parts(&self.volume, self.file, project)).await?;
+            }
         }
         self.with(|state| {
             self.unchanged(state, record)?;

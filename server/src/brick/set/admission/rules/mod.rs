@@ -9,6 +9,8 @@ pub mod stripes;
 use crate::brick::records::effect::{CopyOf, Item, Place};
 use crate::brick::set::commit::Change;
 use crate::brick::set::leases::recalls::RecallLeases;
+use crate::brick::set::quotas::limits::QuotaLimits;
+use crate::brick::set::quotas::tags::QuotaBoundaries;
 use crate::brick::set::replication::repair::HoldsWrites;
 use crate::brick::set::replication::rules::{Overwrites, Primary};
 use crate::brick::set::{SetEngine, Stop};
@@ -25,6 +27,8 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(moves::Moves),
         Arc::new(stripes::Resizes),
         Arc::new(part_permits::PartPermits),
+        Arc::new(QuotaBoundaries),
+        Arc::new(QuotaLimits),
         Arc::new(space::FreeSpace),
         Arc::new(Overwrites),
         Arc::new(HoldsWrites),

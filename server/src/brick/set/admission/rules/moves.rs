@@ -61,7 +61,7 @@ impl Rule for Moves {
             return Ok(());
         }
         let transit = &set.transit;
-        let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } if *gfid == Gfid::ROOT.0);
+        let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } | Step::Tag { gfid, .. } if *gfid == Gfid::ROOT.0);
         if change.steps().iter().filter(|step| !lock_term::is_stored_by(step)).any(changes_root)
             && transit.is_root_closed(set.id)
         {

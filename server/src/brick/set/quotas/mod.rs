@@ -1,0 +1,44 @@
+//! A set's part in directory quotas (`docs/internals/quotas.md`).
+//!
+//! | module | job |
+//! |---|---|
+//! | `limits` | the rule that refuses growth beyond a limit |
+//! | `allowance` | how much the set may add to one quota before it has to ask the other sets |
+//! | `tags` | the rule that keeps renames within a quota, and the steps that give objects their project |
+
+mod allowance;
+pub mod limits;
+pub mod tags;
+
+use crate::brick::set::SetEngine;
+use brickfs_common::ids::Gfid;
+use brickfs_common::quota::{Project, Quotas};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The quotas as this node knows them, and the state of the two rules.
+#[derive(Default)]
+pub(super) struct QuotaState {
+    table: Arc<Quotas>,
+    /// The quotas that are in force, by directory.
+    roots: HashMap<Gfid, Project>,
+    /// The number of sets that share the quotas.
+    sets: usize,
+    limits: limits::State,
+    queue: tags::Queue,
+}
+
+impl SetEngine {
+    /// Gives the set the quotas of its volume.
+    pub fn configure_quotas(&mut self, table: &Arc<Quotas>, sets: usize) {
+        self.store.count_usage(!table.all.is_empty());
+        let state = &mut self.quotas;
+        state.sets = sets;
+        if !Arc::ptr_eq(&state.table, table) {
+            let in_force = table.all.iter().filter(|(_, quota)| quota.is_in_force());
+            state.roots = in_force.map(|(project, quota)| (quota.root, *project)).collect();
+            state.table = table.clone();
+            state.limits.retain(table);
+        }
+    }
+}

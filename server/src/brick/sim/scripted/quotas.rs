@@ -1,0 +1,122 @@
+//! The limits and boundaries of quotas, and tagging under renames and crashes. The oracle recounts after each script.
+
+use super::support::*;
+use crate::brick::sim::manager;
+use crate::brick::volume::quotas::calls::Call;
+use brickfs_common::quota::{Limits, QuotaAction};
+
+const MIB: u64 = 1 << 20;
+
+fn begin_quota(stage: &Stage, project: u32, dir: ObjectRef, bytes: Option<u64>, inodes: Option<u64>) {
+    let attr = stage.run(Fop::GetAttr { object: dir }).attr.unwrap();
+    stage.command(manager::quota(manager::set_quota(project, &attr, Limits { bytes, inodes })));
+}
+
+fn set_quota(stage: &Stage, project: u32, dir: ObjectRef, bytes: Option<u64>, inodes: Option<u64>) {
+    begin_quota(stage, project, dir, bytes, inodes);
+    stage.rest();
+}
+
+fn allocate(object: ObjectRef, mode: i32, offset: u64, length: u64) -> Fop {
+    Fop::Fallocate { object, mode, offset, length }
+}
+
+#[test]
+fn a_full_quota_refuses_growth_and_allows_overwrites_and_removals() {
+    for scenario in [volume(1, 1), volume(2, 2)] {
+        play(scenario, |stage| {
+            let outer = stage.mkdir((ROOT, "outer"));
+            let inner = stage.mkdir((outer, "inner"));
+            let file = stage.create((inner, "file"));
+            stage.run(write(file, 0, &[1; 8_192]));
+            set_quota(stage, 1, inner, Some(MIB), None);
+            set_quota(stage, 2, outer, Some(8_192), Some(3));
+            assert_eq!(stage.call(write(file, 8_192, b"x")).err(), Some(Errno::EDQUOT));
+            assert_eq!(stage.call(create((inner, "more"))).err(), Some(Errno::EDQUOT));
+            let beyond_end = allocate(file, libc::FALLOC_FL_KEEP_SIZE, 8_192, 1);
+            assert_eq!(stage.call(beyond_end).err(), Some(Errno::EOPNOTSUPP));
+            _ = [write(file, 1, b"x"), truncate(file, 0), write(file, 0, b"x"), truncate(file, MIB)]
+                .map(|it| stage.run(it));
+            stage.run(write(file, 4_096, b"x"));
+            assert_eq!(stage.call(write(file, 8_192, b"x")).err(), Some(Errno::EDQUOT));
+            stage.run(unlink((inner, "file")));
+            stage.create((inner, "more"));
+        });
+    }
+}
+
+#[test]
+fn sets_that_grow_at_once_stay_within_their_slack() {
+    play(volume(4, 1), |stage| {
+        let dir = stage.mkdir((ROOT, "dir"));
+        let files = stage.names(dir, [0, 1, 2, 3]).map(|entry| stage.create(entry));
+        set_quota(stage, 1, dir, Some(10 * MIB), None);
+        let granted = |step: u64, count: u64| {
+            let start = |nth: u64| files.map(|file| stage.begin(nth as usize % 2, allocate(file, 0, nth * step, step)));
+            let calls: Vec<Op> = (0..count).flat_map(start).collect();
+            let errors: Vec<Errno> = calls.iter().filter_map(|call| stage.errno(call)).collect();
+            assert!(errors.iter().all(|errno| *errno == Errno::EDQUOT), "{errors:?}");
+            files.iter().for_each(|file| _ = stage.run(truncate(*file, 0)));
+            (calls.len() - errors.len()) as u64 * step
+        };
+        assert!((10 * MIB..=14 * MIB).contains(&granted(MIB / 4, 40)));
+        assert!(granted(6 * MIB, 1) <= 6 * MIB);
+        stage.run(allocate(files[0], 0, 0, 10 * MIB));
+    });
+}
+
+#[test]
+fn renames_and_links_stay_within_a_quota() {
+    play(volume(2, 1), |stage| {
+        let dir = stage.mkdir((ROOT, "dir"));
+        let (inside, outside) = (stage.names(dir, [0, 1]), stage.names(ROOT, [0, 1]));
+        let file = stage.create(inside[0]);
+        stage.create(outside[1]);
+        set_quota(stage, 1, dir, Some(MIB), None);
+        let crossings = [rename(inside[0], outside[0]), rename(outside[1], inside[1]), link(file, outside[0])];
+        for fop in crossings.into_iter().chain([exchange(inside[0], outside[1])]) {
+            assert_eq!(stage.call(fop).err(), Some(Errno::EXDEV));
+        }
+        _ = [rename(inside[0], inside[1]), rename((ROOT, "dir"), (ROOT, "moved"))].map(|fop| stage.run(fop));
+        stage.command(manager::quota(QuotaAction::Remove { project: 1 }));
+        stage.rest();
+        stage.run(rename(inside[1], outside[0]));
+    });
+}
+
+#[test]
+fn objects_that_are_renamed_during_tagging_end_in_the_right_quota_despite_a_crash() {
+    for crashes in [false, true] {
+        play(volume(2, 1), |stage| {
+            let top = stage.mkdir((ROOT, "top"));
+            let (leaving, outside) = (stage.name(top, 1), stage.name(ROOT, 1));
+            let late = stage.mkdir(stage.name(top, 1));
+            let hidden = stage.name(late, 1);
+            _ = [stage.create(leaving), stage.create(stage.name(stage.mkdir(hidden), 0))];
+            let visit =
+                stage.hold(peer!(Quota(call) if matches!(**call, Call::TagDirectory { dir, .. } if dir == late.gfid)));
+            begin_quota(stage, 1, top, Some(MIB), None);
+            stage.until_caught(visit);
+            _ = [rename(leaving, outside), rename(hidden, stage.name(top, 1))].map(|fop| stage.run(fop));
+            if crashes {
+                stage.restart(1);
+            }
+            stage.release(visit);
+            stage.rest();
+            assert_eq!(stage.stat(outside).unwrap().project, 0);
+        });
+    }
+}
+
+#[test]
+fn a_set_that_is_down_does_not_stop_the_others() {
+    play(volume(2, 1), |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 0));
+        let files = stage.names(dir, [0, 1]).map(|entry| stage.create(entry));
+        set_quota(stage, 1, dir, Some(8_192), None);
+        _ = [write(files[1], 0, b"x"), write(files[0], 0, b"x")].map(|fop| stage.run(fop));
+        stage.kill(1);
+        assert_eq!(stage.call(write(files[0], 4_096, b"x")).err(), Some(Errno::EDQUOT));
+        _ = [truncate(files[0], 0), write(files[0], 0, b"x")].map(|fop| stage.run(fop));
+    });
+}

@@ -1,0 +1,190 @@
+//! Keeps the usage ledger of a POSIX brick (`store::usage`): measures objects, and stores the totals in `.brickfs/usage`.
+
+use super::PosixStore;
+use crate::brick::records::effect::{Item, Old, Step};
+use crate::brick::records::stripe_record::IS_STRIPED;
+use crate::brick::store::format::DOT_DIR;
+use crate::brick::store::usage::{Measure, RecountStep, Save, UsageLedger, UsageStore};
+use crate::brick::store::{BrickStore as _, fs};
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::quota::Totals;
+use brickfs_common::stripes::piece_of;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Changes are settled once there are this many, while their objects are still cached.
+const CHANGED_MAX: usize = 256;
+/// Objects that a recount measures under one hold of the lock.
+const COUNTED_AT_ONCE: usize = 64;
+/// The ticks between two rechecks of sparse files, and between two stored estimates.
+const SLOW_TICKS: u64 = 30;
+
+/// The ledger of a brick whose volume has quotas.
+pub(super) struct Counting {
+    ledger: UsageLedger,
+    ticks: u64,
+    /// The last tick in which something has changed the brick without being measured.
+    doubted_in: Option<u64>,
+    stored: Totals,
+}
+
+fn file(brick: &Path) -> PathBuf {
+    brick.join(DOT_DIR).join("usage")
+}
+
+impl Counting {
+    fn new(file: &[u8], was_closed: bool) -> Counting {
+        let ledger = UsageLedger::new(file, was_closed);
+        Counting { stored: ledger.totals().clone(), ledger, ticks: 0, doubted_in: None }
+    }
+
+    /// The ledger that the brick has stored, if any.
+    pub(super) fn load(brick: &Path, was_closed: bool) -> Option<Counting> {
+        fs::read(file(brick)).ok().map(|file| Counting::new(&file, was_closed))
+    }
+}
+
+/// The objects whose usage a step can change.
+fn objects_of(step: &Step) -> Vec<[u8; 16]> {
+    let of_item = |item: &Item| match *item {
+        Item::Name { old: Old::Native(gfid, _), .. } | Item::Drop { gfid, .. } | Item::Close { gfid } => Some(gfid),
+        Item::Name { .. } | Item::Move { .. } | Item::Handover { .. } => None,
+    };
+    match step {
+        Step::Make { object, .. } => vec![object.gfid],
+        Step::Unlink { gfid, .. } | Step::RemoveDir { gfid } | Step::DeleteOrphan { gfid } => vec![*gfid],
+        Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } | Step::Tag { gfid, .. } => vec![*gfid],
+        Step::SetAttr { gfid, size, .. } => size.map(|_| *gfid).into_iter().collect(),
+        Step::Xattr { gfid, .. } | Step::Link { gfid, .. } => vec![*gfid],
+        Step::Move { replaced, .. } => replaced.iter().map(|(gfid, _)| *gfid).collect(),
+        Step::Finish { items, .. } => items.iter().filter_map(of_item).collect(),
+        Step::Release { parked, .. } => parked.iter().map(|(_, gfid, _)| *gfid).collect(),
+        Step::Handover(step) => vec![step.gfid().0],
+        Step::Inherit { copy } => vec![copy.gfid],
+        Step::Copy { .. } | Step::Follow { .. } | Step::Exchange { .. } | Step::DropClaim { .. } => Vec::new(),
+        Step::TouchDir { .. } | Step::TouchFrom { .. } | Step::Note(_) => Vec::new(),
+        Step::Prepare { .. } | Step::Commit { .. } | Step::Flushed { .. } | Step::Forget { .. } => Vec::new(),
+    }
+}
+
+impl PosixStore {
+    /// Call it before applying a step.
+    pub(super) fn expect_step(&mut self, step: &Step) {
+        if self.counting.is_some() {
+            self.expect_changes(objects_of(step).into_iter().map(Gfid));
+        }
+    }
+
+    /// Call it before the size, the project or the existence of objects changes.
+    pub(super) fn expect_changes(&mut self, objects: impl IntoIterator<Item = Gfid>) {
+        if self.counting.as_ref().is_some_and(|it| it.ledger.changed_count() >= CHANGED_MAX) {
+            self.settle_usage();
+        }
+        for gfid in objects {
+            if self.counting.as_ref().is_some_and(|it| !it.ledger.is_changed(&gfid)) {
+                let measure = self.measure(&gfid);
+                self.counting.iter_mut().for_each(|it| it.ledger.note_before(gfid, measure));
+            }
+        }
+    }
+
+    /// Call it for a change whose objects cannot be measured one by one, such as a heal.
+    pub(super) fn doubt_usage(&mut self) {
+        if let Some(counting) = &mut self.counting {
+            counting.ledger.start_recount();
+            counting.doubted_in = Some(counting.ticks);
+        }
+    }
+
+    /// Stores the totals of a brick that is being closed.
+    pub(super) fn close_usage(&mut self) {
+        self.settle_usage();
+        if let Some(counting) = &self.counting
+            && fs::replace(&file(&self.path), counting.ledger.encode(true)).is_err()
+        {
+            // The next start must not trust an older file.
+            fs::remove_file(file(&self.path)).ok();
+        }
+    }
+
+    /// A damaged object counts nothing. Those who use it report the damage.
+    fn measure(&mut self, gfid: &Gfid) -> Option<Measure> {
+        let was_redoing = std::mem::replace(&mut self.is_redoing, true);
+        let meta = self.meta(gfid);
+        self.is_redoing = was_redoing;
+        let meta = meta.ok().filter(|meta| meta.project != 0 && meta.home == self.set && *gfid != Gfid::ROOT)?;
+        let stat = self.stat_raw(gfid, &meta).ok()?;
+        Some(Measure {
+            project: meta.project,
+            inodes: u64::from(meta.flags & IS_STRIPED == 0 || piece_of(*gfid) == 0),
+            size: if meta.kind == Kind::File { stat.st_size as u64 } else { 0 },
+            allocated: (stat.st_blocks as u64).saturating_mul(512),
+        })
+    }
+
+    fn settle_usage(&mut self) {
+        while let Some(gfid) = self.counting.as_ref().and_then(|it| it.ledger.next_changed()) {
+            let measure = self.measure(&gfid);
+            self.counting.iter_mut().for_each(|it| it.ledger.settle(gfid, measure));
+        }
+    }
+
+    fn objects_in(&self, bucket: u8) -> Result<BTreeSet<Gfid>, Errno> {
+        let orphans = self.orphaned.iter().copied().filter(|gfid| gfid.0[0] == bucket);
+        Ok(self.handles(bucket)?.into_iter().map(|(gfid, _)| gfid).chain(orphans).collect())
+    }
+}
+
+impl UsageStore for PosixStore {
+    fn count_usage(&mut self, is_wanted: bool) {
+        if is_wanted {
+            self.counting.get_or_insert_with(|| Counting::new(&[], false));
+        } else if self.counting.take().is_some() {
+            fs::remove_file(file(&self.path)).ok();
+        }
+    }
+
+    fn usage(&mut self) -> (Totals, bool) {
+        self.settle_usage();
+        let ledger = self.counting.as_ref().map(|it| &it.ledger);
+        ledger.map(|ledger| (ledger.totals().clone(), !ledger.is_recounting())).unwrap_or_default()
+    }
+
+    fn tick_usage(&mut self) -> Option<Save> {
+        self.settle_usage();
+        let counting = self.counting.as_mut()?;
+        counting.ticks += 1;
+        let rechecks = counting.ticks.is_multiple_of(SLOW_TICKS).then(|| counting.ledger.take_rechecks())?;
+        rechecks.into_iter().for_each(|gfid| self.expect_changes([gfid]));
+        let counting = self.counting.as_mut().filter(|it| it.stored != *it.ledger.totals())?;
+        counting.stored = counting.ledger.totals().clone();
+        let (path, contents) = (file(&self.path), counting.ledger.encode(false));
+        Some(Box::new(move || {
+            if let Err(error) = fs::replace(&path, contents) {
+                tracing::debug!(path = %path.display(), "cannot store the estimate of the quotas' usage: {error}");
+            }
+        }))
+    }
+
+    fn recount_usage(&mut self) -> bool {
+        self.settle_usage();
+        for _ in 0..COUNTED_AT_ONCE {
+            // A heal that is still running would start the recount again.
+            let counting = self.counting.as_mut().filter(|it| it.doubted_in.is_none_or(|tick| tick + 1 < it.ticks));
+            match counting.and_then(|it| it.ledger.recount_step()) {
+                Some(RecountStep::Count(gfid)) => {
+                    let measure = self.measure(&gfid);
+                    self.counting.iter_mut().for_each(|it| it.ledger.count(gfid, measure));
+                }
+                Some(RecountStep::List(bucket)) => {
+                    let Ok(mut objects) = self.objects_in(bucket) else { return false };
+                    self.counting.iter_mut().for_each(|it| it.ledger.list(bucket, std::mem::take(&mut objects)));
+                }
+                None => return false,
+            }
+        }
+        true
+    }
+}
