@@ -67,6 +67,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> anyhow::Result<Outcome> {
     match &args.group {
         Group::Volume(command) => cmd::volume::run(&args.global, command),
+        Group::Snapshot(command) => cmd::snapshot::run(&args.global, command),
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),

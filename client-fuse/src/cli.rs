@@ -260,7 +260,7 @@ fn default_volume(config: &ClientConfig) -> Result<String, ArgumentError> {
 pub fn split_source(source: &str) -> Option<(&str, &str)> {
     let colon = source[..source.find('/').unwrap_or(source.len())].rfind(':')?;
     let (hosts, path) = (&source[..colon], &source[colon + 1..]);
-    (path.starts_with('/') || path.split('/').next().is_some_and(is_volume_name)).then_some((hosts, path))
+    (path.starts_with('/') || path.split(['/', '@']).next().is_some_and(is_volume_name)).then_some((hosts, path))
 }
 
 /// Hosts, volume and subdirectory of a source.

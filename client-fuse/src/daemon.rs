@@ -118,7 +118,11 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     });
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
-    let session = point.mount(filesystem, &source, &plan.kernel)?;
+    let mut kernel = plan.kernel.clone();
+    if brickfs_common::snapshot::split_name(&plan.volume).1.is_some() {
+        kernel.apply("ro");
+    }
+    let session = point.mount(filesystem, &source, &kernel)?;
     drop(lock);
     let serve = || -> anyhow::Result<fuser::BackgroundSession> {
         shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);

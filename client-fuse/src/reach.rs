@@ -60,7 +60,7 @@ pub fn connect(plan: &MountPlan) -> Result<(Volume, String), Failure> {
     let has_bundles = !installed.is_empty() || !damaged.is_empty();
     let mut failures: Vec<Failure> = damaged.into_iter().map(|reason| anyhow!(reason).into()).collect();
     let names_this_machine = || plan.hosts.iter().any(|typed| typed.port.is_none() && is_this_machine(&typed.host));
-    let chosen = choose(&installed, &plan.hosts, &plan.volume);
+    let chosen = choose(&installed, &plan.hosts, brickfs_common::snapshot::split_name(&plan.volume).0);
     let has_no_choice = chosen.as_ref().is_ok_and(Vec::is_empty);
     if Path::new(DEFAULT_SOCKET).exists() || !has_bundles || has_no_choice && names_this_machine() {
         match connect_here(plan) {

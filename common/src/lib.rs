@@ -30,6 +30,7 @@ pub mod scrub;
 #[cfg(test)]
 mod sim;
 pub mod size_text;
+pub mod snapshot;
 pub mod spelling;
 pub mod stripes;
 pub mod versions;

@@ -117,6 +117,15 @@ groups:
         annotations:
           summary: "{{ $labels.path }} of volume {{ $labels.volume }} uses {{ $value | humanizePercentage }} of its quota"
           description: "Delete files there, or raise the limit with 'brickctl volume quota {{ $labels.volume }} set'."
+      - alert: BrickfsSnapshotOverdue
+        expr: >
+          max by (volume) (brickfs_snapshot_interval_seconds > 0)
+          unless max by (volume) (brickfs_snapshot_age_seconds <= 2 * brickfs_snapshot_interval_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has no snapshot from the last two intervals of its schedule"
+          description: "'brickctl snapshot list {{ $labels.volume }}' shows why the last attempt failed."
       - alert: BrickfsBrickNearlyFull
         expr: (brickfs_brick_free_bytes - brickfs_brick_reserve_bytes) / (brickfs_brick_total_bytes > 0) < 0.1
         for: 10m

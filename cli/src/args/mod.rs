@@ -11,6 +11,7 @@ mod playground;
 mod quota;
 mod resize;
 mod scrub;
+mod snapshot;
 
 pub use activity::{Evict, Top, Watch};
 pub use bricks::{ReplaceBrick, ResetBrick};
@@ -26,6 +27,7 @@ pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 pub use quota::{Quota, QuotaCommand};
 pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 pub use scrub::{Scrub, ScrubWord};
+pub use snapshot::SnapshotCommand;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -85,6 +87,9 @@ pub enum Group {
     /// Create, inspect, configure and repair volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Take, list, schedule and restore snapshots of volumes
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
     /// Inspect the cluster; back up and restore its configuration
     #[command(subcommand)]
     Cluster(ClusterCommand),

@@ -16,5 +16,6 @@ pub mod replicas;
 pub mod resize;
 mod rotate_ca;
 mod scrub;
+pub mod snapshot;
 pub mod volume;
 pub mod volume_sync;

@@ -32,7 +32,9 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         ["pool", "list"] => vec!["peer", "list"],
         ["peer", "detach", node] | ["peer", "detach", node, "force"] => vec!["peer", "remove", node],
         ["peer", "detach"] => vec!["peer", "remove"],
-        ["snapshot", ..] => return Err(missing("snapshots")),
+        ["snapshot", "activate" | "deactivate", ..] => {
+            return Err("a snapshot needs no activation: mount it as HOST:/VOLUME@NAME".into());
+        }
         ["volume", "quota", name, action, ref rest @ ..] => {
             [vec!["volume", "quota", name], translate_quota(action, rest, &mut options)?].concat()
         }

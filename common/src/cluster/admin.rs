@@ -14,6 +14,7 @@ use crate::cluster::stop_report::StopReport;
 use crate::health::Problem;
 use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
 use crate::quota::report::{QuotaOrder, QuotaReport};
+use crate::snapshot::report::{SnapshotOrder, SnapshotReport};
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -190,6 +191,11 @@ pub enum AdminCall {
         name: String,
         order: QuotaOrder,
     },
+    /// Any command about snapshots.
+    Snapshot {
+        volume: String,
+        order: SnapshotOrder,
+    },
     /// Whether a node can be stopped safely now.
     PeerCanStop {
         /// Its name; by default the node that is asked.
@@ -292,6 +298,7 @@ impl AdminCall {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => true,
+            AdminCall::Snapshot { order, .. } => !matches!(order, SnapshotOrder::List {}),
             AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
             AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
@@ -329,6 +336,8 @@ pub enum AdminResult {
     Scrub(Box<crate::scrub::report::ScrubStatus>),
     /// Quotas with their usage.
     Quotas(QuotaReport),
+    /// To `Snapshot`.
+    Snapshots(Box<SnapshotReport>),
     /// To `VolumeLocate`.
     Location(crate::stripes::Location),
     /// To `VolumeActivity` and `VolumeEvict`.

@@ -76,6 +76,7 @@ pub fn restored_state(
         let volume = Arc::make_mut(volume);
         // Quotas may have been set or removed since the backup.
         volume.quotas.retag_all();
+        volume.snapshots.note_backup_restored(now_ms);
         let sets = &mut volume.map.sets;
         sets.iter_mut().filter(|set| set.members.len() > 1).for_each(begin_recall);
     }

@@ -7,6 +7,7 @@ use crate::cluster::map::{MemberMap, VolumeMap};
 use crate::cluster::token::{TokenHash, TokenState};
 use crate::ids::{CertSerial, ClusterId, GrantKey, NodeId, VolumeId};
 use crate::quota::Quotas;
+use crate::snapshot::Snapshots;
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -159,6 +160,9 @@ pub struct VolumeState {
     /// Its quotas, from cluster version 7.
     #[serde(default, skip_serializing_if = "Quotas::is_unused")]
     pub quotas: Quotas,
+    /// Its snapshots, from cluster version 7.
+    #[serde(default, skip_serializing_if = "Snapshots::is_unused")]
+    pub snapshots: Snapshots,
 }
 
 /// What a state says of a node that has a certificate of its cluster. One that has joined is told the cluster's past
@@ -272,7 +276,7 @@ impl VolumeState {
 
     /// Whether the bricks have to be told of a change from the other state.
     pub fn differs_for_bricks(&self, other: &VolumeState) -> bool {
-        self.map != other.map || self.quotas != other.quotas
+        self.map != other.map || self.quotas != other.quotas || self.snapshots != other.snapshots
     }
 
     /// Its type as `volume info` prints it.

@@ -329,8 +329,12 @@ impl Quotas {
         let parent_of = |(project, quota): (&Project, &Quota)| staying(*parents.get(project).unwrap_or(&quota.parent));
         let parents: Vec<Project> = self.all.iter().map(parent_of).collect();
         for (quota, parent) in self.all.values_mut().zip(parents) {
-            quota.parent = parent;
+            let former = std::mem::replace(&mut quota.parent, parent);
             if quota.stage == Stage::Tagging {
+                if parent != former && parent != 0 {
+                    // Files with several names have stayed in a quota that was not known to enclose this one.
+                    self.wanted = Some(Scope::Whole);
+                }
                 quota.stage = Stage::Tagged;
             }
         }

@@ -9,6 +9,7 @@ use crate::manager::raft::Published;
 use crate::manager::ticks::every;
 use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::snapshot::serving::with_mounted_snapshots;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -45,6 +46,11 @@ impl Bricks {
         self.followed.lock().unwrap_or_else(PoisonError::into_inner).is_on = true;
     }
 
+    /// Whether it does.
+    pub fn is_on(&self) -> bool {
+        self.followed.lock().unwrap_or_else(PoisonError::into_inner).is_on
+    }
+
     /// Brings the host to a state, unless it follows a newer one. Waits for the volumes, but not for a disk that hangs.
     pub fn follow(&self, state: &ClusterState) {
         self.announce(state);
@@ -64,6 +70,7 @@ impl Bricks {
         if is_known || !followed.is_on {
             return;
         }
+        let state = &with_mounted_snapshots(state);
         self.host.note_cluster_version(state.cluster_version);
         self.host.note_volumes(state.volumes.values());
         if let Some(key) = state.lock_key {

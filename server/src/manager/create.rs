@@ -2,6 +2,7 @@
 //! bricks, then the command. What an interrupted or failed create leaves is put away by that record.
 
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
+use crate::brick::store::images::btrfs;
 use crate::manager::CommandId;
 use crate::manager::brick_path::{BrickPath, CheckedBrick, check_brick, check_each_other, parse_brick};
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
@@ -198,7 +199,10 @@ pub fn make_brick(identity: &BrickIdentity, member: &MemberMap, existed: bool, m
     let made = Timestamp { sec: (made_ms / 1_000) as i64, nsec: (made_ms % 1_000) as u32 * 1_000_000 };
     let path = Path::new(&member.path);
     if !existed {
-        let made = fs::DirBuilder::new().mode(0o755).create(path);
+        let made = match btrfs::try_create(path) {
+            true => fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o755)),
+            false => fs::DirBuilder::new().mode(0o755).create(path),
+        };
         made.with_context(|| format!("cannot create brick directory {}", path.display()))?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;

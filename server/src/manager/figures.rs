@@ -89,6 +89,7 @@ fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
         bricks: bricks.iter().map(|brick| figures_of_brick(volume, brick, activity.as_deref())).collect(),
         backlogs: replicated().flat_map(|set| backlogs(manager, id, set)).collect(),
         quotas: super::quotas::figures(manager, volume),
+        snapshots: super::snapshots::figures(volume),
         resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
     }
 }

@@ -4,6 +4,7 @@
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::VolumeId;
+use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::lease_ms;
 use std::sync::Arc;
 
@@ -35,10 +36,13 @@ fn started(state: &ClusterState) -> impl Iterator<Item = &VolumeState> {
 
 /// The same volume in another state, started: one that was deleted and made again under its name is another one, and one with
 /// another lease was stopped in between, whether anybody looked then or not (PROTOCOL 15). One whose replica count
-/// went from or to 1 has to be reopened too.
+/// went from or to 1 has to be reopened too, and so has a snapshot that other bricks serve now.
 fn find<'a>(state: &'a ClusterState, like: &VolumeState) -> Option<&'a VolumeState> {
     let lease = |volume: &VolumeState| lease_ms(&volume.map.options);
-    let fixed = |volume: &VolumeState| (volume.map.id, lease(volume), volume.replica == 1);
+    let images = |volume: &VolumeState| {
+        split_name(&volume.map.name).1.map(|_| volume.map.sets.iter().map(|set| set.primary).collect::<Vec<_>>())
+    };
+    let fixed = |volume: &VolumeState| (volume.map.id, lease(volume), volume.replica == 1, images(volume));
     started(state).find(|volume| fixed(volume) == fixed(like))
 }
 

@@ -55,6 +55,7 @@ mod scrub;
 pub mod service;
 mod set_asks;
 mod set_care;
+mod snapshots;
 mod standstill;
 pub mod startup;
 pub mod stopping;
@@ -139,6 +140,7 @@ impl Manager {
         }
         drop(self.thread.run(self.bricks.clone().follow_all(self.node.member.watch())));
         drop(self.thread.run(self.bricks.clone().mind_voter(self.node.clone())));
+        drop(self.thread.run(snapshots::upkeep::run(self.node.clone(), self.bricks.clone())));
         drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }
 
@@ -192,6 +194,7 @@ impl Manager {
                 resize::add::add_brick(self, id, &AddOrder { name, replica: *replica, force: *force, bricks })?;
             }
             AdminCall::VolumeScrub { name, action } => scrub::commands::control(self, id, name, *action)?,
+            AdminCall::Snapshot { volume, order } => snapshots::change(self, id, volume, order)?,
             AdminCall::VolumeQuota { name, order } => quotas::change(self, id, name, order)?,
             AdminCall::VolumeRebalance { name, action } => resize::rebalance(self, id, name, *action)?,
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
@@ -250,7 +253,7 @@ impl Manager {
             }
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => bail!("needs checks first"),
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => bail!("needs checks first"),
-            AdminCall::VolumeQuota { .. } => bail!("needs checks first"),
+            AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => bail!("needs checks first"),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => bail!("not a change"),
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => bail!("not a change"),
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
@@ -330,6 +333,7 @@ impl Manager {
     /// How things are, as the answer to a call; for a change, after it.
     fn answer(&self, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
         let node = self.node.clone();
+        let resize_status = |name, bricks| resize::resize_status(self, name, bricks).map(|it| AdminResult::Resize(it.into()));
         Ok(match call {
             AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
             AdminCall::VolumeList {} => AdminResult::Volumes(reports::volume_list(&self.node)?),
@@ -350,6 +354,7 @@ impl Manager {
             AdminCall::VolumeScrub { name, .. } => scrub::commands::report(self, &name, false)?,
             AdminCall::VolumeScrubStatus { name, find_paths } => scrub::commands::report(self, &name, find_paths)?,
             AdminCall::VolumeScrubAccept { name, path } => scrub::commands::accept(self, &name, &path)?,
+            AdminCall::Snapshot { volume, .. } => AdminResult::Snapshots(Box::new((&*self.volume(&volume)?).into())),
             AdminCall::VolumeQuota { name, order } => AdminResult::Quotas(quotas::report(self, &name, &order)?),
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job, from } => {
@@ -358,12 +363,8 @@ impl Manager {
             AdminCall::VolumeHealJob { job } => AdminResult::HealJob(heal::jobs::poll(&self.heals, job)?),
             AdminCall::VolumeAddBrick { name, .. }
             | AdminCall::VolumeRebalance { name, .. }
-            | AdminCall::VolumeRemoveBrick { name, .. } => {
-                AdminResult::Resize(resize::resize_status(self, &name, &[])?.into())
-            }
-            AdminCall::VolumeResizeStatus { name, bricks } => {
-                AdminResult::Resize(resize::resize_status(self, &name, &bricks)?.into())
-            }
+            | AdminCall::VolumeRemoveBrick { name, .. } => resize_status(&name, &[])?,
+            AdminCall::VolumeResizeStatus { name, bricks } => resize_status(&name, &bricks)?,
             AdminCall::VolumeSurvey { name, replica, bricks, is_force, job } => AdminResult::Survey(
                 resize::survey::run(self, job, &SurveyOrder { name: &name, replica, bricks: &bricks, is_force })?,
             ),
@@ -420,7 +421,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::ClusterBackup { .. } | AdminCall::VolumeResetSet { .. } => true,
         AdminCall::VolumeScrubStatus { .. } => false,
         AdminCall::VolumeScrub { .. } | AdminCall::VolumeScrubAccept { .. } => true,
-        AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } => true,
+        AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } => true,
         AdminCall::VolumeHealJob { .. } => false,

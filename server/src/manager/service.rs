@@ -77,6 +77,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeScrub { name, action } => format!("volume scrub {name} {}", word(action)),
         AdminCall::VolumeScrubAccept { name, path } => format!("volume scrub {name} accept {path}"),
         AdminCall::VolumeQuota { name, order } => format!("volume quota {name} {}", super::quotas::describe(order)?),
+        AdminCall::Snapshot { volume, order } => super::snapshots::describe(volume, order)?,
         AdminCall::VolumeEvict { name, mount } => format!("volume evict {name} {mount}"),
         AdminCall::VolumeLocate { .. } | AdminCall::VolumeActivity { .. } | AdminCall::MountVersions {} => return None,
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,

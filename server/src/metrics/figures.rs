@@ -85,6 +85,9 @@ pub struct VolumeFigures {
     pub backlogs: Vec<Backlog>,
     /// Its quotas, on the node that leads the home of its root directory.
     pub quotas: Vec<QuotaRow>,
+    /// Its snapshots, if it has ever had any.
+    #[serde(skip)]
+    pub snapshots: Option<SnapshotFigures>,
     /// Its current or last rebalance or remove-brick.
     #[serde(skip)]
     pub resize: Option<ResizeStatus>,
@@ -157,4 +160,17 @@ pub struct Backlog {
     pub bytes: u64,
     /// The progress of its heal, if one is running.
     pub done_percent: Option<u8>,
+}
+
+/// The snapshots of a volume.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct SnapshotFigures {
+    /// How many there are.
+    pub count: u64,
+    /// The age of the newest that can be used.
+    pub age_s: Option<u64>,
+    /// The shortest interval of the schedule.
+    pub interval_s: Option<u64>,
+    /// Why the last attempt has failed, if it has.
+    pub failure: Option<String>,
 }

@@ -1,7 +1,7 @@
 //! The status page: one HTML document without scripts or other resources. `html!` escapes every value, so names, paths and
 //! comments always appear as text.
 
-use super::figures::{BrickFigures, VolumeFigures};
+use super::figures::{BrickFigures, SnapshotFigures, VolumeFigures};
 use brickfs_common::activity::Unanswered;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::report::{ClusterReport, NodeReport};
@@ -191,7 +191,20 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
                 }
             }
             @if hidden > 0 { p.faint { (hidden) " more sets are listed by 'brickctl volume status'." } }
+            @if let Some(it) = &figures.snapshots { (snapshots(it)) }
             @if !figures.quotas.is_empty() { (quotas(&figures.quotas)) }
+        }
+    }
+}
+
+fn snapshots(figures: &SnapshotFigures) -> Markup {
+    let is_overdue = figures.interval_s.is_some_and(|interval| figures.age_s.is_none_or(|age| age > 2 * interval));
+    html! {
+        p.snapshots {
+            "Snapshots: " (figures.count) "."
+            @if let Some(age) = figures.age_s { " The newest is " (age / 3_600) " h " (age / 60 % 60) " min old." }
+            @if is_overdue { " " (Badge::Warn("overdue")) }
+            @if let Some(failure) = &figures.failure { " The last attempt failed, " (failure) }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Encodes a node's figures in Prometheus's text format 0.0.4. Metric names and labels are a released interface. File
 //! names never appear in them, except for the paths of quotas.
 
-use super::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures};
+use super::figures::{Backlog, BrickFigures, ClusterFigures, Figures, ProcessFigures, SnapshotFigures, VolumeFigures};
 use brickfs_common::activity::operations::{BUCKETS, OperationStats, bound_us};
 use brickfs_common::cluster::resize_report::{ResizeState, ResizeStatus};
 use brickfs_common::cluster::set_report::SetReport;
@@ -53,6 +53,7 @@ impl Collector for Figures {
         text.backlogs(&nested(&volumes, |volume| &volume.backlogs, |it| brick_labels(it.set, &it.brick, &it.path)))?;
         text.rebalances(&nested(&volumes, |volume| volume.resize.as_slice(), |_| Vec::new()))?;
         text.quotas(&nested(&volumes, |volume| &volume.quotas, |it| vec![("path", it.path.clone())]))?;
+        text.snapshots(&nested(&volumes, |volume| volume.snapshots.as_slice(), |_| Vec::new()))?;
         text.bricks(&bricks)?;
         text.checksums(&bricks)?;
         text.operations(&bricks)
@@ -192,6 +193,14 @@ impl Text<'_> {
         })?;
         let help = "Whether the usage is exact: all files are counted and all sets answer.";
         self.gauges("quota_exact", help, quotas, |it| u64::from(it.state == QuotaState::Active))
+    }
+
+    fn snapshots(&mut self, volumes: &[(Labels, &SnapshotFigures)]) -> fmt::Result {
+        self.gauges("snapshots", "Snapshots of the volume.", volumes, |it| it.count)?;
+        let help = "The shortest interval of the snapshot schedule, or 0.";
+        self.gauges("snapshot_interval_seconds", help, volumes, |it| it.interval_s.unwrap_or(0))?;
+        let having: Vec<_> = volumes.iter().filter(|(_, it)| it.age_s.is_some()).cloned().collect();
+        self.gauges("snapshot_age_seconds", "Age of the newest usable snapshot.", &having, |it| it.age_s.unwrap_or(0))
     }
 
     fn bricks(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {

@@ -212,7 +212,7 @@ fn add_sets(
 }
 
 /// Starts the change to the layout that the weights call for, without the sets that are leaving.
-fn begin_change(map: &mut VolumeMap) {
+pub(super) fn begin_change(map: &mut VolumeMap) {
     let leaving: BTreeSet<SetId> = map.sets.iter().map(|set| set.id).filter(|set| map.is_leaving(*set)).collect();
     let Some(elastic) = &map.elastic else { return };
     let other = map.layout_without(&elastic.weights, &leaving);

@@ -12,6 +12,7 @@ pub mod refusal;
 pub mod replace;
 pub mod replicas;
 pub mod set;
+pub mod snapshot;
 pub mod token;
 pub mod volume;
 
@@ -167,6 +168,15 @@ pub enum Command {
         /// The change.
         action: crate::quota::QuotaAction,
     },
+    /// A change of a volume's snapshots.
+    Snapshot {
+        /// The volume.
+        volume: VolumeId,
+        /// The change.
+        action: snapshot::SnapshotAction,
+        /// The time of the sender, in milliseconds since 1970.
+        now_ms: u64,
+    },
     /// Set the key for proofs of locks, unless the cluster has one.
     SetLockKey(GrantKey),
     /// Raise the replica count of a volume.
@@ -191,7 +201,7 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
-            Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
+            Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } | Command::Snapshot { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if OPTIONS_0_3.contains(&key.as_str()) =>
             {
@@ -239,6 +249,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,
         Command::Scrub { name, action, seen, now_ms } => volume::scrub(&mut next, name, *action, *seen, *now_ms)?,
         Command::Quota { volume, action } => volume::by_id_mut(&mut next, *volume)?.quotas.apply(action)?,
+        Command::Snapshot { volume, action, now_ms } => snapshot::apply(&mut next, *volume, action, *now_ms)?,
         Command::RenameNode { node, name } => node::rename(&mut next, *node, name)?,
         Command::AddToken(add) => token::add(&mut next, add)?,
         Command::AddNode(add) => node::add(&mut next, add)?,
@@ -264,6 +275,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::DropEnded { now_ms } => drop_ended(&mut next, *now_ms),
         Command::Resize(resize) => elastic::apply(&mut next, resize)?,
     }
+    snapshot::follow(state, &mut next, command)?;
     next.applied += 1;
     Ok(next)
 }

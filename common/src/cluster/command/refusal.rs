@@ -23,6 +23,9 @@ pub enum Refusal {
     /// A change that does not fit the volume's quotas.
     #[error(transparent)]
     Quota(#[from] crate::quota::QuotaRefusal),
+    /// A command that does not fit the volume's snapshots.
+    #[error(transparent)]
+    Snapshot(#[from] super::snapshot::SnapshotRefusal),
     /// A step that does not fit the state of the CA rotation.
     #[error(transparent)]
     Ca(#[from] crate::cluster::ca_rotation::CaRefusal),

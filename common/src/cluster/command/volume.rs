@@ -251,6 +251,7 @@ pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, block_byte
         started: false,
         force: create.force,
         quotas: Default::default(),
+        snapshots: Default::default(),
         progress: None,
         scrub: None,
     };

@@ -45,11 +45,13 @@ use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
 use crate::workers::Scheduler;
+use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_common::quota::report::HAS_QUOTAS;
+use brickfs_common::snapshot::split_name;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -188,6 +190,16 @@ impl Host {
         *lock(&self.context.ways.volumes) = volumes.map(|volume| (volume.map.id, volume.clone())).collect();
     }
 
+    /// The state of a volume, started or not.
+    pub fn volume_named(&self, name: &str) -> Option<Arc<VolumeState>> {
+        lock(&self.context.ways.volumes).values().find(|volume| volume.map.name == name).cloned()
+    }
+
+    /// See `Propose`.
+    pub fn propose(&self, command: Command) -> BoxFuture<bool> {
+        (self.context.ways.propose)(command)
+    }
+
     fn has_quotas(&self, id: VolumeId) -> bool {
         lock(&self.context.ways.volumes).get(&id).is_some_and(|volume| !volume.quotas.all.is_empty())
     }
@@ -222,7 +234,8 @@ impl Host {
     pub fn find_volume(&self, hello: &Hello) -> Result<Arc<Served>, String> {
         let table = lock(&self.table);
         let mut named = table.started.values().filter(|served| {
-            let has_name = hello.volume.is_empty() || served.map().name == hello.volume;
+            let name = &served.map().name;
+            let has_name = *name == hello.volume || hello.volume.is_empty() && split_name(name).1.is_none();
             served.is_open() && has_name && hello.volume_id.is_none_or(|id| id == served.id)
         });
         match (named.next(), named.next()) {

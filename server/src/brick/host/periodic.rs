@@ -7,7 +7,7 @@ use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::rebalance::driver;
 use crate::brick::volume::recovery::transactions;
 use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::{quotas, stripes};
+use crate::brick::volume::{quotas, snapshots, stripes};
 use futures::executor::block_on;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -92,6 +92,7 @@ async fn tick_replicas(served: Arc<Served>, shard: Arc<Shard>) {
     while !served.is_stopped() {
         upkeep::tick_replicas(&shard.volume);
         quotas::round::tick(&shard.volume, &shard.ways.propose);
+        snapshots::cut::tick(&shard.volume, &shard.ways.propose);
         if leaseless_reads::look_at_stand_in(&shard.volume, served.context.is_voter_lost.load(Ordering::Relaxed)) {
             served.note_change();
         }

@@ -8,13 +8,13 @@
 //! first shard, until the next time.
 
 use super::{Shard, lock};
+use crate::brick::store::images::btrfs::device_of;
 use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::CallHeader;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
 use std::collections::HashMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The shard of each set.
@@ -30,7 +30,7 @@ pub(super) struct Placement {
 
 /// The device of each set's brick from set `first` on, if this node has one. Waits for their disks.
 fn devices_of(map: &VolumeMap, node: NodeId, first: usize) -> Vec<Option<u64>> {
-    map.sets.iter().skip(first).map(|set| Some(std::fs::metadata(&set.member_on(node)?.path).ok()?.dev())).collect()
+    map.sets.iter().skip(first).map(|set| device_of(set.member_on(node)?.path.as_ref()).ok()).collect()
 }
 
 impl Placement {

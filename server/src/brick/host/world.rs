@@ -106,6 +106,10 @@ impl World for ThisNode {
         }
     }
 
+    fn send_to(&self, node: NodeId, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+        (self.ask)(node, self.volume, to, call)
+    }
+
     fn serves(&self, set: SetId) -> bool {
         (self.serves)(set)
     }

@@ -4,5 +4,6 @@ pub mod checksums;
 pub mod conversion;
 pub mod open;
 pub mod slots;
+pub mod snapshots;
 pub mod upkeep;
 pub mod ways;

@@ -28,7 +28,7 @@ use crate::brick::store::posix::PosixStore;
 use crate::brick::store::posix::bad_copy::check_copy;
 use crate::brick::store::posix::disk_error::DiskError;
 use crate::brick::store::renew::find_brick;
-use crate::brick::store::{BrickStore, WritableStore};
+use crate::brick::store::{BrickStore, WritableStore, images};
 use crate::brick::volume::recovery::replay;
 use crate::brick::volume::recovery::replay::{first_seq, make_whole, untold};
 use crate::brick::volume::recovery::transactions;
@@ -45,6 +45,7 @@ use brickfs_common::replicate::base::Options;
 use brickfs_common::replicate::key::{Key, overlap};
 use brickfs_common::replicate::member::{Member as ReplicaMember, Start};
 use brickfs_common::replicate::message::{Message, Ordered, Request};
+use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::lease_ms;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -113,6 +114,9 @@ pub fn open_store(
     find_brick(map, set, member, now)?;
     let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
     check_copy(path)?;
+    if split_name(&map.name).1.is_some() {
+        images::skip_recovery(path)?;
+    }
     crate::brick::store::format::note_layout(path, map)?;
     let disk_error = DiskError::recover(member, notes)?;
     let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;

@@ -13,6 +13,7 @@ mod opening;
 mod queue;
 mod replies;
 mod routes;
+mod snapshots;
 pub mod visitors;
 
 pub use caller::Caller;

@@ -1,16 +1,17 @@
 //! The session handshake: finds the volume, applies a remote client's grant, and composes the answer.
 
-use super::FopsService;
 use super::queue::Ender;
 use super::routes::{NOT_RESPONDING, Routes};
+use super::{FopsService, snapshots};
 use crate::brick::host::Served;
 use crate::brick::session::visitors::Visitor;
 use crate::brick::set::Stop;
 use crate::brick::volume::namespace::lookup;
+use crate::brick::volume::rebalance::locate;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
-use brickfs_common::ids::NodeId;
+use brickfs_common::ids::{NodeId, VolumeId};
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
@@ -42,24 +43,28 @@ pub(super) async fn open(
         // Another node may have acknowledged its start a moment ago.
         (service.catch_up)().await;
     }
+    let origin = snapshots::open(service, hello, visitor).await?;
     let Some(visitor) = visitor else { return accept(service, hello, None, ender).await };
     let access = &visitor.access;
     visitor.pay_for(hello);
     // A client that names the volume by its ID has had a session before, with this node or another one.
     let has_root = hello.volume_id.is_some();
-    let served =
-        host.find_volume(&Hello { volume_id: access.grant().client.volume.or(hello.volume_id), ..hello.clone() });
+    let granted = access.grant().client.volume.filter(|_| origin.is_none());
+    let served = host.find_volume(&Hello { volume_id: granted.or(hello.volume_id), ..hello.clone() });
     if served.as_ref().is_ok_and(|served| served.map().stripes.is_some()) {
         access.note_striped();
     }
+    // The rights to a snapshot are those to its volume.
+    let snapshot = origin.map(|origin| hello.volume_id.replace(origin));
     access.admit_hello(hello)?;
+    hello.volume_id = snapshot.unwrap_or(hello.volume_id);
     if access.grant().client.read_only {
         hello.features |= FEATURE_READ_ONLY;
     }
     let served = served?;
     let root = match &access.grant().client.subdir {
         None => None,
-        Some(path) => match find_dir(&served, path).await {
+        Some(path) => match find_root(service, &served, origin, path).await {
             Ok(root) => Some(root),
             // An existing mount keeps the root that it has, whatever became of the path.
             Err(_) if has_root => None,
@@ -100,6 +105,27 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, end
         root: None,
     };
     Ok(Opened { welcome, routes, changes })
+}
+
+/// A client's directory. In a snapshot it is the one that has this path in the volume now, because the path may have been
+/// another client's then.
+async fn find_root(
+    service: &FopsService,
+    served: &Served,
+    origin: Option<VolumeId>,
+    path: &str,
+) -> Result<ObjectRef, String> {
+    let Some(origin) = origin else { return find_dir(served, path).await };
+    let volume =
+        service.host.served(origin).ok_or("this client can mount snapshots only while their volume is started")?;
+    let (gfid, shard) = (find_dir(&volume, path).await?.gfid, served.any_shard());
+    let home =
+        shard.health.unless_stalled(shard.run(move |volume| async move { locate::find(&volume, gfid, None).await }));
+    let home = home.await.flatten().ok_or(NOT_RESPONDING)?.map_err(|error| error.to_string())?;
+    Ok(ObjectRef {
+        gfid,
+        home: home.ok_or(format!("the directory {path}, which is this client's root, is newer than the snapshot"))?,
+    })
 }
 
 /// The directory at a path such as `/a/b`.

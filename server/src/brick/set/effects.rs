@@ -157,6 +157,7 @@ impl SetEngine {
             record.steps.insert(0, Step::Note(Note::Dropped));
             self.store.append(&record)?;
         } else {
+            self.snapshots.note(&ordered.keys);
             conflicts::make_way(self, &effect, &ordered.keys)?;
             self.store.append(&effect)?;
         }

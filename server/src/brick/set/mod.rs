@@ -9,6 +9,7 @@ pub mod leases;
 pub mod quotas;
 pub mod replication;
 pub mod scrub;
+pub mod snapshots;
 mod stop;
 pub mod transactions;
 
@@ -64,6 +65,7 @@ pub struct SetEngine {
     admission: admission::Admission,
     replication: replication::Replication,
     quotas: quotas::QuotaState,
+    snapshots: snapshots::State,
     /// The cache leases of the shard.
     leases: leases::Leases,
     /// See `leases::recalls::act_for`.
@@ -83,6 +85,7 @@ impl SetEngine {
             admission: Default::default(),
             replication: Default::default(),
             quotas: Default::default(),
+            snapshots: Default::default(),
             leases: Default::default(),
             acting_for: None,
             position,

@@ -3,7 +3,7 @@
 
 use super::cluster::{Cluster, Event, lock};
 use super::intercept::Body;
-use super::manager::{VOLUME, VersionedMap};
+use super::manager::VersionedMap;
 use super::mount::session::Sessions;
 use super::network::{self, Host};
 use super::process::{Process, node_index};
@@ -327,7 +327,7 @@ impl Client {
             features: FEATURE_ELASTIC | FEATURE_STRIPES | FEATURE_UNSYNCED_TRUNCATION,
             cluster: None,
             volume: String::new(),
-            volume_id: Some(VOLUME),
+            volume_id: Some(self.map.borrow().1.id),
             client: self.id(),
             session: self.next_number(),
             open_objects: Vec::new(),

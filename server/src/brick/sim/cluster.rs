@@ -44,10 +44,14 @@ pub enum Event {
     FlippedByte,
     BadSector,
     QuotaChange,
+    Snapshot,
+    /// A fault has made the coordinator of a snapshot start again.
+    SnapshotRetry,
+    Restore,
 }
 
 impl Event {
-    pub const ALL: [Event; 16] = [
+    pub const ALL: [Event; 19] = [
         Event::Failover,
         Event::Heal,
         Event::KillAtStoreCall,
@@ -64,6 +68,9 @@ impl Event {
         Event::FlippedByte,
         Event::BadSector,
         Event::QuotaChange,
+        Event::Snapshot,
+        Event::SnapshotRetry,
+        Event::Restore,
     ];
 }
 

@@ -10,6 +10,7 @@ use super::scenario::{Resizing, Scenario};
 use super::server;
 use crate::brick::set::replication::SetAsk;
 use brickfs_common::attr::Attr;
+use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::command::{
     ChangeSet, Command, CreateVolume, NewBrick, Resize, ResizeAction, SetAt, apply,
 };
@@ -137,6 +138,11 @@ impl Manager {
 /// Applies a command after a delay, and sends the new map to the nodes. False if the command is refused.
 pub async fn commit(cluster: &Cluster, command: Command) -> bool {
     sleep(cluster.up_to(if network::strikes(cluster, 5) { 1_500 } else { 15 })).await;
+    commit_now(cluster, command)
+}
+
+/// The same without the delay.
+pub fn commit_now(cluster: &Cluster, command: Command) -> bool {
     let mut state = lock(&cluster.manager.0);
     let Ok(next) = apply(&state.cluster, &command) else { return false };
     let (volume, previous) = (next.volumes[VOLUME_NAME].clone(), state.cluster.volumes[VOLUME_NAME].clone());
@@ -180,7 +186,7 @@ pub fn ask_for_change(from: &Process, ask: SetAsk) {
 }
 
 /// A node proposes a step of a layout change or a rebalance. True if it hears that the step was applied.
-pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
+pub async fn ask_for_resize(from: Arc<Process>, volume: VolumeId, action: ResizeAction) -> bool {
     let cluster = &from.cluster;
     if let ResizeAction::Report { report, .. } = &action
         && let Some(skipped) = report.skipped.iter().find(|skipped| skipped.reason.contains("replicas differ"))
@@ -190,7 +196,7 @@ pub async fn ask_for_resize(from: Arc<Process>, action: ResizeAction) -> bool {
     from.is_alive()
         && network::travel(cluster, from.host(), Host::Manager).await
         && cluster.rules.pass(from.host(), Host::Manager, Body::Resize(&action)).await.is_some()
-        && commit(cluster, resizing(action)).await
+        && commit(cluster, Command::Resize(Resize { volume, action, now_ms: 0 })).await
         && network::travel(cluster, Host::Manager, from.host()).await
 }
 
@@ -206,6 +212,11 @@ pub async fn propose(from: Arc<Process>, command: Command) -> bool {
 
 pub fn quota(action: QuotaAction) -> Command {
     Command::Quota { volume: VOLUME, action }
+}
+
+pub fn snapshot(cluster: &Cluster, action: SnapshotAction) -> Command {
+    let now_ms = cluster.clock.now().sec.unsigned_abs() * 1_000;
+    Command::Snapshot { volume: cluster.manager.map().1.id, action, now_ms }
 }
 
 /// Sets a quota on the directory with these attributes.

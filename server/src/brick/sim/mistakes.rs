@@ -23,6 +23,8 @@ pub enum Mistake {
     PrepareRecallsNothing,
     /// Data with stored checksums is overwritten without a write intent.
     SkipsIntent,
+    /// A set lets writes go on while a snapshot is cut.
+    ResumesEarly,
 }
 
 thread_local! {

@@ -84,6 +84,17 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &[Mount]) {
     workload.check().await;
     let tree = oracle::tree::walk(cluster, &clients[0]).await;
     workload.check_names(&tree);
+    check_bricks(cluster, tree).await;
+    if let Some(snapshot) = workload.sequence.newest() {
+        oracle::snapshots::check_images(cluster, &snapshot);
+        oracle::snapshots::restore(cluster, &snapshot.name);
+        come_to_rest(cluster).await;
+        workload.check_restored().await;
+        check_bricks(cluster, oracle::tree::walk(cluster, &clients[0]).await).await;
+    }
+}
+
+async fn check_bricks(cluster: &Cluster, tree: oracle::tree::Tree) {
     // Lookups may have removed stale claims.
     come_to_rest(cluster).await;
     oracle::quotas::check(cluster, &tree).await;

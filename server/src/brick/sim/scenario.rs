@@ -53,6 +53,8 @@ pub struct Scenario {
     pub checkpoint_ticks: Option<u64>,
     /// Whether the operator sets and removes quotas.
     pub has_quotas: bool,
+    /// Whether the operator takes snapshots. The last one is restored at the end.
+    pub has_snapshots: bool,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -82,6 +84,7 @@ impl Scenario {
             segment_records: rng.pick(&[None, None, Some(100)]),
             checkpoint_ticks: rng.pick(&[None, Some(1), Some(2), Some(4), Some(15)]),
             has_quotas: rng.is_one_in(2),
+            has_snapshots: rng.is_one_in(2),
             is_scripted: false,
         }
     }

@@ -10,6 +10,7 @@ use super::mount::session::Inbox;
 use super::network;
 use super::process::{Process, node_id, node_index};
 use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
+use crate::brick::lifecycle::snapshots::collect_garbage;
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::lifecycle::{checksums, upkeep};
 use crate::brick::records::effect::Effect;
@@ -24,7 +25,9 @@ use crate::brick::volume::pipeline;
 use crate::brick::volume::recovery::{outbox, pending_scan, transactions};
 use crate::brick::volume::request::{Outcome, Request};
 use crate::brick::volume::sessions::{handshake, leases};
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume, World, quotas, rebalance, replication, stripes};
+use crate::brick::volume::{
+    BoxFuture, PeerCall, PeerReply, Volume, World, quotas, rebalance, replication, snapshots, stripes,
+};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::state::VolumeState;
@@ -77,7 +80,7 @@ impl Simulated {
             ask: Arc::new(move |node, _, set, call| ask_set(&asker, node, set, call)),
             tell: Arc::new(move |node, message| tell_replica(&teller, node, message)),
             manager: Arc::new(move |ask| manager::ask_for_change(&member, ask)),
-            resize: Arc::new(move |_, action| Box::pin(manager::ask_for_resize(resizer.clone(), action))),
+            resize: Arc::new(move |id, action| Box::pin(manager::ask_for_resize(resizer.clone(), id, action))),
             propose: Arc::new(move |command| Box::pin(manager::propose(proposer.clone(), command))),
             volumes: Arc::default(),
             notes: notes_path(self.0.node),
@@ -151,6 +154,10 @@ impl World for Simulated {
             Some(primary) => ask_set(&self.0, primary.node, to, call),
             None => Box::pin(std::future::ready(Err(Errno::EIO.into()))),
         }
+    }
+
+    fn send_to(&self, node: NodeId, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+        ask_set(&self.0, node, to, call)
     }
 
     fn spawn(&self, task: BoxFuture<()>) {
@@ -231,6 +238,12 @@ pub async fn run(process: Arc<Process>) {
         upkeep::tick_replicas(&volume);
         rebalance::driver::tick(&volume, &ways.resize);
         quotas::round::tick(&volume, &ways.propose);
+        snapshots::cut::tick(&volume, &ways.propose);
+    });
+    every(&process, 1_000, move |server| async move {
+        // What fails is left for the next time, and the oracle waits for that.
+        let state = server.volume.world().volume_state().filter(|it| !it.snapshots.is_unused());
+        state.iter().for_each(|state| drop(collect_garbage(state, node)));
     });
     every(&process, 1_000, async |server| quotas::tick_usage(&server.volume).await);
     every(&process, 1_000, move |Server { volume, ways, .. }| async move {

@@ -16,6 +16,8 @@ pub trait BrickCondition {
     fn limits(&self) -> FsLimits;
     /// The damage that was found, oldest first.
     fn damage(&self) -> &[String];
+    /// Counts the changes that no effect describes, such as the steps of a heal.
+    fn repair_count(&self) -> u64;
     /// Reserves the emergency space again after it was released on a full disk.
     fn refill_ballast(&mut self);
     /// Allows the formats of cluster version 7. Call it regularly once the cluster has that version.

@@ -29,6 +29,8 @@ pub struct Scan {
 pub trait HealStore {
     /// The state of a key. Of data it reads at most `max_bytes`, and returns the key of the range that it covered.
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
+    /// An open file whose blocks a snapshot may share. `None` if there is no such file.
+    fn file_to_clone(&mut self, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno>;
     /// Whether a state says that the object does not exist.
     fn says_gone(&self, content: &[u8]) -> bool;
     /// Whether a state says that a transaction has removed the object and keeps it for an undo.

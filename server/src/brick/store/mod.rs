@@ -11,6 +11,7 @@ pub mod files;
 pub mod format;
 pub mod fs;
 pub mod heal;
+pub mod images;
 pub mod log;
 pub mod notes;
 pub mod posix;

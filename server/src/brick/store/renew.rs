@@ -37,6 +37,7 @@ fn next_dir(brick_dir: &Path, brick: BrickId) -> PathBuf {
 pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp) -> anyhow::Result<()> {
     let path = Path::new(&member.path);
     let expected = BrickIdentity::of(map, set, member);
+    super::images::swap::run_if_due(path, &expected).context("cannot put the restored contents in place")?;
     let is_given_up = set.fresh.contains(&member.brick);
     if is_given_up && fs::exists(next_dir(path, member.brick).join("format")).unwrap_or(false) {
         return renew(path, &expected, now);

@@ -20,6 +20,7 @@ pub mod recovery;
 pub mod replication;
 pub mod request;
 pub mod sessions;
+pub mod snapshots;
 mod state;
 pub mod stripes;
 #[cfg(test)]
@@ -64,6 +65,7 @@ struct Shared {
     jobs: rebalance::driver::Jobs,
     /// Whether `quotas::round` has a thread.
     is_tagging: AtomicBool,
+    snapshots: snapshots::Jobs,
     /// `VolumeMap::stripes`, which never changes.
     stripes: Option<Stripes>,
     stripe_turns: stripes::Turns,
@@ -82,6 +84,7 @@ impl Volume {
             stands_in: AtomicBool::new(false),
             jobs: Default::default(),
             is_tagging: AtomicBool::new(false),
+            snapshots: Default::default(),
             stripes,
             stripe_turns: Default::default(),
             unsynced_tails: Default::default(),

@@ -4,7 +4,7 @@
 
 use super::peer_call::{Described, PeerCall, PeerReply};
 use super::rebalance::{Site, calls, late_claims, retired};
-use super::{Volume, quotas};
+use super::{Volume, quotas, snapshots};
 use crate::brick::records::effect::{CopyOf, Item, Place, Step};
 use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
@@ -101,6 +101,9 @@ impl Volume {
         if usize::from(to.0) >= self.lock().map.sets.len() {
             // The set was added, and this node has not heard of it yet.
             return Err(Stop::UNAVAILABLE);
+        }
+        if let PeerCall::Snapshot(call) = call {
+            return snapshots::serve(self, to, call).await.map(PeerReply::Snapshot);
         }
         if let PeerCall::Prepare { coordinator, .. } | PeerCall::LockRenames { coordinator, .. } = &call
             && *coordinator == to
@@ -307,7 +310,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         }
         PeerCall::Release { tx } => outcome::release(set, context, tx).map(|()| PeerReply::DoneIn { life: set.life() }),
         // Sleeps on the disk, with nothing locked: `serve_peer` answers it.
-        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {
+        PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) | PeerCall::Snapshot(_) => {
             Err(Errno::EPROTO.into())
         }
         PeerCall::Ask { tx } => coordinator::state_of(set, tx).map(PeerReply::Tx),

@@ -1,9 +1,9 @@
 //! What sets say to each other: the questions and orders, and their answers. Travels between nodes as postcard, so the order of
 //! variants and fields is the form.
 
-use super::quotas;
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
+use super::{quotas, snapshots};
 use crate::brick::records::effect::{Claim, CopyOf, Item, Old, Place, TouchedAt};
 use crate::brick::records::meta::Position;
 use crate::brick::set::admission::rules::PeerAccess;
@@ -75,6 +75,8 @@ pub enum PeerCall {
     TouchFor { author: [u8; 16], dir: Gfid, set: SetId, touch: TouchedAt, subdirs: Option<u32> },
     /// A call about quotas.
     Quota(Box<quotas::calls::Call>),
+    /// A call about a snapshot. It may go to a backup.
+    Snapshot(snapshots::Call),
 }
 
 impl PeerCall {
@@ -137,7 +139,7 @@ impl PeerCall {
             // What was let go would look like lost, were it asked for before and answered after that.
             PeerCall::Release { .. } => Phase::Naming,
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } | PeerCall::Quota(_) => Phase::Asking,
-            PeerCall::Await { .. } | PeerCall::Finish { .. } => Phase::Asking,
+            PeerCall::Await { .. } | PeerCall::Finish { .. } | PeerCall::Snapshot(_) => Phase::Asking,
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
         }
@@ -154,7 +156,7 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
-            PeerCall::Elastic(_) => false,
+            PeerCall::Elastic(_) | PeerCall::Snapshot(_) => false,
             PeerCall::Quota(call) => matches!(**call, quotas::calls::Call::TagDirectory { .. }),
             PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => false,
@@ -220,6 +222,8 @@ pub enum PeerReply {
     Token(u64),
     /// To `Quota`.
     Quota(Box<quotas::calls::Reply>),
+    /// To `Snapshot`.
+    Snapshot(snapshots::Reply),
 }
 
 impl PeerCall {

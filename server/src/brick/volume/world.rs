@@ -7,7 +7,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::{CLUSTER_VERSION, VolumeState};
-use brickfs_common::ids::{Gfid, GrantKey, SetId};
+use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -50,6 +50,10 @@ pub trait World: Send + Sync + 'static {
     /// The cluster version, as far as this node knows. It never falls, and other nodes may learn of a rise later.
     fn cluster_version(&self) -> u32 {
         CLUSTER_VERSION
+    }
+    /// Like `send`, but to a node's brick of the set, which need not be the primary.
+    fn send_to(&self, _node: NodeId, to: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+        self.send(to, call)
     }
     /// The volume in the newest cluster state that this node knows, for what the map does not have.
     fn volume_state(&self) -> Option<Arc<VolumeState>> {

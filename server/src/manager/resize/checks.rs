@@ -11,7 +11,6 @@ use brickfs_common::cluster::resize_plan::{Disk, Disks};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The file systems of a volume's bricks. Bricks that are missing, or whose node does not answer, are left out.
@@ -84,7 +83,7 @@ pub fn disks_here(state: &ClusterState, node: NodeId, volume: VolumeId) -> Vec<(
 pub(super) fn disk_at(node: NodeId, path: &Path) -> std::io::Result<Disk> {
     let space = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
-    let device = std::fs::metadata(path)?.dev();
+    let device = crate::brick::store::images::btrfs::device_of(path)?;
     let free_inodes = (space.f_files > 0).then_some(space.f_ffree);
     Ok(Disk { node, device, total_bytes: bytes(space.f_blocks), available_bytes: bytes(space.f_bavail), free_inodes })
 }

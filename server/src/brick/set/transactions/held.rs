@@ -299,6 +299,11 @@ impl Held {
         self.txs.iter().filter(|(_, it)| !it.is_finished && it.items.iter().any(brings)).map(|(tx, _)| *tx).collect()
     }
 
+    /// Whether the brick has records or parked objects of any transaction.
+    pub fn has_records(&self) -> bool {
+        self.txs.values().any(|it| it.parts > 0 || it.is_finished)
+    }
+
     /// Number of transactions.
     pub fn len(&self) -> usize {
         self.txs.len()

@@ -101,12 +101,28 @@ impl Disks {
 
     /// The brick as it is now, without `tmp`, which the next start empties.
     pub fn fs(&self, set: SetId) -> Fs {
+        self.read_brick(self.bricks[&set].root)
+    }
+
+    /// The numbers of the brick's snapshot images.
+    pub fn images(&self, set: SetId) -> BTreeSet<u64> {
+        let names = self.own(set, "snapshots").into_iter().flat_map(|dir| self.inodes[dir].entries.keys());
+        names.map(|name| String::from_utf8_lossy(name).parse().expect("an image has a number")).collect()
+    }
+
+    /// One of them.
+    pub fn image(&self, set: SetId, number: u64) -> Option<Fs> {
+        self.own(set, &format!("snapshots/{number}")).map(|root| self.read_brick(root))
+    }
+
+    fn read_brick(&self, root: Number) -> Fs {
+        let own = |name: &str| self.find(root, format!("{DOT_DIR}/{name}").as_bytes()).ok();
         let below = |(_, dir): (&Vec<u8>, &Number)| &self.inodes[*dir].entries;
-        let list = |name| self.own(set, name).into_iter().flat_map(|dir| &self.inodes[dir].entries);
+        let list = |name| own(name).into_iter().flat_map(|dir| &self.inodes[dir].entries);
         let names = |dir| list(dir).map(|(name, _)| name.escape_ascii().to_string()).collect();
         let mut fs =
             Fs { pending: names("pending"), commits: names("commits"), parked: names("parked"), ..Fs::default() };
-        self.read_object(&mut fs, None, (b"/", self.bricks[&set].root));
+        self.read_object(&mut fs, None, (b"/", root));
         for (dir, parent) in [("limbo", Some(LIMBO)), ("parked", None), ("orphans", None), ("aside", None)] {
             list(dir).for_each(|(name, inode)| self.read_object(&mut fs, parent, (name, *inode)));
         }

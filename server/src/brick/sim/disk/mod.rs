@@ -187,6 +187,11 @@ impl Disks {
         self.bricks.get_mut(&set).expect("the node has a brick of this set")
     }
 
+    /// Empties the change index, which a real brick has in its `.brickfs`.
+    pub fn drop_index(&mut self, set: SetId) {
+        self.mounted(set).index = Default::default();
+    }
+
     pub fn take_damage(&mut self, set: SetId) -> Vec<String> {
         std::mem::take(&mut self.mounted(set).damage)
     }

@@ -4,6 +4,7 @@ pub(super) mod answers;
 pub mod bricks;
 mod checksums;
 pub(super) mod quotas;
+pub(super) mod snapshots;
 pub mod tree;
 
 use super::cluster::{Cluster, lock};
@@ -36,7 +37,9 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
             }
         }
     }
-    if let Some(missing) = checksums::unrest(cluster).or_else(|| quotas::unrest(cluster)) {
+    if let Some(missing) =
+        checksums::unrest(cluster).or_else(|| quotas::unrest(cluster)).or_else(|| snapshots::unrest(cluster))
+    {
         return Some(missing);
     }
     (!map.awaited_sets().is_empty()).then(|| format!("the resizing is not finished: {:?}", map.awaited_sets()))
@@ -49,9 +52,10 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps:
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
     for set in map.live_sets() {
         let nodes: Vec<usize> = set.members.iter().map(|member| node_index(member.node)).collect();
-        let first = describe(&disks[nodes[0]], set.id);
+        let first = describe(&disks[nodes[0]], set.id, &disks[nodes[0]].fs(set.id));
         for node in nodes {
-            let differences: Vec<_> = describe(&disks[node], set.id).symmetric_difference(&first).cloned().collect();
+            let differences: Vec<_> =
+                describe(&disks[node], set.id, &disks[node].fs(set.id)).symmetric_difference(&first).cloned().collect();
             if !differences.is_empty() {
                 findings.push(format!("the replicas of set {} differ on node {node}: {differences:#?}", set.id));
             }
@@ -70,8 +74,7 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps:
 }
 
 /// One line for each thing that replicas must agree on. They may differ in mtimes and in the paths of directory copies.
-fn describe(disks: &Disks, set: SetId) -> BTreeSet<String> {
-    let fs = disks.fs(set);
+fn describe(disks: &Disks, set: SetId, fs: &Fs) -> BTreeSet<String> {
     let is_reachable = |gfid: &Gfid| *gfid == Gfid::ROOT || fs.has_file(gfid) || fs.dir_handles.contains_key(gfid);
     let objects = fs.inodes.iter().filter(|(gfid, _)| is_reachable(gfid)).map(|(gfid, inode)| {
         let bytes = disks.content(inode.number).non_zero();
@@ -79,7 +82,7 @@ fn describe(disks: &Disks, set: SetId) -> BTreeSet<String> {
         format!("{:?} {attributes:?} {bytes:?}", inode.meta)
     });
     let names =
-        bricks::native_names(set, &fs).map(|((dir, name), gfid)| format!("{dir}/{}: {gfid}", name.escape_ascii()));
+        bricks::native_names(set, fs).map(|((dir, name), gfid)| format!("{dir}/{}: {gfid}", name.escape_ascii()));
     let claims = fs.claims.iter().map(|((dir, name), claim)| format!("{dir}/{}: {claim:?}", name.escape_ascii()));
     objects.chain(names).chain(claims).collect()
 }

@@ -27,7 +27,7 @@ impl<'a> File<'a> {
     }
 
     /// The piece that holds an offset as far as the client knows, and the offset in it.
-    fn locate(&self, offset: u64) -> (ObjectRef, u64) {
+    pub fn locate(&self, offset: u64) -> (ObjectRef, u64) {
         let Some(stripes) = self.stripes.filter(|_| self.is_striped.get()) else { return (self.object, offset) };
         let piece = stripes.piece_at(offset);
         (stripes.piece(self.object, piece), stripes.share(piece, offset))

@@ -9,6 +9,7 @@
 //! | `rot` | read and write a file that disks damage | no wrong byte is read; damage is repaired; no false alarm |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
 //! | `tenants` | change a tree while quotas are set and removed | usage equals a recount |
+//! | `sequence` | write numbers across sets while snapshots are taken | a snapshot holds a prefix |
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 
 mod appends;
@@ -18,13 +19,14 @@ mod old_trees;
 mod private_names;
 mod registers;
 mod rot;
+mod sequence;
 mod shared_names;
 mod tenants;
 
 use super::client::{Answered, Client};
 use super::cluster::Cluster;
 use super::faults::PHASE_MS;
-use super::fops::{NEW_FILE, fsync, make, name, rename_with as rename};
+use super::fops::{NEW_FILE, fsync, make, name, rename_with as rename, unlink};
 use super::mount::Mount;
 use super::oracle::tree::Tree;
 use appends::Appends;
@@ -40,6 +42,7 @@ use old_trees::Pruner;
 use private_names::{Creator, Renamer};
 use registers::Registers;
 use rot::Rot;
+use sequence::Sequence;
 use shared_names::SharedNames;
 use std::time::Duration;
 use tenants::Tenants;
@@ -65,6 +68,9 @@ pub struct Workload<'a> {
     rot: Rot<'a>,
     shared_names: SharedNames<'a>,
     tenants: Tenants<'a>,
+    pub sequence: Sequence<'a>,
+    /// The directory of the file that disks damage.
+    outer: ObjectRef,
     watchers: Watchers<'a>,
 }
 
@@ -88,6 +94,8 @@ impl<'a> Workload<'a> {
                 watchers: Watchers::set_up(cluster, client, root).await?,
                 rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?).await?,
                 tenants: Tenants::set_up(cluster, client, root).await?,
+                sequence: Sequence::set_up(cluster, client, root).await?,
+                outer,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
             client.call(fsync(root)).await.map(|_| workload)
@@ -114,6 +122,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.shared_names.change(other)),
             self.repeat(end, || self.tenants.change(one)),
             self.tenants.operate(other).boxed_local(),
+            self.sequence.operate(one).boxed_local(),
             self.watchers.run(self.cluster, one, mounts).boxed_local(),
         ];
         programs.into_iter().collect::<FuturesUnordered<_>>().count().await;
@@ -155,6 +164,14 @@ impl<'a> Workload<'a> {
             self.rot.check(client).await,
         ];
         results.into_iter().filter_map(Result::err).for_each(|finding| self.cluster.fail(finding));
+    }
+
+    /// Checks a restored volume, and removes the file whose images may be damaged.
+    pub async fn check_restored(&self) {
+        let client = &self.clients[0];
+        let removed = client.call(unlink((self.outer, "rotting"))).await.map(drop);
+        let removed = removed.map_err(|errno| format!("the restored volume cannot be changed: {errno}"));
+        removed.and(self.sequence.check_restored(client).await).unwrap_or_else(|finding| self.cluster.fail(finding));
     }
 
     /// Checks that the programs' files have the names that they were given.

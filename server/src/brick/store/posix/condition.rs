@@ -26,6 +26,10 @@ impl BrickCondition for PosixStore {
         &self.damage
     }
 
+    fn repair_count(&self) -> u64 {
+        self.repairs
+    }
+
     fn refill_ballast(&mut self) {
         self.ballast.refill();
     }

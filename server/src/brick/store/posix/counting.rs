@@ -92,6 +92,7 @@ impl PosixStore {
 
     /// Call it for a change whose objects cannot be measured one by one, such as a heal.
     pub(super) fn doubt_usage(&mut self) {
+        self.repairs += 1;
         if let Some(counting) = &mut self.counting {
             counting.ledger.start_recount();
             counting.doubted_in = Some(counting.ticks);

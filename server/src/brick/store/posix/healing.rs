@@ -4,6 +4,7 @@ use super::PosixStore;
 use super::copies::look::{self, Looker};
 use super::copies::{self, digest, walk};
 use crate::brick::store::files::{FileStore as _, OpenFile};
+use crate::brick::store::fs::File;
 use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -14,10 +15,15 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 impl HealStore for PosixStore {
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
         copies::read_key(self, key, max_bytes)
+    }
+
+    fn file_to_clone(&mut self, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
+        Ok(digest::see_file(self, gfid)?.map(|(_, file)| file))
     }
 
     fn says_gone(&self, content: &[u8]) -> bool {

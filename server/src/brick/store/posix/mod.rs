@@ -128,6 +128,8 @@ pub struct PosixStore {
     pub damage: Vec<String>,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
     is_redoing: bool,
+    /// See `BrickCondition::repair_count`.
+    repairs: u64,
     log: EffectLog,
     root: Arc<File>,
     syncing: syncing::Syncing,
@@ -200,7 +202,7 @@ impl PosixStore {
             }
             opened => opened,
         };
-        let device = fs::fstat(&root).map_err(errno)?.st_dev;
+        let device = super::images::btrfs::device_of(path)?;
         let flags = fs::fstatvfs(&root).map_err(errno)?.f_flag;
         let unwanted = StatVfsMountFlags::NOATIME | StatVfsMountFlags::RDONLY;
         let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
@@ -219,6 +221,7 @@ impl PosixStore {
             allocator: Allocator::new(disk),
             damage: Vec::new(),
             is_redoing: false,
+            repairs: 0,
             tx_records: TxRecords::new(root.clone(), sub("pending")?, sub("commits")?, tmp.clone()),
             parked: sub("parked")?,
             clients: sub("clients")?,

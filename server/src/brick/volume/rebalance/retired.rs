@@ -30,7 +30,7 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Stop> {
         // Its slots and its root are about to get other owners.
         PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } => Err(Stop::UNAVAILABLE),
         PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Stop::UNAVAILABLE),
-        PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } => Err(Stop::UNAVAILABLE),
+        PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } | PeerCall::Snapshot(_) => Err(Stop::UNAVAILABLE),
         PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {
             Err(Stop::UNAVAILABLE)
         }

@@ -13,6 +13,7 @@ use crate::brick::set::quotas::limits::QuotaLimits;
 use crate::brick::set::quotas::tags::QuotaBoundaries;
 use crate::brick::set::replication::repair::HoldsWrites;
 use crate::brick::set::replication::rules::{Overwrites, Primary};
+use crate::brick::set::snapshots::SnapshotCut;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop};
@@ -27,6 +28,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(moves::Moves),
         Arc::new(stripes::Resizes),
         Arc::new(part_permits::PartPermits),
+        Arc::new(SnapshotCut),
         Arc::new(QuotaBoundaries),
         Arc::new(QuotaLimits),
         Arc::new(space::FreeSpace),

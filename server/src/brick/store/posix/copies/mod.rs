@@ -20,6 +20,7 @@
 //! and where the copy of a directory lies that is in the way of something (PROTOCOL 26).
 
 mod aside;
+pub mod clone;
 mod damage;
 mod data;
 pub(super) mod digest;

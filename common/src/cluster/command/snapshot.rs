@@ -1,0 +1,300 @@
+//! The commands for snapshots, and what other commands mean for them.
+
+use super::volume::by_id_mut;
+use super::{Command, Refusal, elastic};
+use crate::cluster::map::{SetMap, VolumeMap};
+use crate::cluster::state::{ClusterState, VolumeState};
+use crate::ids::{BrickId, SetId, VolumeId};
+use crate::membership::left::note_left;
+use crate::membership::transition::SetChange;
+use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, Restore, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id};
+use crate::volume_spec::{is_volume_name, shorten};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A change of a volume's snapshots. `number` is that of the attempt or the restore that the sender works on.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[allow(missing_docs)] // the fields are those of the types in `snapshot`
+pub enum SnapshotAction {
+    /// Asks for a snapshot.
+    Create { name: String, series: Option<Series>, allows_copy: bool },
+    /// Starts the next attempt, under the number `next`.
+    Begin { number: u64, next: u64 },
+    /// Reports the progress.
+    Progress { number: u64, percent: u8 },
+    /// All images are durable.
+    Commit { number: u64, cut: Cut },
+    /// Gives up a creation or a restore.
+    Fail { number: u64, reason: String },
+    /// Deletes a snapshot, or cancels its creation.
+    Delete { name: String },
+    /// Sets the schedule.
+    Schedule(Schedule),
+    /// Starts to serve a snapshot.
+    Open { id: VolumeId },
+    /// Stops that.
+    Close { id: VolumeId },
+    /// Asks for a restore.
+    Restore { name: String },
+    /// A brick has its new contents ready. The last one completes the restore.
+    Staged { number: u64, brick: BrickId },
+    /// Lets the bricks delete what restores have replaced.
+    DropPrevious {},
+}
+
+/// The moment at which all sets held their changes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Cut {
+    /// In milliseconds since 1970.
+    pub at_ms: u64,
+    /// Of the layout.
+    pub generation: u64,
+    /// For each set, its epoch and the bricks that have an image.
+    pub sets: BTreeMap<SetId, (u64, Vec<Holder>)>,
+}
+
+/// Why a command is refused because of snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[allow(missing_docs)]
+pub enum SnapshotRefusal {
+    #[error("'{0}' is not a snapshot name: use up to 64 letters, digits, '_' or '-', and begin with a letter or digit")]
+    BadName(String),
+    #[error("volume '{0}' has a snapshot '{1}' already: choose another name")]
+    Exists(String, String),
+    #[error("volume '{0}' has no snapshot '{1}': see 'brickctl snapshot list {0}'")]
+    Unknown(String, String),
+    #[error("a volume can have {SNAPSHOTS_MAX} snapshots, and a schedule must leave room for one more: keep fewer")]
+    TooMany,
+    #[error("a snapshot of volume '{0}' is being created or restored: wait for that, see 'brickctl snapshot list {0}'")]
+    Busy(String),
+    #[error("volume '{0}' is stopped: start it to take a snapshot")]
+    Stopped(String),
+    #[error("volume '{0}' is started: unmount it everywhere, and run 'brickctl volume stop {0}' first")]
+    Started(String),
+    #[error("bricks of volume '{0}' are being added, removed, replaced or rebalanced: finish or stop that first")]
+    Changing(String),
+    #[error("a set has lost all its images of snapshot '{0}', so it cannot be used: delete it")]
+    Incomplete(String),
+    #[error("this would drop the last copy of snapshot {1}: run 'brickctl snapshot delete {0} NAME' for each first")]
+    LastCopy(String, String),
+    #[error("the volume's snapshots or sets have changed meanwhile")]
+    Outdated,
+}
+
+pub(super) fn apply(
+    state: &mut ClusterState,
+    id: VolumeId,
+    action: &SnapshotAction,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    let volume = by_id_mut(state, id)?;
+    change(volume, action, now_ms)?;
+    let new_id = volume.map.id;
+    state.clients.values_mut().filter(|client| client.volume == Some(id)).for_each(|it| it.volume = Some(new_id));
+    Ok(())
+}
+
+fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Result<(), SnapshotRefusal> {
+    use SnapshotAction as Action;
+    let VolumeState { map, snapshots, .. } = volume;
+    match action {
+        Action::Begin { number, .. }
+        | Action::Progress { number, .. }
+        | Action::Commit { number, .. }
+        | Action::Fail { number, .. }
+        | Action::Staged { number, .. }
+            if snapshots.working_on() != Some(*number) =>
+        {
+            return Err(SnapshotRefusal::Outdated);
+        }
+        Action::Create { name, series, allows_copy } => return create(volume, name, (*series, *allows_copy), now_ms),
+        Action::Begin { next, .. } => {
+            let creating = snapshots.creating.as_mut().filter(|_| *next > snapshots.last_number);
+            let creating = creating.ok_or(SnapshotRefusal::Outdated)?;
+            (creating.number, creating.attempts, snapshots.last_number) = (*next, creating.attempts + 1, *next);
+            if creating.attempts > ATTEMPTS_MAX {
+                snapshots.fail("it was interrupted by failovers or restarts each time: try again");
+            }
+        }
+        Action::Progress { percent, .. } => snapshots.creating.iter_mut().for_each(|it| it.percent = *percent),
+        Action::Commit { cut, .. } => return commit(volume, cut),
+        Action::Fail { reason, .. } => snapshots.fail(reason),
+        Action::Delete { name } => {
+            let is_in_work =
+                snapshots.creating.iter().map(|it| &it.name).chain(snapshots.restoring.iter().map(|it| &it.name));
+            if is_in_work.eq([name]) {
+                snapshots.fail("it was deleted");
+            } else {
+                find(volume, name)?;
+            }
+            volume.snapshots.all.retain(|snapshot| snapshot.name != *name);
+        }
+        Action::Schedule(schedule) if schedule.series().map(|it| it.1).sum::<usize>() >= SNAPSHOTS_MAX => {
+            return Err(SnapshotRefusal::TooMany);
+        }
+        Action::Schedule(schedule) => (snapshots.schedule, snapshots.failure) = (*schedule, None),
+        Action::Open { .. } if snapshots.restoring.is_some() => return Err(SnapshotRefusal::Busy(map.name.clone())),
+        Action::Open { id } => snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.choose_servers(map)),
+        Action::Close { id } => snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.servers = None),
+        Action::Restore { name } => return begin_restore(volume, name, now_ms),
+        Action::Staged { brick, .. } => {
+            let restoring = snapshots.restoring.as_mut().ok_or(SnapshotRefusal::Outdated)?;
+            restoring.pending.remove(brick);
+            if let Some(Restore { number, name, .. }) = snapshots.restoring.take_if(|it| it.pending.is_empty()) {
+                restore(volume, &find(volume, &name)?.clone(), number, now_ms);
+            }
+        }
+        Action::DropPrevious {} => snapshots.dropped_up_to = snapshots.restored.unwrap_or(0),
+    }
+    Ok(())
+}
+
+fn find<'a>(volume: &'a VolumeState, name: &str) -> Result<&'a Snapshot, SnapshotRefusal> {
+    volume.snapshots.find(name).ok_or_else(|| SnapshotRefusal::Unknown(volume.map.name.clone(), shorten(name)))
+}
+
+fn create(
+    VolumeState { map, started, snapshots, .. }: &mut VolumeState,
+    name: &str,
+    (series, allows_copy): (Option<Series>, bool),
+    now_ms: u64,
+) -> Result<(), SnapshotRefusal> {
+    let volume = map.name.clone();
+    match () {
+        () if !is_volume_name(name) => return Err(SnapshotRefusal::BadName(shorten(name))),
+        () if snapshots.find(name).is_some() => return Err(SnapshotRefusal::Exists(volume, name.to_owned())),
+        () if snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(volume)),
+        () if !*started => return Err(SnapshotRefusal::Stopped(volume)),
+        () if snapshots.all.len() >= SNAPSHOTS_MAX => return Err(SnapshotRefusal::TooMany),
+        () if map.live_sets().any(|set| map.is_leaving(set.id)) => return Err(SnapshotRefusal::Changing(volume)),
+        () => {}
+    }
+    let number = snapshots.next_number(now_ms);
+    snapshots.creating = Some(Creation { number, attempts: 0, name: name.to_owned(), series, allows_copy, percent: 0 });
+    snapshots.failure = None;
+    Ok(())
+}
+
+/// A set with another epoch may have had another primary, which did not hold its changes.
+fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Result<(), SnapshotRefusal> {
+    let has_held =
+        |set: &SetMap| cut.sets.get(&set.id).is_some_and(|(epoch, it)| *epoch == set.epoch && !it.is_empty());
+    let is_current = cut.generation == map.layout.generation && map.layout_change().is_none();
+    let creating = snapshots.creating.take().filter(|_| is_current && map.live_sets().all(has_held));
+    let Creation { number, name, series, .. } = creating.ok_or(SnapshotRefusal::Outdated)?;
+    let snapshot = Snapshot {
+        number,
+        id: VolumeId(derive_id(map.id.0, number)),
+        name,
+        created_ms: cut.at_ms,
+        series,
+        layout: map.layout.clone(),
+        root_home: map.root_home,
+        has_moves: map.has_moves(),
+        holders: map.sets.iter().map(|set| cut.sets.get(&set.id).map(|it| it.1.clone()).unwrap_or_default()).collect(),
+        servers: None,
+        epoch: 0,
+    };
+    if !snapshot.is_safe(map) {
+        return Err(SnapshotRefusal::Outdated);
+    }
+    snapshots.all.push(snapshot);
+    series.into_iter().for_each(|series| snapshots.expire(series));
+    Ok(())
+}
+
+fn is_changing(map: &VolumeMap) -> bool {
+    let is_unsettled = |set: &SetMap| set.incoming.is_some() || set.recalled.is_some() || map.is_leaving(set.id);
+    map.is_moving() || map.layout_change().is_some() || map.live_sets().any(is_unsettled)
+}
+
+fn begin_restore(volume: &mut VolumeState, name: &str, now_ms: u64) -> Result<(), SnapshotRefusal> {
+    let (snapshot, own_name) = (find(volume, name)?, volume.map.name.clone());
+    match () {
+        () if volume.started => return Err(SnapshotRefusal::Started(own_name)),
+        () if volume.snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(own_name)),
+        () if is_changing(&volume.map) => return Err(SnapshotRefusal::Changing(own_name)),
+        () if !snapshot.is_safe(&volume.map) => return Err(SnapshotRefusal::Incomplete(name.to_owned())),
+        () => {}
+    }
+    let pending = volume.members().map(|member| member.brick).collect();
+    let snapshots = &mut volume.snapshots;
+    let number = snapshots.next_number(now_ms);
+    (snapshots.restoring, snapshots.failure) = (Some(Restore { number, name: name.to_owned(), pending }), None);
+    // The bricks open its images themselves.
+    snapshots.all.iter_mut().filter(|it| it.name == name).for_each(|it| it.servers = None);
+    Ok(())
+}
+
+/// The new volume ID keeps earlier mounts from replaying their writes, and makes each brick swap its contents when it is
+/// opened next.
+fn restore(volume: &mut VolumeState, snapshot: &Snapshot, number: u64, now_ms: u64) {
+    let VolumeState { map, snapshots, quotas, .. } = volume;
+    let before = map.clone();
+    for set in map.sets.iter_mut().filter(|set| !set.is_retired()) {
+        let mut in_sync: Vec<BrickId> = snapshot.copies(&before, set.id).map(|member| member.brick).collect();
+        if in_sync.is_empty() {
+            // The set was added later, and starts empty.
+            in_sync.extend(set.members.iter().map(|member| member.brick));
+        }
+        let mut next = SetMap { epoch: set.epoch + 1, least: set.least, ..SetMap::first(set.id, set.members.clone()) };
+        next.members.iter_mut().for_each(|member| member.incarnation += 1);
+        next.fresh = next.in_sync.iter().copied().filter(|brick| !in_sync.contains(brick)).collect();
+        next.primary = if in_sync.contains(&set.primary) { set.primary } else { in_sync[0] };
+        next.in_sync = in_sync;
+        note_left(set, &mut next, None, now_ms);
+        *set = next;
+    }
+    let holders = snapshots.all.iter_mut().flat_map(|snapshot| snapshot.holders.iter_mut().flatten());
+    holders.for_each(|(_, incarnation)| *incarnation += 1);
+    (map.id, map.root_home) = (VolumeId(derive_id(map.id.0, number)), snapshot.root_home);
+    map.layout.runs.clone_from(&snapshot.layout.runs);
+    map.layout.generation += 1;
+    if let Some(elastic) = map.elastic.as_mut().filter(|_| before.sets.len() > snapshot.holders.len()) {
+        elastic.joining = before.sets.len() - snapshot.holders.len();
+        elastic::begin_change(map);
+    }
+    snapshots.restored = Some(number);
+    quotas.retag_all();
+}
+
+/// Runs after every command. Unless the command only reports a loss, it may not drop the last copy of a snapshot.
+pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Command) -> Result<(), SnapshotRefusal> {
+    let reports_a_loss = match command {
+        Command::ChangeSet(it) => !matches!(it.change, SetChange::ResetSet { .. } | SetChange::RenewBrick { .. }),
+        other => matches!(other, Command::NodeLost(_)),
+    };
+    for (name, before) in old.volumes.iter().filter(|(_, it)| !it.snapshots.is_unused()) {
+        let after = new.volumes.get_mut(name);
+        if after.as_ref().is_some_and(|after| Arc::ptr_eq(before, after)) {
+            continue;
+        }
+        let is_dropped = |snapshot: &&Snapshot| match &after {
+            Some(after) => after.snapshots.find(&snapshot.name).is_some_and(|it| !it.is_safe(&after.map)),
+            None => true,
+        };
+        let safe = before.snapshots.all.iter().filter(|it| !reports_a_loss && it.is_safe(&before.map));
+        let dropped: Vec<String> = safe.filter(is_dropped).map(|it| format!("'{}'", it.name)).collect();
+        if !dropped.is_empty() {
+            let more = if dropped.len() > 3 { format!(" and {} more", dropped.len() - 3) } else { String::new() };
+            return Err(SnapshotRefusal::LastCopy(name.clone(), dropped[..dropped.len().min(3)].join(", ") + &more));
+        }
+        after.into_iter().for_each(|after| adapt(before, Arc::make_mut(after)));
+    }
+    Ok(())
+}
+
+fn adapt(before: &VolumeState, after: &mut VolumeState) {
+    let has_other_bricks = !before.bricks().eq(after.bricks()) || is_changing(&after.map);
+    let VolumeState { map, started, snapshots, .. } = after;
+    match (&snapshots.creating, &snapshots.restoring) {
+        (Some(_), _) if !*started => snapshots.fail("the volume was stopped"),
+        (_, Some(_)) if *started => snapshots.fail("the volume was started, and keeps its contents"),
+        (_, Some(_)) if has_other_bricks => snapshots.fail("the volume's bricks were changed"),
+        _ => {}
+    }
+    snapshots.all.iter_mut().filter(|it| it.servers.is_some()).for_each(|it| it.choose_servers(map));
+}

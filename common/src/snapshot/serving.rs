@@ -1,0 +1,79 @@
+//! A mounted snapshot is served as a read-only volume of its own, without replicas, whose bricks are images.
+
+use super::{Snapshot, derive_id};
+use crate::cluster::elastic::{Elastic, Run, RunState};
+use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
+use crate::cluster::state::{ClusterState, VolumeState};
+use crate::ids::{BrickId, SetId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Where a brick keeps its images, below its directory.
+pub const IMAGES_DIR: &str = ".brickfs/snapshots";
+
+/// A brick's image of this number, as a brick of its own.
+pub fn image_of(member: &MemberMap, number: u64) -> MemberMap {
+    let (brick, path) = (BrickId(derive_id(member.brick.0, number)), format!("{}/{IMAGES_DIR}/{number}", member.path));
+    MemberMap { brick, incarnation: 1, path, ..member.clone() }
+}
+
+impl Snapshot {
+    /// Chooses the bricks that serve it. One stays as long as no other is fitter, by what the volume's sets know of
+    /// their replicas.
+    pub(crate) fn choose_servers(&mut self, map: &VolumeMap) {
+        let choose = |id: SetId| {
+            let set = &map.sets[usize::from(id.0)];
+            let is_fit = |brick: BrickId| set.in_sync.contains(&brick) && !set.held.contains_key(&brick);
+            let serves = |brick: BrickId| self.servers.as_ref().is_some_and(|it| it.get(&id) == Some(&brick));
+            let bricks = self.copies(map, id).map(|member| member.brick);
+            Some((id, bricks.max_by_key(|brick| (is_fit(*brick), serves(*brick), *brick == set.primary))?))
+        };
+        let servers: Option<BTreeMap<SetId, BrickId>> = self.sets().map(choose).collect();
+        if servers != self.servers {
+            (self.servers, self.epoch) = (servers, self.epoch + 1);
+        }
+    }
+
+    /// The map under which it is served, while it is mounted.
+    pub fn map(&self, volume: &VolumeMap) -> Option<VolumeMap> {
+        let servers = self.servers.as_ref()?;
+        let image = |set: &SetMap| match servers.get(&set.id).and_then(|brick| set.member(*brick)) {
+            Some(member) => SetMap { epoch: self.epoch, ..SetMap::first(set.id, vec![image_of(member, self.number)]) },
+            None => set.clone(),
+        };
+        let (leaving, state) = (Default::default(), RunState::Completed);
+        let run = Some(Run { id: 1, leaving, state, is_forced: false, moves_parts: false });
+        let options =
+            [("read-only", "on"), ("atime", "noatime")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+        Some(VolumeMap {
+            cluster: volume.cluster,
+            id: self.id,
+            name: format!("{}@{}", volume.name, self.name),
+            root_home: self.root_home,
+            sets: volume.sets.iter().take(self.holders.len()).map(image).collect(),
+            layout: self.layout.clone(),
+            options: options.into(),
+            elastic: self.has_moves.then(|| Elastic {
+                weights: vec![1; self.holders.len()],
+                run,
+                ..Elastic::default()
+            }),
+            stripes: volume.stripes,
+        })
+    }
+}
+
+/// The state with a started volume for each mounted snapshot. Only the bricks of a node follow this one.
+pub fn with_mounted_snapshots(state: &ClusterState) -> ClusterState {
+    let mut all = state.clone();
+    for volume in state.volumes.values() {
+        for map in volume.snapshots.all.iter().filter_map(|snapshot| snapshot.map(&volume.map)) {
+            let (progress, scrub, quotas, snapshots) = Default::default();
+            let stripe = volume.stripe;
+            let mounted =
+                VolumeState { map, replica: 1, stripe, started: true, force: true, progress, scrub, quotas, snapshots };
+            all.volumes.insert(mounted.map.name.clone(), Arc::new(mounted));
+        }
+    }
+    all
+}

@@ -1,0 +1,125 @@
+use super::*;
+use crate::cluster::command::snapshot::{Cut, SnapshotAction, SnapshotRefusal};
+use crate::cluster::command::{BrickAt, Command, CreateVolume, NewBrick, Refusal, Resize, ResizeAction, apply};
+use crate::cluster::state::{ClusterState, VolumeState};
+use crate::ids::{ClusterId, NodeId};
+
+const HOUR_MS: u64 = 3_600_000;
+
+struct Cluster(ClusterState);
+
+impl Cluster {
+    /// A started volume of two sets.
+    fn new(replica: u16) -> Cluster {
+        let node = NodeId([1; 16]);
+        let brick = |nth: u8| NewBrick { brick: BrickId([nth; 16]), node, path: format!("/b{nth}"), weight: 1 };
+        let (name, id, bricks) = ("v".to_owned(), VolumeId([2; 16]), (0..2 * replica as u8).map(brick).collect());
+        let mut cluster = Cluster(ClusterState::of_one_node(ClusterId([3; 16]), node, "n"));
+        cluster.0.nodes.insert(NodeId([4; 16]), crate::cluster::state::NodeState::first("m", Vec::new()));
+        let mut create = CreateVolume { name, id, replica, stripe: 1, force: true, bricks };
+        create.bricks.iter_mut().skip(1).step_by(2).for_each(|brick| brick.node = NodeId([4; 16]));
+        cluster.run(Command::CreateVolume(create)).unwrap();
+        cluster.run(Command::StartVolume { name: "v".into() }).unwrap();
+        cluster
+    }
+
+    fn volume(&self) -> &VolumeState {
+        &self.0.volumes["v"]
+    }
+
+    fn run(&mut self, command: Command) -> Result<(), Refusal> {
+        apply(&self.0, &command).map(|next| self.0 = next)
+    }
+
+    fn act(&mut self, action: SnapshotAction) -> Result<(), Refusal> {
+        self.run(Command::Snapshot { volume: self.volume().map.id, action, now_ms: 1 })
+    }
+
+    /// Only the last brick of each set gets an image.
+    fn cut(&self, at_ms: u64) -> Cut {
+        let map = &self.volume().map;
+        let last = |members: &[MemberMap]| members.last().map(|it| (it.brick, it.incarnation)).into_iter().collect();
+        let sets = map.sets.iter().map(|set| (set.id, (set.epoch, last(&set.members)))).collect();
+        Cut { at_ms, generation: map.layout.generation, sets }
+    }
+
+    fn take(&mut self, name: &str, series: Option<Series>, at_ms: u64) -> u64 {
+        self.act(SnapshotAction::Create { name: name.into(), series, allows_copy: false }).unwrap();
+        let number = self.volume().snapshots.last_number;
+        self.act(SnapshotAction::Commit { number, cut: self.cut(at_ms) }).unwrap();
+        number
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.volume().snapshots.all.iter().map(|it| it.name.as_str()).collect()
+    }
+}
+
+#[test]
+fn a_cut_from_another_epoch_is_refused() {
+    let mut cluster = Cluster::new(1);
+    cluster.act(SnapshotAction::Create { name: "s".into(), series: None, allows_copy: false }).unwrap();
+    let mut cut = cluster.cut(0);
+    cut.sets.values_mut().for_each(|(epoch, _)| *epoch += 1);
+    assert_eq!(cluster.act(SnapshotAction::Commit { number: 1, cut }), Err(SnapshotRefusal::Outdated.into()));
+}
+
+#[test]
+fn no_command_drops_the_last_copy() {
+    let mut cluster = Cluster::new(2);
+    cluster.take("s", None, 0);
+    let volume = cluster.volume().map.id;
+    let action = ResizeAction::Start { leaving: [SetId(1)].into(), weights: vec![1; 2] };
+    let removal = Command::Resize(Resize { volume, action, now_ms: 0 });
+    let set = cluster.volume().map.sets[0].clone();
+    let reset = Command::RenewBrick(BrickAt { volume, brick: set.members[1].brick, now_ms: 0 });
+    let refusal = Err(SnapshotRefusal::LastCopy("v".into(), "'s'".into()).into());
+    assert_eq!([cluster.run(removal), cluster.run(reset)], [refusal.clone(), refusal.clone()]);
+    cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
+    assert_eq!(cluster.run(Command::DeleteVolume { name: "v".into() }), refusal);
+    cluster.act(SnapshotAction::Delete { name: "s".into() }).unwrap();
+    cluster.run(Command::DeleteVolume { name: "v".into() }).unwrap();
+}
+
+#[test]
+fn the_schedule_expires_by_count_and_only_its_own_unmounted_snapshots() {
+    let mut cluster = Cluster::new(1);
+    cluster.act(SnapshotAction::Schedule(Schedule { hourly: 2, daily: 0, copy: false })).unwrap();
+    cluster.take("manual", None, 0);
+    for hour in [1, 2, 1_000_000, 3] {
+        assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS), Some(Series::Hourly));
+        cluster.take(&format!("h{hour}"), Some(Series::Hourly), hour * HOUR_MS);
+        assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS + HOUR_MS - 1), None);
+        cluster.act(SnapshotAction::Open { id: cluster.volume().snapshots.all[1].id }).unwrap();
+    }
+    assert_eq!(cluster.names(), ["manual", "h1", "h1000000", "h3"]);
+}
+
+#[test]
+fn only_images_that_the_state_has_known_are_garbage() {
+    let mut cluster = Cluster::new(2);
+    let (deleted, kept) = (cluster.take("deleted", None, 0), cluster.take("kept", None, 0));
+    cluster.act(SnapshotAction::Delete { name: "deleted".into() }).unwrap();
+    let (mut snapshots, [other, holder]) = (cluster.volume().snapshots.clone(), [0, 1].map(|nth| BrickId([nth; 16])));
+    assert!(snapshots.is_garbage(deleted, holder) && snapshots.is_garbage(kept, other));
+    assert!(!snapshots.is_garbage(kept, holder) && !snapshots.is_garbage(kept + 1, holder));
+    snapshots.note_backup_restored(1_000);
+    let failed = snapshots.next_number(2_000);
+    assert!(!snapshots.is_garbage(kept + 1, holder) && snapshots.is_garbage(failed, holder));
+}
+
+#[test]
+fn a_restore_changes_nothing_until_all_bricks_are_ready_and_leaves_out_those_without_an_image() {
+    let mut cluster = Cluster::new(2);
+    cluster.take("s", None, 0);
+    cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
+    let before = cluster.volume().map.clone();
+    cluster.act(SnapshotAction::Restore { name: "s".into() }).unwrap();
+    for nth in 0..4 {
+        assert_eq!(cluster.volume().map, before);
+        cluster.act(SnapshotAction::Staged { number: 2, brick: BrickId([nth; 16]) }).unwrap();
+    }
+    let VolumeState { map, snapshots, .. } = cluster.volume();
+    assert!(map.id != before.id && snapshots.all[0].is_safe(map) && !snapshots.is_garbage(2, BrickId([0; 16])));
+    assert_eq!((&map.sets[0].in_sync[..], map.sets[0].fresh.len()), (&[BrickId([1; 16])][..], 1));
+}

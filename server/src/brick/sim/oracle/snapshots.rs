@@ -1,0 +1,101 @@
+//! Checks the images of snapshots on the disks, and restores one so that the other checks can inspect it as a volume.
+
+use super::describe;
+use crate::brick::lifecycle::snapshots::stage_restore;
+use crate::brick::sim::cluster::{Cluster, Event, lock};
+use crate::brick::sim::manager::{self, VOLUME_NAME};
+use crate::brick::sim::process::{Node, node_index};
+use crate::brick::store::renew::find_brick;
+use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::command::snapshot::SnapshotAction;
+use brickfs_common::cluster::map::{MemberMap, SetMap};
+use brickfs_common::ids::Gfid;
+use brickfs_common::snapshot::Snapshot;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A snapshot in progress, or a brick that has other images than the cluster wants of it.
+pub fn unrest(cluster: &Cluster) -> Option<String> {
+    let volume = cluster.manager.volume();
+    let check = |set: &SetMap, member: &MemberMap| {
+        let held = volume.snapshots.all.iter().filter(|it| it.copies(&volume.map, set.id).any(|it| it == member));
+        let wanted: BTreeSet<u64> = held.map(|it| it.number).collect();
+        let found = cluster.nodes[node_index(member.node)].disks.lock().images(set.id);
+        (found != wanted).then(|| format!("{} has the images {found:?}, not {wanted:?}", member.path))
+    };
+    let creating = volume.snapshots.creating.as_ref().map(|it| format!("a snapshot is being made: {it:?}"));
+    creating.or_else(|| volume.map.live_sets().find_map(|set| set.members.iter().find_map(|it| check(set, it))))
+}
+
+/// Checks that the images of each set are equal, and need no recovery.
+pub fn check_images(cluster: &Cluster, snapshot: &Snapshot) {
+    let map = cluster.manager.map().1;
+    // An image has no checksums, so it keeps damage that the brick had not found yet.
+    let corrupted = |node: &Node| node.disks.lock().corrupted.iter().map(|it| it.0).collect::<Vec<Gfid>>();
+    let rotten: Vec<Gfid> = cluster.nodes.iter().flat_map(corrupted).collect();
+    for set in snapshot.sets() {
+        let (mut first, mut findings) = (None, Vec::new());
+        for member in snapshot.copies(&map, set) {
+            let disks = cluster.nodes[node_index(member.node)].disks.lock();
+            let Some(mut fs) = disks.image(set, snapshot.number) else {
+                findings.push(format!("{} has no image", member.path));
+                continue;
+            };
+            fs.inodes.retain(|gfid, _| !rotten.contains(gfid));
+            fs.entries.retain(|_, gfid| !rotten.contains(gfid));
+            let records = [&fs.pending[..], &fs.commits, &fs.parked, &fs.strays].concat();
+            findings.extend((!records.is_empty()).then(|| format!("the image on {} has {records:?}", member.path)));
+            let lines = describe(&disks, set, &fs);
+            let differences: Vec<_> = lines.symmetric_difference(first.get_or_insert(lines.clone())).collect();
+            findings
+                .extend((!differences.is_empty()).then(|| format!("the images of set {set} differ: {differences:#?}")));
+        }
+        findings.into_iter().for_each(|finding| cluster.fail(format!("snapshot {}: {finding}", snapshot.name)));
+    }
+}
+
+/// Stops the volume, restores a snapshot and starts the volume. Half of the copies and swaps are interrupted once.
+pub fn restore(cluster: &Arc<Cluster>, name: &str) {
+    let command = |command: Command| assert!(manager::commit_now(cluster, command.clone()), "{command:?} is refused");
+    cluster.nodes.iter().for_each(Node::kill);
+    command(Command::StopVolume { name: VOLUME_NAME.into() });
+    command(manager::snapshot(cluster, SnapshotAction::Restore { name: name.to_owned() }));
+    let (volume, now) = (cluster.manager.volume(), cluster.clock.now());
+    let restore = volume.snapshots.restoring.as_ref().unwrap();
+    for (set, member) in volume.map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
+        let node = &cluster.nodes[node_index(member.node)];
+        let stage = || stage_restore((&volume, restore), (set, member), now, || false);
+        interrupt(cluster, node, 600, stage);
+        if let Err(error) = node.disks.as_operator(stage) {
+            return cluster.fail(format!("{} cannot be restored: {error:#}", member.path));
+        }
+        command(manager::snapshot(cluster, SnapshotAction::Staged { number: restore.number, brick: member.brick }));
+    }
+    command(Command::StartVolume { name: VOLUME_NAME.into() });
+    let map = cluster.manager.map().1;
+    for (set, member) in map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
+        let node = &cluster.nodes[node_index(member.node)];
+        interrupt(cluster, node, 50, || find_brick(&map, set, member, now));
+        node.disks.lock().drop_index(set.id);
+    }
+    for node in &cluster.nodes {
+        *lock(&node.map) = cluster.manager.map();
+        node.start(cluster);
+    }
+    cluster.count(Event::Restore, 1);
+}
+
+/// Perhaps runs `work` in a process that dies within so many calls, and perhaps takes the power along.
+fn interrupt(cluster: &Cluster, node: &Node, calls: usize, work: impl FnOnce() -> anyhow::Result<()>) {
+    if cluster.is_one_in(2) {
+        let calls = cluster.below(calls) as u64;
+        node.disks.as_operator(|| {
+            node.disks.lock().process.die_after(calls);
+            work().ok();
+        });
+        if cluster.is_one_in(2) {
+            let mut disks = node.disks.lock();
+            disks.devices().into_iter().for_each(|device| disks.lose_power(device, |count| cluster.below(count)));
+        }
+    }
+}

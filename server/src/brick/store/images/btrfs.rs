@@ -1,0 +1,72 @@
+//! Subvolumes. A brick that is one gets its images from a single call, whatever its size.
+
+#![allow(unsafe_code)] // rustix has no wrappers for the ioctls of btrfs
+
+use crate::brick::store::fs::{self, File};
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use rustix::io::Errno;
+use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+/// The inode number of every subvolume's root.
+const SUBVOLUME_INODE: u64 = 256;
+const NAME_BYTES: usize = 4088;
+
+/// `struct btrfs_ioctl_vol_args`
+#[repr(C)]
+struct VolumeArgs {
+    fd: i64,
+    name: [u8; NAME_BYTES],
+}
+
+const SNAP_CREATE: Opcode = opcode::write::<VolumeArgs>(0x94, 1);
+const SUBVOL_CREATE: Opcode = opcode::write::<VolumeArgs>(0x94, 14);
+const SNAP_DESTROY: Opcode = opcode::write::<VolumeArgs>(0x94, 15);
+
+fn call<const REQUEST: Opcode>(path: &Path, source: Option<&File>) -> io::Result<()> {
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+    let fd = source.map(File::as_linux).transpose()?.map_or(0, |fd| fd.as_raw_fd().into());
+    let mut args = VolumeArgs { fd, name: [0; NAME_BYTES] };
+    args.name[..NAME_BYTES - 1].get_mut(..name.len()).ok_or(Errno::NAMETOOLONG)?.copy_from_slice(name.as_bytes());
+    let parent = File::open(parent)?;
+    // SAFETY: the three requests read one `struct btrfs_ioctl_vol_args`, whose name ends with a NUL.
+    Ok(unsafe { ioctl(parent.as_linux()?, Updater::<REQUEST, VolumeArgs>::new(&mut args)) }?)
+}
+
+fn is_on_btrfs(path: &Path) -> bool {
+    File::open(path).is_ok_and(|dir| fs::fstatfs(&dir).is_ok_and(|it| it.f_type == libc::BTRFS_SUPER_MAGIC))
+}
+
+/// Whether a directory is the root of a subvolume.
+pub fn is_subvolume(path: &Path) -> bool {
+    is_on_btrfs(path) && fs::stat(path).is_ok_and(|stat| stat.st_ino == SUBVOLUME_INODE)
+}
+
+/// Creates a subvolume. False if the file system has none or refuses, so that the caller creates a directory.
+pub fn try_create(path: &Path) -> bool {
+    path.parent().is_some_and(is_on_btrfs) && call::<SUBVOL_CREATE>(path, None).is_ok()
+}
+
+/// Creates a writable snapshot of a subvolume. It is durable on return.
+pub fn snapshot(source: &Path, path: &Path) -> io::Result<()> {
+    call::<SNAP_CREATE>(path, Some(&File::open(source)?))
+}
+
+/// Deletes a subvolume with its contents.
+pub fn destroy(path: &Path) -> io::Result<()> {
+    call::<SNAP_DESTROY>(path, None)
+}
+
+/// The device of a brick's file system. Each subvolume has a device number of its own, so a brick that is one counts
+/// with the directory that holds it.
+pub fn device_of(brick: &Path) -> io::Result<u64> {
+    let mount =
+        |path: &Path| rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map(|it| it.stx_mnt_id);
+    match brick.parent().filter(|_| is_subvolume(brick)) {
+        Some(parent) if mount(parent)? == mount(brick)? => device_of(parent),
+        _ => Ok(fs::stat(brick)?.st_dev),
+    }
+}

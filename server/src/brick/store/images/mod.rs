@@ -1,0 +1,95 @@
+//! The images of snapshots in `.brickfs/snapshots/<number>`. Each is a brick of its own, with ordinary files.
+//!
+//! | module | job |
+//! |---|---|
+//! | `btrfs` | makes an image of a subvolume |
+//! | `posix::copies::clone` | makes one of any other brick, file by file |
+//! | `swap` | replaces a brick's contents with a restored copy |
+
+pub mod btrfs;
+pub mod swap;
+
+use crate::brick::store::format::{self, BrickIdentity, DOT_DIR};
+use crate::brick::store::fs::{self, File};
+use crate::brick::store::log::EffectLog;
+use crate::brick::store::posix::PosixStore;
+use anyhow::anyhow;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::ids::SetId;
+use brickfs_common::snapshot::serving::IMAGES_DIR;
+use rustix::fs::OFlags;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// What an image keeps of its brick's `.brickfs`.
+const KEPT: [&str; 7] = ["handles", "orphans", "limbo", "claims", "pending", "commits", "parked"];
+
+/// The directory of a brick's image.
+pub fn path_of(brick: &Path, number: u64) -> PathBuf {
+    brick.join(IMAGES_DIR).join(number.to_string())
+}
+
+/// The entries of a directory whose names are numbers. None if it does not exist.
+pub fn numbered(dir: PathBuf) -> io::Result<Vec<(u64, PathBuf)>> {
+    if !fs::exists(&dir)? {
+        return Ok(Vec::new());
+    }
+    let paths: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
+    Ok(paths.into_iter().filter_map(|(path, _)| Some((path.file_name()?.to_str()?.parse().ok()?, path))).collect())
+}
+
+/// Deletes an image, or the contents that a restore has set aside. This needs no free space.
+pub fn remove(path: &Path) -> io::Result<()> {
+    if btrfs::is_subvolume(path) { btrfs::destroy(path) } else { Ok(fs::remove_tree(path)?) }
+}
+
+/// Creates an empty brick, and opens it.
+pub fn create(path: &Path, identity: &BrickIdentity, now: Timestamp) -> anyhow::Result<PosixStore> {
+    fs::create_dir(path)?;
+    format::initialise(path, identity, now)?;
+    open(path, identity.set)
+}
+
+/// Opens an image for copying.
+pub fn open(path: &Path, set: SetId) -> anyhow::Result<PosixStore> {
+    skip_recovery(path)?;
+    let (log, _) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+    PosixStore::open(path, set, log, Default::default())
+        .map_err(|error| anyhow!("cannot open {}: {error}", path.display()))
+}
+
+/// An image has no unflushed changes that a power loss could take, and a recovery scan must never change it.
+pub fn skip_recovery(path: &Path) -> io::Result<()> {
+    fs::remove_file(path.join(DOT_DIR).join("mounted"))
+        .or_else(|it| if it.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(it) })
+}
+
+/// Whether the file system of a brick can share blocks between files.
+pub fn has_reflinks(brick: &Path) -> bool {
+    let file =
+        || fs::open(brick.join(DOT_DIR).join("tmp"), OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, 0o600.into());
+    let clone = || rustix::fs::ioctl_ficlone(file()?.as_linux()?, file()?.as_linux()?);
+    clone().is_ok()
+}
+
+/// Turns the snapshot of a subvolume into an image: it keeps the files, and gets a log and an identity of its own.
+pub fn adopt(path: &Path, identity: &BrickIdentity) -> anyhow::Result<()> {
+    let dot = path.join(DOT_DIR);
+    for (entry, kind) in fs::read_dir(dot.clone())?.collect::<io::Result<Vec<_>>>()? {
+        match KEPT.iter().any(|kept| entry.ends_with(kept)) {
+            true => {}
+            false if kind.is_dir() => fs::remove_tree(&entry)?,
+            false => fs::remove_file(&entry)?,
+        }
+    }
+    ["tmp", "clients"].iter().try_for_each(|name| fs::create_dir(dot.join(name)))?;
+    EffectLog::create(&dot.join("log"))?;
+    format::write_format(&dot, identity)
+}
+
+/// Makes a finished image durable.
+pub fn seal(path: &Path) -> anyhow::Result<()> {
+    skip_recovery(path)?;
+    format::note_cluster_7(path)?;
+    Ok(fs::syncfs(&File::open(path)?)?)
+}

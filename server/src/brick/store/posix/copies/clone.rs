@@ -1,0 +1,227 @@
+//! Makes a second brick equal to one that is in use, with the steps of a heal. File data is shared where the file system
+//! can do that, and copied elsewhere.
+//!
+//! The first pass lists all objects and then all names. Each later pass takes the keys that have changed since the one
+//! before began. A step may fail because the source has moved on; its key then joins the next pass. After a pass during
+//! which the source has not changed, the two are equal.
+
+use super::walk::all_data;
+use super::{PosixStore, object_in};
+use crate::brick::records::meta::HAS_CAPABILITY;
+use crate::brick::store::fs::{self, File};
+use crate::brick::store::heal::HealStore as _;
+use crate::brick::store::posix::{errno, ranges};
+use crate::brick::store::{BrickStore, WritableStore as _};
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::key::{Key, KeySet};
+use rustix::fs::{FallocateFlags, SeekFrom, Timespec, Timestamps};
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Objects that are listed at once.
+const LISTED_AT_ONCE: usize = 4_096;
+/// Most data of one step. The file system locks the source meanwhile.
+const PIECE_BYTES: u64 = 16 << 20;
+/// Ranges are widened to this, because only whole blocks can be shared.
+const ALIGNMENT: u64 = 64 << 10;
+const CAPABILITY: &str = "security.capability";
+
+/// The brick that is copied.
+pub trait Source {
+    /// Runs a short read. ECANCELED if the brick is gone.
+    fn read<T>(&mut self, read: impl FnOnce(&mut dyn BrickStore) -> Result<T, Errno>) -> Result<T, Errno>;
+}
+
+impl Source for PosixStore {
+    fn read<T>(&mut self, read: impl FnOnce(&mut dyn BrickStore) -> Result<T, Errno>) -> Result<T, Errno> {
+        read(self)
+    }
+}
+
+enum Task {
+    ListObjects(Gfid),
+    ListDirectories(Gfid),
+    ListNames(Gfid),
+    TakeOut(Key),
+    Copy(Key),
+    /// A name whose objects have just been fetched.
+    Name(Key),
+}
+
+/// See the file's header.
+pub struct TreeClone {
+    image: PosixStore,
+    tasks: VecDeque<Task>,
+    failed: KeySet,
+    last_error: Option<Errno>,
+    percent: u8,
+}
+
+impl TreeClone {
+    /// Begins the first pass into an empty brick.
+    pub fn new(mut image: PosixStore) -> TreeClone {
+        // What looks like damage here is a source that has moved on.
+        image.is_redoing = true;
+        let tasks = [Task::ListObjects(Gfid([0; 16])), Task::ListDirectories(Gfid([0; 16]))].into();
+        TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0 }
+    }
+
+    /// Begins another pass, once the last one has ended.
+    pub fn begin_pass(&mut self, mut keys: KeySet) {
+        std::mem::take(&mut self.failed).iter().for_each(|key| keys.insert(&key));
+        self.last_error = None;
+        self.tasks.extend(keys.objects().map(Task::Copy).chain(keys.entries().map(Task::TakeOut)));
+        self.tasks.extend(keys.entries().chain(keys.data()).map(Task::Copy));
+    }
+
+    /// The progress of the first pass.
+    pub fn percent(&self) -> u8 {
+        self.percent
+    }
+
+    /// The error of a step that has failed in this pass.
+    pub fn last_error(&self) -> Option<Errno> {
+        self.last_error
+    }
+
+    /// Takes one step. False if the pass has ended.
+    pub fn step(&mut self, source: &mut impl Source) -> Result<bool, Errno> {
+        let (key, done) = match self.tasks.pop_front() {
+            None => return Ok(false),
+            Some(Task::TakeOut(key)) => (key.clone(), self.image.take_out(&[key])),
+            Some(Task::Copy(key)) => (key.clone(), self.copy(source, key, true)),
+            Some(Task::Name(key)) => (key.clone(), self.copy(source, key, false)),
+            Some(listing) => return self.list(source, listing).map(|()| true),
+        };
+        match (done, &key) {
+            (Ok(()), _) => {}
+            (Err(error @ (Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS | Errno::ECANCELED)), _) => return Err(error),
+            (Err(error), Key::Object { gfid }) => self.note_failure(error, &[key.clone(), all_data(*gfid)]),
+            (Err(error), _) => self.note_failure(error, &[key]),
+        }
+        Ok(true)
+    }
+
+    fn note_failure(&mut self, error: Errno, keys: &[Key]) {
+        self.failed.extend(keys);
+        self.last_error = Some(error);
+    }
+
+    fn prepend(&mut self, tasks: impl DoubleEndedIterator<Item = Task>) {
+        tasks.rev().for_each(|task| self.tasks.push_front(task));
+    }
+
+    fn list(&mut self, source: &mut impl Source, task: Task) -> Result<(), Errno> {
+        let scanner = source.read(|store| store.scanner())?;
+        let share = |from: Gfid, percent: u16| (u16::from(from.0[0]) * percent / 256) as u8;
+        match task {
+            Task::ListObjects(from) => {
+                let (gfids, next) = scanner.ids(&from, LISTED_AT_ONCE)?;
+                gfids.iter().for_each(|gfid| scanner.warm(gfid));
+                let objects = gfids.into_iter().map(|gfid| Task::Copy(Key::Object { gfid }));
+                self.prepend(objects.chain(next.map(Task::ListObjects)));
+                self.percent = share(from, 75);
+            }
+            Task::ListDirectories(from) => {
+                let (gfids, next) = scanner.ids(&from, LISTED_AT_ONCE)?;
+                let mut dirs = Vec::new();
+                for gfid in gfids {
+                    // A directory of which the brick has no copy can still have claims.
+                    if self.image.has_dir(&gfid) != Ok(false) || self.image.lacks_object(&gfid) {
+                        dirs.push(Task::ListNames(gfid));
+                    }
+                }
+                self.prepend(dirs.into_iter().chain(next.map(Task::ListDirectories)));
+                self.percent = 75 + share(from, 24);
+            }
+            Task::ListNames(gfid) => {
+                let keys = scanner.keys(&gfid, &source.read(|store| store.dir_to_list(&gfid))?)?;
+                self.prepend(keys.into_iter().filter(|key| matches!(key, Key::Entry { .. })).map(Task::Copy));
+            }
+            Task::TakeOut(_) | Task::Copy(_) | Task::Name(_) => {}
+        }
+        Ok(())
+    }
+
+    fn copy(&mut self, source: &mut impl Source, key: Key, may_fetch: bool) -> Result<(), Errno> {
+        if let Key::Data { gfid, start, end } = key {
+            return self.copy_data(
+                source,
+                gfid,
+                start - start % ALIGNMENT..end.div_ceil(ALIGNMENT).saturating_mul(ALIGNMENT),
+            );
+        }
+        let (_, content) = source.read(|store| store.read_key(&key, 0))?;
+        match (&key, object_in(&content)) {
+            (Key::Entry { parent, .. }, Some((gfid, _))) if may_fetch => {
+                let missing: Vec<Gfid> = [*parent, gfid].into_iter().filter(|it| self.image.lacks_object(it)).collect();
+                if !missing.is_empty() {
+                    let objects = missing.into_iter().map(|gfid| Task::Copy(Key::Object { gfid }));
+                    self.prepend(objects.chain([Task::Name(key)]));
+                    return Ok(());
+                }
+            }
+            (Key::Object { gfid }, Some((_, Kind::File))) if self.image.lacks_object(gfid) => {
+                self.tasks.push_front(Task::Copy(all_data(*gfid)));
+            }
+            _ => {}
+        }
+        self.image.take_over(&key, &content)
+    }
+
+    /// Copies the next piece of a range, and keeps the file's attributes.
+    fn copy_data(&mut self, source: &mut impl Source, gfid: Gfid, range: Range<u64>) -> Result<(), Errno> {
+        let Ok(meta) = self.image.meta(&gfid).map(|meta| (meta.kind == Kind::File).then_some(meta)) else {
+            return Ok(());
+        };
+        let (Some(meta), Some(from)) = (meta, source.read(|store| store.file_to_clone(&gfid))?) else { return Ok(()) };
+        let to = self.image.file(&gfid)?;
+        let stat = fs::fstat(&to).map_err(errno)?;
+        let end = range.end.min(stat.st_size as u64);
+        if range.start >= end {
+            return Ok(());
+        }
+        let mut capability = [0; 64];
+        let has_capability = meta.flags & HAS_CAPABILITY != 0;
+        let length = has_capability.then(|| fs::fgetxattr(&to, CAPABILITY, &mut capability).ok()).flatten();
+        let next = self.copy_piece((&from, &to), range.start..end, stat.st_blocks > 0)?;
+        length.map_or(Ok(()), |length| fs::fsetxattr(&to, CAPABILITY, &capability[..length])).map_err(errno)?;
+        let time = |tv_sec, nsec: u64| Timespec { tv_sec, tv_nsec: nsec as _ };
+        let (last_access, last_modification) =
+            (time(stat.st_atime, stat.st_atime_nsec), time(stat.st_mtime, stat.st_mtime_nsec));
+        fs::futimens(&to, &Timestamps { last_access, last_modification }).map_err(errno)?;
+        if next < end {
+            self.tasks.push_front(Task::Copy(Key::Data { gfid, start: next, end }));
+        }
+        Ok(())
+    }
+
+    /// Copies the holes and data of up to `PIECE_BYTES` of data, and returns where to go on. That is aligned, or the end.
+    fn copy_piece(&self, (from, to): (&File, &File), range: Range<u64>, has_blocks: bool) -> Result<u64, Errno> {
+        let seek = |what| match self.image.disk.seek(from, what) {
+            Err(Errno::ENXIO) => Ok(u64::MAX),
+            found => found,
+        };
+        let (mut at, mut end) = (range.start, None);
+        while at < end.unwrap_or(range.end) {
+            let data = seek(SeekFrom::Data(at))?;
+            let end = *end.get_or_insert((data - data % ALIGNMENT).saturating_add(PIECE_BYTES).min(range.end));
+            if has_blocks && data > at {
+                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                fs::fallocate(to, punch, at, data.min(end) - at).map_err(errno)?;
+            }
+            if data >= end {
+                break;
+            }
+            let length = seek(SeekFrom::Hole(data))?.clamp(data + 1, end) - data;
+            match ranges::copy_range((from, data), (to, data), length)? {
+                // The source has been truncated, which the next pass learns.
+                0 => break,
+                copied => at = data + copied,
+            }
+        }
+        Ok(end.unwrap_or(range.end))
+    }
+}

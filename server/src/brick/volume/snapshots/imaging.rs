@@ -1,0 +1,259 @@
+//! Makes the image of one brick on a thread of its own, following the coordinator's orders.
+//!
+//! ```text
+//! Preparing ──▶ Ready ── Capture ──▶ Captured ── Seal ──▶ Sealed
+//! ```
+//!
+//! A failure leaves its directory for `lifecycle::snapshots` to delete once the attempt is over.
+
+use super::creation;
+use crate::brick::set::snapshots::{self, ImageState, Order};
+use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::format::BrickIdentity;
+use crate::brick::store::images::{self, btrfs};
+use crate::brick::store::posix::copies::clone::{Source, TreeClone};
+use crate::brick::store::{BrickStore, fs};
+use crate::brick::volume::Volume;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::replicate::space::Growth;
+use brickfs_common::size_text::size;
+use brickfs_common::snapshot::derive_id;
+use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
+use brickfs_common::volume_spec::reserve_percent;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An image is ready once a pass takes less than this, or less than the second time after several passes.
+const SHORT_PASS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
+const SEVERAL_PASSES: u32 = 5;
+const PASSES_MAX: u32 = 30;
+/// Steps between two looks at the orders and the free space.
+const STEPS_AT_ONCE: usize = 64;
+/// The pause between those, and while waiting for an order.
+const PAUSE: Duration = Duration::from_millis(1);
+const POLL_EVERY: Duration = Duration::from_millis(5);
+/// The pause between two passes of an image that is ready. Each makes the next writes copy their blocks again.
+const PASS_EVERY: Duration = Duration::from_millis(200);
+/// Room that an image leaves above the brick's reserve, so that it fails before programs do.
+const MARGIN_BYTES: u64 = 32 << 20;
+
+/// Passes on an order, and starts the image at the first one.
+pub(super) fn order(
+    volume: &Volume,
+    (set, brick): (SetId, BrickId),
+    number: u64,
+    order: Order,
+) -> Result<ImageState, Stop> {
+    let mut state = volume.lock();
+    let map = state.map.clone();
+    let engine = state.brick(set).filter(|it| it.replaceable_brick().is_none_or(|it| it.0 == brick));
+    let engine = engine.ok_or(Stop::UNAVAILABLE)?;
+    match (snapshots::order_image(engine, number, order), order) {
+        (Some(state), _) => return Ok(state),
+        (None, Order::Capture(_) | Order::Seal) => return Ok(ImageState::Interrupted),
+        (None, Order::Prepare) => {}
+    }
+    let creation = creation(volume).filter(|it| it.number == number && snapshots::is_complete(engine));
+    let own = map.sets.get(usize::from(set.0)).and_then(|set| Some((set, set.member(brick)?)));
+    let (creation, (set_map, member)) = creation.zip(own).ok_or(Stop::UNAVAILABLE)?;
+    snapshots::begin_image(engine, number);
+    let identity = BrickIdentity::of(&map, set_map, &image_of(member, number));
+    let job = Job {
+        site: Site { volume: volume.for_background(), set, number },
+        brick: member.path.clone().into(),
+        identity: BrickIdentity { volume: VolumeId(derive_id(map.id.0, number)), ..identity },
+        allows_copy: creation.allows_copy,
+        reserve_percent: reserve_percent(&map.options),
+        repairs: snapshots::stamp(engine).repairs,
+    };
+    drop(state);
+    volume.world().run_apart("brick-snapshot", Box::pin(job.run()));
+    Ok(ImageState::Preparing(0))
+}
+
+/// The brick, for as long as its image of this number is wanted.
+#[derive(Clone)]
+struct Site {
+    volume: Volume,
+    set: SetId,
+    number: u64,
+}
+
+/// The error is the state in which the image ends.
+type Made<T> = Result<T, ImageState>;
+
+impl Site {
+    fn with<T>(&self, work: impl FnOnce(&mut SetEngine) -> T) -> Made<T> {
+        let mut state = self.volume.lock();
+        let engine = state.brick(self.set).ok_or(ImageState::Interrupted)?;
+        snapshots::order_image(engine, self.number, Order::Prepare).ok_or(ImageState::Interrupted)?;
+        Ok(work(engine))
+    }
+
+    /// Returns the newest order.
+    fn report(&self, state: ImageState) -> Made<Order> {
+        creation(&self.volume).filter(|it| it.number == self.number).ok_or(ImageState::Interrupted)?;
+        self.with(|engine| snapshots::report_image(engine, self.number, state))?.ok_or(ImageState::Interrupted)
+    }
+
+    async fn rest(&self, time: Duration) {
+        self.volume.world().rest(time).await;
+    }
+}
+
+impl Source for Site {
+    fn read<T>(&mut self, read: impl FnOnce(&mut dyn BrickStore) -> Result<T, Errno>) -> Result<T, Errno> {
+        self.with(|engine| read(engine.store())).unwrap_or(Err(Errno::ECANCELED))
+    }
+}
+
+fn failed(error: impl Into<anyhow::Error>) -> ImageState {
+    ImageState::Failed(format!("cannot write its image: {:#}", error.into()))
+}
+
+fn too_fast() -> ImageState {
+    ImageState::Failed("changes faster than its image can follow: try again under less load, or use btrfs".into())
+}
+
+struct Job {
+    site: Site,
+    brick: PathBuf,
+    identity: BrickIdentity,
+    allows_copy: bool,
+    reserve_percent: u8,
+    /// The brick's count of repairs at the start. They are not among the changed keys.
+    repairs: u64,
+}
+
+impl Job {
+    async fn run(self) {
+        let state = self.make().await.err().unwrap_or(ImageState::Sealed);
+        self.site.with(|engine| snapshots::report_image(engine, self.site.number, state)).ok();
+    }
+
+    async fn make(&self) -> Made<()> {
+        let (site, path) = (&self.site, images::path_of(&self.brick, self.site.number));
+        let is_subvolume = btrfs::is_subvolume(&self.brick);
+        self.check_brick(is_subvolume || images::has_reflinks(&self.brick))?;
+        // After a restart, this node may not know yet that the image belongs to a committed snapshot.
+        if fs::exists(&path).map_err(failed)? {
+            return Err(ImageState::Interrupted);
+        }
+        fs::create_dir_all(&self.brick.join(IMAGES_DIR)).map_err(failed)?;
+        site.with(|engine| engine.disk().flusher())?().map_err(failed)?;
+        let create = || images::create(&path, &self.identity, site.volume.world().now()).map(TreeClone::new);
+        let mut clone = (!is_subvolume).then(create).transpose().map_err(failed)?;
+        let epoch = self.follow(&mut clone).await?;
+        let before = site.with(|engine| snapshots::stamp(engine))?;
+        match &mut clone {
+            Some(clone) => self.capture(clone)?,
+            None => btrfs::snapshot(&self.brick, &path).map_err(failed)?,
+        }
+        let is_equal = site.with(|engine| snapshots::stamp(engine) == before && snapshots::is_complete(engine))?;
+        if !is_equal || before.epoch != epoch || before.repairs != self.repairs {
+            return Err(ImageState::Interrupted);
+        }
+        drop(clone);
+        while site.report(ImageState::Captured)? != Order::Seal {
+            site.rest(POLL_EVERY).await;
+        }
+        if is_subvolume {
+            images::adopt(&path, &self.identity).map_err(failed)?;
+        }
+        images::seal(&path).map_err(failed)
+    }
+
+    fn check_brick(&self, shares_blocks: bool) -> Made<()> {
+        let (is_damaged, ledger, space) = self.site.with(|engine| {
+            let checksums = engine.disk().checksums();
+            (!checksums.damaged().is_empty(), checksums.status(), engine.disk().space().unwrap_or_default())
+        })?;
+        if is_damaged {
+            // An image has no checksums, and would serve the damaged bytes.
+            return Err(ImageState::Unfit("has damaged data: see 'brickctl volume scrub VOLUME status'".into()));
+        }
+        if !shares_blocks && !self.allows_copy {
+            let used = space.total_bytes.saturating_sub(space.free_bytes);
+            let bytes = if ledger.is_on && !ledger.is_rebuilding { used.min(ledger.data_bytes) } else { used };
+            return Err(ImageState::Failed(format!(
+                "is on a file system without reflinks, so a snapshot is a full copy: add --copy; it takes up to {} there, \
+                 and {} are free",
+                size(bytes),
+                size(space.available_bytes)
+            )));
+        }
+        self.check_space()
+    }
+
+    fn check_space(&self) -> Made<()> {
+        let space = self.site.with(|engine| engine.disk().space())?.map_err(failed)?;
+        let margin = Growth { bytes: MARGIN_BYTES.min(space.total_bytes / 16), inodes: STEPS_AT_ONCE as u64 };
+        match space.total_bytes > 0 && space.free(self.reserve_percent, true).is_short(margin) {
+            true => Err(ImageState::Failed("has too little free space: delete files or older snapshots".into())),
+            false => Ok(()),
+        }
+    }
+
+    /// Keeps the image close to the brick until the capture is ordered. Returns the epoch of that order.
+    async fn follow(&self, clone: &mut Option<TreeClone>) -> Made<u64> {
+        let (site, mut state) = (&self.site, ImageState::Preparing(0));
+        for pass in 0.. {
+            let begun = Instant::now();
+            while let Some(clone) = clone.as_mut()
+                && self.take_steps(clone)?
+            {
+                state = if state == ImageState::Ready { state } else { ImageState::Preparing(clone.percent()) };
+                self.check_space()?;
+                if site.report(state.clone())? == Order::Prepare {
+                    site.rest(PAUSE).await;
+                }
+            }
+            if pass > 0 && begun.elapsed() < SHORT_PASS[usize::from(pass >= SEVERAL_PASSES)] {
+                state = ImageState::Ready;
+            } else if pass >= PASSES_MAX && state != ImageState::Ready {
+                return Err(too_fast());
+            }
+            let next_pass = Instant::now() + if state == ImageState::Ready { PASS_EVERY } else { Duration::ZERO };
+            loop {
+                match site.report(state.clone())? {
+                    Order::Capture(epoch) => return Ok(epoch),
+                    Order::Prepare if Instant::now() < next_pass => site.rest(POLL_EVERY).await,
+                    Order::Prepare => break,
+                    Order::Seal => return Err(ImageState::Interrupted),
+                }
+            }
+            let changed = site.with(|engine| snapshots::take_changed(engine, site.number))?.ok_or_else(too_fast)?;
+            clone.iter_mut().for_each(|clone| clone.begin_pass(changed.clone()));
+        }
+        Err(too_fast())
+    }
+
+    /// False if the pass has ended.
+    fn take_steps(&self, clone: &mut TreeClone) -> Made<bool> {
+        let mut source = self.site.clone();
+        for _ in 0..STEPS_AT_ONCE {
+            match clone.step(&mut source) {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(Errno::ECANCELED) => return Err(ImageState::Interrupted),
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Copies the last changes. A second pass repeats the steps that have failed for lack of a later one.
+    fn capture(&self, clone: &mut TreeClone) -> Made<()> {
+        for _ in 0..2 {
+            let changed = self.site.with(|engine| snapshots::take_changed(engine, self.site.number))?;
+            clone.begin_pass(changed.ok_or_else(too_fast)?);
+            while self.take_steps(clone)? {}
+        }
+        let unfit = |error| {
+            ImageState::Unfit(format!("has an object that cannot be copied ({error}): see 'brickctl volume status'"))
+        };
+        clone.last_error().map(unfit).map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,139 @@
+//! A node's background work for snapshots. It deletes unwanted images, copies images for a restore, and closes the
+//! snapshots that nobody has mounted. The Raft leader also starts the scheduled ones.
+
+use crate::brick::lifecycle::open::now;
+use crate::brick::lifecycle::snapshots::{collect_garbage, stage_restore};
+use crate::manager::bricks::Bricks;
+use crate::manager::node::{Node, now_ms};
+use crate::manager::ticks::every;
+use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::command::snapshot::SnapshotAction;
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::ids::VolumeId;
+use brickfs_common::snapshot::{Restore, Series};
+use futures::executor::block_on;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use time::OffsetDateTime;
+use tokio::task::JoinHandle;
+
+const TICK: Duration = Duration::from_secs(5);
+/// A snapshot is closed when it has had no mount for this long.
+const IDLE_FOR: Duration = Duration::from_secs(60);
+/// How often an image that cannot be deleted is logged.
+const WARN_EVERY: Duration = Duration::from_secs(3_600);
+
+/// Runs until it is dropped. Each volume has at most one thread, so a disk that hangs delays no other volume.
+pub async fn run(node: Arc<Node>, bricks: Arc<Bricks>) {
+    let (mut ticks, mut changes) = (every(TICK), node.member.watch());
+    let mut workers: HashMap<String, JoinHandle<Worker>> = HashMap::new();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            Ok(()) = changes.changed() => {}
+        }
+        let Ok(state) = node.state() else { continue };
+        workers.retain(|name, _| state.volumes.contains_key(name));
+        for (name, volume) in state.volumes.iter().filter(|(_, volume)| !volume.snapshots.is_unused()) {
+            if workers.get(name).is_some_and(|worker| !worker.is_finished()) {
+                continue;
+            }
+            let earlier = match workers.remove(name) {
+                Some(finished) => finished.await.ok(),
+                None => None,
+            };
+            let new = || Worker { node: node.clone(), bricks: bricks.clone(), used: HashMap::new(), warned: None };
+            let (worker, volume) = (earlier.unwrap_or_else(new), volume.clone());
+            workers.insert(name.clone(), tokio::task::spawn_blocking(move || worker.work(&volume)));
+        }
+    }
+}
+
+/// What is kept of one volume from tick to tick.
+struct Worker {
+    node: Arc<Node>,
+    bricks: Arc<Bricks>,
+    /// When each snapshot whose root is served here last had a mount.
+    used: HashMap<VolumeId, Instant>,
+    warned: Option<Instant>,
+}
+
+impl Worker {
+    fn work(mut self, volume: &VolumeState) -> Worker {
+        if let Some(series) = volume.snapshots.due(now_ms()).filter(|_| volume.started && self.leads()) {
+            let (name, allows_copy) = (scheduled_name(series, now_ms()), volume.snapshots.schedule.copy);
+            self.send(volume, SnapshotAction::Create { name, series: Some(series), allows_copy });
+        }
+        self.close_idle(volume);
+        if let Err(error) = collect_garbage(volume, self.node.id)
+            && self.warned.is_none_or(|at| at.elapsed() > WARN_EVERY)
+        {
+            tracing::warn!(volume = volume.map.name, "the space of a deleted snapshot is not freed yet: {error:#}");
+            self.warned = Some(Instant::now());
+        }
+        volume.snapshots.restoring.iter().for_each(|restore| self.restore(volume, restore));
+        self
+    }
+
+    fn leads(&self) -> bool {
+        self.node.look().raft.leader == Some(self.node.id)
+    }
+
+    /// What is refused or lost is tried again in a later tick.
+    fn send(&self, volume: &VolumeState, action: SnapshotAction) {
+        block_on(self.node.propose_for_brick(Command::Snapshot { volume: volume.map.id, action, now_ms: now_ms() }));
+    }
+
+    fn close_idle(&mut self, volume: &VolumeState) {
+        let maps = volume.snapshots.all.iter().filter_map(|snapshot| snapshot.map(&volume.map));
+        let here = maps.filter(|map| map.sets[usize::from(map.root_home.0)].member_on(self.node.id).is_some());
+        let earlier = std::mem::take(&mut self.used);
+        for id in here.map(|map| map.id) {
+            let is_idle = self.bricks.host().clients_and_leases(id).0 == 0;
+            match earlier.get(&id).filter(|_| is_idle) {
+                Some(used) if used.elapsed() > IDLE_FOR => self.send(volume, SnapshotAction::Close { id }),
+                used => drop(self.used.insert(id, used.copied().unwrap_or_else(Instant::now))),
+            }
+        }
+    }
+
+    fn restore(&self, volume: &VolumeState, restore: &Restore) {
+        let number = restore.number;
+        // The volume and the snapshot have to be closed here.
+        self.node.state().iter().for_each(|state| self.bricks.follow(state));
+        let is_cancelled = || {
+            let is_wanted = |volume: &VolumeState| volume.snapshots.working_on() == Some(number);
+            !self.bricks.is_on()
+                || !self.node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(is_wanted))
+        };
+        for set in volume.map.live_sets() {
+            let Some(member) = set.member_on(self.node.id).filter(|it| restore.pending.contains(&it.brick)) else {
+                continue;
+            };
+            let action = match stage_restore((volume, restore), (set, member), now(), is_cancelled) {
+                Ok(()) => SnapshotAction::Staged { number, brick: member.brick },
+                Err(_) if is_cancelled() => return,
+                Err(error) => SnapshotAction::Fail {
+                    number,
+                    reason: format!("brick {}:{}: {error:#}", member.node_name, member.path),
+                },
+            };
+            self.send(volume, action);
+        }
+    }
+}
+
+/// `hourly-20260301-1400`, in UTC.
+fn scheduled_name(series: Series, now_ms: u64) -> String {
+    let at = OffsetDateTime::from_unix_timestamp((now_ms / 1_000) as i64).unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    format!(
+        "{}-{:04}{:02}{:02}-{:02}{:02}",
+        series.name(),
+        at.year(),
+        u8::from(at.month()),
+        at.day(),
+        at.hour(),
+        at.minute()
+    )
+}
