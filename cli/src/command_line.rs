@@ -51,7 +51,9 @@ impl Typed {
     /// Joins the parts again. The options follow the group and its command, because some exist only there.
     fn join(self) -> impl Iterator<Item = String> {
         let mut command = self.words;
-        let operands = command.split_off(command.len().min(2));
+        // The subcommands of 'volume quota' follow the volume's name.
+        let length = if command.get(1).is_some_and(|word| word == "quota") { 4 } else { 2 };
+        let operands = command.split_off(command.len().min(length));
         let separator = (!operands.is_empty()).then(|| "--".to_owned());
         command.into_iter().chain(self.options).chain(separator).chain(operands)
     }

@@ -10,6 +10,8 @@ pub const NAME_MAX: usize = 255;
 pub const TARGET_MAX: usize = 4095;
 /// The directory at a brick's root that holds everything of ours.
 pub const RESERVED_ROOT_NAME: &[u8] = b".brickfs";
+/// Begins the name under which a brick swaps in its restored contents.
+pub const RESTORE_PREFIX: &str = ".brickfs-restore-";
 /// Prefix of our own extended attributes; neither shown nor settable through a mount.
 pub const RESERVED_XATTR_PREFIX: &[u8] = b"trusted.brickfs.";
 
@@ -47,9 +49,9 @@ impl Name {
         Name(Bytes::copy_from_slice(&self.0))
     }
 
-    /// Whether this is the name that no client may use in the root directory (PROTOCOL 39).
+    /// Whether this is a name that no client may use in the root directory (PROTOCOL 39).
     pub fn is_reserved_in_root(&self) -> bool {
-        self.as_bytes() == RESERVED_ROOT_NAME
+        self.as_bytes() == RESERVED_ROOT_NAME || self.as_bytes().starts_with(RESTORE_PREFIX.as_bytes())
     }
 }
 

@@ -38,7 +38,7 @@ pub enum SnapshotCommand {
         /// How many daily snapshots to keep; 0 stops taking them
         #[arg(long, value_name = "N", group = "count")]
         daily: Option<u16>,
-        /// As for 'create'
+        /// As for 'create'; it applies until both counts are 0
         #[arg(long)]
         copy: bool,
     },

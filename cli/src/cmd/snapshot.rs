@@ -4,10 +4,11 @@ use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, SnapshotCommand};
 use crate::output::{confirm, confirm_on_terminal, print_done, print_json, table, write_out};
 use crate::{Outcome, clock, playground, progress};
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport, SnapshotRow};
 use brickfs_common::volume_spec::shorten;
+use std::io::IsTerminal as _;
 
 /// Runs a subcommand.
 pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome> {
@@ -18,9 +19,9 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
     };
     let finish = |volume: &String, name: &String, order| {
         let has_ended = |report: &SnapshotReport| report.creating.is_none() && report.restoring.is_none();
-        let report = progress::watch(global, ask(volume, order)?, progress_line, has_ended, || {
-            ask(volume, SnapshotOrder::List {})
-        })?;
+        let line_of = if std::io::stdout().is_terminal() { progress_line } else { |_: &SnapshotReport| String::new() };
+        let report =
+            progress::watch(global, ask(volume, order)?, line_of, has_ended, || ask(volume, SnapshotOrder::List {}))?;
         match (&report.failure, report.snapshots.iter().find(|row| row.name == *name)) {
             (Some(failure), _) if failure.name == *name => bail!("snapshot '{name}': {}", failure.reason),
             (_, Some(row)) if has_ended(&report) => Ok(row.clone()),
@@ -53,10 +54,18 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
         SnapshotCommand::Restore { volume, name } => {
             let (shown, snapshot) = (shorten(volume), shorten(name));
             confirm(global, &format!("Volume '{shown}' will lose all changes since snapshot '{snapshot}'. Continue?"))?;
+            let last_restore = || ask(volume, SnapshotOrder::List {}).map(|report| report.last_restore);
+            let before = last_restore()?;
             finish(volume, name, SnapshotOrder::Restore { name: name.clone() })?;
+            ensure!(last_restore()? != before, "the restore was cancelled, and volume '{volume}' keeps its contents");
             let previous =
                 format!("The bricks keep its previous contents until 'brickctl snapshot drop-previous {volume}'.");
-            print_done(global, &format!("Volume '{volume}' is restored: start it, and mount it again.\n{previous}"))?;
+            print_done(
+                global,
+                &format!(
+                    "Volume '{volume}' is restored: start it, mount it again, and make a new cluster backup.\n{previous}"
+                ),
+            )?;
         }
         SnapshotCommand::DropPrevious { volume } => {
             confirm(global, &format!("This deletes what '{}' held before its restores. Continue?", shorten(volume)))?;
@@ -101,7 +110,8 @@ fn show(global: &Global, volume: &str, report: &SnapshotReport) -> anyhow::Resul
     let kept: Vec<String> =
         report.schedule.series().map(|(series, count)| format!("{count} {}", series.name())).collect();
     if !kept.is_empty() {
-        text += &format!("The schedule keeps {} snapshots.\n", kept.join(" and "));
+        let copies = if report.schedule.copy { ", which may be full copies" } else { "" };
+        text += &format!("The schedule keeps {} snapshots{copies}.\n", kept.join(" and "));
     }
     if report.creating.is_some() || report.restoring.is_some() {
         text += &format!("{}\n", progress_line(report));
@@ -110,7 +120,7 @@ fn show(global: &Global, volume: &str, report: &SnapshotReport) -> anyhow::Resul
         text += &format!(
             "The last attempt, '{}' at {}, failed: {}\n",
             failure.name,
-            clock::date(failure.began_ms),
+            clock::date(failure.at_ms),
             failure.reason
         );
     }

@@ -205,8 +205,8 @@ pub enum QuotaAction {
     Begin { step: u64 },
     /// Enforces the new boundaries.
     Close { step: u64 },
-    /// Ends the round. It has found these enclosing quotas.
-    End { step: u64, parents: BTreeMap<Project, Project> },
+    /// Ends the round. It has found these enclosing quotas, and perhaps objects of a removed quota outside its directory.
+    End { step: u64, parents: BTreeMap<Project, Project>, has_leftovers: bool },
 }
 
 /// Why a change of quotas is refused.
@@ -278,9 +278,12 @@ impl Quotas {
                 self.advance(*step)?;
                 self.round.as_mut().ok_or(QuotaRefusal::Outdated)?.is_closing = true;
             }
-            QuotaAction::End { step, parents } => {
+            QuotaAction::End { step, parents, has_leftovers } => {
                 self.advance(*step)?;
                 self.end(parents);
+                if *has_leftovers {
+                    self.retag_all();
+                }
             }
         }
         Ok(())

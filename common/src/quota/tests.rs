@@ -11,7 +11,7 @@ fn run_round(quotas: &mut Quotas, parents: &[(Project, Project)]) {
     let (step, parents) = (quotas.step, parents.iter().copied().collect());
     quotas.apply(&QuotaAction::Begin { step }).unwrap();
     quotas.apply(&QuotaAction::Close { step: step + 1 }).unwrap();
-    quotas.apply(&QuotaAction::End { step: step + 2, parents }).unwrap();
+    quotas.apply(&QuotaAction::End { step: step + 2, parents, has_leftovers: false }).unwrap();
 }
 
 #[test]

@@ -116,6 +116,15 @@ impl Snapshot {
     pub fn is_safe(&self, map: &VolumeMap) -> bool {
         self.sets().all(|set| self.copies(map, set).any(|member| stays(map, set, member.brick)))
     }
+
+    /// Whether a set is worse off in the second map: it has no image left, or only some on bricks that may be dead.
+    pub(crate) fn is_endangered(&self, before: &VolumeMap, after: &VolumeMap) -> bool {
+        let best = |map: &VolumeMap, set: SetId| {
+            let staying = self.copies(map, set).filter(|member| stays(map, set, member.brick));
+            staying.map(|member| map.sets[usize::from(set.0)].in_sync.contains(&member.brick)).max()
+        };
+        self.sets().any(|set| best(after, set) < best(before, set))
+    }
 }
 
 /// Whether a brick is neither being removed nor being replaced.
@@ -161,8 +170,8 @@ pub struct Failure {
     pub name: String,
     /// One line for the operator.
     pub reason: String,
-    /// When its attempt began, in milliseconds since 1970.
-    pub began_ms: u64,
+    /// When it failed, in milliseconds since 1970.
+    pub at_ms: u64,
 }
 
 /// All that the cluster knows of a volume's snapshots.
@@ -233,7 +242,7 @@ impl Snapshots {
 
     /// The series that lacks a snapshot of the present hour or day. Missed ones are not made up for.
     pub fn due(&self, now_ms: u64) -> Option<Series> {
-        let has_just_failed = self.failure.as_ref().is_some_and(|it| it.began_ms.abs_diff(now_ms) < RETRY_AFTER_MS);
+        let has_just_failed = self.failure.as_ref().is_some_and(|it| it.at_ms.abs_diff(now_ms) < RETRY_AFTER_MS);
         let is_due = |series: &Series| {
             let is_current = |it: &Snapshot| it.created_ms / series.period_ms() == now_ms / series.period_ms();
             !self.all.iter().any(|it| it.series == Some(*series) && is_current(it))
@@ -256,10 +265,11 @@ impl Snapshots {
     }
 
     /// Ends the creation or the restore in progress.
-    pub(crate) fn fail(&mut self, reason: &str) {
+    pub(crate) fn fail(&mut self, reason: &str, now_ms: u64) {
         let created = self.creating.take().map(|it| (it.name, it.number));
         if let Some((name, began_ms)) = created.or(self.restoring.take().map(|it| (it.name, it.number))) {
-            self.failure = Some(Failure { name, reason: reason.chars().take(1_000).collect(), began_ms });
+            self.failure =
+                Some(Failure { name, reason: reason.chars().take(1_000).collect(), at_ms: now_ms.max(began_ms) });
         }
     }
 }

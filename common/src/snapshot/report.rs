@@ -70,6 +70,8 @@ pub struct SnapshotReport {
     pub schedule: Schedule,
     /// Whether the bricks keep contents that a restore has replaced.
     pub keeps_previous: bool,
+    /// Changes with every restore that succeeds.
+    pub last_restore: Option<u64>,
 }
 
 impl From<&VolumeState> for SnapshotReport {
@@ -93,6 +95,7 @@ impl From<&VolumeState> for SnapshotReport {
             restore_waits_for: waits_for,
             failure: snapshots.failure.clone(),
             schedule: snapshots.schedule,
+            last_restore: snapshots.restored,
             keeps_previous: snapshots.restored > Some(snapshots.dropped_up_to),
         }
     }

@@ -4,7 +4,7 @@ use super::{Snapshot, derive_id};
 use crate::cluster::elastic::{Elastic, Run, RunState};
 use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
-use crate::ids::{BrickId, SetId};
+use crate::ids::{BrickId, NodeId, SetId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,14 +19,16 @@ pub fn image_of(member: &MemberMap, number: u64) -> MemberMap {
 
 impl Snapshot {
     /// Chooses the bricks that serve it. One stays as long as no other is fitter, by what the volume's sets know of
-    /// their replicas.
-    pub(crate) fn choose_servers(&mut self, map: &VolumeMap) {
+    /// their replicas, and by the nodes that are `away`.
+    pub fn choose_servers(&mut self, map: &VolumeMap, away: &[NodeId]) {
         let choose = |id: SetId| {
             let set = &map.sets[usize::from(id.0)];
             let is_fit = |brick: BrickId| set.in_sync.contains(&brick) && !set.held.contains_key(&brick);
             let serves = |brick: BrickId| self.servers.as_ref().is_some_and(|it| it.get(&id) == Some(&brick));
-            let bricks = self.copies(map, id).map(|member| member.brick);
-            Some((id, bricks.max_by_key(|brick| (is_fit(*brick), serves(*brick), *brick == set.primary))?))
+            let rank = |it: &&MemberMap| {
+                (is_fit(it.brick), !away.contains(&it.node), serves(it.brick), it.brick == set.primary)
+            };
+            Some((id, self.copies(map, id).max_by_key(rank)?.brick))
         };
         let servers: Option<BTreeMap<SetId, BrickId>> = self.sets().map(choose).collect();
         if servers != self.servers {
@@ -60,6 +62,16 @@ impl Snapshot {
             }),
             stripes: volume.stripes,
         })
+    }
+}
+
+/// Adds the other bricks of the volume's sets to the map of a snapshot, as replicas that are out of sync. A client then
+/// keeps sessions with their nodes, which tell it when another brick takes over.
+pub fn add_standbys(snapshot: &mut VolumeMap, volume: &VolumeMap) {
+    for (set, live) in snapshot.sets.iter_mut().zip(&volume.sets) {
+        let others: Vec<MemberMap> =
+            live.members.iter().filter(|it| set.member_on(it.node).is_none()).cloned().collect();
+        set.members.extend(others);
     }
 }
 

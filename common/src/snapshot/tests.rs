@@ -90,7 +90,7 @@ fn the_schedule_expires_by_count_and_only_its_own_unmounted_snapshots() {
         assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS), Some(Series::Hourly));
         cluster.take(&format!("h{hour}"), Some(Series::Hourly), hour * HOUR_MS);
         assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS + HOUR_MS - 1), None);
-        cluster.act(SnapshotAction::Open { id: cluster.volume().snapshots.all[1].id }).unwrap();
+        cluster.act(SnapshotAction::Open { id: cluster.volume().snapshots.all[1].id, away: Vec::new() }).unwrap();
     }
     assert_eq!(cluster.names(), ["manual", "h1", "h1000000", "h3"]);
 }
@@ -122,4 +122,36 @@ fn a_restore_changes_nothing_until_all_bricks_are_ready_and_leaves_out_those_wit
     let VolumeState { map, snapshots, .. } = cluster.volume();
     assert!(map.id != before.id && snapshots.all[0].is_safe(map) && !snapshots.is_garbage(2, BrickId([0; 16])));
     assert_eq!((&map.sets[0].in_sync[..], map.sets[0].fresh.len()), (&[BrickId([1; 16])][..], 1));
+}
+
+#[test]
+fn a_scheduled_snapshot_that_fails_or_is_refused_says_why_until_one_succeeds() {
+    let mut cluster = Cluster::new(1);
+    let (volume, series) = (cluster.volume().map.id, Some(Series::Hourly));
+    let create = |name: &str| SnapshotAction::Create { name: name.into(), series, allows_copy: false };
+    cluster.act(SnapshotAction::Schedule(Schedule { hourly: 2, daily: 0, copy: false })).unwrap();
+    cluster.act(create("slow")).unwrap();
+    let action = SnapshotAction::Fail { number: 1, reason: "full".into() };
+    cluster.run(Command::Snapshot { volume, action, now_ms: HOUR_MS }).unwrap();
+    assert_eq!(cluster.volume().snapshots.due(HOUR_MS + 1), None);
+    cluster.act(create("next")).unwrap();
+    assert!(cluster.volume().snapshots.failure.is_some());
+    cluster.act(SnapshotAction::Commit { number: 2, cut: cluster.cut(0) }).unwrap();
+    assert!(cluster.volume().snapshots.failure.is_none());
+    (1..SNAPSHOTS_MAX).for_each(|nth| _ = cluster.take(&format!("s{nth}"), None, 0));
+    cluster.act(create("surplus")).unwrap();
+    assert_eq!(cluster.volume().snapshots.failure.as_ref().map(|it| &it.name[..]), Some("surplus"));
+}
+
+#[test]
+fn an_image_on_a_brick_that_is_out_of_sync_does_not_excuse_dropping_the_other() {
+    let mut cluster = Cluster::new(2);
+    cluster.take("s", None, 0);
+    let (mut snapshot, mut before) = (cluster.volume().snapshots.all[0].clone(), cluster.volume().map.clone());
+    snapshot.holders[0].push((BrickId([0; 16]), 1));
+    let mut after = before.clone();
+    after.sets[0].members[1].incarnation += 1;
+    assert!(!snapshot.is_endangered(&before, &after));
+    _ = [&mut before, &mut after].map(|map| map.sets[0].in_sync.remove(0));
+    assert!(snapshot.is_endangered(&before, &after));
 }

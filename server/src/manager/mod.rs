@@ -333,7 +333,8 @@ impl Manager {
     /// How things are, as the answer to a call; for a change, after it.
     fn answer(&self, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
         let node = self.node.clone();
-        let resize_status = |name, bricks| resize::resize_status(self, name, bricks).map(|it| AdminResult::Resize(it.into()));
+        let resize_status =
+            |name, bricks| resize::resize_status(self, name, bricks).map(|it| AdminResult::Resize(it.into()));
         Ok(match call {
             AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
             AdminCall::VolumeList {} => AdminResult::Volumes(reports::volume_list(&self.node)?),

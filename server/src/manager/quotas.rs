@@ -9,7 +9,7 @@ use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::quota::report::{QuotaOrder, QuotaReport, QuotaRow, QuotaState};
-use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, QuotaAction};
+use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, QuotaAction, Quotas};
 use brickfs_common::volume_spec::shorten;
 
 /// A path as quotas store and show it.
@@ -31,10 +31,17 @@ fn find_directory(manager: &Manager, volume: &VolumeState, path: &str) -> anyhow
     })
 }
 
-/// The quota of the directory at a path, or else the one that was set under that path.
+/// The quota of the directory at a path, or else one that was set under that path and has not been renamed.
 fn find_quota(manager: &Manager, volume: &VolumeState, path: &str) -> Option<Project> {
     let (root, path) = (find_directory(manager, volume, path).ok().map(|(dir, _)| dir.gfid), normalise(path));
-    let matching = volume.quotas.all.iter().filter(|(_, quota)| Some(quota.root) == root || quota.path == path);
+    let is_renamed = |project: &Project, quota: &Quota| {
+        let alone = Quotas { all: [(*project, quota.clone())].into(), ..Quotas::default() };
+        let report = manager.bricks.host().quota_report(volume.map.id, alone, true);
+        report.is_ok_and(|report| report.quotas.iter().any(|row| row.path != path))
+    };
+    let matches =
+        |(project, it): &(&Project, &Quota)| Some(it.root) == root || it.path == path && !is_renamed(project, it);
+    let matching = volume.quotas.all.iter().filter(matches);
     matching.max_by_key(|(_, quota)| (!quota.is_removed, Some(quota.root) == root)).map(|(project, _)| *project)
 }
 
@@ -105,8 +112,13 @@ pub(super) fn figures(manager: &Manager, volume: &VolumeState) -> Vec<QuotaRow> 
     }
     let report = manager.bricks.host().quota_report(volume.map.id, volume.quotas.clone(), false).unwrap_or_default();
     let mut rows: Vec<QuotaRow> = report.quotas.into_iter().filter(|row| row.state != QuotaState::Removing).collect();
-    // A deleted directory's quota can have the path of a new one, and a series must be unique.
-    rows.sort_by_key(|row| (row.path.clone(), std::cmp::Reverse(row.used.inodes)));
-    rows.dedup_by_key(|row| row.path.clone());
+    // A directory that was renamed or deleted can have had the path of a new one, and a series must be unique.
+    let mut counts = std::collections::HashMap::new();
+    for row in &mut rows {
+        let count = counts.entry(row.path.clone()).and_modify(|count| *count += 1).or_insert(1);
+        if *count > 1 {
+            row.path += &format!("//{count}");
+        }
+    }
     rows
 }

@@ -4,7 +4,7 @@ use super::volume::by_id_mut;
 use super::{Command, Refusal, elastic};
 use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
-use crate::ids::{BrickId, SetId, VolumeId};
+use crate::ids::{BrickId, NodeId, SetId, VolumeId};
 use crate::membership::left::note_left;
 use crate::membership::transition::SetChange;
 use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, Restore, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id};
@@ -32,8 +32,10 @@ pub enum SnapshotAction {
     Delete { name: String },
     /// Sets the schedule.
     Schedule(Schedule),
-    /// Starts to serve a snapshot.
-    Open { id: VolumeId },
+    /// A brick has found that it lacks its image.
+    Lost { number: u64, brick: BrickId },
+    /// Starts to serve a snapshot, if possible without the nodes that are `away`.
+    Open { id: VolumeId, away: Vec<NodeId> },
     /// Stops that.
     Close { id: VolumeId },
     /// Asks for a restore.
@@ -78,7 +80,9 @@ pub enum SnapshotRefusal {
     Changing(String),
     #[error("a set has lost all its images of snapshot '{0}', so it cannot be used: delete it")]
     Incomplete(String),
-    #[error("this would drop the last copy of snapshot {1}: run 'brickctl snapshot delete {0} NAME' for each first")]
+    #[error(
+        "this would drop the last copy of snapshot {1}: end any schedule, and run 'brickctl snapshot delete {0} NAME' for each"
+    )]
     LastCopy(String, String),
     #[error("the volume's snapshots or sets have changed meanwhile")]
     Outdated,
@@ -116,17 +120,17 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
             let creating = creating.ok_or(SnapshotRefusal::Outdated)?;
             (creating.number, creating.attempts, snapshots.last_number) = (*next, creating.attempts + 1, *next);
             if creating.attempts > ATTEMPTS_MAX {
-                snapshots.fail("it was interrupted by failovers or restarts each time: try again");
+                snapshots.fail("it was interrupted by failovers or restarts each time: try again", now_ms);
             }
         }
         Action::Progress { percent, .. } => snapshots.creating.iter_mut().for_each(|it| it.percent = *percent),
         Action::Commit { cut, .. } => return commit(volume, cut),
-        Action::Fail { reason, .. } => snapshots.fail(reason),
+        Action::Fail { reason, .. } => snapshots.fail(reason, now_ms),
         Action::Delete { name } => {
             let is_in_work =
                 snapshots.creating.iter().map(|it| &it.name).chain(snapshots.restoring.iter().map(|it| &it.name));
             if is_in_work.eq([name]) {
-                snapshots.fail("it was deleted");
+                snapshots.fail("it was deleted", now_ms);
             } else {
                 find(volume, name)?;
             }
@@ -137,7 +141,14 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
         }
         Action::Schedule(schedule) => (snapshots.schedule, snapshots.failure) = (*schedule, None),
         Action::Open { .. } if snapshots.restoring.is_some() => return Err(SnapshotRefusal::Busy(map.name.clone())),
-        Action::Open { id } => snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.choose_servers(map)),
+        Action::Lost { number, brick } => {
+            let holders = snapshots.all.iter_mut().filter(|it| it.number == *number).flat_map(|it| &mut it.holders);
+            // No brick has incarnation 0.
+            holders.flatten().filter(|it| it.0 == *brick).for_each(|(_, incarnation)| *incarnation = 0);
+        }
+        Action::Open { id, away } => {
+            snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.choose_servers(map, away))
+        }
         Action::Close { id } => snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.servers = None),
         Action::Restore { name } => return begin_restore(volume, name, now_ms),
         Action::Staged { brick, .. } => {
@@ -163,18 +174,23 @@ fn create(
     now_ms: u64,
 ) -> Result<(), SnapshotRefusal> {
     let volume = map.name.clone();
-    match () {
+    let obstacle = match () {
         () if !is_volume_name(name) => return Err(SnapshotRefusal::BadName(shorten(name))),
         () if snapshots.find(name).is_some() => return Err(SnapshotRefusal::Exists(volume, name.to_owned())),
         () if snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(volume)),
         () if !*started => return Err(SnapshotRefusal::Stopped(volume)),
-        () if snapshots.all.len() >= SNAPSHOTS_MAX => return Err(SnapshotRefusal::TooMany),
-        () if map.live_sets().any(|set| map.is_leaving(set.id)) => return Err(SnapshotRefusal::Changing(volume)),
-        () => {}
-    }
+        () if snapshots.all.len() >= SNAPSHOTS_MAX => Some(SnapshotRefusal::TooMany),
+        () => map.live_sets().any(|set| map.is_leaving(set.id)).then_some(SnapshotRefusal::Changing(volume)),
+    };
     let number = snapshots.next_number(now_ms);
     snapshots.creating = Some(Creation { number, attempts: 0, name: name.to_owned(), series, allows_copy, percent: 0 });
-    snapshots.failure = None;
+    match (obstacle, series) {
+        (Some(refusal), None) => return Err(refusal),
+        // Nobody would see a refusal.
+        (Some(refusal), Some(_)) => snapshots.fail(&refusal.to_string(), now_ms),
+        (None, None) => snapshots.failure = None,
+        (None, Some(_)) => {}
+    }
     Ok(())
 }
 
@@ -202,6 +218,7 @@ fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Re
         return Err(SnapshotRefusal::Outdated);
     }
     snapshots.all.push(snapshot);
+    snapshots.failure = None;
     series.into_iter().for_each(|series| snapshots.expire(series));
     Ok(())
 }
@@ -249,7 +266,7 @@ fn restore(volume: &mut VolumeState, snapshot: &Snapshot, number: u64, now_ms: u
         *set = next;
     }
     let holders = snapshots.all.iter_mut().flat_map(|snapshot| snapshot.holders.iter_mut().flatten());
-    holders.for_each(|(_, incarnation)| *incarnation += 1);
+    holders.for_each(|(_, incarnation)| *incarnation += u64::from(*incarnation > 0));
     (map.id, map.root_home) = (VolumeId(derive_id(map.id.0, number)), snapshot.root_home);
     map.layout.runs.clone_from(&snapshot.layout.runs);
     map.layout.generation += 1;
@@ -261,22 +278,19 @@ fn restore(volume: &mut VolumeState, snapshot: &Snapshot, number: u64, now_ms: u
     quotas.retag_all();
 }
 
-/// Runs after every command. Unless the command only reports a loss, it may not drop the last copy of a snapshot.
+/// Runs after every command. Unless the command reports a loss or is about snapshots, it may not drop the last copy of a snapshot.
 pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Command) -> Result<(), SnapshotRefusal> {
-    let reports_a_loss = match command {
+    let is_exempt = match command {
         Command::ChangeSet(it) => !matches!(it.change, SetChange::ResetSet { .. } | SetChange::RenewBrick { .. }),
-        other => matches!(other, Command::NodeLost(_)),
+        other => matches!(other, Command::NodeLost(_) | Command::Snapshot { .. }),
     };
     for (name, before) in old.volumes.iter().filter(|(_, it)| !it.snapshots.is_unused()) {
         let after = new.volumes.get_mut(name);
         if after.as_ref().is_some_and(|after| Arc::ptr_eq(before, after)) {
             continue;
         }
-        let is_dropped = |snapshot: &&Snapshot| match &after {
-            Some(after) => after.snapshots.find(&snapshot.name).is_some_and(|it| !it.is_safe(&after.map)),
-            None => true,
-        };
-        let safe = before.snapshots.all.iter().filter(|it| !reports_a_loss && it.is_safe(&before.map));
+        let is_dropped = |it: &&Snapshot| after.as_ref().is_none_or(|after| it.is_endangered(&before.map, &after.map));
+        let safe = before.snapshots.all.iter().filter(|it| !is_exempt && it.is_safe(&before.map));
         let dropped: Vec<String> = safe.filter(is_dropped).map(|it| format!("'{}'", it.name)).collect();
         if !dropped.is_empty() {
             let more = if dropped.len() > 3 { format!(" and {} more", dropped.len() - 3) } else { String::new() };
@@ -291,10 +305,10 @@ fn adapt(before: &VolumeState, after: &mut VolumeState) {
     let has_other_bricks = !before.bricks().eq(after.bricks()) || is_changing(&after.map);
     let VolumeState { map, started, snapshots, .. } = after;
     match (&snapshots.creating, &snapshots.restoring) {
-        (Some(_), _) if !*started => snapshots.fail("the volume was stopped"),
-        (_, Some(_)) if *started => snapshots.fail("the volume was started, and keeps its contents"),
-        (_, Some(_)) if has_other_bricks => snapshots.fail("the volume's bricks were changed"),
+        (Some(_), _) if !*started => snapshots.fail("the volume was stopped", 0),
+        (_, Some(_)) if *started => snapshots.fail("the volume was started, and keeps its contents", 0),
+        (_, Some(_)) if has_other_bricks => snapshots.fail("the volume's bricks were changed", 0),
         _ => {}
     }
-    snapshots.all.iter_mut().filter(|it| it.servers.is_some()).for_each(|it| it.choose_servers(map));
+    snapshots.all.iter_mut().filter(|it| it.servers.is_some()).for_each(|it| it.choose_servers(map, &[]));
 }

@@ -51,6 +51,7 @@ use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_common::quota::report::HAS_QUOTAS;
+use brickfs_common::snapshot::serving::add_standbys;
 use brickfs_common::snapshot::split_name;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -256,6 +257,9 @@ impl Host {
         let (applied, mut map) = served.map_as_of(followed);
         if self.has_quotas(served.id) {
             Arc::make_mut(&mut map).options.insert(HAS_QUOTAS.to_owned(), "on".to_owned());
+        }
+        if let Some(volume) = split_name(&map.name).1.and_then(|_| self.volume_named(split_name(&map.name).0)) {
+            add_standbys(Arc::make_mut(&mut map), &volume.map);
         }
         let map_json = Bytes::from(serde_json::to_vec(&*map).map_err(|error| error.to_string())?);
         let having: BTreeSet<NodeId> = map.sets.iter().flat_map(|set| set.bricks()).map(|member| member.node).collect();

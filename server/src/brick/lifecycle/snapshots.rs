@@ -5,15 +5,16 @@ use crate::brick::store::format::BrickIdentity;
 use crate::brick::store::images::{self, swap};
 use crate::brick::store::posix::copies::clone::TreeClone;
 use crate::brick::store::renew::find_brick;
-use crate::brick::store::{format, fs};
+use crate::brick::store::{BrickStore as _, Space, format, fs};
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
-use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::replicate::key::KeySet;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use brickfs_common::snapshot::{Restore, derive_id};
+use brickfs_common::volume_spec::reserve_percent;
 use std::path::Path;
 
 /// Deletes the images and the previous contents that this node's bricks no longer need. It goes on after an error, and
@@ -36,6 +37,25 @@ pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()>
     result
 }
 
+/// The images that the cluster expects of this node's bricks, and that they do not have. They may have been deleted by
+/// hand, or after the backup that the cluster state comes from.
+pub fn find_missing(volume: &VolumeState, node: NodeId) -> Vec<(u64, BrickId)> {
+    let (map, mut missing) = (&volume.map, Vec::new());
+    for (set, member) in map.live_sets().filter_map(|set| Some((set, set.member_on(node)?))) {
+        let brick = Path::new(&member.path);
+        let is_it = |found: BrickIdentity| {
+            (found.volume, found.brick, found.incarnation) == (map.id, member.brick, member.incarnation)
+        };
+        let is_mounted = || format::read_identity(brick).is_ok_and(|found| found.is_some_and(is_it));
+        let held = volume.snapshots.all.iter().filter(|it| it.copies(map, set.id).any(|holder| holder == member));
+        let is_gone = |number: &u64| {
+            is_mounted() && matches!(fs::exists(images::path_of(brick, *number)), Ok(false)) && is_mounted()
+        };
+        missing.extend(held.map(|it| it.number).filter(is_gone).map(|number| (number, member.brick)));
+    }
+    missing
+}
+
 /// Prepares a brick's new contents beside its images: a copy of its image, or an empty brick if it has none. It gives up
 /// when it `is_cancelled`.
 pub fn stage_restore(
@@ -54,6 +74,16 @@ pub fn stage_restore(
         images::remove(&copy)?;
     }
     let snapshot = volume.snapshots.find(&restore.name).context("the snapshot is gone")?;
+    let check_space = |space: Space| {
+        ensure!(
+            !images::is_short(space, reserve_percent(&map.options)),
+            "it has too little free space for a copy of its image"
+        );
+        Ok(())
+    };
+    let has_image = snapshot.copies(map, set.id).any(|holder| holder == member);
+    let image = has_image.then(|| images::open(&images::path_of(brick, snapshot.number), set.id)).transpose()?;
+    image.iter().try_for_each(|image| check_space(image.space()?))?;
     let identity = BrickIdentity {
         volume: VolumeId(derive_id(map.id.0, restore.number)),
         incarnation: member.incarnation + 1,
@@ -62,11 +92,11 @@ pub fn stage_restore(
     };
     fs::create_dir_all(&brick.join(IMAGES_DIR))?;
     let mut clone = TreeClone::new(images::create(&copy, &identity, now)?);
-    if snapshot.copies(map, set.id).any(|holder| holder == member) {
-        let mut image = images::open(&images::path_of(brick, snapshot.number), set.id)?;
+    if let Some(mut image) = image {
         for _ in 0..2 {
             while clone.step(&mut image)? {
                 ensure!(!is_cancelled(), "the restore was cancelled");
+                check_space(image.space()?)?;
             }
             clone.last_error().inspect(|_| clone.begin_pass(KeySet::default()));
         }

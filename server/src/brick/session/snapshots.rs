@@ -31,7 +31,7 @@ pub(super) async fn open(
     if snapshot.sets().any(|set| snapshot.copies(&volume.map, set).next().is_none()) {
         return Err(SnapshotRefusal::Incomplete(name.to_owned()).to_string());
     }
-    let action = SnapshotAction::Open { id: snapshot.id };
+    let action = SnapshotAction::Open { id: snapshot.id, away: Vec::new() };
     if !service.host.propose(Command::Snapshot { volume: origin, action, now_ms: 0 }).await {
         return Err(format!(
             "snapshot '{name}' cannot be opened during a restore, or while the cluster has no majority"

@@ -36,12 +36,19 @@ pub enum Level {
 /// If two stamps of a brick are equal, it has not changed between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The set's epoch.
-    pub epoch: u64,
+    /// `None` without replicas, where no other brick can take over.
+    epoch: Option<u64>,
     life: u64,
     changes: u64,
     /// See `BrickCondition::repair_count`.
     pub repairs: u64,
+}
+
+impl Stamp {
+    /// Whether it was taken in this epoch of the set.
+    pub fn is_of(&self, epoch: u64) -> bool {
+        self.epoch.is_none_or(|own| own == epoch)
+    }
 }
 
 /// What the coordinator wants of an image. An order never goes back.
@@ -104,12 +111,18 @@ pub fn stamp(set: &SetEngine) -> Stamp {
     let changes = set.snapshots.changes;
     #[cfg(test)]
     let changes = if Mistake::ResumesEarly.is_planted() { 0 } else { changes };
-    Stamp { epoch: set.epoch(), life: set.life(), changes, repairs: set.store.repair_count() }
+    Stamp {
+        epoch: set.replaceable_brick().map(|_| set.epoch()),
+        life: set.life(),
+        changes,
+        repairs: set.store.repair_count(),
+    }
 }
 
-/// Whether the brick has all that its set has acknowledged, and nothing that recovery may still change.
+/// Whether the brick has all that its set has acknowledged, and nothing that recovery may still change. A backup
+/// can stay in doubt after a power loss, but is equal to its primary.
 pub fn is_complete(set: &SetEngine) -> bool {
-    status::has_all_data(set) && !status::needs_scan(set) && !set.is_in_doubt()
+    status::has_all_data(set) && !status::needs_scan(set) && !(set.leads() && set.is_in_doubt())
 }
 
 /// Sets the level of a hold. Returns whether the set holds, and owes no other set anything: an image taken now needs no

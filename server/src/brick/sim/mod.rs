@@ -81,6 +81,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &[Mount]) {
     futures::join!(workload.run(mounts), faults::inject(cluster), manager::resize(cluster));
     workload.scrub().await;
     come_to_rest(cluster).await;
+    workload.sequence.retry(&clients[0]).await.unwrap_or_else(|finding| cluster.fail(finding));
     workload.check().await;
     let tree = oracle::tree::walk(cluster, &clients[0]).await;
     workload.check_names(&tree);

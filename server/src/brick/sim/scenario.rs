@@ -84,7 +84,7 @@ impl Scenario {
             segment_records: rng.pick(&[None, None, Some(100)]),
             checkpoint_ticks: rng.pick(&[None, Some(1), Some(2), Some(4), Some(15)]),
             has_quotas: rng.is_one_in(2),
-            has_snapshots: rng.is_one_in(2),
+            has_snapshots: rng.is_one_in(3),
             is_scripted: false,
         }
     }

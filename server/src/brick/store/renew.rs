@@ -55,6 +55,11 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
     let Some(found) = read_identity(path)? else {
         bail!("{shown} has no {DOT_DIR}: is its disk mounted? Nothing was written to it{hint}");
     };
+    if found.brick == member.brick && found.volume != map.id {
+        bail!(
+            "{shown} and the cluster state are from different sides of a 'snapshot restore': restore a cluster backup from after it, or mount the right disk"
+        );
+    }
     if !found.is_of_brick(&expected) {
         bail!(
             "{shown} is brick {} of volume {}, expected brick {}{hint}",

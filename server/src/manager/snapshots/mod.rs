@@ -36,11 +36,8 @@ pub(super) fn change(manager: &Manager, id: CommandId, volume: &str, order: &Sna
         SnapshotOrder::DropPrevious {} => SnapshotAction::DropPrevious {},
         SnapshotOrder::Schedule { hourly, daily, copy } => {
             let old = volume.snapshots.schedule;
-            SnapshotAction::Schedule(Schedule {
-                hourly: hourly.unwrap_or(old.hourly),
-                daily: daily.unwrap_or(old.daily),
-                copy,
-            })
+            let (hourly, daily) = (hourly.unwrap_or(old.hourly), daily.unwrap_or(old.daily));
+            SnapshotAction::Schedule(Schedule { hourly, daily, copy: (copy || old.copy) && (hourly, daily) != (0, 0) })
         }
         SnapshotOrder::List {} => return Ok(()),
     };

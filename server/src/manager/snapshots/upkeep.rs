@@ -2,7 +2,7 @@
 //! snapshots that nobody has mounted. The Raft leader also starts the scheduled ones.
 
 use crate::brick::lifecycle::open::now;
-use crate::brick::lifecycle::snapshots::{collect_garbage, stage_restore};
+use crate::brick::lifecycle::snapshots::{collect_garbage, find_missing, stage_restore};
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
@@ -66,6 +66,11 @@ impl Worker {
             self.send(volume, SnapshotAction::Create { name, series: Some(series), allows_copy });
         }
         self.close_idle(volume);
+        self.avoid_dead_nodes(volume);
+        for (number, brick) in find_missing(volume, self.node.id) {
+            tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
+            self.send(volume, SnapshotAction::Lost { number, brick });
+        }
         if let Err(error) = collect_garbage(volume, self.node.id)
             && self.warned.is_none_or(|at| at.elapsed() > WARN_EVERY)
         {
@@ -83,6 +88,21 @@ impl Worker {
     /// What is refused or lost is tried again in a later tick.
     fn send(&self, volume: &VolumeState, action: SnapshotAction) {
         block_on(self.node.propose_for_brick(Command::Snapshot { volume: volume.map.id, action, now_ms: now_ms() }));
+    }
+
+    /// The sets of a stopped volume do not notice a dead node, so the leader chooses other bricks for its snapshots.
+    fn avoid_dead_nodes(&self, volume: &VolumeState) {
+        let nodes = volume.members().map(|member| member.node).filter(|_| !volume.started);
+        let away: Vec<_> = nodes.filter(|node| self.node.peers.is_known_away(*node)).collect();
+        for snapshot in
+            volume.snapshots.all.iter().filter(|it| it.servers.is_some() && !away.is_empty() && self.leads())
+        {
+            let mut next = snapshot.clone();
+            next.choose_servers(&volume.map, &away);
+            if next != *snapshot {
+                self.send(volume, SnapshotAction::Open { id: snapshot.id, away: away.clone() });
+            }
+        }
     }
 
     fn close_idle(&mut self, volume: &VolumeState) {

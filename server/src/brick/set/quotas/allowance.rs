@@ -45,6 +45,8 @@ pub struct Allowance {
     grown: Usage,
     /// The value of `grown` at which the reservation is used up, and when it was made.
     reservation: Option<(Usage, Instant)>,
+    /// A request waits for the reservation, so the next survey renews it.
+    is_awaited: bool,
     survey: Option<Survey>,
 }
 
@@ -63,10 +65,6 @@ impl Allowance {
         };
         let (since, is_fresh) = (self.grown - survey.start.grown, survey.start.number >= fresh_from);
         if !limits.allow(survey.used + since, growth) {
-            if is_fresh && self.reserved() != Usage::NONE {
-                self.reservation = None;
-                self.survey.iter_mut().for_each(|survey| survey.start.reserved = Usage::NONE);
-            }
             return if is_fresh { Decision::Refuse } else { Decision::Survey };
         }
         if (since + growth).is_within(slack + survey.start.reserved) {
@@ -75,7 +73,14 @@ impl Allowance {
         if is_fresh && !growth.is_within(self.reserved()) {
             self.reservation = Some((self.grown + growth, Instant::now()));
         }
+        self.is_awaited |= is_fresh;
         Decision::Survey
+    }
+
+    /// Gives up the reservation, because the request that may have made it is refused.
+    pub fn cancel(&mut self) {
+        self.reservation = None;
+        self.survey.iter_mut().for_each(|survey| survey.start.reserved = Usage::NONE);
     }
 
     /// Counts growth. Returns whether the next survey should begin now, so that no request has to wait for it.
@@ -88,8 +93,10 @@ impl Allowance {
     }
 
     pub fn begin_survey(&mut self, number: u64) -> Start {
-        let reserved = self.reserved();
-        self.reservation = (reserved != Usage::NONE).then(|| (self.grown + reserved, Instant::now()));
+        let reserved = if std::mem::take(&mut self.is_awaited) { self.reserved() } else { Usage::NONE };
+        if reserved != Usage::NONE {
+            self.reservation = Some((self.grown + reserved, Instant::now()));
+        }
         Start { number, grown: self.grown, reserved }
     }
 
@@ -142,6 +149,18 @@ mod tests {
         survey(&mut allowance, 2, 0);
         assert_eq!(allowance.decide(QUOTA, bytes(60), 1), Decision::Allow);
         allowance.count(QUOTA.1, bytes(60));
+        assert_eq!(allowance.reserved(), Usage::NONE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reservation_that_nobody_waits_for_ends_despite_further_surveys() {
+        let mut allowance = Allowance::default();
+        survey(&mut allowance, 1, 0);
+        assert_eq!(allowance.decide(QUOTA, bytes(60), 1), Decision::Survey);
+        for number in 2..5 {
+            survey(&mut allowance, number, 0);
+            tokio::time::sleep(SURVEY_LASTS).await;
+        }
         assert_eq!(allowance.reserved(), Usage::NONE);
     }
 }

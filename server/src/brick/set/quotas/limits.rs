@@ -67,6 +67,11 @@ pub fn reserved(set: &SetEngine, project: Project) -> Usage {
     set.quotas.limits.allowances.get(&project).map_or(Usage::NONE, Allowance::reserved)
 }
 
+/// Treats the next change of this request as newly arrived. Calls from other sets all have the same request number.
+pub fn forget(set: &mut SetEngine, client: ClientId, request: u64) {
+    set.quotas.limits.askers.remove(&(client, request));
+}
+
 /// Whether the caller has to start a task that calls `begin_survey` until there is none.
 pub fn needs_surveyor(set: &mut SetEngine) -> bool {
     let state = &mut set.quotas.limits;
@@ -160,6 +165,11 @@ fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64)
     };
     let decisions: Vec<Decision> = limited(table, project).map(decide).collect();
     if decisions.contains(&Decision::Refuse) {
+        for (project, limits) in limited(table, project) {
+            if !growth.is_within(limits.slack(*sets)) {
+                state.allowances.entry(project).or_default().cancel();
+            }
+        }
         Decision::Refuse
     } else if decisions.contains(&Decision::Survey) {
         state.wanted.extend(limited(table, project).map(|(project, _)| project));
@@ -176,8 +186,6 @@ fn growth_of(set: &mut SetEngine, change: &Change) -> Result<Option<(Project, Us
     }
     for step in change.steps() {
         match *step {
-            // The whiteout of a rename follows this step, and must not make it fail.
-            Step::Move { .. } => break,
             Step::Make { ref object, .. } => return Ok(Some((object.project, Usage { bytes: 0, inodes: 1 }))),
             Step::Write { gfid, offset, length, .. } => return data_growth(set, gfid, (offset, length.into()), false),
             Step::Fallocate { gfid, mode, offset, length } => match Allocation::of(mode)? {

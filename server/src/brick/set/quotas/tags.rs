@@ -14,7 +14,8 @@ use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use brickfs_common::quota::{Project, Scope};
+use brickfs_common::quota::{Project, Scope, Stage};
+use brickfs_common::stripes::piece_of;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
@@ -62,6 +63,8 @@ pub struct Queued {
     pub arriving: Vec<TxId>,
     /// Objects are missing from the queue.
     pub has_overflowed: bool,
+    /// Objects may still have the project of a quota that is being removed.
+    pub has_leftovers: bool,
 }
 
 /// The length of the queue.
@@ -75,7 +78,7 @@ pub fn require_step(set: &SetEngine, step: u64) -> Result<(), Stop> {
 }
 
 /// Drops the objects up to the number in `done`, which also names the life that gave it, and returns the next ones.
-pub fn take_queued(set: &mut SetEngine, done: Option<(u64, u64)>) -> Result<Queued, Stop> {
+pub fn take_queued(set: &mut SetEngine, now: Timestamp, done: Option<(u64, u64)>) -> Result<Queued, Stop> {
     let (life, table, queue) = (set.life(), set.quotas.table.clone(), &mut set.quotas.queue);
     if queue.asked_in.replace((table.step, life)) != Some((table.step, life)) && done.is_none() {
         queue.next_bucket = table.round.filter(|round| round.scope == Scope::Whole).map(|_| 0);
@@ -94,6 +97,7 @@ pub fn take_queued(set: &mut SetEngine, done: Option<(u64, u64)>) -> Result<Queu
         }
         set.quotas.queue.next_bucket = bucket.checked_add(1);
     }
+    let has_leftovers = queued_count(set) == 0 && release_orphans(set, now)?;
     let queue = &set.quotas.queue;
     let next = queue.objects.iter().take(HANDED_OUT_MAX);
     Ok(Queued {
@@ -102,7 +106,34 @@ pub fn take_queued(set: &mut SetEngine, done: Option<(u64, u64)>) -> Result<Queu
         last_number: next.map(|(number, _)| *number).max().unwrap_or(0),
         arriving: set.held().arriving(),
         has_overflowed: queue.has_overflowed,
+        has_leftovers,
     })
+}
+
+/// Passes the open files without a name from the quotas that are being removed to the enclosing ones. Returns whether
+/// such a quota may have other objects left.
+fn release_orphans(set: &mut SetEngine, now: Timestamp) -> Result<bool, Stop> {
+    let table = set.quotas.table.clone();
+    let is_leaving = |project: &Project| table.all.get(project).is_some_and(|it| it.stage == Stage::Untagging);
+    let may_have_objects = |set: &mut SetEngine| {
+        let (totals, is_exact) = set.store.usage();
+        if is_exact { totals.keys().any(is_leaving) } else { table.all.keys().any(is_leaving) }
+    };
+    if !may_have_objects(set) {
+        return Ok(false);
+    }
+    for gfid in set.store.orphans()? {
+        let Ok(meta) = set.store.meta(&gfid) else { continue };
+        let is_striped = meta.flags & IS_STRIPED != 0;
+        if is_leaving(&meta.project) && meta.home == set.id && !(is_striped && piece_of(gfid) != 0) {
+            let project = table.chain(meta.project).map(|it| it.0).find(|it| !is_leaving(it)).unwrap_or(0);
+            set.commit(None, now, vec![Step::Tag { gfid: gfid.0, project }], Outcome::default())?;
+            if is_striped {
+                set.quotas.queue.push(gfid, set.id);
+            }
+        }
+    }
+    Ok(may_have_objects(set))
 }
 
 /// The project that an object should have in a directory of the project `outer`.
@@ -217,7 +248,7 @@ impl Rule for QuotaBoundaries {
 fn note_step(set: &mut SetEngine, step: &Step) {
     let note = |set: &mut SetEngine, gfid: &[u8; 16], place: &Place| _ = note_entry(set, &place.parent(), &Gfid(*gfid));
     match step {
-        Step::Make { place, object } => {
+        Step::Make { place, object } if !place.name.is_empty() => {
             if let Some(dir) = set.store.meta(&place.parent()).ok().filter(|dir| dir.project != object.project) {
                 set.quotas.queue.push(dir.gfid, dir.home);
             }

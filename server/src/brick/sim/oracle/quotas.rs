@@ -53,7 +53,8 @@ fn recount(map: &VolumeMap, disks: &Disks, set: SetId) -> Vec<(Gfid, Project, Us
 pub async fn check(cluster: &Cluster, tree: &Tree) {
     let volume = cluster.manager.volume();
     let (map, quotas, mut expected) = (&volume.map, &volume.quotas, Totals::new());
-    if quotas.is_unused() {
+    // Restored objects keep the numbers of former quotas, which mean nothing until a new quota replaces them.
+    if quotas.is_unused() || quotas.all.is_empty() && volume.snapshots.restored.is_some() {
         return;
     }
     let path_of = |gfid: &Gfid| if *gfid == Gfid::ROOT { Some("") } else { Some(&tree.names.get(gfid)?[0][..]) };

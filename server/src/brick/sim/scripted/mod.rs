@@ -22,6 +22,7 @@ mod resizing;
 mod retried_writes;
 mod sabotage;
 mod scrubs;
+mod snapshots;
 mod support;
 mod torn_changes;
 mod transactions;

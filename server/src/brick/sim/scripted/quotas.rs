@@ -3,6 +3,8 @@
 use super::support::*;
 use crate::brick::sim::manager;
 use crate::brick::volume::quotas::calls::Call;
+use brickfs_common::cluster::command::Command;
+use brickfs_common::fop::{Making, RenameFlags};
 use brickfs_common::quota::{Limits, QuotaAction};
 
 const MIB: u64 = 1 << 20;
@@ -118,5 +120,106 @@ fn a_set_that_is_down_does_not_stop_the_others() {
         stage.kill(1);
         assert_eq!(stage.call(write(files[0], 4_096, b"x")).err(), Some(Errno::EDQUOT));
         _ = [truncate(files[0], 0), write(files[0], 0, b"x")].map(|fop| stage.run(fop));
+    });
+}
+
+#[test]
+fn a_file_with_two_names_reaches_the_inner_of_two_quotas_that_are_set_together() {
+    play(volume(1, 1), |stage| {
+        let dir = stage.mkdir((stage.mkdir((ROOT, "outer")), "inner"));
+        stage.run(link(stage.create((dir, "one")), (dir, "other")));
+        let attr = stage.run(Fop::GetAttr { object: dir }).attr.unwrap();
+        let close =
+            stage.lose(|it| matches!(it.body, Body::Command(Command::Quota { action: QuotaAction::Close { .. }, .. })));
+        begin_quota(stage, 1, ROOT, Some(MIB), None);
+        stage.until_caught(close);
+        // The operator has looked at the directory before the round tagged it.
+        stage.command(manager::quota(manager::set_quota(2, &attr, Limits { bytes: Some(MIB), inodes: None })));
+        stage.settle();
+        stage.release(close);
+        stage.rest();
+        assert_eq!(stage.stat((dir, "one")).unwrap().project, 2);
+    });
+}
+
+#[test]
+fn a_request_that_the_inner_quota_refuses_reserves_nothing_of_the_outer_one() {
+    play(volume(2, 1), |stage| {
+        let inner = stage.mkdir((ROOT, "inner"));
+        let (greedy, other) = (stage.create(stage.name(inner, 0)), stage.create(stage.name(ROOT, 1)));
+        set_quota(stage, 1, ROOT, Some(10 * MIB), None);
+        set_quota(stage, 2, inner, Some(MIB), None);
+        assert_eq!(stage.call(allocate(greedy, 0, 0, 9 * MIB)).err(), Some(Errno::EDQUOT));
+        stage.run(allocate(other, 0, 0, 5 * MIB));
+    });
+}
+
+#[test]
+fn a_file_without_a_name_starts_no_round_and_passes_to_the_outer_quota() {
+    play(volume(2, 1), |stage| {
+        let inner = stage.mkdir((ROOT, "inner"));
+        set_quota(stage, 1, ROOT, Some(MIB), None);
+        set_quota(stage, 2, inner, Some(MIB), None);
+        let step = stage.cluster.manager.volume().quotas.step;
+        let file = object_of(stage.run(make(inner, "unnamed", Making::UnnamedFile)).attr.unwrap());
+        stage.sleep(1_000);
+        assert_eq!(stage.cluster.manager.volume().quotas.step, step);
+        stage.command(manager::quota(QuotaAction::Remove { project: 2 }));
+        stage.until(|| !stage.cluster.manager.volume().quotas.needs_round());
+        assert_eq!(stage.call(allocate(file, 0, 0, 2 * MIB)).err(), Some(Errno::EDQUOT));
+        stage.run(link(file, (inner, "named")));
+    });
+}
+
+#[test]
+fn a_file_that_has_only_names_outside_a_removed_quota_passes_to_their_quota() {
+    play(volume(1, 1), |stage| {
+        let inner = stage.mkdir((ROOT, "inner"));
+        stage.run(link(stage.create((inner, "file")), (stage.mkdir((ROOT, "other")), "link")));
+        set_quota(stage, 1, inner, Some(MIB), None);
+        stage.run(unlink((inner, "file")));
+        stage.command(manager::quota(manager::set_quota(
+            2,
+            &stage.run(Fop::GetAttr { object: ROOT }).attr.unwrap(),
+            Limits::default(),
+        )));
+        stage.until(|| !stage.cluster.manager.volume().quotas.needs_round());
+        stage.command(manager::quota(QuotaAction::Remove { project: 1 }));
+    });
+}
+
+#[test]
+fn steady_renames_into_a_new_quota_do_not_keep_its_boundary_open() {
+    play(volume(2, 1), |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 0));
+        let (outside, inside) = (stage.name(ROOT, 0), stage.name(dir, 0));
+        let visit = |mut passing: usize| {
+            let is_visit = peer!(Quota(call) if matches!(**call, Call::TagEntries { .. }));
+            stage.hold(move |it| is_visit(it) && std::mem::take(&mut passing) == 0)
+        };
+        let mut held = visit(0);
+        begin_quota(stage, 1, dir, Some(MIB), None);
+        // Each visit of the directory is followed by another rename.
+        let is_refused = |_| {
+            stage.until_caught(held);
+            stage.create(outside);
+            let result = stage.call(rename(outside, inside));
+            // The new rule sees the released call first.
+            let next = visit(1);
+            stage.release(std::mem::replace(&mut held, next));
+            result.err() == Some(Errno::EXDEV)
+        };
+        assert!((0..10).any(is_refused));
+    });
+}
+
+#[test]
+fn a_whiteout_needs_an_inode() {
+    play(volume(1, 1), |stage| {
+        stage.create((ROOT, "old"));
+        set_quota(stage, 1, ROOT, None, Some(1));
+        let flags = RenameFlags { whiteout: true, ..RenameFlags::default() };
+        assert_eq!(stage.call(rename_with((ROOT, "old"), (ROOT, "new"), flags)).err(), Some(Errno::EDQUOT));
+        stage.run(rename((ROOT, "old"), (ROOT, "new")));
     });
 }

@@ -16,7 +16,6 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::snapshot::Snapshot;
 use std::cell::{Cell, RefCell};
-use std::time::Duration;
 use tokio::time::sleep;
 
 const NAMES: [&str; 4] = ["count0", "count1", "count2", "count3"];
@@ -49,46 +48,54 @@ impl<'a> Sequence<'a> {
         Ok(Sequence { cluster, files, last: Cell::new(0), newest: RefCell::default() })
     }
 
-    pub async fn write(&self, client: &Client) -> Result<(), String> {
+    async fn write(&self, client: &Client) -> Result<(), String> {
         let next = self.last.get() + 1;
         let Some((file, offset)) = self.files.get(next as usize % NAMES.len()) else { return Ok(()) };
         let written = file.write(client, *offset, &next.to_le_bytes(), true).await;
         written.map(|_| self.last.set(next)).map_err(|errno| format!("the write of number {next} fails: {errno}"))
     }
 
-    /// Takes two snapshots at random moments. The program hurries meanwhile, so that its writes meet the cut.
+    /// Takes two snapshots at random moments.
     pub async fn operate(&self, client: &Client) {
         let cluster = self.cluster;
-        for name in ["first", "second"].into_iter().filter(|_| cluster.scenario.has_snapshots).map(str::to_owned) {
+        for name in ["first", "second"].into_iter().filter(|_| cluster.scenario.has_snapshots) {
             sleep(cluster.up_to(PHASE_MS / 2)).await;
-            if let Err(finding) = self.write(client).await {
-                return cluster.fail(finding);
-            }
-            let (least, action) =
-                (self.last.get(), SnapshotAction::Create { name: name.clone(), series: None, allows_copy: true });
-            if !manager::commit(cluster, manager::snapshot(cluster, action)).await {
-                continue;
-            }
-            let mut attempts = 0;
-            while let Some(creation) = cluster.manager.volume().snapshots.creating.clone() {
-                attempts = creation.attempts;
-                if let Err(finding) = self.write(client).await {
-                    return cluster.fail(finding);
-                }
-                sleep(if creation.percent > 0 || cluster.is_one_in(2) { Duration::ZERO } else { cluster.up_to(40) })
-                    .await;
-            }
-            cluster.count(Event::SnapshotRetry, u64::from(attempts > 1));
-            self.judge(&name, least);
+            self.take(client, name).await.unwrap_or_else(|finding| cluster.fail(finding));
             // A snapshot keeps a set from being removed.
             let is_in_the_way =
                 cluster.scenario.resizing == Resizing::Replace && !cluster.manager.map().1.sets[0].is_retired();
             if is_in_the_way || cluster.is_one_in(5) {
-                manager::commit(cluster, manager::snapshot(cluster, SnapshotAction::Delete { name: name.clone() }))
+                manager::commit(cluster, manager::snapshot(cluster, SnapshotAction::Delete { name: name.into() }))
                     .await;
                 self.newest.borrow_mut().take_if(|(snapshot, _)| snapshot.name == name);
             }
         }
+    }
+
+    /// Repeats a snapshot that has failed. Without faults there is no excuse.
+    pub async fn retry(&self, client: &Client) -> Result<(), String> {
+        let failure = || self.cluster.manager.volume().snapshots.failure.clone();
+        if failure().is_some() {
+            self.take(client, "last").await?;
+        }
+        failure().map_or(Ok(()), |it| Err(format!("a snapshot fails without a fault: {it:?}")))
+    }
+
+    /// The program writes meanwhile, so that its writes meet the cut.
+    async fn take(&self, client: &Client, name: &str) -> Result<(), String> {
+        self.write(client).await?;
+        let (cluster, least, mut attempts) = (self.cluster, self.last.get(), 0);
+        let action = SnapshotAction::Create { name: name.into(), series: None, allows_copy: true };
+        if manager::commit(cluster, manager::snapshot(cluster, action)).await {
+            while let Some(creation) = cluster.manager.volume().snapshots.creating.clone() {
+                attempts = creation.attempts;
+                self.write(client).await?;
+                sleep(cluster.up_to(if cluster.is_one_in(2) { 1 } else { 40 })).await;
+            }
+            cluster.count(Event::SnapshotRetry, u64::from(attempts > 1));
+            self.judge(name, least);
+        }
+        Ok(())
     }
 
     fn judge(&self, name: &str, least: u32) {
@@ -119,7 +126,7 @@ impl<'a> Sequence<'a> {
         let read = |set| {
             let disks = self.cluster.nodes[node_index(snapshot.copies(&map, set).next()?.node)].disks.lock();
             let fs = disks.image(set, snapshot.number)?;
-            let inode = fs.inodes.get(&piece.gfid).filter(|_| fs.has_file(&piece.gfid))?;
+            let inode = fs.inodes.get(&piece.gfid).filter(|it| it.meta.home == set && fs.has_file(&piece.gfid))?;
             Some(disks.content(inode.number).read(offset, 4))
         };
         number_in(&snapshot.sets().filter_map(read).collect::<Vec<_>>().concat())

@@ -9,6 +9,7 @@
 pub mod btrfs;
 pub mod swap;
 
+use crate::brick::store::Space;
 use crate::brick::store::format::{self, BrickIdentity, DOT_DIR};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
@@ -16,6 +17,7 @@ use crate::brick::store::posix::PosixStore;
 use anyhow::anyhow;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::SetId;
+use brickfs_common::replicate::space::Growth;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use rustix::fs::OFlags;
 use std::io;
@@ -23,6 +25,16 @@ use std::path::{Path, PathBuf};
 
 /// What an image keeps of its brick's `.brickfs`.
 const KEPT: [&str; 7] = ["handles", "orphans", "limbo", "claims", "pending", "commits", "parked"];
+
+/// Room that a copy leaves above the brick's reserve, so that it fails before programs do.
+const MARGIN_BYTES: u64 = 32 << 20;
+const MARGIN_INODES: u64 = 64;
+
+/// Whether a copy has to stop for lack of space.
+pub fn is_short(space: Space, reserve_percent: u8) -> bool {
+    let margin = Growth { bytes: MARGIN_BYTES.min(space.total_bytes / 16), inodes: MARGIN_INODES };
+    space.total_bytes > 0 && space.free(reserve_percent, true).is_short(margin)
+}
 
 /// The directory of a brick's image.
 pub fn path_of(brick: &Path, number: u64) -> PathBuf {

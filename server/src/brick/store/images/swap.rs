@@ -9,6 +9,7 @@
 use super::numbered;
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, read_identity};
 use crate::brick::store::fs::{self, File};
+use brickfs_common::name::RESTORE_PREFIX;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use rustix::fs::{Gid, Mode, Timespec, Timestamps, Uid};
 use std::io;
@@ -48,25 +49,26 @@ pub fn is_marked(copy: &Path) -> bool {
 
 /// Makes the swap, if the brick has a copy with this identity, or finishes one that was interrupted.
 pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> {
-    let staging = brick.join(format!("{DOT_DIR}-restore-{}", expected.brick));
-    if !fs::exists(&staging).unwrap_or(false) {
-        let is_expected = |path: &Path| {
-            read_identity(path)
-                .is_ok_and(|it| it.is_some_and(|it| it.is_of_brick(expected) && it.incarnation == expected.incarnation))
-        };
-        let images = if is_expected(brick) { Vec::new() } else { numbered(brick.join(IMAGES_DIR)).unwrap_or_default() };
-        let Some((_, copy)) = images.into_iter().find(|(_, copy)| is_marked(copy) && is_expected(copy)) else {
-            return Ok(());
-        };
-        fs::rename(copy, &staging)?;
-        flush(brick)?;
-    }
-    if fs::exists(staging.join(DOT_DIR))? {
+    let staging = brick.join(format!("{RESTORE_PREFIX}{}", expected.brick));
+    let is_expected = |path: &Path| {
+        read_identity(path)
+            .is_ok_and(|it| it.is_some_and(|it| it.is_of_brick(expected) && it.incarnation == expected.incarnation))
+    };
+    let is_ready = |copy: &Path| is_marked(copy) && is_expected(copy);
+    if !is_expected(brick) {
+        if !is_ready(&staging) {
+            let images = numbered(brick.join(IMAGES_DIR)).unwrap_or_default();
+            let Some((_, copy)) = images.into_iter().find(|(_, copy)| is_ready(copy)) else { return Ok(()) };
+            fs::rename(copy, &staging)?;
+            flush(brick)?;
+        }
         if fs::exists(brick.join(DOT_DIR))? {
             set_aside(brick, &staging)?;
         }
         copy_attributes(&staging, brick)?;
         move_entries(&staging, brick, &staging)?;
+    } else if !is_marked(brick) || !fs::read_dir(staging.clone()).is_ok_and(|mut entries| entries.next().is_none()) {
+        return Ok(());
     }
     fs::remove_tree(&staging)?;
     copy_times(&brick.join(MARK), brick)?;
@@ -80,7 +82,8 @@ fn set_aside(brick: &Path, staging: &Path) -> io::Result<()> {
             fs::rename(brick.join(kept), staging.join(kept))?;
         }
     }
-    let previous = staging.join(PREVIOUS_DIR).join(fs::read_to_string(staging.join(MARK))?);
+    let number: u64 = fs::read_to_string(staging.join(MARK))?.parse().map_err(io::Error::other)?;
+    let previous = staging.join(PREVIOUS_DIR).join(number.to_string());
     fs::create_dir_all(&previous)?;
     flush(brick)?;
     move_entries(brick, &previous, staging)

@@ -66,7 +66,7 @@ pub async fn serve(volume: &Volume, set: SetId, call: &Call) -> Result<Reply, St
     match call {
         Call::Usage(projects) => Ok(Reply::Usage(usage(volume.lock().set(set)?, projects.as_deref()))),
         Call::Queued { step, done } => {
-            in_step(volume, set, *step, |engine, _| tags::take_queued(engine, *done)).map(Reply::Queued)
+            in_step(volume, set, *step, |engine, now| tags::take_queued(engine, now, *done)).map(Reply::Queued)
         }
         Call::TagDirectory { step, dir } => {
             let object = ObjectRef { gfid: *dir, home: set };

@@ -30,6 +30,8 @@ use tokio::time::Instant;
 
 /// Directories that are visited at once.
 const VISITS_AT_ONCE: usize = 8;
+/// Most visited directories that are remembered.
+const REMEMBERED_MAX: usize = 100_000;
 /// The first and the longest pause before a call is repeated.
 const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(320)];
 const WARN_EVERY: Duration = Duration::from_secs(60);
@@ -71,6 +73,8 @@ struct Progress {
     done: BTreeMap<SetId, (u64, u64)>,
     /// The projects of the directories that were visited.
     met: BTreeSet<Project>,
+    /// See `Queued`; as of the last answers.
+    has_leftovers: bool,
 }
 
 impl Job {
@@ -117,7 +121,7 @@ impl Job {
             roots.push((Gfid::ROOT, SetId(0)));
         }
         self.visit_all(&mut progress, &roots).await?;
-        self.drain(&mut progress).await?;
+        self.walk(&mut progress).await?;
         self.advance(&mut progress, QuotaAction::Close { step: step + 1 }).await?;
         self.drain(&mut progress).await?;
         let parents = self.find_parents(&progress).await?;
@@ -125,7 +129,8 @@ impl Job {
             let flushed = self.repeat(progress.step, || self.volume.peer(*set, PeerCall::Barrier)).await?;
             matches!(flushed, PeerReply::DoneIn { life: now } if now == *life).then_some(()).ok_or(Interrupted)?;
         }
-        self.advance(&mut progress, QuotaAction::End { step: step + 2, parents }).await.map(drop)
+        let end = QuotaAction::End { step: step + 2, parents, has_leftovers: progress.has_leftovers };
+        self.advance(&mut progress, end).await.map(drop)
     }
 
     /// The enclosing projects of the quotas that the round has met, and of those that wait for the next one. No directory
@@ -193,7 +198,35 @@ impl Job {
                 return Err(Interrupted);
             }
         }
+        progress.has_leftovers = answers.values().any(|queued| queued.has_leftovers);
         Ok(answers)
+    }
+
+    /// Visits what the sets have queued, until only directories come that were visited before. Renames can queue those
+    /// again for as long as the boundary is open.
+    async fn walk(&self, progress: &mut Progress) -> Result<(), Interrupted> {
+        let mut visited = BTreeSet::new();
+        loop {
+            let answers = self.take_queued(progress).await?;
+            if answers.values().flat_map(|queued| &queued.objects).all(|(gfid, _)| visited.contains(gfid)) {
+                return Ok(());
+            } else if visited.len() > REMEMBERED_MAX {
+                visited.clear();
+            }
+            visited.extend(answers.values().flat_map(|queued| &queued.objects).map(|(gfid, _)| *gfid));
+            self.visit_queued(progress, &answers).await?;
+        }
+    }
+
+    async fn visit_queued(
+        &self,
+        progress: &mut Progress,
+        answers: &BTreeMap<SetId, Queued>,
+    ) -> Result<(), Interrupted> {
+        let objects: Vec<(Gfid, SetId)> = answers.values().flat_map(|queued| queued.objects.clone()).collect();
+        self.visit_all(progress, &objects).await?;
+        progress.done.extend(answers.iter().map(|(set, queued)| (*set, (queued.life, queued.last_number))));
+        Ok(())
     }
 
     /// Visits what the sets have queued, until nothing is left and no object that may have missed a visit is on its way.
@@ -201,8 +234,7 @@ impl Job {
         let mut awaited: Option<BTreeSet<TxId>> = None;
         loop {
             let answers = self.take_queued(progress).await?;
-            let objects: Vec<(Gfid, SetId)> = answers.values().flat_map(|queued| queued.objects.clone()).collect();
-            if objects.is_empty() {
+            if answers.values().all(|queued| queued.objects.is_empty()) {
                 let arriving = answers.values().flat_map(|queued| queued.arriving.clone());
                 let left: BTreeSet<TxId> =
                     arriving.filter(|tx| awaited.as_ref().is_none_or(|it| it.contains(tx))).collect();
@@ -213,9 +245,8 @@ impl Job {
                 self.volume.world().rest(PAUSES[0]).await;
                 continue;
             }
-            self.visit_all(progress, &objects).await?;
+            self.visit_queued(progress, &answers).await?;
             awaited = None;
-            progress.done.extend(answers.iter().map(|(set, queued)| (*set, (queued.life, queued.last_number))));
         }
     }
 

@@ -131,7 +131,7 @@ impl Job {
                 self.rest(BETWEEN_HOLDS).await;
                 continue;
             };
-            let has_held = |(set, stamp): (&SetMap, &Stamp)| stamp.epoch == set.epoch;
+            let has_held = |(set, stamp): (&SetMap, &Stamp)| stamp.is_of(set.epoch);
             if released.map(|it| it.1).as_ref() != Some(&held) || !map.live_sets().zip(&held).all(has_held) {
                 return Err(Ended::Interrupted(
                     "the images could not be captured within the 5 s that writes may pause",

@@ -16,7 +16,6 @@ use crate::brick::store::{BrickStore, fs};
 use crate::brick::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
-use brickfs_common::replicate::space::Growth;
 use brickfs_common::size_text::size;
 use brickfs_common::snapshot::derive_id;
 use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
@@ -36,8 +35,6 @@ const PAUSE: Duration = Duration::from_millis(1);
 const POLL_EVERY: Duration = Duration::from_millis(5);
 /// The pause between two passes of an image that is ready. Each makes the next writes copy their blocks again.
 const PASS_EVERY: Duration = Duration::from_millis(200);
-/// Room that an image leaves above the brick's reserve, so that it fails before programs do.
-const MARGIN_BYTES: u64 = 32 << 20;
 
 /// Passes on an order, and starts the image at the first one.
 pub(super) fn order(
@@ -152,7 +149,7 @@ impl Job {
             None => btrfs::snapshot(&self.brick, &path).map_err(failed)?,
         }
         let is_equal = site.with(|engine| snapshots::stamp(engine) == before && snapshots::is_complete(engine))?;
-        if !is_equal || before.epoch != epoch || before.repairs != self.repairs {
+        if !is_equal || !before.is_of(epoch) || before.repairs != self.repairs {
             return Err(ImageState::Interrupted);
         }
         drop(clone);
@@ -189,8 +186,7 @@ impl Job {
 
     fn check_space(&self) -> Made<()> {
         let space = self.site.with(|engine| engine.disk().space())?.map_err(failed)?;
-        let margin = Growth { bytes: MARGIN_BYTES.min(space.total_bytes / 16), inodes: STEPS_AT_ONCE as u64 };
-        match space.total_bytes > 0 && space.free(self.reserve_percent, true).is_short(margin) {
+        match images::is_short(space, self.reserve_percent) {
             true => Err(ImageState::Failed("has too little free space: delete files or older snapshots".into())),
             false => Ok(()),
         }

@@ -8,6 +8,7 @@ use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::admission::rules::part_permits;
 use crate::brick::set::admission::space::expect_object;
+use crate::brick::set::quotas::limits;
 use crate::brick::set::replication::{disks, durability, flush};
 use crate::brick::set::{Asker, SetEngine, Stop};
 use crate::brick::volume::data::file_io;
@@ -168,6 +169,7 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
 /// Calls between sets are not parked, so this one makes the surveys that a quota needs: for the usage, for a
 /// reservation, and before a refusal.
 async fn write(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Stop> {
+    limits::forget(volume.lock().set(piece.home)?, NO_CLIENT.client, NO_CLIENT.request);
     for _ in 0..3 {
         let answer = act(volume, piece, action);
         if !matches!(answer, Err(Stop::Retry(_))) || !Box::pin(surveys::run_now(volume, piece.home)).await {

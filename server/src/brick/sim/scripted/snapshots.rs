@@ -1,0 +1,80 @@
+//! Snapshots whose coordinator dies or whose bricks refuse. After each script, the oracle requires that no image is left
+//! over.
+
+use super::support::*;
+use crate::brick::set::snapshots::Order;
+use crate::brick::sim::manager;
+use crate::brick::volume::snapshots::Call;
+use brickfs_common::cluster::command::snapshot::SnapshotAction;
+
+fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
+    stage.command(manager::snapshot(
+        &stage.cluster,
+        SnapshotAction::Create { name: "s".into(), series: None, allows_copy },
+    ));
+}
+
+/// Waits for the end of the creation, and returns why it has failed.
+fn failure(stage: &Stage) -> Option<String> {
+    stage.rest();
+    let snapshots = &stage.cluster.manager.volume().snapshots;
+    assert_eq!(snapshots.all.is_empty(), snapshots.failure.is_some());
+    snapshots.failure.clone().map(|it| it.reason)
+}
+
+#[test]
+fn writes_resume_within_five_seconds_if_the_coordinator_dies_during_the_cut() {
+    play(volume(2, 1), |stage| {
+        let file = stage.create(stage.name(ROOT, 1));
+        let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
+        ask_for_snapshot(stage, true);
+        stage.until_caught(capture);
+        stage.kill(0);
+        let writing = start_waiting(stage, write(file, 0, b"x"));
+        stage.sleep(4_500);
+        assert!(!writing.waits() && stage.errno(&writing).is_none());
+        stage.release(capture);
+        stage.boot(0);
+        assert_eq!(failure(stage), None);
+    });
+}
+
+#[test]
+fn a_cut_that_outlasts_the_hold_is_not_committed() {
+    play(volume(2, 1), |stage| {
+        let files = stage.names(ROOT, [0, 1]).map(|entry| stage.create(entry));
+        let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
+        ask_for_snapshot(stage, true);
+        stage.until_caught(capture);
+        // The first set has its image by now, and the second one has not.
+        _ = files.map(|file| stage.run(write(file, 0, b"x")));
+        stage.release(capture);
+        assert_eq!(failure(stage), None);
+        let number = stage.cluster.manager.volume().snapshots.all[0].number;
+        let image = stage.cluster.nodes[0].disks.lock().image(SetId(0), number).unwrap();
+        assert_eq!(image.inodes[&files[0].gfid].size, 1);
+    });
+}
+
+#[test]
+fn a_brick_that_cannot_make_an_image_says_why_and_nothing_is_left() {
+    play(volume(2, 1), |stage| {
+        ask_for_snapshot(stage, false);
+        assert!(failure(stage).is_some_and(|reason| reason.contains("add --copy; it takes up to")));
+        stage.fill_disk(1, 1, Some(4_096));
+        ask_for_snapshot(stage, true);
+        assert!(failure(stage).is_some_and(|reason| reason.contains("set1 has too little free space")));
+    });
+}
+
+#[test]
+fn a_snapshot_is_taken_after_all_replicas_have_lost_power() {
+    play(volume(1, 3), |stage| {
+        stage.create((ROOT, "file"));
+        (0..3).for_each(|node| _ = stage.lose_power(node, Kept::Nothing));
+        (0..3).for_each(|node| stage.boot(node));
+        stage.rest();
+        ask_for_snapshot(stage, true);
+        assert_eq!(failure(stage), None);
+    });
+}
