@@ -37,6 +37,7 @@ pub mod postgres;
 pub mod power;
 pub mod powered_nodes;
 pub mod process;
+pub mod quota;
 pub mod recorders;
 pub mod run;
 pub mod scratch;

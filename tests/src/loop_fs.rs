@@ -16,6 +16,8 @@ pub enum Kind {
     Ext4Blocks,
     /// XFS, at least 300 MiB
     Xfs,
+    /// btrfs
+    Btrfs,
 }
 
 /// A mounted loop file system. Its test's directory detaches the device when it goes.
@@ -42,11 +44,12 @@ impl LoopFs {
         let mut mkfs = match kind {
             Kind::Ext4 | Kind::Ext4Blocks => Command::new("mkfs.ext4"),
             Kind::Xfs => Command::new("mkfs.xfs"),
+            Kind::Btrfs => Command::new("mkfs.btrfs"),
         };
         match kind {
             Kind::Ext4 => mkfs.args(["-q", "-F"]),
             Kind::Ext4Blocks => mkfs.args(["-q", "-F", "-O", "^extent,^64bit"]),
-            Kind::Xfs => mkfs.args(["-q", "-f"]),
+            Kind::Xfs | Kind::Btrfs => mkfs.args(["-q", "-f"]),
         };
         mkfs.arg(&image).env("PATH", sbin_path());
         run(&mut mkfs)?.ok()?;
@@ -99,7 +102,11 @@ impl LoopFs {
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        let kind = if self.kind == Kind::Xfs { "xfs" } else { "ext4" };
+        let kind = match self.kind {
+            Kind::Xfs => "xfs",
+            Kind::Btrfs => "btrfs",
+            Kind::Ext4 | Kind::Ext4Blocks => "ext4",
+        };
         run(Command::new("mount").args(["-t", kind, &self.device]).arg(&self.point))?.ok().map(|_| ())
     }
 }

@@ -231,6 +231,23 @@ impl Pool {
         mount.unmount().map(|()| tree)
     }
 
+    /// `brickctl -y snapshot COMMAND vol ARGS...` on the first node that runs.
+    pub fn snapshot(&self, command: &str, args: &[&str]) -> anyhow::Result<Ran> {
+        let node = *self.nodes.running().first().context("no node runs")?;
+        self.nodes.brickctl(node, &[&["snapshot", command, VOLUME], args].concat())
+    }
+
+    /// `name` may be followed by a directory.
+    pub fn mount_snapshot(&self, name: &str) -> anyhow::Result<Mount> {
+        Mount::start(&self.nodes.socket(1), &format!("{}:/{VOLUME}@{name}", name_of(1)), &self.dir.join("frozen"), &[])
+    }
+
+    pub fn tree_of_snapshot(&self, name: &str) -> anyhow::Result<Tree> {
+        let mount = self.mount_snapshot(name)?;
+        let tree = Tree::of(mount.path(), Detail::Everything)?;
+        mount.unmount().map(|()| tree)
+    }
+
     /// The paths, other than directories, on the first brick of a set.
     pub fn files_on(&self, set: usize) -> anyhow::Result<Vec<PathBuf>> {
         let brick = [self.path(set, 0)];

@@ -45,3 +45,25 @@ tests:
       - expr: count(ALERTS{alertname="BrickfsOperationErrors",alertstate="firing"})
         eval_time: 11m
         exp_samples: [{labels: "{}", value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'brickfs_snapshot_interval_seconds{volume="fresh"}', values: 3600+0x15}
+      - {series: 'brickfs_snapshot_age_seconds{volume="fresh"}', values: 3000+60x15}
+      - {series: 'brickfs_snapshot_interval_seconds{volume="old"}', values: 3600+0x15}
+      - {series: 'brickfs_snapshot_age_seconds{volume="old"}', values: 7300+60x15}
+      - {series: 'brickfs_snapshot_interval_seconds{volume="none"}', values: 3600+0x15}
+      - {series: 'brickfs_snapshot_interval_seconds{volume="unscheduled"}', values: 0+0x15}
+      - {series: 'brickfs_quota_used_bytes{volume="v",path="/a"}', values: 79 80}
+      - {series: 'brickfs_quota_limit_bytes{volume="v",path="/a"}', values: 100 100}
+      - {series: 'brickfs_quota_used_inodes{volume="v",path="/a"}', values: 5 5}
+      - {series: 'brickfs_quota_limit_inodes{volume="v",path="/a"}', values: 0 0}
+    promql_expr_test:
+      - expr: count by (volume) (ALERTS{alertname="BrickfsSnapshotOverdue",alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{volume="old"}', value: 1}, {labels: '{volume="none"}', value: 1}]
+      - expr: count(ALERTS{alertname="BrickfsQuotaNearlyFull",alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="BrickfsQuotaNearlyFull",alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: "{}", value: 1}]

@@ -35,6 +35,26 @@ fn wait_for(
     })
 }
 
+/// Sets quotas, two of them under the same path, and a schedule, which takes its first snapshot at once.
+fn check_quota_and_schedule(watched: &Watched, mount: &Path) -> anyhow::Result<()> {
+    let nodes = &watched.volume.nodes;
+    nodes.brickctl(1, &["volume", "quota", VOLUME, "set", "/", "--inodes", "50"])?.ok()?;
+    wait_for(watched, 1, ("brickfs_quota_used_inodes", "path=\"/\""), |inodes| inodes == Some(41.0))?;
+    nodes.brickctl(2, &["snapshot", "schedule", VOLUME, "--hourly", "2", "--copy"])?.ok()?;
+    wait_for(watched, 1, ("brickfs_snapshot_age_seconds", VOLUME), |age| age.is_some_and(|age| age < 60.0))?;
+    shell(r#"mkdir "$1/a""#, &[&mount])?.ok()?;
+    let set_inner = || nodes.brickctl(1, &["volume", "quota", VOLUME, "set", "/a", "--inodes", "7"])?.ok();
+    set_inner()
+        .and_then(|_| shell(r#"mv "$1/a" "$1/b" && mkdir "$1/a""#, &[&mount])?.ok())
+        .and_then(|_| set_inner())?;
+    wait_for(watched, 1, ("brickfs_quota_limit_inodes", "path=\"/a"), |sum| sum == Some(14.0))?;
+    eventually_ok("the page shows both", WITHIN, || {
+        let page = watched.get(3, "/")?;
+        ensure!(page.contains("86% full") && page.contains("The newest is 0 h "), "{page}");
+        Ok(())
+    })
+}
+
 #[test]
 fn metrics_follow_a_replica_that_drops_out_and_heals() {
     case(MOUNT, |case| {
@@ -142,6 +162,7 @@ fn promtool_accepts_the_metrics_and_the_rules_and_dashboard_use_only_those() {
         (0..40).try_for_each(|n| fs::write(mount.path().join(format!("file-{n}")), "data"))?;
         watched.grow()?;
         wait_for(&watched, 1, ("brickfs_rebalance_moved_files", ""), |files| files > Some(0.0))?;
+        check_quota_and_schedule(&watched, mount.path())?;
         let bundle = dir.join("web.bundle").display().to_string();
         watched.volume.nodes.brickctl(1, &["client", "add", "web", "--out", &bundle])?.ok()?;
         watched.volume.nodes.kill(2)?;

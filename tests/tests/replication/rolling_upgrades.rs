@@ -13,7 +13,9 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
+use brickfs_tests::quota;
 use brickfs_tests::run::{Ran, programs_dir, run};
+use brickfs_tests::tree::{Detail, Tree};
 use brickfs_tests::writer::Writer;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -262,6 +264,26 @@ fn the_previous_release_is_upgraded_with_a_rollback_under_load() {
             let restarts = if std::env::var_os("BRICKFS_PREVIOUS_RELEASE").is_some() { 3 } else { 1 };
             (1..=restarts).try_for_each(|node| load.restart_as(volume, node, Build::Current))
         })?;
+        check_quota_and_snapshot(&volume)?;
         previous_brickctl(&volume.nodes, &["volume", "heal", VOLUME, "check"]).map(drop)
     });
+}
+
+/// Both work on files that the previous release has written, and for its mounts.
+fn check_quota_and_snapshot(volume: &Copies) -> anyhow::Result<()> {
+    let (nodes, old) = (&volume.nodes, place("brickfs", Build::Previous, String::new()));
+    let mount = |name: &str| {
+        Mount::start_at(&old, &nodes.socket(1), &format!("localhost:/{name}"), &volume.dir.join(format!("old-{name}")))
+    };
+    let live = mount(VOLUME)?;
+    let (bytes, inodes) = quota::recount(live.path(), &[])?;
+    nodes.brickctl(1, &["volume", "quota", VOLUME, "set", "/", "--inodes", &inodes.to_string()])?.ok()?;
+    quota::must_report(nodes, VOLUME, "/", (bytes, inodes))?;
+    let refusal = fs::create_dir(live.path().join("too many")).err().and_then(|error| error.raw_os_error());
+    ensure!(refusal == Some(libc::EDQUOT), "{refusal:?}");
+
+    nodes.brickctl(1, &["snapshot", "create", VOLUME, "upgraded", "--copy"])?.ok()?;
+    let frozen = mount(&format!("{VOLUME}@upgraded"))?;
+    Tree::of(live.path(), Detail::Everything)?.must_equal(&Tree::of(frozen.path(), Detail::Everything)?)?;
+    frozen.unmount().and(live.unmount())
 }

@@ -1,0 +1,307 @@
+//! Snapshots with real nodes, mounts and file systems.
+
+use crate::pool::{PATIENCE, Pool, make_files, moved, with};
+use anyhow::{Context as _, ensure};
+use brickfs_tests::case::{Case, case, say};
+use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::nodes::{VOLUME, brick_on};
+use brickfs_tests::postgres::Postgres;
+use brickfs_tests::run::{programs_dir, project_dir, shell};
+use brickfs_tests::site::{self, Site, errno};
+use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+const DISKS: [Need; 5] = [Need::Root, Need::Fuse, Need::Loop, Need::Program("mkfs.xfs"), Need::Program("mkfs.btrfs")];
+
+/// Three nodes and a volume of two replicas. The first `disks` sets, or stripe groups, have a file system each.
+fn pool_on(case: &Case, kind: Kind, disks: usize, (groups, stripe): (usize, usize)) -> anyhow::Result<Pool> {
+    let dir = case.in_memory()?;
+    (0..disks).try_for_each(|set| LoopFs::make(&dir, &format!("disk-{set}"), kind, 2_048).map(drop))?;
+    Pool::start_in(dir, 3, groups, (stripe, 2))
+}
+
+/// Waits until a directory of `.brickfs` is empty on the bricks of the first set.
+fn wait_until_empty(pool: &Pool, name: &str) -> anyhow::Result<()> {
+    let is_empty =
+        |member| fs::read_dir(pool.path(0, member).join(".brickfs").join(name)).map_or(true, |it| it.count() == 0);
+    eventually(&format!("the bricks have no {name}"), PATIENCE, || is_empty(0) && is_empty(1))
+}
+
+fn must_hold(expected: &Tree, mount: Mount) -> anyhow::Result<()> {
+    expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?).and(mount.unmount())
+}
+
+fn snapshot_pgbench(kind: Kind) {
+    case(&[&DISKS[..], &[Need::Postgres]].concat(), |case| {
+        let pool = pool_on(case, kind, 2, (2, 1))?;
+        let mount = pool.mount_with("mount", &[])?;
+        let mut postgres = Postgres::init(&mount.path().join("data"), &pool.dir.join("pg"))?;
+        postgres.start()?;
+        postgres.run("pgbench", &["-i", "-q", "-s", "2", "postgres"])?.ok()?;
+        let done = |postgres: &Postgres| {
+            Ok::<u64, anyhow::Error>(postgres.value("SELECT count(*) FROM pgbench_history")?.parse()?)
+        };
+        let (before, after) = std::thread::scope(|scope| {
+            let bench = scope.spawn(|| postgres.run("pgbench", &["-c", "4", "-T", "600", "postgres"]));
+            let take = || {
+                eventually("pgbench is running", PATIENCE, || done(&postgres).is_ok_and(|count| count > 300))?;
+                let (before, begun) = (done(&postgres)?, Instant::now());
+                pool.snapshot("create", &["busy"])?.ok()?;
+                say(&format!("the snapshot took {:?}", begun.elapsed()));
+                ensure!(!bench.is_finished(), "pgbench has failed");
+                Ok((before, done(&postgres)?))
+            };
+            let counts = take();
+            postgres.value(
+                "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'pgbench'",
+            )?;
+            counts
+        })?;
+        postgres.stop("immediate")?;
+
+        let (frozen, copy) = (pool.mount_snapshot("busy/data")?, pool.dir.join("copy"));
+        shell(r#"cp -a "$1" "$2" && rm "$2/postmaster.pid""#, &[&frozen.path(), &copy])?.ok()?;
+        postgres.start_from(&copy)?;
+        postgres.run("pg_amcheck", &["--all", "--install-missing", "--heapallindexed"])?.ok()?;
+        postgres.check_sums()?;
+        ensure!((before..=after).contains(&done(&postgres)?), "{} is not in {before}..={after}", done(&postgres)?);
+        postgres.stop("fast")?;
+        frozen.unmount().and(mount.unmount())
+    });
+}
+
+#[test]
+fn postgresql_under_pgbench_is_snapshotted_on_xfs() {
+    snapshot_pgbench(Kind::Xfs);
+}
+
+#[test]
+fn postgresql_under_pgbench_is_snapshotted_on_btrfs() {
+    snapshot_pgbench(Kind::Btrfs);
+}
+
+#[test]
+fn a_snapshot_outlasts_overwrites_a_rebalance_a_replaced_brick_and_a_dead_node() {
+    case(&DISKS, |case| {
+        let mut pool = pool_on(case, Kind::Xfs, 3, (2, 1))?;
+        let mount = pool.mount("mount")?;
+        make_tree(mount.path())?;
+        make_files(mount.path(), "many", 100, 20_000)?;
+        // Replicas can differ in the times of empty files, and these checks read from both.
+        let (exact, expected) = (pool.tree()?, Tree::of(mount.path(), Detail::Contents)?);
+        pool.snapshot("create", &["early"])?.ok()?;
+        change_tree(mount.path())?;
+        shell(r#"for f in "$1"/many/*/*; do echo changed | dd of="$f" conv=notrunc; done"#, &[&mount.path()])?.ok()?;
+        mount.unmount()?;
+        pool.add_set()?;
+        ensure!(moved(&pool.rebalance()?) > 0);
+
+        exact.must_equal(&pool.tree_of_snapshot("early")?)?;
+        let frozen = pool.mount_snapshot("early")?;
+        ensure!(errno(fs::write(frozen.path().join("new"), "")) == Some(libc::EROFS));
+        pool.nodes.kill(2)?;
+        must_hold(&expected, frozen)?;
+        must_hold(&expected, pool.mount_snapshot("early")?)?;
+        pool.nodes.start(2)?;
+        pool.wait_healthy()?;
+
+        let (bricks, new) = (pool.bricks(0), |node| brick_on(node, &pool.dir.join(format!("disk-0/new-{node}"))));
+        pool.volume("replace-brick", &[&bricks[0], &new(3), "--force"])?.ok()?;
+        eventually_ok("the brick is replaced", PATIENCE, || {
+            let info = pool.volume("info", &[])?.ok()?;
+            (!info.contains(&bricks[0])).then_some(()).context(info)
+        })?;
+        pool.wait_healthy()?;
+        must_hold(&expected, pool.mount_snapshot("early")?)?;
+        pool.must_refuse("replace-brick", &[&bricks[1], &new(1), "--force"], "last copy of snapshot 'early'")?;
+        pool.must_refuse("remove-brick", &with(&pool.bricks(1), &["start"]), "last copy of snapshot 'early'")
+    });
+}
+
+#[test]
+fn a_striped_volume_is_restored_although_a_node_dies_meanwhile() {
+    case(&DISKS, |case| {
+        let mut pool = pool_on(case, Kind::Btrfs, 1, (1, 2))?;
+        let mount = pool.mount("mount")?;
+        make_tree(mount.path())?;
+        make_files(mount.path(), "striped", 30, 300_000)?;
+        let expected = pool.tree()?;
+        pool.snapshot("create", &["good"])?.ok()?;
+        change_tree(mount.path())?;
+        fs::remove_dir_all(mount.path().join("striped"))?;
+        fs::write(mount.path().join("later"), "only in the previous contents")?;
+        mount.unmount()?;
+        ensure!(pool.snapshot("restore", &["good"])?.refused(1)?.contains("brickctl volume stop"));
+        pool.volume("stop", &[])?.ok()?;
+
+        pool.nodes.pause(3)?;
+        let socket = pool.nodes.socket(1);
+        std::thread::scope(|scope| {
+            let line = r#""$1/brickctl" --socket "$2" -y snapshot restore vol good"#;
+            let restore = scope.spawn(|| shell(line, &[&programs_dir()?, &socket])?.ok());
+            let is_waiting = || pool.snapshot("list", &[]).is_ok_and(|it| it.stdout.contains("restoring 'good'"));
+            let waited = eventually("the restore waits for the node", PATIENCE, is_waiting);
+            pool.nodes.kill(3).and_then(|()| pool.nodes.start(3))?;
+            waited.and(restore.join().unwrap())
+        })?;
+        pool.volume("start", &[])?.ok()?;
+        pool.wait_healthy()?;
+        expected.must_equal(&pool.tree()?)?;
+        ensure!(pool.json("heal", &["check"])?["equal"] == true);
+
+        shell(r#"grep -q previous "$1"/b0-*/.brickfs/previous/*/later"#, &[&pool.dir.join("disk-0")])?.ok()?;
+        pool.snapshot("drop-previous", &[])?.ok()?;
+        wait_until_empty(&pool, "previous")?;
+        pool.snapshot("create", &["again"])?.ok()?;
+        ["good", "again"].iter().try_for_each(|name| expected.must_equal(&pool.tree_of_snapshot(name)?))
+    });
+}
+
+#[test]
+fn ext4_needs_a_copy_and_a_snapshot_is_deleted_on_a_full_disk() {
+    for (kind, flags) in [(Kind::Ext4, &["--copy"][..]), (Kind::Xfs, &[]), (Kind::Btrfs, &[])] {
+        case(&DISKS, |case| {
+            let dir = case.in_memory()?;
+            LoopFs::make(&dir, "disk-0", kind, 400)?;
+            let pool = Pool::start_in(dir, 1, 1, (1, 1))?;
+            let mount = pool.mount("mount")?;
+            make_files(mount.path(), "files", 20, 1 << 20)?;
+            if kind == Kind::Ext4 {
+                let line = pool.snapshot("create", &["s"])?.refused(1)?;
+                ensure!(line.contains("add --copy; it takes up to "), "{line}");
+            }
+            pool.snapshot("create", &with(&["s".to_owned()], flags))?.ok()?;
+            for (command, name, words) in [
+                ("create", "s", "already"),
+                ("create", "a/b", "not a snapshot name"),
+                ("delete", "t", "no snapshot 't'"),
+            ] {
+                ensure!(pool.snapshot(command, &[name])?.refused(1)?.contains(words));
+            }
+            fs::remove_dir_all(mount.path().join("files"))?;
+            let filled = shell(
+                r#"cat /dev/zero > "$1/filler"; sync -f "$1"; cat /dev/zero >> "$1/filler""#,
+                &[&pool.dir.join("disk-0")],
+            )?;
+            ensure!(filled.stderr.contains("No space left"), "{}", filled.stderr);
+            ensure!(pool.snapshot("create", &["full", "--copy"])?.refused(1)?.contains("too little free space"));
+            mount.unmount().and(pool.volume("stop", &[])?.ok())?;
+            ensure!(pool.snapshot("restore", &["s"])?.refused(1)?.contains("too little free space"));
+            pool.snapshot("delete", &["s"])?.ok()?;
+            wait_until_empty(&pool, "snapshots")?;
+            pool.snapshot("schedule", &["--hourly", "1", "--copy"])?.ok()?;
+            ensure!(
+                pool.snapshot("schedule", &["--daily", "2"])?
+                    .ok()?
+                    .contains("1 hourly and 2 daily snapshots, which may be full")
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_client_has_the_same_rights_to_a_snapshot_as_to_its_volume() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 2, 2)?;
+        site.make_volume("other", 1)?;
+        let (all, source) = (site.add(1, "all", &["--volume", site::VOLUME])?, |path| site.source(&[1, 2], path));
+        let mount = site.mount(&all, Some(&source("data")), "mount")?;
+        shell(r#"cd "$1" && mkdir a b && echo a > a/owner && echo b > b/owner"#, &[&mount.path()])?.ok()?;
+        site.nodes.brickctl(2, &["snapshot", "create", site::VOLUME, "s", "--copy"])?.ok()?;
+        shell(r#"cd "$1" && mv a gone && mv b a && mkdir b"#, &[&mount.path()])?.ok()?;
+
+        let stranger = site.add(1, "stranger", &["--volume", "other"])?;
+        site.mount_refused(&stranger, Some(&source("data@s")))?;
+        ensure!(site.mount_refused(&all, Some(&source("data@missing")))?.contains("no snapshot 'missing'"));
+        let [old, new] =
+            ["a", "b"].map(|dir| site.add(1, dir, &["--volume", site::VOLUME, "--subdir", &format!("/{dir}")]));
+        ensure!(site.mount_refused(&new?, Some(&source("data@s")))?.contains("newer than the snapshot"));
+        for (machine, path) in [(&old?, "data@s"), (&all, "data@s/b")] {
+            let frozen = site.mount(machine, Some(&source(path)), "frozen")?;
+            ensure!(fs::read_to_string(frozen.path().join("owner"))? == "b\n");
+            frozen.unmount()?;
+        }
+        // A mount that names no volume does not take the snapshot for a second one.
+        site.mount(&all, None, "unnamed")?.unmount().and(mount.unmount())
+    });
+}
+
+/// Runs the script of the manual's section on off-site copies. The stand-ins give its commands the test's sockets.
+fn copy_off_site(pool: &Pool, remote: &Pool, target: &Path, name: &str) -> anyhow::Result<()> {
+    let manual = fs::read_to_string(project_dir().join("docs/snapshots.md"))?;
+    let section = manual.split_once("## An off-site copy").context("no such section")?.1;
+    let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).context("no script")?;
+    let script = script
+        .replace("/mnt/frozen", "$3/frozen")
+        .replace("backup:/mnt/offsite", "$4")
+        .replace("$(date +%Y%m%d)", name);
+    let stand_ins = format!(
+        r#"PATH="$5:$PATH" here="$1" there="$2"
+        brickctl() {{ command brickctl --socket "$here" "$@"; }}
+        mount() {{ brickfs --socket "$here" "$3" "$4"; }}
+        ssh() {{ shift 2; command brickctl --socket "$there" "$1" "$2" {VOLUME} "$4"; }}"#
+    );
+    let (here, there) = (pool.nodes.socket(1), remote.nodes.socket(1));
+    shell(&(stand_ins + &script), &[&here, &there, &pool.dir, &target, &programs_dir()?])?.ok().map(drop)
+}
+
+#[test]
+fn the_recipe_of_the_manual_makes_an_off_site_copy() {
+    case(&[&DISKS[..], &[Need::Program("rsync")]].concat(), |case| {
+        let start = || {
+            let dir = case.in_memory()?;
+            LoopFs::make(&dir, "disk-0", Kind::Xfs, 1_024)?;
+            Pool::start_in(dir, 1, 1, (1, 1))
+        };
+        let (pool, remote) = (start()?, start()?);
+        let (mount, target): (Mount, Mount) = (pool.mount("mount")?, remote.mount("mount")?);
+        make_tree(mount.path())?;
+        let first = Tree::of(mount.path(), Detail::Everything)?;
+        copy_off_site(&pool, &remote, target.path(), "1")?;
+        change_tree(mount.path())?;
+        copy_off_site(&pool, &remote, target.path(), "2")?;
+        first.must_equal(&remote.tree_of_snapshot("offsite-1")?)?;
+        pool.tree()?.must_equal(&remote.tree_of_snapshot("offsite-2")?)?;
+        mount.unmount().and(target.unmount())
+    });
+}
+
+#[test]
+fn a_remote_mount_survives_its_node_and_a_stopped_volume_is_served_without_it() {
+    case(MOUNT, |case| {
+        let pool = Pool::start(case, 3, 1, 3)?;
+        let mount = pool.mount("mount")?;
+        make_tree(mount.path())?;
+        ensure!(fs::create_dir(mount.path().join(".brickfs-restore-0")).is_err());
+        let expected = Tree::of(mount.path(), Detail::Contents)?;
+        pool.snapshot("create", &["s", "--copy"])?.ok().and(mount.unmount())?;
+        let mut site = Site { nodes: pool.nodes, dir: pool.dir };
+        let machine = site.add(2, "web", &[])?;
+        let frozen = site.mount(&machine, Some(&site.source(&[2], "vol@s")), "frozen")?;
+        site.nodes.kill(1)?;
+        must_hold(&expected, frozen)?;
+
+        site.nodes.start(1)?;
+        eventually_ok("the set is whole", PATIENCE, || {
+            site.nodes.brickctl(1, &["volume", "status", VOLUME, "--check"])?.ok()
+        })?;
+        site.nodes.brickctl(1, &["volume", "stop", VOLUME])?.ok()?;
+        for dead in [2, 3] {
+            site.nodes.kill(dead)?;
+            let frozen = site.mount(&machine, Some(&site.source(&[1], "vol@s")), "frozen")?;
+            must_hold(&expected, frozen).and(site.nodes.start(dead))?;
+        }
+
+        shell(r#"rm -r "$1"/bricks/b0-2/.brickfs/snapshots/*"#, &[&site.dir])?.ok()?;
+        eventually_ok("the list counts two copies", PATIENCE, || {
+            let list = site.nodes.json(1, &["snapshot", "list", VOLUME])?;
+            (list["snapshots"][0]["copies"] == 2).then_some(()).context(list)
+        })
+    });
+}
