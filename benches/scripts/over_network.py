@@ -212,8 +212,15 @@ def brickfs_raw(lab: Lab) -> str:
     return mount
 
 
+def brickfs_quota(lab: Lab) -> str:
+    """BrickFS with a quota on its root, to measure the cost of that."""
+    mount = brickfs(lab)
+    sh(f"{lab.admin} volume quota bench set / --bytes 100GiB --inodes 1000000")
+    return mount
+
+
 SYSTEMS: dict[str, Callable[[Lab], str]] = {
-    start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs, brickfs_raw)
+    start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs, brickfs_raw, brickfs_quota)
 }
 
 
