@@ -99,6 +99,25 @@ fn a_heal_from_a_damaged_primary_keeps_the_good_copy_of_the_returning_replica() 
 }
 
 #[test]
+fn a_heal_keeps_the_good_copy_although_a_power_loss_has_dropped_the_checksums_of_the_file() {
+    for how in [FlippedByte, BadSector] {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            stage.kill(1);
+            // The write intent of this overwrite covers the whole file.
+            stage.run(write_sync(file, 8192, &GOOD[..9]));
+            corrupt(stage, 0, file, 5, how);
+            assert_eq!(stage.call(read(file, 0, 1)).err(), Some(Errno::EIO));
+            stage.sleep(2_000);
+            stage.lose_power(0, Kept::Everything);
+            _ = [0, 1].map(|node| stage.boot(node));
+            stage.rest();
+            assert!(stage.read(file) == GOOD, "{how:?}");
+        });
+    }
+}
+
+#[test]
 fn a_primary_whose_disk_cannot_be_repaired_lets_a_backup_serve() {
     for failure in [Failure::Changes, Failure::Reads] {
         play_unchecked(checksummed(2), |stage| {

@@ -273,6 +273,7 @@ impl Ledger {
     pub fn unmark_rewritten(&mut self, gfid: &Gfid, rewritten: &Ranges) -> Result<(), Errno> {
         let mut was_marked = false;
         for pieces in rewritten.all() {
+            self.header.state.patches.remove_all(gfid, pieces);
             was_marked |= self.header.state.unreadable.remove(gfid, pieces.clone());
             was_marked |= self.header.state.marks.remove(gfid, pieces.clone());
         }

@@ -3,7 +3,7 @@
 //! changed since, and what they were.
 //!
 //! A copy is intact if it matches that checksum, either as it is or with the changes undone. With the changed bytes it is
-//! then the right content.
+//! then the right content. A power loss can drop a checksum too, so every damaged piece starts with an empty patch.
 
 use super::Checksums;
 use super::ledger::Ledger;
@@ -39,6 +39,11 @@ impl Patches {
     /// Forgets the changes of a piece, because the changed bytes were damaged themselves.
     pub fn remove(&mut self, gfid: &Gfid, piece: u64) {
         self.0.remove(&(gfid.0, piece));
+    }
+
+    /// Forgets the pieces that have new content.
+    pub fn remove_all(&mut self, gfid: &Gfid, pieces: &Range<u64>) {
+        self.0.retain(|(of, piece), _| *of != gfid.0 || !pieces.contains(piece));
     }
 }
 
@@ -83,6 +88,28 @@ fn read_piece(file: &File, piece: u64) -> Option<Vec<u8>> {
     file.read_up_to(&mut data, piece * PIECE_BYTES).ok().map(|_| data)
 }
 
+fn drop_unmarked(ledger: &mut Ledger) {
+    let state = &mut ledger.header.state;
+    let marks = [&state.marks, &state.unreadable];
+    state.patches.0.retain(|(gfid, piece), _| marks.iter().any(|it| it.count(&Gfid(*gfid), only(*piece)) > 0));
+}
+
+/// Keeps the checksums of pieces that have just been marked. `file` is `None` if they are unreadable.
+pub fn begin(ledger: &mut Ledger, gfid: &Gfid, file: Option<&File>, pieces: Range<u64>) -> Result<(), Errno> {
+    drop_unmarked(ledger);
+    for piece in pieces.take(PATCHES_MAX) {
+        let (base, patches) = (ledger.expected(gfid, &only(piece))?[0], &mut ledger.header.state.patches.0);
+        if patches.len() >= PATCHES_MAX || patches.contains_key(&(gfid.0, piece)) || [UNKNOWN, POISON].contains(&base) {
+            continue;
+        }
+        let content = file.and_then(|file| read_piece(file, piece));
+        let sum = content.as_deref().map_or(UNKNOWN, sum_of);
+        let undo = Undo { base, original: content.unwrap_or_default(), changed: Ranges::default() };
+        patches.extend((sum != base).then_some(((gfid.0, piece), (undo, [sum; 2]))));
+    }
+    Ok(())
+}
+
 /// Records an edit of a file of `size` that is about to change a part of a damaged piece.
 pub fn note(
     ledger: &mut Ledger,
@@ -92,8 +119,11 @@ pub fn note(
     size: u64,
 ) -> Result<(), Errno> {
     let base = ledger.expected(gfid, &only(piece))?[0];
+    drop_unmarked(ledger);
     let state = &mut ledger.header.state;
-    let Some(before) = read_piece(file, piece) else { return Ok(()) };
+    let Some(before) = read_piece(file, piece) else {
+        return state.patches.0.remove(&(gfid.0, piece)).map_or(Ok(()), |_| ledger.header.save());
+    };
     let (start, mut after) = (piece * PIECE_BYTES, before.clone());
     let changed = within(start, edit.changed(size));
     after[changed.start as usize..changed.end as usize].fill(0);
@@ -108,7 +138,10 @@ pub fn note(
         _ => Undo { base, original: before, changed: Ranges::default() },
     };
     undo.changed.insert(changed);
-    state.patches.0.retain(|(gfid, piece), _| state.marks.count(&Gfid(*gfid), only(*piece)) > 0);
+    if state.patches.0.len() >= PATCHES_MAX {
+        // Unchanged pieces still have their checksums in the ledger.
+        state.patches.0.retain(|_, (undo, _)| !undo.changed.is_empty());
+    }
     if state.patches.0.len() >= PATCHES_MAX {
         return Ok(());
     }
@@ -121,7 +154,8 @@ impl Checksums {
     pub fn patch(&self, gfid: &Gfid, offset: u64) -> Option<Patch> {
         let piece = offset / PIECE_BYTES;
         let (undo, sums) = self.with(|ledger| ledger.header.state.patches.0.get(&(gfid.0, piece)).cloned())??;
-        let current = read_piece(&self.open(gfid).ok()??, piece).filter(|data| sums.contains(&sum_of(data)))?;
-        Some(Patch { undo, current })
+        let current = read_piece(&self.open(gfid).ok()??, piece);
+        let is_same = sums.contains(&current.as_deref().map_or(UNKNOWN, sum_of));
+        is_same.then(|| Patch { undo, current: current.unwrap_or_default() })
     }
 }

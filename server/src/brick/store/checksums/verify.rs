@@ -6,6 +6,7 @@
 use super::ledger::{Ledger, Verdict};
 use super::marks::Marks;
 use super::objects::{self, Read};
+use super::patches;
 use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, UNKNOWN, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
 use super::{Checksums, DAMAGED, sums};
 use crate::brick::store::files::DataFile as _;
@@ -90,6 +91,7 @@ impl Checksums {
             let mut recovered = ledger.marked(gfid, pieces.clone());
             for pieces in damaged.all() {
                 ledger.mark(gfid, pieces.clone());
+                patches::begin(ledger, gfid, Some(file), pieces.clone())?;
                 recovered.remove(pieces.clone());
             }
             check_size(ledger, gfid, file)?;
@@ -125,6 +127,7 @@ impl Checksums {
                 self.run(|ledger| {
                     if ledger.rows.get(subject.gfid)?.is_some() {
                         ledger.found_pieces += ledger.header.state.unreadable.insert(subject.gfid, pieces.clone());
+                        patches::begin(ledger, subject.gfid, None, pieces.clone())?;
                     }
                     Ok(())
                 })?;
