@@ -3,6 +3,7 @@
 use super::*;
 use crate::brick::sim::manager;
 use crate::brick::volume::rebalance::calls::Call;
+use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::fop::WriteFlags;
 use std::collections::BTreeSet;
 
@@ -144,4 +145,20 @@ fn an_append_is_stored_once_if_its_client_is_cut_off_until_the_set_is_removed() 
             assert_eq!(stage.read(object), b"data");
         });
     }
+}
+
+#[test]
+fn a_directory_that_departs_some_time_after_its_subdirectory_keeps_the_right_link_count() {
+    play(volume(1, 2), |stage| {
+        (0..6).fold(ROOT, |parent, _| stage.mkdir((parent, "dir")));
+        stage.add_set();
+        // After a failover between their commits and their departures, the objects depart one by one.
+        let is_committed = || stage.brick(0).commits.len() > 1;
+        let start = ResizeAction::Start { leaving: [SetId(0)].into(), weights: vec![1; 2] };
+        assert!(manager::commit_now(&stage.cluster, manager::resizing(start)));
+        stage.run_flushes(true);
+        stage.until(is_committed);
+        stage.kill(stage.primary(0));
+        stage.sleep(10_000);
+    });
 }

@@ -28,7 +28,12 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
     };
     if let Some(step) = step {
-        let restored = handover::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
+        let mut restored = handover::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
+        if arrival.kind == Kind::Directory {
+            // Subdirectories may have left since its image was taken. This step has the count reported to its new home.
+            let subdirs = Some(engine.store().meta(&gfid)?.subdirs);
+            restored.push(HandoverStep::Restore { gfid, mtime: None, subdirs });
+        }
         steps::apply(engine, now, std::iter::once(step).chain(restored))?;
     }
     engine.end_departure(*tx, gfid);
