@@ -289,8 +289,8 @@ pub(super) fn find_ending(store: &mut dyn WritableStore, reading: &mut LogReadin
         notes.push((time, reading.last(), Note::LostPower(flushed)));
     } else if let Some(last) = reading.last_applied().cloned() {
         // The process may have died while it was applied.
-        // An older effect is at the end of the log only because a rotation has carried it over.
-        let redone = if last.position > reading.turned { redo_on_replica(store, &last) } else { store.redo(&last) };
+        let redone =
+            if reading.is_carried_over(last.position) { store.redo(&last) } else { redo_on_replica(store, &last) };
         let stands = redone.unwrap_or_else(|error| {
             tracing::warn!(brick = %store.path().display(), "the last effect before the restart needs healing: {error}");
             false

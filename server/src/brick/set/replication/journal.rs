@@ -132,6 +132,12 @@ impl LogReading {
         self.records.last().filter(|_| self.ends_with_effect)?.effect.as_ref()
     }
 
+    /// Whether an effect is at the end of the log only because a rotation has carried it over. `turned` alone cannot tell:
+    /// on a backup that has restarted within an epoch, it is above the positions of the primary.
+    pub fn is_carried_over(&self, position: Position) -> bool {
+        position <= self.turned && self.records.iter().any(|record| record.position > position)
+    }
+
     /// Results of former effects.
     pub fn results(&self) -> &[Effect] {
         &self.results
