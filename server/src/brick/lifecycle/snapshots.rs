@@ -69,7 +69,8 @@ pub fn stage_restore(
     find_brick(map, set, member, now)?;
     let copy = images::path_of(brick, restore.number);
     if swap::is_marked(&copy) {
-        return Ok(());
+        // The process that marked it may have died before its sync.
+        return images::seal(&copy);
     } else if fs::exists(&copy)? {
         images::remove(&copy)?;
     }

@@ -122,7 +122,9 @@ pub fn stamp(set: &SetEngine) -> Stamp {
 /// Whether the brick has all that its set has acknowledged, and nothing that recovery may still change. A backup
 /// can stay in doubt after a power loss, but is equal to its primary.
 pub fn is_complete(set: &SetEngine) -> bool {
-    status::has_all_data(set) && !status::needs_scan(set) && !(set.leads() && set.is_in_doubt())
+    (status::has_all_data(set) || status::is_equal_replica(set))
+        && !status::needs_scan(set)
+        && !(set.leads() && set.is_in_doubt())
 }
 
 /// Sets the level of a hold. Returns whether the set holds, and owes no other set anything: an image taken now needs no

@@ -228,12 +228,14 @@ impl Rule for QuotaBoundaries {
             };
             let (Ok(from), Ok(to)) = (set.store.meta(&from), set.store.meta(&to)) else { continue };
             let table = &set.quotas.table;
+            // Objects inside a new boundary may not have its project yet, so only the end of the round can tell.
+            wait_if(from.project != to.project && table.round.is_some_and(|round| round.is_closing))?;
             if table.boundary(from.project) != table.boundary(to.project) {
                 return Err(Errno::EXDEV.into());
             }
             // The round has to know this life of the set, or it would not notice that the queue was lost.
             let is_watched = set.quotas.queue.asked_in == Some((table.step, set.life()));
-            wait_if(from.project != to.project && table.round.is_some_and(|round| round.is_closing || !is_watched))?;
+            wait_if(from.project != to.project && table.round.is_some() && !is_watched)?;
         }
         Ok(())
     }

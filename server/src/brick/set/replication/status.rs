@@ -43,9 +43,14 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
 
 /// Whether a replica has everything that was acknowledged, as far as this node can know (R4, R7, R8, PROTOCOL 19).
 pub fn is_good_copy(engine: &SetEngine) -> bool {
+    is_equal_replica(engine) && !engine.is_in_doubt()
+}
+
+/// Whether a replica is in sync and healed. It may still be in doubt because of a recovery scan that it began as the primary.
+pub fn is_equal_replica(engine: &SetEngine) -> bool {
     let Some(replica) = engine.replica() else { return false };
     let is_in_sync = replica.is_in_sync() && !replica.member.map().held.contains_key(&replica.me);
-    is_in_sync && !engine.has_failed() && !engine.is_in_doubt() && !replica.is_to_be_made_good()
+    is_in_sync && !engine.has_failed() && !replica.is_to_be_made_good()
 }
 
 /// The same for any brick. A single one has everything unless it has failed.

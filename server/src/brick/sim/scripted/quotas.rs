@@ -200,16 +200,18 @@ fn steady_renames_into_a_new_quota_do_not_keep_its_boundary_open() {
         let mut held = visit(0);
         begin_quota(stage, 1, dir, Some(MIB), None);
         // Each visit of the directory is followed by another rename.
-        let is_refused = |_| {
+        let is_closed = |_| {
             stage.until_caught(held);
             stage.create(outside);
-            let result = stage.call(rename(outside, inside));
+            let moving = stage.start(rename(outside, inside));
+            stage.settle();
+            let waits = moving.waits();
             // The new rule sees the released call first.
-            let next = visit(1);
+            let next = if waits { held } else { visit(1) };
             stage.release(std::mem::replace(&mut held, next));
-            result.err() == Some(Errno::EXDEV)
+            waits.then(|| stage.errno(&moving))
         };
-        assert!((0..10).any(is_refused));
+        assert_eq!((0..10).find_map(is_closed), Some(Some(Errno::EXDEV)));
     });
 }
 

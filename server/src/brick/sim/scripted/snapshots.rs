@@ -68,11 +68,18 @@ fn a_brick_that_cannot_make_an_image_says_why_and_nothing_is_left() {
 }
 
 #[test]
-fn a_snapshot_is_taken_after_all_replicas_have_lost_power() {
-    play(volume(1, 3), |stage| {
-        stage.create((ROOT, "file"));
+fn a_primary_that_steps_down_before_its_recovery_scan_makes_an_image_as_a_backup() {
+    play(volume(3, 2), |stage| {
+        stage.create(stage.name(ROOT, 0));
+        // The scan waits for the transactions of the other set.
+        let outbox = stage.lose(peer!(Outbox { .. }));
         (0..3).for_each(|node| _ = stage.lose_power(node, Kept::Nothing));
         (0..3).for_each(|node| stage.boot(node));
+        stage.until_caught(outbox);
+        stage.until(|| stage.map().sets.iter().all(|set| set.is_whole()));
+        let backup = |set| stage.in_sync(set).into_iter().find(|node| *node != stage.primary(set)).unwrap();
+        (0..3).for_each(|set| stage.promote(set, backup(set)));
+        stage.release(outbox);
         stage.rest();
         ask_for_snapshot(stage, true);
         assert_eq!(failure(stage), None);

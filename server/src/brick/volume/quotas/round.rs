@@ -30,6 +30,8 @@ use tokio::time::Instant;
 
 /// Directories that are visited at once.
 const VISITS_AT_ONCE: usize = 8;
+/// How often a directory is visited before the boundary is closed.
+const VISITS_MAX: u32 = 3;
 /// Most visited directories that are remembered.
 const REMEMBERED_MAX: usize = 100_000;
 /// The first and the longest pause before a call is repeated.
@@ -202,18 +204,19 @@ impl Job {
         Ok(answers)
     }
 
-    /// Visits what the sets have queued, until only directories come that were visited before. Renames can queue those
-    /// again for as long as the boundary is open.
+    /// Visits what the sets have queued, until only directories come that were visited often. Renames can queue those again
+    /// for as long as the boundary is open.
     async fn walk(&self, progress: &mut Progress) -> Result<(), Interrupted> {
-        let mut visited = BTreeSet::new();
+        let mut visits: BTreeMap<Gfid, u32> = BTreeMap::new();
         loop {
             let answers = self.take_queued(progress).await?;
-            if answers.values().flat_map(|queued| &queued.objects).all(|(gfid, _)| visited.contains(gfid)) {
-                return Ok(());
-            } else if visited.len() > REMEMBERED_MAX {
-                visited.clear();
+            if visits.len() > REMEMBERED_MAX {
+                visits.clear();
             }
-            visited.extend(answers.values().flat_map(|queued| &queued.objects).map(|(gfid, _)| *gfid));
+            let count = |(gfid, _): &(Gfid, SetId)| *visits.entry(*gfid).and_modify(|count| *count += 1).or_insert(1);
+            if answers.values().flat_map(|queued| &queued.objects).map(count).min().is_none_or(|it| it > VISITS_MAX) {
+                return Ok(());
+            }
             self.visit_queued(progress, &answers).await?;
         }
     }
