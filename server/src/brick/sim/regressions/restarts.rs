@@ -30,6 +30,18 @@ fn a_replica_completes_the_transaction_step_that_a_kill_interrupted() {
 }
 
 #[test]
+fn a_backup_that_has_restarted_and_rotated_its_log_still_completes_an_interrupted_step() {
+    kill_at_each_call(Scenario { nodes: 3, segment_records: Some(30), ..volume(2, 2) }, 2, |stage| {
+        let [old, new] = stage.names(ROOT, [0, 1]);
+        let filler = stage.create(stage.name(ROOT, 1));
+        stage.create(old);
+        stage.restart(2);
+        (0..70).for_each(|offset| _ = stage.run(write(filler, offset, b"x")));
+        rename(old, new)
+    });
+}
+
+#[test]
 fn a_failed_rotation_of_the_log_is_not_retried_without_end() {
     // Every record fills its segment, and all calls of a dying process fail.
     kill_at_each_call(Scenario { segment_records: Some(1), ..volume(1, 1) }, 0, |_| create((ROOT, "file")));

@@ -225,3 +225,23 @@ fn a_whiteout_needs_an_inode() {
         stage.run(rename((ROOT, "old"), (ROOT, "new")));
     });
 }
+
+#[test]
+fn a_rename_inside_a_new_quota_waits_for_the_last_directories_to_be_tagged() {
+    play(volume(2, 1), |stage| {
+        let (top, outside) = (stage.mkdir(stage.name(ROOT, 0)), stage.name(ROOT, 1));
+        let (late, file) = (stage.mkdir(outside), stage.name(top, 1));
+        stage.create(file);
+        let close =
+            stage.hold(|it| matches!(it.body, Body::Command(Command::Quota { action: QuotaAction::Close { .. }, .. })));
+        begin_quota(stage, 1, top, Some(MIB), None);
+        stage.until_caught(close);
+        stage.run(rename(outside, stage.name(top, 1)));
+        let visit = stage.hold(peer!(Quota(call) if matches!(**call, Call::TagEntries { .. })));
+        stage.release(close);
+        stage.until_caught(visit);
+        let moving = start_waiting(stage, rename(file, stage.name(late, 1)));
+        stage.release(visit);
+        assert_eq!(stage.errno(&moving), None);
+    });
+}

@@ -2,9 +2,12 @@
 //! over.
 
 use super::support::*;
+use crate::brick::lifecycle::snapshots::stage_restore;
 use crate::brick::set::snapshots::Order;
 use crate::brick::sim::manager;
+use crate::brick::store::images::{path_of, swap};
 use crate::brick::volume::snapshots::Call;
+use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 
 fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
@@ -83,5 +86,32 @@ fn a_primary_that_steps_down_before_its_recovery_scan_makes_an_image_as_a_backup
         stage.rest();
         ask_for_snapshot(stage, true);
         assert_eq!(failure(stage), None);
+    });
+}
+
+#[test]
+fn the_copy_for_a_restore_is_durable_although_its_first_attempt_was_killed() {
+    play_unchecked(volume(1, 1), |stage| {
+        ask_for_snapshot(stage, true);
+        assert_eq!(failure(stage), None);
+        stage.kill(0);
+        stage.command(Command::StopVolume { name: manager::VOLUME_NAME.into() });
+        stage.command(manager::snapshot(&stage.cluster, SnapshotAction::Restore { name: "s".into() }));
+        let (volume, disks) = (stage.cluster.manager.volume(), &stage.cluster.nodes[0].disks);
+        let (restore, set) = (volume.snapshots.restoring.as_ref().unwrap(), &volume.map.sets[0]);
+        let copy = || stage_restore((&volume, restore), (set, &set.members[0]), Default::default(), || false);
+        each_in_turn(|calls| {
+            let go_back = disks.lock().snapshot();
+            let was_killed = disks.as_operator(|| {
+                disks.lock().process.die_after(calls as u64);
+                copy().is_err()
+            });
+            disks.as_operator(copy).unwrap();
+            let device = disks.lock().device(set.id);
+            disks.lock().lose_power(device, |_| 0);
+            assert!(disks.as_operator(|| swap::is_marked(&path_of(set.members[0].path.as_ref(), restore.number))));
+            go_back(&mut disks.lock());
+            was_killed
+        });
     });
 }
