@@ -83,6 +83,7 @@ pub async fn check(cluster: &Cluster, tree: &Tree) {
                 above.iter().for_each(|(_, outer)| *expected.entry(*outer).or_default() += usage);
             }
         }
+        totals.retain(|_, usage| *usage != Usage::NONE);
         let counted = server_on(node).volume.lock().brick(set.id).map(|engine| engine.store().usage());
         if !quotas.all.is_empty() && counted != Some((totals.clone(), true)) {
             cluster.fail(format!("the usage of set {} on node {node} is {counted:?}, not {totals:?}", set.id));

@@ -149,16 +149,25 @@ fn an_append_is_stored_once_if_its_client_is_cut_off_until_the_set_is_removed() 
 
 #[test]
 fn a_directory_that_departs_some_time_after_its_subdirectory_keeps_the_right_link_count() {
-    play(volume(1, 2), |stage| {
+    play(Scenario { nodes: 3, ..volume(1, 2) }, |stage| {
         (0..6).fold(ROOT, |parent, _| stage.mkdir((parent, "dir")));
         stage.add_set();
-        // After a failover between their commits and their departures, the objects depart one by one.
-        let is_committed = || stage.brick(0).commits.len() > 1;
+        stage.promote(1, 2);
         let start = ResizeAction::Start { leaving: [SetId(0)].into(), weights: vec![1; 2] };
         assert!(manager::commit_now(&stage.cluster, manager::resizing(start)));
         stage.run_flushes(true);
-        stage.until(is_committed);
-        stage.kill(stage.primary(0));
-        stage.sleep(10_000);
+        stage.until(|| stage.brick_on(1, 0).commits.len() > 1);
+        // After a failover between their commits and their departures, the objects depart one by one.
+        stage.kill(0);
+        let (mut admitted, mut last) = (BTreeSet::new(), tokio::time::Instant::now());
+        let mut admits = move |tx| {
+            if last.elapsed().as_secs() >= 5 && admitted.insert(tx) {
+                last = tokio::time::Instant::now();
+            }
+            admitted.contains(&tx)
+        };
+        let questions = stage.lose(peer!(Elastic(call) if matches!(**call, Call::Holds { tx } if !admits(tx))));
+        stage.sleep(40_000);
+        stage.release(questions);
     });
 }

@@ -176,15 +176,12 @@ fn a_file_that_has_only_names_outside_a_removed_quota_passes_to_their_quota() {
     play(volume(1, 1), |stage| {
         let inner = stage.mkdir((ROOT, "inner"));
         stage.run(link(stage.create((inner, "file")), (stage.mkdir((ROOT, "other")), "link")));
-        set_quota(stage, 1, inner, Some(MIB), None);
+        for (project, dir) in [(1, ROOT), (2, inner)] {
+            begin_quota(stage, project, dir, Some(MIB), None);
+            stage.until(|| !stage.cluster.manager.volume().quotas.needs_round());
+        }
         stage.run(unlink((inner, "file")));
-        stage.command(manager::quota(manager::set_quota(
-            2,
-            &stage.run(Fop::GetAttr { object: ROOT }).attr.unwrap(),
-            Limits::default(),
-        )));
-        stage.until(|| !stage.cluster.manager.volume().quotas.needs_round());
-        stage.command(manager::quota(QuotaAction::Remove { project: 1 }));
+        stage.command(manager::quota(QuotaAction::Remove { project: 2 }));
     });
 }
 
