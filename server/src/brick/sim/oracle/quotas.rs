@@ -50,6 +50,10 @@ fn recount(map: &VolumeMap, disks: &Disks, set: SetId) -> Vec<(Gfid, Project, Us
     count.collect()
 }
 
+fn without_zeros(totals: Totals) -> Totals {
+    totals.into_iter().filter(|(_, usage)| *usage != Usage::NONE).collect()
+}
+
 pub async fn check(cluster: &Cluster, tree: &Tree) {
     let volume = cluster.manager.volume();
     let (map, quotas, mut expected) = (&volume.map, &volume.quotas, Totals::new());
@@ -83,8 +87,10 @@ pub async fn check(cluster: &Cluster, tree: &Tree) {
                 above.iter().for_each(|(_, outer)| *expected.entry(*outer).or_default() += usage);
             }
         }
-        totals.retain(|_, usage| *usage != Usage::NONE);
         let counted = server_on(node).volume.lock().brick(set.id).map(|engine| engine.store().usage());
+        // An empty stripe part uses nothing, which is the same with an entry of zero and without one.
+        let counted = counted.map(|(totals, is_exact)| (without_zeros(totals), is_exact));
+        let totals = without_zeros(totals);
         if !quotas.all.is_empty() && counted != Some((totals.clone(), true)) {
             cluster.fail(format!("the usage of set {} on node {node} is {counted:?}, not {totals:?}", set.id));
         }
