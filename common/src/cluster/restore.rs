@@ -170,7 +170,9 @@ mod tests {
         assert_eq!(state.nodes[&A].addresses, ["new:1"]);
         let revoked: Vec<CertSerial> = state.revoked.keys().copied().collect();
         assert_eq!(revoked, [CertSerial(B.0), CertSerial(C.0)], "the first has ended by itself");
-        assert_eq!((&state.volumes, state.cluster), (&old.volumes, old.cluster));
+        let mut volumes = old.volumes.clone();
+        volumes.values_mut().for_each(|volume| Arc::make_mut(volume).snapshots.note_backup_restored(150));
+        assert_eq!((&state.volumes, state.cluster), (&volumes, old.cluster));
         assert!(state.applied > old.applied, "{}", state.applied);
         assert_eq!(others(&old, A), (vec!["node-2".to_owned()], vec!["node-3".to_owned()]));
         let elsewhere = restored_state(&old, C, Vec::new(), false, 0);

@@ -1,3 +1,5 @@
+//! Tests of the quota commands and their rounds.
+
 use super::report::Room;
 use super::*;
 use crate::attr::StatFs;

@@ -1,3 +1,5 @@
+//! Tests of the snapshot commands, and of what other commands mean for snapshots.
+
 use super::*;
 use crate::cluster::command::snapshot::{Cut, SnapshotAction, SnapshotRefusal};
 use crate::cluster::command::{BrickAt, Command, CreateVolume, NewBrick, Refusal, Resize, ResizeAction, apply};

@@ -5,6 +5,7 @@ use crate::brick::host::Host;
 use crate::manager::startup::{Opened, Settings, open};
 use crate::workers::EventLoop;
 use brickfs_common::cluster::command::{Command, CreateVolume, NewBrick};
+use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::cluster::state::NodeRole;
 use brickfs_common::ids::{BrickId, VolumeId};
 use std::sync::Arc;
@@ -95,6 +96,16 @@ impl Running {
     }
 }
 
+/// A restore only adds that images from after the backup must not be deleted.
+fn assert_same_volumes(restored: &ClusterState, backup: &ClusterState) {
+    let mut expected = backup.volumes.clone();
+    for (name, volume) in &mut expected {
+        let now_ms = restored.volumes[name].snapshots.last_number;
+        Arc::make_mut(volume).snapshots.note_backup_restored(now_ms);
+    }
+    assert_eq!(restored.volumes, expected);
+}
+
 #[test]
 fn a_fresh_node_takes_the_place_of_the_lost_one() {
     let old = Running::new("node-1").with_volume();
@@ -111,7 +122,8 @@ fn a_fresh_node_takes_the_place_of_the_lost_one() {
     drop(node);
     let fresh = Running::start(fresh.stop(), "elsewhere");
     let state = fresh.state();
-    assert_eq!((state.cluster, &state.volumes), (was.cluster, &was.volumes));
+    assert_eq!(state.cluster, was.cluster);
+    assert_same_volumes(&state, &was);
     assert_eq!((fresh.opened.node.id, fresh.opened.node.name().as_str()), (id, "node-1"));
     assert!(state.revoked.contains_key(&old_serial), "the lost node does not get in with what it had");
     let identity = fresh.opened.node.credentials.identity();
@@ -137,7 +149,7 @@ fn a_backup_without_the_key_makes_another_authority() {
     let fresh = Running::new("elsewhere");
     assert!(!fresh.restore(1, &text, None).unwrap().keeps_authority);
     let fresh = Running::start(fresh.stop(), "elsewhere");
-    assert_eq!(fresh.state().volumes, was.volumes);
+    assert_same_volumes(&fresh.state(), &was);
     assert_ne!(fresh.opened.node.credentials.identity().authority(), &authority);
     fresh.stop();
 }

@@ -39,7 +39,7 @@ fn wait_for(
 fn check_quota_and_schedule(watched: &Watched, mount: &Path) -> anyhow::Result<()> {
     let nodes = &watched.volume.nodes;
     nodes.brickctl(1, &["volume", "quota", VOLUME, "set", "/", "--inodes", "50"])?.ok()?;
-    wait_for(watched, 1, ("brickfs_quota_used_inodes", "path=\"/\""), |inodes| inodes == Some(41.0))?;
+    wait_for(watched, 1, ("brickfs_quota_used_inodes", "path=\"/\""), |inodes| inodes == Some(40.0))?;
     nodes.brickctl(2, &["snapshot", "schedule", VOLUME, "--hourly", "2", "--copy"])?.ok()?;
     wait_for(watched, 1, ("brickfs_snapshot_age_seconds", VOLUME), |age| age.is_some_and(|age| age < 60.0))?;
     shell(r#"mkdir "$1/a""#, &[&mount])?.ok()?;
@@ -50,7 +50,7 @@ fn check_quota_and_schedule(watched: &Watched, mount: &Path) -> anyhow::Result<(
     wait_for(watched, 1, ("brickfs_quota_limit_inodes", "path=\"/a"), |sum| sum == Some(14.0))?;
     eventually_ok("the page shows both", WITHIN, || {
         let page = watched.get(3, "/")?;
-        ensure!(page.contains("86% full") && page.contains("The newest is 0 h "), "{page}");
+        ensure!(page.contains("84% full") && page.contains("The newest is 0 h "), "{page}");
         Ok(())
     })
 }

@@ -276,7 +276,8 @@ fn check_quota_and_snapshot(volume: &Copies) -> anyhow::Result<()> {
         Mount::start_at(&old, &nodes.socket(1), &format!("localhost:/{name}"), &volume.dir.join(format!("old-{name}")))
     };
     let live = mount(VOLUME)?;
-    let (bytes, inodes) = quota::recount(live.path(), &[])?;
+    // The root directory does not count.
+    let (bytes, inodes) = quota::recount(live.path(), &[]).map(|(bytes, inodes)| (bytes, inodes - 1))?;
     nodes.brickctl(1, &["volume", "quota", VOLUME, "set", "/", "--inodes", &inodes.to_string()])?.ok()?;
     quota::must_report(nodes, VOLUME, "/", (bytes, inodes))?;
     let refusal = fs::create_dir(live.path().join("too many")).err().and_then(|error| error.raw_os_error());

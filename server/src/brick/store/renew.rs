@@ -175,7 +175,7 @@ mod tests {
         find(&map(&path, 1, false)).unwrap();
         assert!(find(&map(&path, 2, false)).unwrap_err().contains("incarnation 1, expected 2"));
         let other = VolumeMap { id: VolumeId([9; 16]), ..map(&path, 2, true) };
-        assert!(find(&other).unwrap_err().contains("expected brick"));
+        assert!(find(&other).unwrap_err().contains("different sides of a 'snapshot restore'"));
         assert_eq!(fs::read(path.join("file")).unwrap(), b"data");
     }
 

@@ -14,6 +14,7 @@ use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::admission::space::Room;
 use crate::brick::set::commit::{Change, Results};
 use crate::brick::set::directories::inherited;
+use crate::brick::set::quotas;
 use crate::brick::set::replication::{self, durability, read_check};
 use crate::brick::set::transactions::power_loss::Phase;
 use crate::brick::set::transactions::{Context, power_loss};
@@ -159,7 +160,7 @@ impl State {
             self.quotas_from = Some(newest);
         }
         let (quotas, sets) = (self.quotas.clone(), self.map.sets_in_use().count());
-        self.bricks().for_each(|engine| engine.configure_quotas(&quotas, sets));
+        self.bricks().for_each(|engine| quotas::configure(engine, &quotas, sets));
     }
 
     fn read_options(&mut self) {

@@ -28,17 +28,15 @@ pub(super) struct QuotaState {
     queue: tags::Queue,
 }
 
-impl SetEngine {
-    /// Gives the set the quotas of its volume.
-    pub fn configure_quotas(&mut self, table: &Arc<Quotas>, sets: usize) {
-        self.store.count_usage(!table.all.is_empty());
-        let state = &mut self.quotas;
-        state.sets = sets;
-        if !Arc::ptr_eq(&state.table, table) {
-            let in_force = table.all.iter().filter(|(_, quota)| quota.is_in_force());
-            state.roots = in_force.map(|(project, quota)| (quota.root, *project)).collect();
-            state.table = table.clone();
-            state.limits.retain(table);
-        }
+/// Gives a set the quotas of its volume.
+pub fn configure(set: &mut SetEngine, table: &Arc<Quotas>, sets: usize) {
+    set.store.count_usage(!table.all.is_empty());
+    let state = &mut set.quotas;
+    state.sets = sets;
+    if !Arc::ptr_eq(&state.table, table) {
+        let in_force = table.all.iter().filter(|(_, quota)| quota.is_in_force());
+        state.roots = in_force.map(|(project, quota)| (quota.root, *project)).collect();
+        state.table = table.clone();
+        state.limits.retain(table);
     }
 }
