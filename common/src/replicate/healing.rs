@@ -28,7 +28,7 @@ pub struct Healing {
     pub sent_ms: Option<u64>,
     /// The primary has listed the directory for this heal, which a resend need not repeat.
     pub has_listed: bool,
-    /// The directories in which the states that were sent place the healed directory. Each resend reads the state again.
+    /// The directories in which the states that were sent place the healed directory or name. Each resend reads the state again.
     parents: BTreeSet<Gfid>,
 }
 
@@ -48,13 +48,13 @@ impl Healing {
         }
     }
 
-    /// The state that is being sent places a directory in `parent`.
+    /// The state that is being sent places a directory, a name or a claim in `parent`.
     pub fn note_parent(&mut self, parent: Gfid) {
         self.parents.insert(parent);
     }
 
     /// Whether an effect with these keys removes such a parent. The replica must not apply it, because the heal could
-    /// arrive later and would create the parent again. The parent is locked from now on, so its own heal comes last.
+    /// arrive later and would create the parent, or a claim in it, again. The parent is locked from now on, so its own heal comes last.
     ///
     /// Locking it from the start would stall all changes in a directory while its many subdirectories are healed.
     pub fn lock_removed_parent(&mut self, keys: &[Key]) -> bool {

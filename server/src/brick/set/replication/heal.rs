@@ -80,6 +80,11 @@ pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
 fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
     let read = engine.store.read_key(key, HEAL_BYTES_MAX);
     let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
+    if let Key::Entry { parent, .. } = &key
+        && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
+    {
+        healing.note_parent(*parent);
+    }
     match &key {
         Key::Entry { parent, name } => match engine.store.object_in(&content) {
             Some((directory, Kind::Directory)) => {

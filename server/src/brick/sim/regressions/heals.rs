@@ -147,6 +147,32 @@ fn the_late_heal_of_a_subdirectory_does_not_bring_back_its_removed_parent() {
     });
 }
 
+#[test] // PROTOCOL 17
+fn the_late_heal_of_a_claim_does_not_outlast_its_removed_directory() {
+    play(separate_sets(), |stage| {
+        let [outer, first] = stage.names(ROOT, [2, 2]);
+        let (dir, file) = (stage.mkdir(outer), stage.create(first));
+        let claimed = stage.name(dir, 0);
+        stage.kill(1);
+        stage.run(link(file, claimed));
+        // The stale claim stays until set 0 releases the transaction that removes the directory.
+        let drop_claim = stage.lose(peer!(DropClaim { .. }));
+        let release = stage.hold(peer!(Release { .. }));
+        let heal = stage.hold(to_backup!(Heal { key: Key::Entry { parent, .. }, .. } if *parent == dir.gfid));
+        _ = [unlink(claimed), rmdir(outer)].map(|fop| stage.run(fop));
+        stage.run_flushes(true);
+        stage.until_caught(release);
+        stage.boot(1);
+        stage.until_caught(heal);
+        assert!(!stage.brick(0).claims.is_empty(), "the heal carries the claim");
+        stage.release(release);
+        stage.until(|| stage.brick(0).claims.is_empty());
+        stage.settle();
+        stage.release(heal);
+        stage.discard(drop_claim);
+    });
+}
+
 #[test] // PROTOCOL 19
 fn a_former_primary_gets_back_a_transaction_that_it_released_without_a_log_record() {
     play(separate_sets(), |stage| {
