@@ -4,7 +4,7 @@ use super::support::*;
 use crate::brick::sim::manager;
 use crate::brick::volume::quotas::calls::Call;
 use brickfs_common::cluster::command::Command;
-use brickfs_common::fop::{Making, RenameFlags};
+use brickfs_common::fop::{Making, RenameFlags, WriteFlags};
 use brickfs_common::quota::{Limits, QuotaAction};
 
 const MIB: u64 = 1 << 20;
@@ -240,5 +240,20 @@ fn a_rename_inside_a_new_quota_waits_for_the_last_directories_to_be_tagged() {
         let moving = start_waiting(stage, rename(file, stage.name(late, 1)));
         stage.release(visit);
         assert_eq!(stage.errno(&moving), None);
+    });
+}
+
+#[test]
+fn an_append_to_a_part_finds_the_room_that_was_freed_after_a_refusal() {
+    play(Scenario { stripe: 2, ..volume(2, 1) }, |stage| {
+        let dir = stage.mkdir((ROOT, "dir"));
+        let [log, filler] = stage.names(dir, [0, 0]).map(|entry| stage.create(entry));
+        _ = [write(filler, 0, &[1; 8_192]), truncate(log, manager::BLOCK_BYTES + 4_096)].map(|fop| stage.run(fop));
+        set_quota(stage, 1, dir, Some(8_192), None);
+        let flags = WriteFlags { append: true, ..WriteFlags::default() };
+        let append = || stage.call(Fop::Write { object: log, offset: 0, data: "x".into(), flags }).err();
+        assert_eq!(append(), Some(Errno::EDQUOT));
+        stage.run(truncate(filler, 0));
+        assert_eq!(append(), None);
     });
 }
