@@ -163,6 +163,64 @@ fn a_striped_volume_is_restored_although_a_node_dies_meanwhile() {
 }
 
 #[test]
+fn a_restore_that_a_start_of_the_volume_cancels_fails() {
+    case(MOUNT, |case| {
+        let mut pool = Pool::start(case, 3, 1, 3)?;
+        pool.snapshot("create", &["s", "--copy"])?.ok()?;
+        pool.volume("stop", &[])?.ok()?;
+        pool.nodes.kill(3)?;
+        let socket = pool.nodes.socket(1);
+        std::thread::scope(|scope| {
+            let line = r#""$1/brickctl" --socket "$2" -y snapshot restore vol s"#;
+            let restore = scope.spawn(|| shell(line, &[&programs_dir()?, &socket])?.refused(1));
+            let is_waiting = || pool.snapshot("list", &[]).is_ok_and(|it| it.stdout.contains("restoring 's'"));
+            let waited = eventually("the restore waits for the node", PATIENCE, is_waiting);
+            pool.volume("start", &[])?.ok()?;
+            let line = waited.and(restore.join().unwrap())?;
+            ensure!(line.contains("was cancelled"), "{line}");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn a_snapshot_serves_no_rotten_data_and_its_restore_repairs_it() {
+    case(&DISKS, |case| {
+        let mut pool = pool_on(case, Kind::Xfs, 1, (1, 1))?;
+        let (mount, data) = (pool.mount("mount")?, b"0123456789".repeat(100_000));
+        let names = ["before-0", "before-1", "after-0", "after-1"];
+        names.iter().try_for_each(|name| fs::write(mount.path().join(name), &data))?;
+        let rot = |when: &str, below: &str| {
+            let script =
+                format!(r#"printf x | dd of="$(echo "$1"/{below}"$2")" bs=1 seek=777777 conv=notrunc,nocreat"#);
+            (0..2).try_for_each(|nth| shell(&script, &[&pool.path(0, nth), &format!("{when}-{nth}")])?.ok().map(drop))
+        };
+        mount.unmount().and(rot("before", ""))?;
+        pool.snapshot("create", &["s"])?.ok()?;
+        rot("after", ".brickfs/snapshots/*/")?;
+
+        // The checksums have to outlast a kill of the node that serves the image.
+        for _ in 0..2 {
+            let frozen = pool.mount_snapshot("s")?;
+            let reads = names.map(|name| fs::read(frozen.path().join(name)));
+            ensure!(reads.iter().flatten().all(|read| *read == data), "a read has returned wrong data");
+            ensure!(reads.into_iter().filter_map(errno).eq([libc::EIO; 2]));
+            frozen.unmount()?;
+            (1..=3).try_for_each(|node| pool.nodes.kill(node).and_then(|()| pool.nodes.start(node)))?;
+            pool.wait_healthy()?;
+        }
+        pool.volume("stop", &[])?.ok()?;
+        pool.snapshot("restore", &["s"])?.ok()?;
+        pool.volume("start", &[])?.ok()?;
+        let mount = pool.mount("mount")?;
+        for name in names {
+            ensure!(fs::read(mount.path().join(name))? == data, "{name} is wrong after the restore");
+        }
+        mount.unmount()
+    });
+}
+
+#[test]
 fn ext4_needs_a_copy_and_a_snapshot_is_deleted_on_a_full_disk() {
     for (kind, flags) in [(Kind::Ext4, &["--copy"][..]), (Kind::Xfs, &[]), (Kind::Btrfs, &[])] {
         case(&DISKS, |case| {

@@ -1,9 +1,9 @@
 //! The work on a brick's images that does not need the volume to be started: deleting those that the cluster no longer
 //! wants, and copying one for a restore. These functions wait for disks.
 
+use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::format::BrickIdentity;
 use crate::brick::store::images::{self, swap};
-use crate::brick::store::posix::copies::clone::TreeClone;
 use crate::brick::store::renew::find_brick;
 use crate::brick::store::{BrickStore as _, Space, format, fs};
 use anyhow::{Context as _, ensure};
@@ -92,7 +92,8 @@ pub fn stage_restore(
         ..BrickIdentity::of(map, set, member)
     };
     fs::create_dir_all(&brick.join(IMAGES_DIR))?;
-    let mut clone = TreeClone::new(images::create(&copy, &identity, now)?);
+    let has_checksums = image.as_ref().is_some_and(|image| image.checksums().is_on());
+    let mut clone = images::create(&copy, &identity, now, has_checksums)?;
     if let Some(mut image) = image {
         for _ in 0..2 {
             while clone.step(&mut image)? {
@@ -103,7 +104,7 @@ pub fn stage_restore(
         }
         ensure!(!clone.step(&mut image)?, "its image is damaged: restore another snapshot");
     }
-    drop(clone);
+    clone.finish()?;
     images::seal(&copy)?;
     Ok(swap::mark(&copy, restore.number)?)
 }

@@ -10,6 +10,7 @@ pub mod tree;
 use super::cluster::{Cluster, lock};
 use super::disk::{Disks, Fs};
 use super::process::node_index;
+use crate::brick::sim::disk::content::PAGE_BYTES;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::BTreeSet;
 use tree::Tree;
@@ -52,10 +53,12 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps:
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disks.lock()).collect();
     for set in map.live_sets() {
         let nodes: Vec<usize> = set.members.iter().map(|member| node_index(member.node)).collect();
-        let first = describe(&disks[nodes[0]], set.id, &disks[nodes[0]].fs(set.id));
+        let first = describe(&disks[nodes[0]], set.id, &disks[nodes[0]].fs(set.id), &[]);
         for node in nodes {
-            let differences: Vec<_> =
-                describe(&disks[node], set.id, &disks[node].fs(set.id)).symmetric_difference(&first).cloned().collect();
+            let differences: Vec<_> = describe(&disks[node], set.id, &disks[node].fs(set.id), &[])
+                .symmetric_difference(&first)
+                .cloned()
+                .collect();
             if !differences.is_empty() {
                 findings.push(format!("the replicas of set {} differ on node {node}: {differences:#?}", set.id));
             }
@@ -74,10 +77,11 @@ pub(super) fn check_bricks(cluster: &Cluster, mut tree: Tree, allows_known_gaps:
 }
 
 /// One line for each thing that replicas must agree on. They may differ in mtimes and in the paths of directory copies.
-fn describe(disks: &Disks, set: SetId, fs: &Fs) -> BTreeSet<String> {
+fn describe(disks: &Disks, set: SetId, fs: &Fs, damaged_pages: &[(Gfid, u64)]) -> BTreeSet<String> {
     let is_reachable = |gfid: &Gfid| *gfid == Gfid::ROOT || fs.has_file(gfid) || fs.dir_handles.contains_key(gfid);
     let objects = fs.inodes.iter().filter(|(gfid, _)| is_reachable(gfid)).map(|(gfid, inode)| {
-        let bytes = disks.content(inode.number).non_zero();
+        let mut bytes = disks.content(inode.number).non_zero();
+        bytes.retain(|(offset, _)| !damaged_pages.contains(&(*gfid, offset - offset % PAGE_BYTES)));
         let attributes = (inode.perm, inode.uid, inode.gid, inode.size, &inode.xattrs, fs.orphans.contains(gfid));
         format!("{:?} {attributes:?} {bytes:?}", inode.meta)
     });

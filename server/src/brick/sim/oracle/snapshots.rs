@@ -9,7 +9,6 @@ use crate::brick::store::renew::find_brick;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
-use brickfs_common::ids::Gfid;
 use brickfs_common::snapshot::Snapshot;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,22 +29,19 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
 /// Checks that the images of each set are equal, and need no recovery.
 pub fn check_images(cluster: &Cluster, snapshot: &Snapshot) {
     let map = cluster.manager.map().1;
-    // An image has no checksums, so it keeps damage that the brick had not found yet.
-    let corrupted = |node: &Node| node.disks.lock().corrupted.iter().map(|it| it.0).collect::<Vec<Gfid>>();
-    let rotten: Vec<Gfid> = cluster.nodes.iter().flat_map(corrupted).collect();
+    // The images keep the pages that disks have damaged. `Rot::check_restored` requires that no program gets those bytes.
+    let damaged_pages: Vec<_> = cluster.nodes.iter().flat_map(|node| node.disks.lock().corrupted.clone()).collect();
     for set in snapshot.sets() {
         let (mut first, mut findings) = (None, Vec::new());
         for member in snapshot.copies(&map, set) {
             let disks = cluster.nodes[node_index(member.node)].disks.lock();
-            let Some(mut fs) = disks.image(set, snapshot.number) else {
+            let Some(fs) = disks.image(set, snapshot.number) else {
                 findings.push(format!("{} has no image", member.path));
                 continue;
             };
-            fs.inodes.retain(|gfid, _| !rotten.contains(gfid));
-            fs.entries.retain(|_, gfid| !rotten.contains(gfid));
             let records = [&fs.pending[..], &fs.commits, &fs.parked, &fs.strays].concat();
             findings.extend((!records.is_empty()).then(|| format!("the image on {} has {records:?}", member.path)));
-            let lines = describe(&disks, set, &fs);
+            let lines = describe(&disks, set, &fs, &damaged_pages);
             let differences: Vec<_> = lines.symmetric_difference(first.get_or_insert(lines.clone())).collect();
             findings
                 .extend((!differences.is_empty()).then(|| format!("the images of set {set} differ: {differences:#?}")));

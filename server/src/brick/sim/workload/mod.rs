@@ -166,9 +166,10 @@ impl<'a> Workload<'a> {
         results.into_iter().filter_map(Result::err).for_each(|finding| self.cluster.fail(finding));
     }
 
-    /// Checks a restored volume, and removes the file whose images may be damaged.
+    /// Checks a restored volume, and removes the file that may have pages without a good replica.
     pub async fn check_restored(&self) {
         let client = &self.clients[0];
+        self.rot.check_restored(client).await.unwrap_or_else(|finding| self.cluster.fail(finding));
         let removed = client.call(unlink((self.outer, "rotting"))).await.map(drop);
         let removed = removed.map_err(|errno| format!("the restored volume cannot be changed: {errno}"));
         removed.and(self.sequence.check_restored(client).await).unwrap_or_else(|finding| self.cluster.fail(finding));

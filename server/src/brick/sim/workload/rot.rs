@@ -175,9 +175,28 @@ impl<'a> Rot<'a> {
 
     /// Checks that the whole file is readable.
     pub async fn check(&self, client: &Client) -> Result<(), String> {
-        let pages = self.pages.take();
+        let pages = *self.pages.borrow();
         for (index, page) in pages.iter().enumerate() {
             self.read(client, index, &[page.version]).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the file of a restored volume, which has an earlier version of each page. A damaged page may have been
+    /// the only one that the snapshot had.
+    pub async fn check_restored(&self, client: &Client) -> Result<(), String> {
+        let (pages, gfid) = (*self.pages.borrow(), self.file.object.gfid);
+        for (index, page) in pages.iter().enumerate() {
+            match self.file.read(client, offset_of(index), PAGE_BYTES as u32).await.map(|(data, _)| data) {
+                Ok(data) if (0..=page.version).any(|version| data == content(version)) => {}
+                Err(Errno::EIO) if page.damage.is_some() => {}
+                read => {
+                    return Err(format!(
+                        "restored page {index} of {gfid} is {:?}",
+                        read.map(|it| it.get(..2).map(<[u8]>::to_vec))
+                    ));
+                }
+            }
         }
         Ok(())
     }

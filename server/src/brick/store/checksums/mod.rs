@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
+//! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
 //! | `upkeep`, `backlog` | checkpoints, the walk after a crash, and hashing in the background |
 //! | `ledger` | the open ledger and its recovery |
 //! | `rows`, `sums`, `header`, `journal` | its four kinds of files |
@@ -11,6 +12,7 @@
 //! The order of locks is: the shard's, `Shared::upkeep`, `Shared::intents`, `Shared::slot`.
 
 mod backlog;
+mod cloning;
 mod directory;
 mod edits;
 mod header;

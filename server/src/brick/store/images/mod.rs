@@ -14,6 +14,7 @@ use crate::brick::store::format::{self, BrickIdentity, DOT_DIR};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
+use crate::brick::store::posix::copies::clone::TreeClone;
 use anyhow::anyhow;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::SetId;
@@ -55,11 +56,11 @@ pub fn remove(path: &Path) -> io::Result<()> {
     if btrfs::is_subvolume(path) { btrfs::destroy(path) } else { Ok(fs::remove_tree(path)?) }
 }
 
-/// Creates an empty brick, and opens it.
-pub fn create(path: &Path, identity: &BrickIdentity, now: Timestamp) -> anyhow::Result<PosixStore> {
+/// Creates an empty brick, and begins a clone into it.
+pub fn create(path: &Path, identity: &BrickIdentity, now: Timestamp, has_checksums: bool) -> anyhow::Result<TreeClone> {
     fs::create_dir(path)?;
     format::initialise(path, identity, now)?;
-    open(path, identity.set)
+    Ok(TreeClone::new(open(path, identity.set)?, has_checksums)?)
 }
 
 /// Opens an image for copying.

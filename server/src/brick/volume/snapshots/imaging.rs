@@ -19,7 +19,7 @@ use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::size_text::size;
 use brickfs_common::snapshot::derive_id;
 use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
-use brickfs_common::volume_spec::reserve_percent;
+use brickfs_common::volume_spec::{has_checksums, reserve_percent};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -62,6 +62,7 @@ pub(super) fn order(
         brick: member.path.clone().into(),
         identity: BrickIdentity { volume: VolumeId(derive_id(map.id.0, number)), ..identity },
         allows_copy: creation.allows_copy,
+        has_checksums: has_checksums(&map.options),
         reserve_percent: reserve_percent(&map.options),
         repairs: snapshots::stamp(engine).repairs,
     };
@@ -119,6 +120,7 @@ struct Job {
     brick: PathBuf,
     identity: BrickIdentity,
     allows_copy: bool,
+    has_checksums: bool,
     reserve_percent: u8,
     /// The brick's count of repairs at the start. They are not among the changed keys.
     repairs: u64,
@@ -140,7 +142,7 @@ impl Job {
         }
         fs::create_dir_all(&self.brick.join(IMAGES_DIR)).map_err(failed)?;
         site.with(|engine| engine.disk().flusher())?().map_err(failed)?;
-        let create = || images::create(&path, &self.identity, site.volume.world().now()).map(TreeClone::new);
+        let create = || images::create(&path, &self.identity, site.volume.world().now(), self.has_checksums);
         let mut clone = (!is_subvolume).then(create).transpose().map_err(failed)?;
         let epoch = self.follow(&mut clone).await?;
         let before = site.with(|engine| snapshots::stamp(engine))?;
@@ -152,13 +154,10 @@ impl Job {
         if !is_equal || !before.is_of(epoch) || before.repairs != self.repairs {
             return Err(ImageState::Interrupted);
         }
-        drop(clone);
         while site.report(ImageState::Captured)? != Order::Seal {
             site.rest(POLL_EVERY).await;
         }
-        if is_subvolume {
-            images::adopt(&path, &self.identity).map_err(failed)?;
-        }
+        clone.map_or_else(|| images::adopt(&path, &self.identity), TreeClone::finish).map_err(failed)?;
         images::seal(&path).map_err(failed)
     }
 
@@ -168,7 +167,7 @@ impl Job {
             (!checksums.damaged().is_empty(), checksums.status(), engine.disk().space().unwrap_or_default())
         })?;
         if is_damaged {
-            // An image has no checksums, and would serve the damaged bytes.
+            // Nothing would repair the image, and a subvolume's would serve the damaged bytes.
             return Err(ImageState::Unfit("has damaged data: see 'brickctl volume scrub VOLUME status'".into()));
         }
         if !shares_blocks && !self.allows_copy {

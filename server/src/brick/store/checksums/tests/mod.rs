@@ -1,5 +1,6 @@
 //! Tests of a real store with checksums on a simulated disk.
 
+mod clones;
 mod crashes;
 mod damage;
 

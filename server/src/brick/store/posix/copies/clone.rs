@@ -1,5 +1,5 @@
 //! Makes a second brick equal to one that is in use, with the steps of a heal. File data is shared where the file system
-//! can do that, and copied elsewhere.
+//! can do that, and copied elsewhere. Its checksums come from the source's ledger.
 //!
 //! The first pass lists all objects and then all names. Each later pass takes the keys that have changed since the one
 //! before began. A step may fail because the source has moved on; its key then joins the next pass. After a pass during
@@ -8,6 +8,7 @@
 use super::walk::all_data;
 use super::{PosixStore, object_in};
 use crate::brick::records::meta::HAS_CAPABILITY;
+use crate::brick::store::checksums::Checkpoint;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::{errno, ranges};
@@ -19,6 +20,7 @@ use brickfs_common::replicate::key::{Key, KeySet};
 use rustix::fs::{FallocateFlags, SeekFrom, Timespec, Timestamps};
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::Duration;
 
 /// Objects that are listed at once.
 const LISTED_AT_ONCE: usize = 4_096;
@@ -26,6 +28,10 @@ const LISTED_AT_ONCE: usize = 4_096;
 const PIECE_BYTES: u64 = 16 << 20;
 /// Ranges are widened to this, because only whole blocks can be shared.
 const ALIGNMENT: u64 = 64 << 10;
+/// Steps between two looks at the memory of the clone's ledger.
+const UPKEEP_STEPS: u64 = 16_384;
+/// The time for hashing data of which the source had no checksums. The rest is hashed when the clone is in use.
+const HASH_BUDGET: Duration = Duration::from_millis(500);
 const CAPABILITY: &str = "security.capability";
 
 /// The brick that is copied.
@@ -57,15 +63,34 @@ pub struct TreeClone {
     failed: KeySet,
     last_error: Option<Errno>,
     percent: u8,
+    has_checksums: bool,
+    steps: u64,
 }
 
 impl TreeClone {
     /// Begins the first pass into an empty brick.
-    pub fn new(mut image: PosixStore) -> TreeClone {
+    pub fn new(mut image: PosixStore, has_checksums: bool) -> Result<TreeClone, Errno> {
+        if has_checksums {
+            image.checksums.begin_clone()?;
+        }
         // What looks like damage here is a source that has moved on.
         image.is_redoing = true;
         let tasks = [Task::ListObjects(Gfid([0; 16])), Task::ListDirectories(Gfid([0; 16]))].into();
-        TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0 }
+        Ok(TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0, has_checksums, steps: 0 })
+    }
+
+    /// Stores the checksums, after the last pass.
+    pub fn finish(self) -> anyhow::Result<()> {
+        if self.has_checksums {
+            self.keep_up_checksums(HASH_BUDGET, Checkpoint::Complete);
+            self.image.checksums.problem().map_or(Ok(()), |problem| Err(anyhow::anyhow!(problem)))?;
+            self.image.checksums.shut_down(self.image.flusher());
+        }
+        Ok(())
+    }
+
+    fn keep_up_checksums(&self, budget: Duration, checkpoint: Checkpoint) {
+        self.image.checksums.keep_up(budget, checkpoint, self.image.flusher());
     }
 
     /// Begins another pass, once the last one has ended.
@@ -88,6 +113,10 @@ impl TreeClone {
 
     /// Takes one step. False if the pass has ended.
     pub fn step(&mut self, source: &mut impl Source) -> Result<bool, Errno> {
+        self.steps += 1;
+        if self.has_checksums && self.steps.is_multiple_of(UPKEEP_STEPS) {
+            self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
+        }
         let (key, done) = match self.tasks.pop_front() {
             None => return Ok(false),
             Some(Task::TakeOut(key)) => (key.clone(), self.image.take_out(&[key])),
@@ -176,7 +205,8 @@ impl TreeClone {
         let Ok(meta) = self.image.meta(&gfid).map(|meta| (meta.kind == Kind::File).then_some(meta)) else {
             return Ok(());
         };
-        let (Some(meta), Some(from)) = (meta, source.read(|store| store.file_to_clone(&gfid))?) else { return Ok(()) };
+        let (from, checksums) = source.read(|store| Ok((store.file_to_clone(&gfid)?, store.checksums().clone())))?;
+        let (Some(meta), Some(from)) = (meta, from) else { return Ok(()) };
         let to = self.image.file(&gfid)?;
         let stat = fs::fstat(&to).map_err(errno)?;
         let end = range.end.min(stat.st_size as u64);
@@ -187,6 +217,7 @@ impl TreeClone {
         let has_capability = meta.flags & HAS_CAPABILITY != 0;
         let length = has_capability.then(|| fs::fgetxattr(&to, CAPABILITY, &mut capability).ok()).flatten();
         let next = self.copy_piece((&from, &to), range.start..end, stat.st_blocks > 0)?;
+        self.image.checksums.clone_range(&checksums, &gfid, (&from, &to), range.start..next)?;
         length.map_or(Ok(()), |length| fs::fsetxattr(&to, CAPABILITY, &capability[..length])).map_err(errno)?;
         let time = |tv_sec, nsec: u64| Timespec { tv_sec, tv_nsec: nsec as _ };
         let (last_access, last_modification) =
