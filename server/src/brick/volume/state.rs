@@ -13,7 +13,7 @@ use super::sessions::node_locks::NodeLocks;
 use crate::brick::records::effect::{Effect, Outcome, Step};
 use crate::brick::set::admission::space::Room;
 use crate::brick::set::commit::{Change, Results};
-use crate::brick::set::directories::inherited;
+use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::quotas;
 use crate::brick::set::replication::{self, durability, read_check};
 use crate::brick::set::transactions::power_loss::Phase;
@@ -290,6 +290,7 @@ impl State {
         let now = self.now();
         if let Ok(engine) = self.set(set) {
             inherited::log_pending(engine, now);
+            touches::log_pending(engine, now);
         }
     }
 

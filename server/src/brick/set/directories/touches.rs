@@ -8,6 +8,9 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::{BTreeMap, HashSet};
 
+/// Most counts that are logged again after a rotation. They have to leave room in the segment.
+const LOGGED_MAX: usize = 8_192;
+
 #[derive(Default)]
 pub(super) struct Pending(BTreeMap<Gfid, Touch>);
 
@@ -16,6 +19,8 @@ struct Touch {
     /// The time of the latest change, or zero if there is no time to report.
     time: Timestamp,
     changes: u64,
+    /// The number of subdirectories has changed.
+    has_count: bool,
     is_sent: bool,
     /// The home may know of this change already, or of later ones.
     is_late: bool,
@@ -40,8 +45,9 @@ fn count_change(set: &mut SetEngine, dir: Gfid) -> &mut Touch {
 
 /// Queues reports for the directories that an effect has touched. It `is_late` if no client waits for it.
 pub fn note(set: &mut SetEngine, effect: &Effect, is_late: bool) {
-    for (dir, _) in touched(effect) {
+    for (dir, subdirs) in touched(effect) {
         let touch = count_change(set, dir);
+        touch.has_count |= subdirs.is_some();
         // A handover changes a count of subdirectories and no time.
         if !effect.steps.iter().any(|step| matches!(step, Step::Handover(_))) {
             touch.is_late &= is_late;
@@ -55,7 +61,21 @@ pub fn note(set: &mut SetEngine, effect: &Effect, is_late: bool) {
 
 /// Queues a report of the subdirectory count, without a time.
 pub fn note_recount(set: &mut SetEngine, dir: Gfid) {
-    count_change(set, dir);
+    count_change(set, dir).has_count = true;
+}
+
+/// Logs the unreported subdirectory counts again after the log was rotated. A restarted or new primary learns from the
+/// log what it has to report.
+pub fn log_pending(set: &mut SetEngine, time: Timestamp) {
+    let counted = set.directories.touches.0.iter().filter(|(_, touch)| touch.has_count).map(|(dir, _)| *dir);
+    for dir in Vec::from_iter(counted.take(LOGGED_MAX)) {
+        let Ok(meta) = set.store.meta(&dir) else { continue };
+        let steps = count_steps(set, dir.0, meta.subdirs);
+        if let Err(error) = steps.and_then(|steps| set.commit(None, time, steps.into(), Default::default())) {
+            tracing::warn!(set = %set.id, %dir, "cannot log an unreported link count, so a restart may lose it: {error}");
+            return;
+        }
+    }
 }
 
 /// Whether the homes have acknowledged everything.
@@ -116,11 +136,16 @@ pub fn end_report(set: &mut SetEngine, dir: &Gfid, report: &Report, has_arrived:
 pub fn recount_steps(set: &mut SetEngine, changes: &[(Gfid, i32)]) -> Result<Vec<Step>, Stop> {
     let mut steps = Vec::new();
     for step in set.touch_steps(changes)? {
-        let Step::TouchDir { gfid, subdirs: Some(_) } = step else { continue };
-        let touch = TouchedAt { time: Some(set.store.attr(&Gfid(gfid))?.mtime), is_late: false };
-        steps.extend([step, Step::TouchFrom { gfid, set: set.id, touch, subdirs: None }]);
+        let Step::TouchDir { gfid, subdirs: Some(subdirs) } = step else { continue };
+        steps.extend(count_steps(set, gfid, subdirs)?);
     }
     Ok(steps)
+}
+
+/// Sets a directory's subdirectory count, and keeps its time.
+fn count_steps(set: &mut SetEngine, gfid: [u8; 16], subdirs: u32) -> Result<[Step; 2], Stop> {
+    let touch = TouchedAt { time: Some(set.store.attr(&Gfid(gfid))?.mtime), is_late: false };
+    Ok([Step::TouchDir { gfid, subdirs: Some(subdirs) }, Step::TouchFrom { gfid, set: set.id, touch, subdirs: None }])
 }
 
 /// Directories that an effect touched.

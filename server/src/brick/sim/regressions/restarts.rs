@@ -73,3 +73,23 @@ fn a_restarted_backup_does_not_stage_a_file_twice() {
         assert!(stage.stored_data(2, 1, part).starts_with(b"data"));
     });
 }
+
+#[test] // PROTOCOL 28
+fn an_unreported_subdirectory_count_survives_rotations_of_the_log_and_a_restart_or_failover() {
+    for replicas in [1, 2] {
+        play(Scenario { nodes: 4, segment_records: Some(10), ..volume(3, replicas) }, |stage| {
+            let outer = stage.name(ROOT, 0);
+            let (inner, file) = (stage.name(stage.mkdir(outer), 2), stage.create(stage.name(ROOT, 2)));
+            let reports = stage.lose(peer!(Touch { .. }));
+            stage.mkdir(inner);
+            (0..60).for_each(|nth| _ = stage.run(write(file, 0, &[nth])));
+            let primary = stage.primary(2);
+            stage.kill(primary);
+            stage.discard(reports);
+            stage.until(|| replicas == 1 || stage.primary(2) != primary);
+            stage.boot(primary);
+            stage.rest();
+            assert_eq!(stage.stat(outer).unwrap().nlink, 3);
+        });
+    }
+}
