@@ -201,3 +201,24 @@ fn a_name_in_a_lost_directory_goes_with_its_claim_on_a_set_that_is_not_scanned()
         assert_eq!(stage.brick(2).claims, Default::default());
     });
 }
+
+#[test]
+fn a_set_with_a_file_below_a_lost_directory_can_be_removed() {
+    for is_nested in [false, true] {
+        play(volume(3, 1), |stage| {
+            let lost = stage.mkdir(stage.name(ROOT, 0));
+            let dir = if is_nested { stage.mkdir(stage.name(lost, 1)) } else { lost };
+            let entry = stage.name(dir, 2);
+            let file = stage.create(entry);
+            stage.run(write(file, 0, b"data"));
+            (1..3).for_each(|node| stage.sync_node(node));
+            power_cycle(stage, 0);
+            stage.rest();
+            stage.start_rebalance(&[2]);
+            stage.commit_removal(&[2]);
+            let (found, top) = (stage.find(LOST_AND_FOUND).unwrap(), if is_nested { dir } else { file });
+            let top = stage.find((found, &top.gfid.to_string())).unwrap();
+            assert_eq!(stage.read(if is_nested { stage.find((top, entry.1)).unwrap() } else { top }), b"data");
+        });
+    }
+}

@@ -2,7 +2,8 @@
 //! format. A set that is asked never asks a third one.
 
 use super::{
-    Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, results, steps, sweep, xattrs,
+    Site, agreement, arrival, driver, inquiry, locate, overflow, owner, parts, relink, results, steps, stranded, sweep,
+    xattrs,
 };
 use crate::brick::records::effect::{Item, Old, Place};
 use crate::brick::records::handover::{Image, Piece, Xattrs};
@@ -64,6 +65,8 @@ pub enum Call {
     Xattrs { of: xattrs::Owner, xattrs: Xattrs },
     /// Results of requests that a leaving set has run.
     Results(Vec<results::Copied>),
+    /// The directory's home may have lost it. If so, the set rescues what it has in it. `Busy` during a recovery scan.
+    RepairCopy { dir: Gfid },
 }
 
 /// A change of a staged file's data.
@@ -126,7 +129,7 @@ impl Call {
     pub fn version(&self) -> u32 {
         match self {
             Call::LocateOnReplicas { .. } | Call::Capacity { .. } | Call::HasCounted { .. } => 3,
-            Call::Results(_) => 3,
+            Call::Results(_) | Call::RepairCopy { .. } => 3,
             Call::Relink(_) | Call::Xattrs { .. } | Call::Edit { edit: Edit::Reserve { .. }, .. } => 3,
             _ => 2,
         }
@@ -165,6 +168,7 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
         Call::Relink(order) => relink::serve(site, order).map(|()| Reply::Done),
         Call::Xattrs { of, xattrs } => xattrs::add(site, *of, xattrs).map(|()| Reply::Done),
         Call::Results(copied) => results::store(site, copied),
+        Call::RepairCopy { dir } => stranded::repair_copy(site, *dir),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }
 }

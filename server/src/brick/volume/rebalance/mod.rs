@@ -15,6 +15,7 @@
 //! | `locate`, `holders` | tell clients where an object has gone |
 //! | `inquiry` | answers `plan` and the checks of the commands |
 //! | `results` | copies the results that clients may still ask a leaving set for |
+//! | `stranded` | rescues what a leaving set has in a directory that a power loss has taken |
 //! | `retired` | answers in place of a set that was removed |
 //! | `overflow` | makes new files elsewhere when their set is nearly full |
 //! | `parts` | where the parts of striped files belong |
@@ -43,6 +44,7 @@ mod relink;
 mod results;
 pub(super) mod retired;
 pub(super) mod steps;
+mod stranded;
 mod sweep;
 mod walk;
 pub(super) mod worker;

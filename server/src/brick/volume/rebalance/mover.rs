@@ -11,7 +11,9 @@
 
 use super::calls::{Call, Reply};
 use super::copy::DataCopy;
-use super::{Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, placement, relink, steps, xattrs};
+use super::{
+    Site, agreement, ask, departure, flush, is_upgraded, live_sets, owner, placement, relink, steps, stranded, xattrs,
+};
 use crate::brick::records::effect::{Claim, Item, Old, Participant, Place};
 use crate::brick::records::handover::{Arrival, Image, Role};
 use crate::brick::records::stripe_record::IS_RESIZING;
@@ -266,7 +268,11 @@ impl Handover {
             let home = site.with(|engine, _| Ok(engine.store().meta(&dir)?.home))?;
             // The directory may be on its way to another home itself.
             let ensured = directories::ensure_dir(site.volume, to, ObjectRef { gfid: dir, home }).await;
-            ensured.map_err(|error| if error == Errno::ESTALE { Refused::Busy } else { error.into() })?;
+            if ensured.is_err_and(|error| error == Errno::ESTALE) {
+                Box::pin(stranded::rescue_below(site, ObjectRef { gfid: dir, home })).await;
+                return Err(Refused::Busy);
+            }
+            ensured?;
         }
         Ok(())
     }
