@@ -13,7 +13,7 @@ const TICK_BUDGET: Duration = Duration::from_millis(500);
 pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
     let mut state = volume.lock();
     let is_wanted = has_checksums(&state.map.options);
-    // An image keeps the ledger that it was made with. Building one would read all of its data.
+    // An image keeps the ledger that it was made with, also one that failed to open. Building one would read all of its data.
     let is_snapshot = split_name(&state.map.name).1.is_some();
     // An older release would change files without updating the ledger.
     let stores = state.bricks().filter(|engine| !engine.has_failed() && engine.disk().refuses_older_releases());
@@ -23,6 +23,7 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
     for (checksums, flush) in bricks {
         match is_wanted || (is_snapshot && checksums.is_on()) {
             true => checksums.keep_up(budget, checkpoint, flush),
+            false if is_snapshot => {}
             false => checksums.turn_off(),
         }
     }

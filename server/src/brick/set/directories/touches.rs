@@ -8,8 +8,8 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::{BTreeMap, HashSet};
 
-/// Most counts that are logged again after a rotation. They have to leave room in the segment.
-const LOGGED_MAX: usize = 8_192;
+/// Most counts that are logged again after a rotation. They have to leave room in the replication window.
+const LOGGED_MAX: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct Pending(BTreeMap<Gfid, Touch>);
@@ -73,7 +73,6 @@ pub fn log_pending(set: &mut SetEngine, time: Timestamp) {
         let steps = count_steps(set, dir.0, meta.subdirs);
         if let Err(error) = steps.and_then(|steps| set.commit(None, time, steps.into(), Default::default())) {
             tracing::warn!(set = %set.id, %dir, "cannot log an unreported link count, so a restart may lose it: {error}");
-            return;
         }
     }
 }

@@ -76,20 +76,23 @@ fn a_restarted_backup_does_not_stage_a_file_twice() {
 
 #[test] // PROTOCOL 28
 fn an_unreported_subdirectory_count_survives_rotations_of_the_log_and_a_restart_or_failover() {
-    for replicas in [1, 2] {
+    for (replicas, writes) in [(1, 10), (1, 60), (2, 60)] {
         play(Scenario { nodes: 4, segment_records: Some(10), ..volume(3, replicas) }, |stage| {
             let outer = stage.name(ROOT, 0);
             let (inner, file) = (stage.name(stage.mkdir(outer), 2), stage.create(stage.name(ROOT, 2)));
             let reports = stage.lose(peer!(Touch { .. }));
-            stage.mkdir(inner);
-            (0..60).for_each(|nth| _ = stage.run(write(file, 0, &[nth])));
+            let made = stage.run(mkdir(inner)).attr.unwrap().btime;
+            (0..writes).for_each(|nth| _ = stage.run(write(file, 0, &[nth])));
             let primary = stage.primary(2);
             stage.kill(primary);
             stage.discard(reports);
             stage.until(|| replicas == 1 || stage.primary(2) != primary);
             stage.boot(primary);
             stage.rest();
-            assert_eq!(stage.stat(outer).unwrap().nlink, 3);
+            let attr = stage.stat(outer).unwrap();
+            assert_eq!(attr.nlink, 3);
+            // The time lasts only as long as the record of the mkdir.
+            assert!(writes > 10 || attr.mtime >= made);
         });
     }
 }

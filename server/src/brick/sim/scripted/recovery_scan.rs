@@ -1,6 +1,8 @@
 //! Objects that a power loss leaves without a name go to `lost+found`, or are deleted if they are empty (N3; PROTOCOL 8, 19).
 
 use super::support::*;
+use crate::brick::volume::PeerCall;
+use crate::brick::volume::rebalance::calls::Call;
 use brickfs_common::fop::Making;
 
 /// Both bricks of the only node lose power, but only set 0 loses its unsynced changes. The node is booted again.
@@ -221,4 +223,25 @@ fn a_set_with_a_file_below_a_lost_directory_can_be_removed() {
             assert_eq!(stage.read(if is_nested { stage.find((top, entry.1)).unwrap() } else { top }), b"data");
         });
     }
+}
+
+#[test]
+fn no_directory_counts_as_lost_while_a_set_awaits_its_recovery_scan() {
+    play(volume(3, 1), |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 0));
+        let file = stage.create(stage.name(dir, 2));
+        (1..3).for_each(|node| stage.sync_node(node));
+        power_cycle(stage, 0);
+        stage.rest();
+        let outbox = stage.lose(peer!(Outbox { .. }));
+        power_cycle(stage, 1);
+        let repair = || stage.ask(2, PeerCall::Elastic(Box::new(Call::RepairCopy { dir: dir.gfid }))).unwrap();
+        repair();
+        stage.sleep(1_000);
+        assert!(stage.brick(2).has_file(&file.gfid));
+        stage.discard(outbox);
+        stage.rest();
+        repair();
+        assert_rescued(stage, file, false);
+    });
 }

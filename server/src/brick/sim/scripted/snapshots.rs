@@ -2,13 +2,19 @@
 //! over.
 
 use super::support::*;
+use crate::brick::lifecycle::checksums;
 use crate::brick::lifecycle::snapshots::stage_restore;
 use crate::brick::set::snapshots::Order;
+use crate::brick::sim::disk::brick_path;
 use crate::brick::sim::manager;
+use crate::brick::store::checksums::Checkpoint;
+use crate::brick::store::fs;
 use crate::brick::store::images::{path_of, swap};
 use crate::brick::volume::snapshots::Call;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
+use brickfs_common::cluster::map::VolumeMap;
+use std::time::Duration;
 
 fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
     stage.command(manager::snapshot(
@@ -113,5 +119,23 @@ fn the_copy_for_a_restore_is_durable_although_its_first_attempt_was_killed() {
             go_back(&mut disks.lock());
             was_killed
         });
+    });
+}
+
+#[test]
+fn a_mounted_snapshot_keeps_a_ledger_that_it_could_not_open() {
+    play_unchecked(volume(1, 1), |stage| {
+        let (disks, ledger) = (&stage.cluster.nodes[0].disks, brick_path(0, 0).join(".brickfs/ledger"));
+        stage.checksums_on(0, 0).keep_up(Duration::ZERO, Checkpoint::Complete, Box::new(|| Ok(())));
+        stage.kill(0);
+        disks.as_operator(|| ["header-0", "header-1"].map(|name| fs::remove_file(ledger.join(name)).unwrap()));
+        stage.boot(0);
+        stage.run(Fop::GetAttr { object: ROOT });
+        let volume = stage.process(0).server().unwrap().volume;
+        for (name, is_kept) in [("sim@s", true), ("sim", false)] {
+            volume.lock().map = VolumeMap { name: name.into(), options: [].into(), ..(*stage.map()).clone() }.into();
+            checksums::tick(&volume, Checkpoint::Periodic);
+            assert_eq!(disks.as_operator(|| fs::exists(&ledger)).unwrap(), is_kept);
+        }
     });
 }

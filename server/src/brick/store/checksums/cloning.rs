@@ -44,6 +44,7 @@ impl Checksums {
         let size = fs::fstat(to).map_err(errno)?.st_size as u64;
         let Range { start: mut at, end } = pieces_of(&(range.start..range.end.min(size)));
         while at < end {
+            source.prefetch(gfid, &(at..end.min(at + STEP_PIECES)))?;
             let (run, run_end) = next_run(&mut source.lock(), (gfid, from), at..end, size)?;
             self.run(|ledger| store_run(ledger, (gfid, to), at..run_end, run))?;
             at = run_end;

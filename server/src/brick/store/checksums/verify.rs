@@ -101,7 +101,7 @@ impl Checksums {
     }
 
     /// Brings checksum pages into the page cache, so that no writer waits while a reader waits for the disk.
-    fn prefetch(&self, gfid: &Gfid, pieces: &Range<u64>) -> Result<(), Errno> {
+    pub(super) fn prefetch(&self, gfid: &Gfid, pieces: &Range<u64>) -> Result<(), Errno> {
         if pieces.end <= sums::HEAD_PIECES {
             return Ok(());
         }

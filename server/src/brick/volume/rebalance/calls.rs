@@ -65,8 +65,10 @@ pub enum Call {
     Xattrs { of: xattrs::Owner, xattrs: Xattrs },
     /// Results of requests that a leaving set has run.
     Results(Vec<results::Copied>),
-    /// The directory's home may have lost it. If so, the set rescues what it has in it. `Busy` during a recovery scan.
+    /// The directory's home may have lost it. If so, the set rescues what it has in it.
     RepairCopy { dir: Gfid },
+    /// `Busy` if the set awaits a recovery scan.
+    IsScanned,
 }
 
 /// A change of a staged file's data.
@@ -129,7 +131,7 @@ impl Call {
     pub fn version(&self) -> u32 {
         match self {
             Call::LocateOnReplicas { .. } | Call::Capacity { .. } | Call::HasCounted { .. } => 3,
-            Call::Results(_) | Call::RepairCopy { .. } => 3,
+            Call::Results(_) | Call::RepairCopy { .. } | Call::IsScanned => 3,
             Call::Relink(_) | Call::Xattrs { .. } | Call::Edit { edit: Edit::Reserve { .. }, .. } => 3,
             _ => 2,
         }
@@ -168,6 +170,7 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
         Call::Relink(order) => relink::serve(site, order).map(|()| Reply::Done),
         Call::Xattrs { of, xattrs } => xattrs::add(site, *of, xattrs).map(|()| Reply::Done),
         Call::Results(copied) => results::store(site, copied),
+        Call::IsScanned => site.with(|engine, _| Ok(if engine.is_in_doubt() { Reply::Busy } else { Reply::Done })),
         Call::RepairCopy { dir } => stranded::repair_copy(site, *dir),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }

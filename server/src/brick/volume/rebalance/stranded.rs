@@ -22,20 +22,17 @@ pub async fn rescue_below(site: Site<'_>, dir: ObjectRef) {
     if !map.is_leaving(site.set) || map.is_after_loss() || !is_upgraded(site.volume) {
         return;
     }
-    let Some(ObjectRef { gfid: dir, home }) = first_unknown(site.volume, dir).await else { return };
-    let (sets, repair) = (live_sets(site.volume), |set| ask(site.volume, set, Call::RepairCopy { dir }));
-    // A home may still find the directory in its recovery scan.
-    if !sets.contains(&home) || matches!(repair(home).await, Ok(Reply::Done)) {
-        join_all(sets.into_iter().filter(|set| *set != home).map(repair)).await;
+    if let Some(dir) = first_unknown(site.volume, dir).await {
+        join_all(live_sets(site.volume).into_iter().map(|set| ask(site.volume, set, Call::RepairCopy { dir }))).await;
     }
 }
 
 /// The first directory on the way to the root that its home does not know.
-async fn first_unknown(volume: &Volume, mut at: ObjectRef) -> Option<ObjectRef> {
+async fn first_unknown(volume: &Volume, mut at: ObjectRef) -> Option<Gfid> {
     for _ in 0..DEPTH_MAX {
         match volume.peer(at.home, PeerCall::Describe { dir: at.gfid, is_patient: false }).await {
             Ok(PeerReply::Described(described)) if described.parent.gfid != Gfid::ROOT => at = described.parent,
-            Err(Stop::Failed(Errno::ENOENT)) => return Some(at),
+            Err(Stop::Failed(Errno::ENOENT)) => return Some(at.gfid),
             Ok(_) | Err(_) => break,
         }
     }
@@ -44,10 +41,22 @@ async fn first_unknown(volume: &Volume, mut at: ObjectRef) -> Option<ObjectRef> 
 
 /// Answers `Call::RepairCopy`. The repair asks other sets, so the caller does not wait for it.
 pub fn repair_copy(site: Site<'_>, dir: Gfid) -> Result<Reply, Stop> {
-    if site.with(|engine, _| Ok(engine.is_in_doubt()))? {
-        return Ok(Reply::Busy);
-    }
+    let home = site.with(|engine, _| Ok(engine.store().meta(&dir)?.home))?;
     let (volume, set) = (site.volume.for_background(), site.set);
-    site.volume.world().spawn(Box::pin(async move { scan::mend_lost_dir(&volume, set, dir).await }));
+    site.volume.world().spawn(Box::pin(async move {
+        if home != set && is_lost(&volume, ObjectRef { gfid: dir, home }).await == Ok(true) {
+            scan::mend_lost_dir(&volume, set, dir).await;
+        }
+    }));
     Ok(Reply::Done)
+}
+
+/// The directory may have moved to any set, and a set may overlook it until its recovery scan has ended. So it has to be
+/// missing both before and after a moment at which no scan is pending.
+async fn is_lost(volume: &Volume, dir: ObjectRef) -> Result<bool, Stop> {
+    if volume.sure_attr_of(dir).await?.is_some() {
+        return Ok(false);
+    }
+    let answers = join_all(live_sets(volume).into_iter().map(|set| ask(volume, set, Call::IsScanned))).await;
+    Ok(answers.iter().all(|answer| matches!(answer, Ok(Reply::Done))) && volume.sure_attr_of(dir).await?.is_none())
 }

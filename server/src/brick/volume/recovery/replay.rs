@@ -31,11 +31,13 @@ pub fn log_void(state: &mut State, set: SetId, positions: &[Position]) -> Result
 /// The effects of a set's log whose touches may not have reached the homes of the directories: the last one of each, for its
 /// home may have been away for long.
 pub fn untold(effects: &[Effect]) -> impl Iterator<Item = &Effect> {
-    let mut last: BTreeMap<Gfid, &Effect> = BTreeMap::new();
+    let mut last: BTreeMap<(Gfid, bool), &Effect> = BTreeMap::new();
     for effect in effects {
+        // An effect that only sets a count must not hide the last one with a time.
+        let is_count = effect.steps.iter().any(|step| matches!(step, Step::TouchFrom { .. }));
         for (dir, _) in touched(effect) {
-            if last.get(&dir).is_none_or(|known| known.position < effect.position) {
-                last.insert(dir, effect);
+            if last.get(&(dir, is_count)).is_none_or(|known| known.position < effect.position) {
+                last.insert((dir, is_count), effect);
             }
         }
     }

@@ -174,19 +174,10 @@ async fn mend_thing(volume: &Volume, set: SetId, thing: Thing, pass: &Pass, left
     mended
 }
 
-/// Repairs what a set that is not scanned has of a directory, if the directory's home has lost it.
+/// Repairs what a set that is not scanned has of a directory which its home has lost.
 pub async fn mend_lost_dir(volume: &Volume, set: SetId, dir: Gfid) {
     let pass = Pass { again: true, has_left: AtomicBool::new(false) };
-    let mend = async {
-        let home = volume.lock().set(set)?.store().meta(&dir).ok().map(|meta| meta.home);
-        match home.filter(|home| *home != set) {
-            Some(home) if volume.sure_attr_of(ObjectRef { gfid: dir, home }).await?.is_none() => {
-                mend_dead_copy(volume, set, dir, &pass).await
-            }
-            _ => Ok(0),
-        }
-    };
-    pass.count(set, &dir, mend.await);
+    pass.count(set, &dir, mend_dead_copy(volume, set, dir, &pass).await);
 }
 
 /// Claims in a directory that no set knows go.

@@ -4,7 +4,9 @@ use super::{Brick, FILE, REGION_BYTES, REGIONS, open};
 use crate::brick::sim::disk::take_marks;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::checksums::{DAMAGED, PIECE_BYTES};
+use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::copies::clone::TreeClone;
+use brickfs_common::errno::Errno;
 use brickfs_common::replicate::key::{Key, KeySet, TO_END};
 
 fn begin() -> (Brick, TreeClone) {
@@ -75,4 +77,15 @@ fn a_clone_of_a_changing_file_ends_with_its_checksums() {
         assert_eq!(brick.checksums().verify(&FILE, 0..u64::MAX), Ok(Vec::new()), "seed {seed}");
         assert_eq!((brick.checksums().digest(&FILE), take_marks()), (Some(digest), Vec::new()), "seed {seed}");
     }
+}
+
+#[test]
+fn a_clone_whose_ledger_has_failed_cannot_be_finished() {
+    let (mut source, brick) = (Brick::with_file(0), Brick::new(1));
+    let store = open(&brick.store.path);
+    let checksums = store.checksums().clone();
+    let mut clone = TreeClone::new(store, true).unwrap();
+    checksums.lock().give_up(Errno::EIO);
+    pass(&mut clone, &mut source, &[], |_| ());
+    assert!(clone.finish().is_err());
 }

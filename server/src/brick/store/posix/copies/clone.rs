@@ -28,8 +28,6 @@ const LISTED_AT_ONCE: usize = 4_096;
 const PIECE_BYTES: u64 = 16 << 20;
 /// Ranges are widened to this, because only whole blocks can be shared.
 const ALIGNMENT: u64 = 64 << 10;
-/// Steps between two looks at the memory of the clone's ledger.
-const UPKEEP_STEPS: u64 = 16_384;
 /// The time for hashing data of which the source had no checksums. The rest is hashed when the clone is in use.
 const HASH_BUDGET: Duration = Duration::from_millis(500);
 const CAPABILITY: &str = "security.capability";
@@ -64,7 +62,6 @@ pub struct TreeClone {
     last_error: Option<Errno>,
     percent: u8,
     has_checksums: bool,
-    steps: u64,
 }
 
 impl TreeClone {
@@ -76,7 +73,7 @@ impl TreeClone {
         // What looks like damage here is a source that has moved on.
         image.is_redoing = true;
         let tasks = [Task::ListObjects(Gfid([0; 16])), Task::ListDirectories(Gfid([0; 16]))].into();
-        Ok(TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0, has_checksums, steps: 0 })
+        Ok(TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0, has_checksums })
     }
 
     /// Stores the checksums, after the last pass.
@@ -89,8 +86,11 @@ impl TreeClone {
         Ok(())
     }
 
+    /// A ledger that has failed is not rebuilt, because that would give damaged data valid checksums.
     fn keep_up_checksums(&self, budget: Duration, checkpoint: Checkpoint) {
-        self.image.checksums.keep_up(budget, checkpoint, self.image.flusher());
+        if self.image.checksums.is_on() {
+            self.image.checksums.keep_up(budget, checkpoint, self.image.flusher());
+        }
     }
 
     /// Begins another pass, once the last one has ended.
@@ -113,10 +113,6 @@ impl TreeClone {
 
     /// Takes one step. False if the pass has ended.
     pub fn step(&mut self, source: &mut impl Source) -> Result<bool, Errno> {
-        self.steps += 1;
-        if self.has_checksums && self.steps.is_multiple_of(UPKEEP_STEPS) {
-            self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
-        }
         let (key, done) = match self.tasks.pop_front() {
             None => return Ok(false),
             Some(Task::TakeOut(key)) => (key.clone(), self.image.take_out(&[key])),
@@ -148,6 +144,8 @@ impl TreeClone {
         match task {
             Task::ListObjects(from) => {
                 let (gfids, next) = scanner.ids(&from, LISTED_AT_ONCE)?;
+                // This bounds the ledger's memory. The last pass must not wait for a checkpoint, and lists nothing.
+                self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
                 gfids.iter().for_each(|gfid| scanner.warm(gfid));
                 let objects = gfids.into_iter().map(|gfid| Task::Copy(Key::Object { gfid }));
                 self.prepend(objects.chain(next.map(Task::ListObjects)));
