@@ -177,7 +177,7 @@ fn a_restore_that_a_start_of_the_volume_cancels_fails() {
             let waited = eventually("the restore waits for the node", PATIENCE, is_waiting);
             pool.volume("start", &[])?.ok()?;
             let line = waited.and(restore.join().unwrap())?;
-            ensure!(line.contains("was cancelled"), "{line}");
+            ensure!(line.contains("keeps its contents"), "{line}");
             Ok(())
         })
     });

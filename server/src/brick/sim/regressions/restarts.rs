@@ -96,3 +96,20 @@ fn an_unreported_subdirectory_count_survives_rotations_of_the_log_and_a_restart_
         });
     }
 }
+
+#[test] // PROTOCOL 20
+fn a_creation_that_is_killed_after_it_has_moved_a_stale_copy_away_leaves_no_handle() {
+    for make in [mkdir, create] {
+        kill_at_each_call(volume(2, 1), 0, |stage| {
+            let [name, first, last] = stage.names(ROOT, [0, 1, 1]);
+            let dir = stage.mkdir(first);
+            stage.run(rename(first, name));
+            stage.create(stage.name(dir, 0));
+            let follow = stage.lose(peer!(Follow { .. }));
+            stage.run(rename(name, last));
+            stage.settle();
+            stage.discard(follow);
+            make(name)
+        });
+    }
+}

@@ -13,6 +13,7 @@ use crate::brick::records::meta::Meta;
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::WritableFile as _;
+use crate::brick::store::WritableStore as _;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -47,6 +48,7 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
     let is_rename = effect.steps.iter().any(|step| matches!(step, Step::Move { .. }));
     let is_latest_rename = is_rename && (is_cut || !store.mount.lost_power());
     if !is_latest_rename && is_past(store, effect)? {
+        drop_half_made(store, effect)?;
         return Ok(false);
     }
     let mut stands = true;
@@ -105,6 +107,20 @@ fn is_past(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
         }
     }
     Ok(false)
+}
+
+/// A creation changes its directory before the name is there, if a stale copy is in the way. It then counts as past, and
+/// its handle has to go. After a power loss, the recovery scan decides that.
+fn drop_half_made(store: &mut PosixStore, effect: &Effect) -> Result<(), Errno> {
+    for step in &effect.steps {
+        if let Step::Make { object, .. } = step
+            && !store.mount.lost_power()
+            && !is_made(store, &Gfid(object.gfid), &effect.stamp())?
+        {
+            store.undo_make(&Gfid(object.gfid), object.kind);
+        }
+    }
+    Ok(())
 }
 
 /// Whether the object is here and has not seen this effect nor a later one.
