@@ -105,3 +105,22 @@ fn a_rotated_log_does_not_look_like_an_older_copy_after_a_power_loss() {
         assert_eq!(stage.read(file), data);
     });
 }
+
+#[test] // PROTOCOL 8
+fn the_removal_of_a_copy_is_finished_again_after_its_parent_was_removed() {
+    each_in_turn(|changes| {
+        play(volume(2, 1), |stage| {
+            let outer = stage.name(ROOT, 0);
+            let inner = stage.name(stage.mkdir(outer), 1);
+            let file = stage.name(stage.mkdir(inner), 0);
+            _ = [create(file), unlink(file)].map(|fop| stage.run(fop));
+            age(stage);
+            stage.run(rmdir(inner));
+            stage.settle();
+            stage.run(rmdir(outer));
+            let has_lost = stage.lose_power(0, Kept::Part { changes, data: true });
+            stage.boot(0);
+            has_lost
+        })
+    });
+}

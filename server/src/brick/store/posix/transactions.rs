@@ -130,7 +130,11 @@ impl PosixStore {
     fn park_dir(&mut self, how: &Finishing<'_>, index: usize, gfid: Gfid) -> Result<(), Errno> {
         let Some((parent, name)) = self.dir_place(&gfid)? else { return Ok(()) };
         self.clear_copies_below(&gfid)?;
-        let parent_dir = self.physical_dir(&parent)?;
+        let parent_dir = match self.physical_dir(&parent) {
+            // A power loss has kept the parking but not its record, and the parent has been removed since.
+            Err(Errno::ENOENT) if self.parked_dirs.contains(&gfid) => return Ok(()),
+            found => found?,
+        };
         let parked = how.parked_name(index);
         self.seen.clear();
         unless(fs::renameat(&parent_dir, &name[..], &self.parked, parked.as_str()), Sys::NOENT)?;
