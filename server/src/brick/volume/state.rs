@@ -160,7 +160,8 @@ impl State {
             self.quotas_from = Some(newest);
         }
         let (quotas, sets) = (self.quotas.clone(), self.map.sets_in_use().count());
-        self.bricks().for_each(|engine| quotas::configure(engine, &quotas, sets));
+        let has_stripes = self.map.stripes.is_some();
+        self.bricks().for_each(|engine| quotas::configure(engine, &quotas, sets, has_stripes));
     }
 
     fn read_options(&mut self) {

@@ -24,15 +24,16 @@ pub(super) struct QuotaState {
     roots: HashMap<Gfid, Project>,
     /// The number of sets that share the quotas.
     sets: usize,
+    has_stripes: bool,
     limits: limits::State,
     queue: tags::Queue,
 }
 
 /// Gives a set the quotas of its volume.
-pub fn configure(set: &mut SetEngine, table: &Arc<Quotas>, sets: usize) {
+pub fn configure(set: &mut SetEngine, table: &Arc<Quotas>, sets: usize, has_stripes: bool) {
     set.store.count_usage(!table.all.is_empty());
     let state = &mut set.quotas;
-    state.sets = sets;
+    (state.sets, state.has_stripes) = (sets, has_stripes);
     if !Arc::ptr_eq(&state.table, table) {
         let in_force = table.all.iter().filter(|(_, quota)| quota.is_in_force());
         state.roots = in_force.map(|(project, quota)| (quota.root, *project)).collect();

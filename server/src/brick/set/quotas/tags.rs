@@ -34,7 +34,7 @@ pub(super) struct Queue {
     has_overflowed: bool,
     /// The round's step and the set's life when the round last asked for the queue.
     asked_in: Option<(u64, u64)>,
-    /// In a round over the whole volume, the first byte of the directories that are queued next.
+    /// In a round over the whole volume, the first byte of the directories and striped files that are queued next.
     next_bucket: Option<u8>,
 }
 
@@ -90,8 +90,10 @@ pub fn take_queued(set: &mut SetEngine, now: Timestamp, done: Option<(u64, u64)>
         queue.numbers.remove(&first.remove().0);
     }
     while let Some(bucket) = set.quotas.queue.next_bucket.filter(|_| queued_count(set) == 0) {
-        for (gfid, _) in set.store.handles(bucket)?.into_iter().filter(|(_, is_dir)| *is_dir) {
-            if set.store.meta(&gfid).is_ok_and(|meta| meta.home == set.id) {
+        // A rename could hide a striped file from the visits of the directories.
+        let has_stripes = set.quotas.has_stripes;
+        for (gfid, is_dir) in set.store.handles(bucket)?.into_iter().filter(|(_, is_dir)| *is_dir || has_stripes) {
+            if set.store.meta(&gfid).is_ok_and(|meta| meta.home == set.id && (is_dir || meta.flags & IS_STRIPED != 0)) {
                 set.quotas.queue.push(gfid, set.id);
             }
         }
@@ -187,7 +189,7 @@ pub fn tag_entries(set: &mut SetEngine, now: Timestamp, dir: &Gfid, names: &[Vec
         Err(Errno::ESTALE) => return Ok(()),
         meta => meta?.project,
     };
-    let (mut steps, is_whole) = (Vec::new(), set.quotas.table.round.is_some_and(|round| round.scope == Scope::Whole));
+    let mut steps = Vec::new();
     for name in names {
         let meta = match set.native(dir, name) {
             Ok(Some(meta)) => meta,
@@ -203,7 +205,7 @@ pub fn tag_entries(set: &mut SetEngine, now: Timestamp, dir: &Gfid, names: &[Vec
         }
         let is_due = match meta.kind {
             Kind::Directory => is_wrong || has_other_parent(set, &meta.gfid, outer),
-            _ => is_striped && (is_wrong || is_whole),
+            _ => is_striped && is_wrong,
         };
         if is_due {
             set.quotas.queue.push(meta.gfid, set.id);

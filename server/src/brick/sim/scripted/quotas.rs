@@ -3,6 +3,7 @@
 use super::support::*;
 use crate::brick::sim::manager;
 use crate::brick::volume::quotas::calls::Call;
+use crate::brick::volume::stripes::pieces::Action;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Making, RenameFlags, WriteFlags};
 use brickfs_common::quota::{Limits, QuotaAction};
@@ -255,5 +256,28 @@ fn an_append_to_a_part_finds_the_room_that_was_freed_after_a_refusal() {
         assert_eq!(append(), Some(Errno::EDQUOT));
         stage.run(truncate(filler, 0));
         assert_eq!(append(), None);
+    });
+}
+
+#[test]
+fn a_repeated_round_tags_the_parts_of_a_file_that_is_renamed_out_of_its_way() {
+    play(Scenario { stripe: 2, ..volume(2, 1) }, |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 1));
+        let (old, new) = (stage.name(dir, 0), stage.name(ROOT, 0));
+        let file = stage.create(old);
+        stage.run(truncate(file, manager::BLOCK_BYTES + 1));
+        stage.run(write(stage.map().stripes.unwrap().piece(file, 1), 0, b"x"));
+        let tag = stage.lose(peer!(Stripe(call) if matches!(call.action, Action::Tag { .. })));
+        begin_quota(stage, 1, ROOT, Some(MIB), None);
+        stage.run_flushes(true);
+        stage.until_caught(tag);
+        stage.kill(0);
+        stage.discard(tag);
+        let visit =
+            stage.hold(peer!(Quota(call) if matches!(**call, Call::TagDirectory { dir: it, .. } if it == dir.gfid)));
+        stage.boot(0);
+        stage.until_caught(visit);
+        stage.run(rename(old, new));
+        stage.release(visit);
     });
 }
