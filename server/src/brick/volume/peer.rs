@@ -84,7 +84,13 @@ impl Volume {
             return Err(Stop::UNAVAILABLE);
         }
         if !self.is_here(to) {
-            self.await_recalls(call.subjects()).await?;
+            let recalls = self.leases().wait(|table| table.awaited_about(|| call.subjects()));
+            let has_waited = !recalls.is_over();
+            recalls.end().await?;
+            // That can outlast the primary's term, and the call would then undo what its successor has told.
+            if has_waited && !replication::driver::settle_reply(self, by).await {
+                return Err(Stop::UNAVAILABLE);
+            }
         }
         self.peer(to, call).await
     }

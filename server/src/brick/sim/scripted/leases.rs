@@ -266,3 +266,23 @@ fn the_cache_agrees_with_the_servers_after_every_kind_of_name_change() {
         });
     }
 }
+
+#[test] // PROTOCOL 28
+fn a_primary_that_loses_its_term_during_a_recall_reports_no_outdated_link_count() {
+    play(Scenario { nodes: 4, ..volume(3, 2) }, |stage| {
+        let (mount, outer) = (mount(stage), stage.name(ROOT, 0));
+        let [inner, other] = stage.names(stage.mkdir(outer), [2, 2]);
+        stage.create(other);
+        lease(stage, &mount, lookup(inner));
+        mount.client.pause(Duration::from_secs(2));
+        let makes = stage.start(mkdir(inner));
+        assert!(makes.waits());
+        stage.process(2).pause();
+        stage.until(|| stage.primary(2) == 3);
+        stage.wait(&makes).unwrap();
+        stage.run(rmdir(inner));
+        stage.process(2).resume();
+        stage.rest();
+        assert_eq!(stage.stat(outer).unwrap().nlink, 2);
+    });
+}
