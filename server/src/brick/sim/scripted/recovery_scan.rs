@@ -245,3 +245,22 @@ fn no_directory_counts_as_lost_while_a_set_awaits_its_recovery_scan() {
         assert_rescued(stage, file, false);
     });
 }
+
+#[test] // PROTOCOL 28
+fn a_count_from_the_scan_does_not_replace_a_newer_one() {
+    play(volume(2, 1), |stage| {
+        let outer = stage.name(ROOT, 0);
+        let dir = stage.mkdir(outer);
+        copy_to(stage, dir, 1);
+        let count = stage.hold(peer!(Touch { dir: it, subdirs: Some(0), .. } if *it == dir.gfid));
+        stage.scan(1);
+        stage.until_caught(count);
+        stage.mkdir(stage.name(dir, 1));
+        // The next pass of the scan would repair the count.
+        let passes = stage.hold(peer!(GetAttr { gfid } if *gfid == dir.gfid));
+        stage.release(count);
+        stage.until_caught(passes);
+        assert_eq!(stage.stat(outer).unwrap().nlink, 3);
+        stage.release(passes);
+    });
+}

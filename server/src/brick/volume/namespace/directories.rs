@@ -164,6 +164,17 @@ pub async fn tell_homes(volume: &Volume, set: SetId, with_late: bool) -> Vec<Att
     attrs
 }
 
+/// Reports a set's count of subdirectories to the directory's home. If a report is in flight, this one follows it later.
+pub async fn report_count(volume: &Volume, set: SetId, dir: Gfid) -> Result<(), Stop> {
+    let mut away = HashSet::new();
+    touches::note_recount(volume.lock().set(set)?, dir);
+    let report = begin_touch(&mut volume.lock(), set, dir, &away);
+    if let Some(report) = report {
+        send_touch(volume, (set, dir), report, true, &mut away).await;
+    }
+    if away.is_empty() { Ok(()) } else { Err(Stop::UNAVAILABLE) }
+}
+
 /// The home of a directory of which `set` has a copy.
 fn foreign_home(state: &mut State, set: SetId, dir: Gfid) -> Option<SetId> {
     let home = if dir == Gfid::ROOT { state.map.root_home } else { state.set(set).ok()?.store().meta(&dir).ok()?.home };

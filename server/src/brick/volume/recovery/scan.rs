@@ -13,7 +13,7 @@ use crate::brick::set::quotas::tags;
 use crate::brick::set::transactions::{outcome, participant, power_loss};
 use crate::brick::set::{Repair, SetEngine, Stop};
 use crate::brick::volume::namespace::lookup::Seen;
-use crate::brick::volume::namespace::{inheritance, lookup};
+use crate::brick::volume::namespace::{directories, inheritance, lookup};
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::rebalance::owner;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
@@ -474,7 +474,7 @@ async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, p
 
 /// Subdirectories are counted where they are homed, and told to the directory's home.
 async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize, Stop> {
-    let (count, mut mended, spread) = {
+    let (mut mended, spread) = {
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
@@ -491,14 +491,10 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
             let touch = Step::TouchDir { gfid: dir.gfid.0, subdirs: Some(count) };
             engine.commit(None, now, vec![touch], Default::default())?;
         }
-        (count, usize::from(is_wrong), if dir.home == set { meta.spread } else { Vec::new() })
+        (usize::from(is_wrong), if dir.home == set { meta.spread } else { Vec::new() })
     };
     if dir.home != set {
-        let touch = PeerCall::Touch { dir: dir.gfid, set, touch: TouchedAt::NEVER, subdirs: Some(count) };
-        volume.tell(set, dir.home, touch).await?;
-    }
-    if dir.home == set {
-        ask_for_counts(volume, dir).await?;
+        directories::report_count(volume, set, dir.gfid).await?;
     }
     for (other, told) in spread {
         if told > 0
@@ -509,6 +505,10 @@ async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize
             volume.tell(set, set, touch).await?;
             mended += 1;
         }
+    }
+    // This comes last, because a set may have got its first subdirectory since it was asked.
+    if dir.home == set {
+        ask_for_counts(volume, dir).await?;
     }
     Ok(mended)
 }
