@@ -4,6 +4,7 @@ use super::support::*;
 use crate::brick::set::admission::rules;
 use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::volume::rebalance::calls::Call;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -292,4 +293,21 @@ fn half_a_recorded_exchange_loses_no_file_if_its_redo_is_refused_at_first() {
             },
         );
     }
+}
+
+#[test]
+fn the_scan_deletes_the_handle_of_a_torn_directory_whose_name_a_file_has_taken() {
+    let change = |stage: &Stage| {
+        let entry = stage.name(ROOT, 0);
+        stage.sync_disks();
+        // The scan waits for the other set before it deletes any handle.
+        let scan = stage.hold(peer!(Elastic(call) if matches!(**call, Call::Recount { .. })));
+        stage.mkdir(entry);
+        (entry, scan)
+    };
+    each_state(volume(2, 1), (0, false), change, |stage, (entry, scan)| {
+        stage.until_caught(scan);
+        assert!(matches!(stage.call(create(entry)), Ok(_) | Err(Errno::EEXIST)));
+        stage.release(scan);
+    });
 }

@@ -44,7 +44,15 @@ impl PosixStore {
             at = parent;
         };
         for (gfid, name) in way.into_iter().rev() {
-            let next = open_dir(&fd, &name)?;
+            let next = match open_dir(&fd, &name) {
+                // A power loss has kept the handle without the name, and a file has got that name since.
+                Err(Errno::ENOTDIR | Errno::ELOOP)
+                    if matches!(self.read_meta_at(&super::proc_path(&fd, &name)), Ok(Some(_))) =>
+                {
+                    return Err(Errno::ENOENT);
+                }
+                opened => opened?,
+            };
             let meta = read_meta_of_dir(&next)?;
             if meta.gfid != gfid {
                 // It has moved, which a crash has kept from its handle: see `heal_dir_handle`.
