@@ -94,6 +94,10 @@ pub fn take_queued(set: &mut SetEngine, now: Timestamp, done: Option<(u64, u64)>
         let has_stripes = set.quotas.has_stripes;
         for (gfid, is_dir) in set.store.handles(bucket)?.into_iter().filter(|(_, is_dir)| *is_dir || has_stripes) {
             if set.store.meta(&gfid).is_ok_and(|meta| meta.home == set.id && (is_dir || meta.flags & IS_STRIPED != 0)) {
+                // The visit waits for an interrupted resize, which somebody has to complete.
+                if !is_dir {
+                    set.store.note_if_resizing(gfid);
+                }
                 set.quotas.queue.push(gfid, set.id);
             }
         }

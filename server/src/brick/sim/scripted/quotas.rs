@@ -1,6 +1,7 @@
 //! The limits and boundaries of quotas, and tagging under renames and crashes. The oracle recounts after each script.
 
 use super::support::*;
+use crate::brick::records::stripe_record::{Intent, Record};
 use crate::brick::sim::manager;
 use crate::brick::volume::quotas::calls::Call;
 use crate::brick::volume::stripes::pieces::Action;
@@ -279,5 +280,26 @@ fn a_repeated_round_tags_the_parts_of_a_file_that_is_renamed_out_of_its_way() {
         stage.until_caught(visit);
         stage.run(rename(old, new));
         stage.release(visit);
+    });
+}
+
+#[test]
+fn a_repeated_round_has_forgotten_resizes_completed() {
+    play(Scenario { stripe: 2, ..volume(2, 1) }, |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 1));
+        // There are more files than the round visits at once, so their directory comes later.
+        let files = stage.names(dir, [0; 20]).map(|entry| stage.create(entry));
+        let intent = Some(Intent { size: 0, mtime: Default::default() });
+        for file in files {
+            stage.plant(0, Record { number: 1, intent, ..Record::default() }.step(file.gfid).unwrap());
+        }
+        stage.boot(0);
+        let visit = stage.lose(peer!(Quota(call) if matches!(**call, Call::TagDirectory { .. })));
+        begin_quota(stage, 1, ROOT, Some(MIB), None);
+        stage.run_flushes(true);
+        stage.until_caught(visit);
+        stage.kill(0);
+        stage.discard(visit);
+        stage.boot(0);
     });
 }
