@@ -7,6 +7,7 @@ use crate::brick::lifecycle::snapshots::stage_restore;
 use crate::brick::set::snapshots::Order;
 use crate::brick::sim::disk::brick_path;
 use crate::brick::sim::manager;
+use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::checksums::Checkpoint;
 use crate::brick::store::fs;
 use crate::brick::store::images::{path_of, swap};
@@ -138,4 +139,23 @@ fn a_mounted_snapshot_keeps_a_ledger_that_it_could_not_open() {
             assert_eq!(disks.as_operator(|| fs::exists(&ledger)).unwrap(), is_kept);
         }
     });
+}
+
+#[test]
+fn a_set_that_resumes_early_leaves_images_that_hold_no_prefix_of_the_writes() {
+    let sizes = || {
+        play_unchecked(volume(2, 1), |stage| {
+            let files = stage.names(ROOT, [0, 1]).map(|entry| stage.create(entry));
+            let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
+            ask_for_snapshot(stage, true);
+            stage.until_caught(capture);
+            _ = files.map(|file| stage.run(write(file, 0, b"x")));
+            stage.release(capture);
+            assert_eq!(failure(stage), None);
+            let number = stage.cluster.manager.volume().snapshots.all[0].number;
+            let disks = |file: ObjectRef| stage.cluster.nodes[usize::from(file.home.0)].disks.lock();
+            files.map(|file| disks(file).image(file.home, number).unwrap().inodes[&file.gfid].size)
+        })
+    };
+    assert_eq!((sizes(), Mistake::ResumesEarly.during(sizes)), ([1, 1], [0, 1]));
 }
