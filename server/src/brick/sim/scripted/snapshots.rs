@@ -49,21 +49,29 @@ fn writes_resume_within_five_seconds_if_the_coordinator_dies_during_the_cut() {
     });
 }
 
+/// Writes to a file on each of two sets between their captures, and returns the files' sizes in the snapshot.
+fn write_between_captures(stage: &Stage) -> [u64; 2] {
+    let files = stage.names(ROOT, [0, 1]).map(|entry| stage.create(entry));
+    let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
+    ask_for_snapshot(stage, true);
+    stage.until_caught(capture);
+    // The first set has its image by now, and the second one has not.
+    _ = files.map(|file| stage.run(write(file, 0, b"x")));
+    stage.release(capture);
+    assert_eq!(failure(stage), None);
+    let number = stage.cluster.manager.volume().snapshots.all[0].number;
+    let disks = |file: ObjectRef| stage.cluster.nodes[usize::from(file.home.0)].disks.lock();
+    files.map(|file| disks(file).image(file.home, number).unwrap().inodes[&file.gfid].size)
+}
+
 #[test]
 fn a_cut_that_outlasts_the_hold_is_not_committed() {
-    play(volume(2, 1), |stage| {
-        let files = stage.names(ROOT, [0, 1]).map(|entry| stage.create(entry));
-        let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
-        ask_for_snapshot(stage, true);
-        stage.until_caught(capture);
-        // The first set has its image by now, and the second one has not.
-        _ = files.map(|file| stage.run(write(file, 0, b"x")));
-        stage.release(capture);
-        assert_eq!(failure(stage), None);
-        let number = stage.cluster.manager.volume().snapshots.all[0].number;
-        let image = stage.cluster.nodes[0].disks.lock().image(SetId(0), number).unwrap();
-        assert_eq!(image.inodes[&files[0].gfid].size, 1);
-    });
+    assert_eq!(play(volume(2, 1), write_between_captures), [1, 1]);
+}
+
+#[test]
+fn a_set_that_resumes_early_leaves_images_that_hold_no_prefix_of_the_writes() {
+    assert_eq!(Mistake::ResumesEarly.during(|| play_unchecked(volume(2, 1), write_between_captures)), [0, 1]);
 }
 
 #[test]
@@ -139,23 +147,4 @@ fn a_mounted_snapshot_keeps_a_ledger_that_it_could_not_open() {
             assert_eq!(disks.as_operator(|| fs::exists(&ledger)).unwrap(), is_kept);
         }
     });
-}
-
-#[test]
-fn a_set_that_resumes_early_leaves_images_that_hold_no_prefix_of_the_writes() {
-    let sizes = || {
-        play_unchecked(volume(2, 1), |stage| {
-            let files = stage.names(ROOT, [0, 1]).map(|entry| stage.create(entry));
-            let capture = stage.hold(peer!(Snapshot(Call::Image(_, _, Order::Capture(_)))));
-            ask_for_snapshot(stage, true);
-            stage.until_caught(capture);
-            _ = files.map(|file| stage.run(write(file, 0, b"x")));
-            stage.release(capture);
-            assert_eq!(failure(stage), None);
-            let number = stage.cluster.manager.volume().snapshots.all[0].number;
-            let disks = |file: ObjectRef| stage.cluster.nodes[usize::from(file.home.0)].disks.lock();
-            files.map(|file| disks(file).image(file.home, number).unwrap().inodes[&file.gfid].size)
-        })
-    };
-    assert_eq!((sizes(), Mistake::ResumesEarly.during(sizes)), ([1, 1], [0, 1]));
 }
