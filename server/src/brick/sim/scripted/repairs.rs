@@ -4,6 +4,7 @@ use super::support::*;
 use crate::brick::sim::disk::Failure;
 use crate::brick::sim::disk::content::Corruption::{self, BadSector, FlippedByte};
 use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
+use std::sync::atomic::Ordering;
 
 const GOOD: [u8; 3 * 4096] = [7; 3 * 4096];
 
@@ -46,6 +47,24 @@ fn only_the_piece_without_a_good_replica_gives_eio() {
             stage.run(write(file, 0, &GOOD));
         });
     }
+}
+
+#[test]
+fn a_slow_read_of_a_bad_sector_in_a_deleted_file_does_not_fail_the_brick() {
+    play(checksummed(2), |stage| {
+        let (file, epoch) = (make_file(stage), stage.map().sets[0].epoch);
+        corrupt(stage, 0, file, 5, BadSector);
+        let is_slow = &stage.cluster.nodes[0].has_slow_disk;
+        is_slow.store(true, Ordering::Relaxed);
+        let reading = stage.begin(1, read(file, 0, 9));
+        stage.sleep(20);
+        is_slow.store(false, Ordering::Relaxed);
+        stage.run(unlink((ROOT, "f")));
+        assert!(reading.waits());
+        assert_eq!(stage.errno(&reading), Some(Errno::ESTALE));
+        stage.settle();
+        assert_eq!((stage.in_sync(0).len(), stage.map().sets[0].epoch), (2, epoch));
+    });
 }
 
 #[test]

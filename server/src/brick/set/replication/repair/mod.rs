@@ -106,7 +106,15 @@ pub fn read_or_mark(
     match file.read(offset, size) {
         Err(error) if error.is_of_disk() && checksums.is_on() => {
             let marks = checksums.verify(&gfid, offset..offset.saturating_add(size as u64))?;
-            if marks.is_empty() { file.read(offset, size) } else { Err(DAMAGED) }
+            if !marks.is_empty() {
+                return Err(DAMAGED);
+            }
+            // The open file may have been deleted or replaced meanwhile, and its bad sector then says nothing about the
+            // disk. A deleted one gives ESTALE, and after `DAMAGED` the request runs again.
+            file.read(offset, size).or_else(|error| match error.is_of_disk() {
+                true => checksums.read_unverified(&gfid, offset, size).and(Err(DAMAGED)),
+                false => Err(error),
+            })
         }
         read => read,
     }
