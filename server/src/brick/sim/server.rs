@@ -19,6 +19,7 @@ use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::set::scrub::Reader;
+use crate::brick::set::snapshots::Order;
 use crate::brick::store::WritableStore;
 use crate::brick::store::checksums::Checkpoint;
 use crate::brick::volume::pipeline;
@@ -103,6 +104,9 @@ fn ask_set(from: &Process, node: NodeId, set: SetId, mut call: PeerCall) -> BoxF
     let reply = network::ask(caller, &to, async move {
         let rules = &process.cluster.rules;
         rules.pass(caller, process.host(), Body::Peer(set, &call)).await.ok_or(Stop::UNAVAILABLE)?;
+        if let Some(delay) = capture_delay(&process.cluster, &call) {
+            sleep(delay).await;
+        }
         if let Some(reply) = lock(&rules.tamper).and_then(|tamper| tamper(&mut call)) {
             return Ok(reply);
         }
@@ -112,6 +116,14 @@ fn ask_set(from: &Process, node: NodeId, set: SetId, mut call: PeerCall) -> BoxF
         reply
     });
     Box::pin(async move { timeout(PEER_TIMEOUT, reply).await.ok().flatten().unwrap_or(Err(Stop::UNAVAILABLE)) })
+}
+
+/// Spreads the captures of a snapshot, which would otherwise leave no time for a write between two of them. On a bad
+/// network, some come after the sets have resumed.
+fn capture_delay(cluster: &Cluster, call: &PeerCall) -> Option<Duration> {
+    let is_capture = matches!(call, PeerCall::Snapshot(snapshots::Call::Image(_, _, Order::Capture(_))));
+    (is_capture && !cluster.scenario.is_scripted && cluster.is_one_in(4))
+        .then(|| cluster.up_to(if network::strikes(cluster, 3) { 7_000 } else { 300 }))
 }
 
 fn tell_replica(sender: &Process, node: NodeId, message: MemberMessage) {

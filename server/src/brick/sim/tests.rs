@@ -94,6 +94,7 @@ fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
     match mistake {
         Mistake::SkipsSync => scenario.faults.contains(&Fault::Blackout),
         Mistake::RepliesEarly | Mistake::RedoTrustsAppend => !scenario.loses_power(),
+        Mistake::ResumesEarly => scenario.has_snapshots && scenario.sets > 1,
         _ => true,
     }
 }
@@ -150,4 +151,9 @@ fn a_write_that_recalls_no_lease_is_found() {
 #[test]
 fn a_transaction_that_recalls_no_lease_is_found() {
     assert_found(Mistake::PrepareRecallsNothing, "mount is stale");
+}
+
+#[test]
+fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
+    assert_found(Mistake::ResumesEarly, "which are no prefix");
 }
