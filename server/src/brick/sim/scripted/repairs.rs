@@ -3,6 +3,7 @@
 use super::support::*;
 use crate::brick::sim::disk::Failure;
 use crate::brick::sim::disk::content::Corruption::{self, BadSector, FlippedByte};
+use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
 use std::sync::atomic::Ordering;
 
@@ -217,4 +218,27 @@ fn damage_beside_a_resent_write_is_repaired_from_its_receiver() {
     assert_eq!(read_after_resend(&[Rot(50), Write(0, 10)]), Ok(right.clone()));
     assert_eq!(read_after_resend(&[Write(0, 10), Write(100, 10), Rot(50)]), Ok(right.clone()));
     assert_eq!(read_after_resend(&[Write(0, 10), Truncate(100), Rot(50)]), Ok(right));
+}
+
+#[test]
+fn a_move_waits_for_the_good_replica_of_a_sector_that_breaks_after_it_was_copied() {
+    play(Scenario { nodes: 4, ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        stage.add_set();
+        // Node 0 is then a backup, and has no brick of the new set.
+        stage.promote(0, 1);
+        stage.rest();
+        let compare = stage.lose(body!(
+            Replica(_, Message::ToMember(_, ToMember::Compare { keys, .. })) if matches!(keys[..], [Key::Data { .. }])
+        ));
+        stage.start_rebalance(&[0]);
+        stage.until_caught(compare);
+        corrupt(stage, 1, file, 5, BadSector);
+        stage.kill(0);
+        stage.discard(compare);
+        stage.sleep(20_000);
+        stage.boot(0);
+        stage.commit_removal(&[0]);
+        assert!(stage.read(stage.find((ROOT, "f")).unwrap()) == GOOD);
+    });
 }

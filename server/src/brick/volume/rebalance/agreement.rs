@@ -83,6 +83,10 @@ async fn check_range(site: Site<'_>, gfid: Gfid, range: (u64, u64), patience: Du
                     repaired = Some(start);
                     ranges.push((start, end));
                 }
+                // Damage that has appeared since the range was read is no difference between the replicas.
+                _ if can_repair && states[0].1.is_damaged => {
+                    return Err(repair_unreadable(site, gfid, DAMAGED).await);
+                }
                 _ => judge(site, gfid, &states)?,
             }
         }
