@@ -270,6 +270,35 @@ impl rules::Rule for RefuseRedo {
     }
 }
 
+/// Lets node 1 recover. If it has kept the record of a transaction, its changes are refused for a while.
+fn refuse_redo_at_first(stage: &Stage, refusal: Stop) {
+    let question = stage.lose(peer!(Outbox { .. }));
+    stage.until(|| stage.process(1).server().is_some());
+    let rule = Arc::new(RefuseRedo(refusal, true.into()));
+    let volume = stage.process(1).server().unwrap().volume;
+    volume.lock().bricks().filter(|set| !set.held().is_empty()).for_each(|set| set.add_rule(rule.clone()));
+    stage.release(question);
+    stage.sleep(10_000);
+    rule.1.store(false, Relaxed);
+    stage.rest();
+}
+
+#[test] // N3
+fn a_lost_rename_is_redone_although_the_one_before_it_has_to_wait() {
+    let change = |stage: &Stage| {
+        let [first, second, third] = stage.names(ROOT, [0, 1, 1]);
+        let file = stage.create(first);
+        stage.rest();
+        _ = [rename(first, second), rename(second, third)].map(|fop| stage.run(fop));
+        (file, [first, second, third])
+    };
+    each_state(volume(2, 1), (1, false), change, |stage, (file, entries)| {
+        refuse_redo_at_first(stage, Stop::UNAVAILABLE);
+        assert_eq!(stage.take_damage(1), Vec::<String>::new());
+        assert_eq!(find_all(stage, entries), [Err(Errno::ENOENT), Err(Errno::ENOENT), Ok(file)]);
+    });
+}
+
 #[test] // N3
 fn half_a_recorded_exchange_loses_no_file_if_its_redo_is_refused_at_first() {
     for refusal in [Stop::UNAVAILABLE, Errno::ENOSPC.into()] {
@@ -278,15 +307,7 @@ fn half_a_recorded_exchange_loses_no_file_if_its_redo_is_refused_at_first() {
             (1, false),
             |stage| fragile_exchange(stage, 1, true),
             |stage, files| {
-                let question = stage.lose(peer!(Outbox { .. }));
-                stage.until(|| stage.process(1).server().is_some());
-                let rule = Arc::new(RefuseRedo(refusal, true.into()));
-                let volume = stage.process(1).server().unwrap().volume;
-                volume.lock().bricks().filter(|set| !set.held().is_empty()).for_each(|set| set.add_rule(rule.clone()));
-                stage.release(question);
-                stage.sleep(10_000);
-                rule.1.store(false, Relaxed);
-                stage.rest();
+                refuse_redo_at_first(stage, refusal);
                 // A redo that fails with an errno is reported.
                 assert!(stage.take_damage(1).iter().all(|line| !refusal.is_retry() && line.contains("cannot replay")));
                 assert_eq!(files.map(|file| stage.read(file)), [b"data"; 2]);

@@ -75,6 +75,7 @@ async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> 
     }
     // What it has kept a record of came before all that it lost.
     let kept = volume.lock().set(set).map_err(here)?.held().decided_elsewhere(set);
+    let mut is_delayed = false;
     for (tx, coordinator) in kept {
         let decided =
             transactions::is_committed(volume, tx, coordinator).await.map_err(|error| (coordinator, error))?;
@@ -84,6 +85,7 @@ async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> 
         {
             // It stays held, and is tried again with each barrier.
             tracing::warn!(%set, %tx, "cannot complete a transaction after a power loss: {error}");
+            is_delayed |= error.is_retry();
         }
     }
     {
@@ -92,6 +94,10 @@ async fn ask_and_redo(volume: &Volume, set: SetId) -> Result<(), (SetId, Stop)> 
         let engine = state.set(set).map_err(here)?;
         let reported = lost.clone();
         lost.retain(|(tx, other, _)| engine.held().get(tx).is_none() && context.needs_record(set, *other));
+        if is_delayed && !lost.is_empty() {
+            // A lost part that needs one of the held names would be given up for good.
+            return Err(here(Stop::UNAVAILABLE));
+        }
         power_loss::redo_lost(engine, &context, lost).map_err(here)?;
         power_loss::check_records(engine, &reported).map_err(here)?;
         held.retain(|(_, tx)| !engine.coordinator().knows(tx));
