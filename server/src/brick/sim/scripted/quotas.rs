@@ -303,3 +303,26 @@ fn a_repeated_round_has_forgotten_resizes_completed() {
         stage.boot(0);
     });
 }
+
+#[test]
+fn a_replaced_primary_does_not_give_new_parts_their_former_project() {
+    play(Scenario { stripe: 2, nodes: 3, ..volume(2, 2) }, |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 1));
+        let file = stage.create(stage.name(dir, 0));
+        set_quota(stage, 1, ROOT, Some(MIB), None);
+        let look = stage.hold(|it| {
+            let is_look = peer!(Stripe(call) if matches!(call.action, Action::Look));
+            it.from == Host::Node(0) && is_look(it)
+        });
+        let widening = start_waiting(stage, truncate(file, manager::BLOCK_BYTES + 1));
+        stage.until_caught(look);
+        stage.process(0).pause();
+        stage.until(|| stage.primary(0) != 0);
+        begin_quota(stage, 2, dir, Some(MIB), None);
+        stage.run_flushes(true);
+        stage.until(|| !stage.cluster.manager.volume().quotas.needs_round());
+        stage.release(look);
+        stage.process(0).resume();
+        assert_eq!(stage.errno(&widening), None);
+    });
+}

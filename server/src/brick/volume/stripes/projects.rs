@@ -24,9 +24,13 @@ pub async fn tag_parts_of(volume: &Volume, piece: ObjectRef) -> Result<(), Stop>
 pub(super) async fn tag_parts(volume: &Volume, file: ObjectRef, to: u32) -> Result<(), Stop> {
     let Some(stripes) = volume.stripes() else { return Ok(()) };
     let parts = pieces::find_parts(volume, stripes, file).await?;
-    let wrong = parts.into_iter().flatten().filter(|part| part.attr.project != to);
+    let wrong: Vec<Found> = parts.into_iter().flatten().filter(|part| part.attr.project != to).collect();
+    // A primary that was replaced meanwhile would otherwise undo what a later round has done.
+    if !wrong.is_empty() && pieces::look(volume, file).await?.is_none_or(|head| head.attr.project != to) {
+        return Err(Stop::UNAVAILABLE);
+    }
     let asked: Vec<_> =
-        wrong.map(|it| pieces::ask(volume, it.object(), Action::Tag { from: it.attr.project, to })).collect();
+        wrong.iter().map(|it| pieces::ask(volume, it.object(), Action::Tag { from: it.attr.project, to })).collect();
     try_join_all(asked).await.map(drop).map_err(moved_meanwhile)
 }
 
