@@ -2,6 +2,11 @@
 
 use super::*;
 use crate::brick::records::handover::HandoverStep;
+use crate::brick::set::SetEngine;
+use crate::brick::set::admission::rules;
+use crate::brick::set::commit::Change;
+use brickfs_common::ids::Gfid;
+use std::sync::Arc;
 
 /// Kills a node at each of its system calls during the call that `prepare` returns. The node is back before it is evicted.
 fn kill_at_each_call(scenario: Scenario, node: usize, prepare: impl Fn(&Stage) -> Fop) {
@@ -95,6 +100,34 @@ fn an_unreported_subdirectory_count_survives_rotations_of_the_log_and_a_restart_
             assert!(writes > 10 || attr.mtime >= made);
         });
     }
+}
+
+/// Refuses the changes of one directory.
+struct RefuseDirectory(Gfid);
+
+impl rules::Rule for RefuseDirectory {
+    fn check_change(&self, _: &mut SetEngine, change: &Change) -> rules::Verdict {
+        rules::wait_if(change.objects().any(|gfid| gfid == self.0))
+    }
+}
+
+#[test] // PROTOCOL 28
+fn a_subdirectory_count_that_cannot_be_logged_again_does_not_cost_the_others() {
+    play_unchecked(Scenario { segment_records: Some(10), ..volume(2, 1) }, |stage| {
+        let mut outer = stage.names(ROOT, [0, 0]).map(|entry| (stage.mkdir(entry), entry));
+        outer.sort_by_key(|(dir, _)| dir.gfid);
+        let file = stage.create(stage.name(ROOT, 1));
+        let reports = stage.lose(peer!(Touch { .. }));
+        _ = outer.map(|(dir, _)| stage.mkdir(stage.name(dir, 1)));
+        let rule = Arc::new(RefuseDirectory(outer[0].0.gfid));
+        stage.process(1).server().unwrap().volume.lock().bricks().for_each(|set| set.add_rule(rule.clone()));
+        (0..60).for_each(|nth| _ = stage.run(write(file, 0, &[nth])));
+        stage.kill(1);
+        stage.discard(reports);
+        stage.boot(1);
+        stage.rest();
+        assert_eq!(stage.stat(outer[1].1).unwrap().nlink, 3);
+    });
 }
 
 #[test] // PROTOCOL 20
