@@ -270,6 +270,8 @@ impl Quotas {
             QuotaAction::Remove { project } => self.remove(*project),
             QuotaAction::Retag if self.round.is_some() || self.all.is_empty() => {}
             QuotaAction::Retag => self.wanted = self.wanted.max(Some(Scope::Queued)),
+            // Nobody would finish a round without quotas.
+            QuotaAction::Begin { .. } if self.all.is_empty() => return Err(QuotaRefusal::Outdated),
             QuotaAction::Begin { step } => {
                 self.advance(*step)?;
                 self.begin();
@@ -313,6 +315,7 @@ impl Quotas {
             Some(quota) => (quota.limits, quota.is_removed) = (Limits::default(), true),
             None => {}
         }
+        self.wanted.take_if(|_| self.all.is_empty());
     }
 
     fn begin(&mut self) {

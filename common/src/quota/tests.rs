@@ -65,3 +65,13 @@ fn df_shows_the_smallest_limit_and_the_least_room() {
     let volume = StatFs { total_bytes: 9_000, free_bytes: 40, available_bytes: 30, total_inodes: 8, free_inodes: 7 };
     assert_eq!(room.restrict(volume), StatFs { total_bytes: 100, free_bytes: 50, ..volume });
 }
+
+#[test]
+fn no_round_is_left_when_the_only_quota_is_removed_before_its_round_begins() {
+    let mut quotas = Quotas::default();
+    set(&mut quotas, 1, 0, Some(100), None);
+    quotas.retag_all();
+    quotas.apply(&QuotaAction::Remove { project: 1 }).unwrap();
+    assert_eq!(quotas.apply(&QuotaAction::Begin { step: 0 }), Err(QuotaRefusal::Outdated));
+    assert!(!quotas.needs_round());
+}
