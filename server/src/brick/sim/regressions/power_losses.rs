@@ -41,6 +41,28 @@ fn a_home_that_lost_power_gets_the_subdirectory_counts_again() {
     });
 }
 
+#[test] // PROTOCOL 28
+fn homes_stop_counting_subdirectories_that_were_lost_with_a_whole_copy() {
+    play(separate_sets(), |stage| {
+        // These are more than one page of counts.
+        let entries: Vec<Entry<'static>> = (0..10).map(|_| stage.name(ROOT, 2)).collect();
+        let dirs: Vec<_> = entries.iter().map(|entry| stage.mkdir(*entry)).collect();
+        stage.mkdir(stage.name(dirs[0], 0));
+        age(stage);
+        stage.run_flushes(false);
+        for dir in &dirs[1..] {
+            stage.mkdir(stage.name(*dir, 0));
+        }
+        let link_counts = || Vec::from_iter(entries.iter().map(|entry| stage.stat(*entry).unwrap().nlink));
+        assert_eq!(link_counts(), [3; 10]);
+        blackout(stage, [Kept::Nothing; 2]);
+        until_healed(stage);
+        stage.run_flushes(true);
+        stage.sleep(15_000);
+        assert_eq!(link_counts(), [3, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
+    });
+}
+
 #[test] // PROTOCOL 8
 fn the_recovery_scan_runs_although_the_primary_died_between_the_heal_and_its_lease() {
     play(separate_sets(), |stage| {

@@ -10,6 +10,7 @@ use crate::brick::records::handover::{Image, Piece, Xattrs};
 use crate::brick::records::meta::Position;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::Capacity;
+use crate::brick::volume::recovery::lost_copies;
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::elastic::{SetFacts, Survey};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
@@ -69,6 +70,8 @@ pub enum Call {
     RepairCopy { dir: Gfid },
     /// `Busy` if the set awaits a recovery scan.
     IsScanned,
+    /// A page of the directories that are homed on the set and in which it counts subdirectories of another one.
+    SubdirCounts { of: SetId, from: Gfid },
 }
 
 /// A change of a staged file's data.
@@ -124,6 +127,8 @@ pub enum Reply {
     Parts(Vec<(Gfid, u64)>),
     /// To `Capacity`.
     Capacity(Capacity),
+    /// To `SubdirCounts`: the directories with their counts, and where the next page starts.
+    SubdirCounts(Vec<(Gfid, u32)>, Option<Gfid>),
 }
 
 impl Call {
@@ -131,7 +136,7 @@ impl Call {
     pub fn version(&self) -> u32 {
         match self {
             Call::LocateOnReplicas { .. } | Call::Capacity { .. } | Call::HasCounted { .. } => 3,
-            Call::Results(_) | Call::RepairCopy { .. } | Call::IsScanned => 3,
+            Call::Results(_) | Call::RepairCopy { .. } | Call::IsScanned | Call::SubdirCounts { .. } => 3,
             Call::Relink(_) | Call::Xattrs { .. } | Call::Edit { edit: Edit::Reserve { .. }, .. } => 3,
             _ => 2,
         }
@@ -140,6 +145,7 @@ impl Call {
     /// Whether the answer takes a walk over the brick, which must not run on the thread that serves clients.
     pub fn is_slow(&self) -> bool {
         matches!(self, Call::Survey { .. } | Call::NamesOn { .. } | Call::StripedFiles { .. } | Call::Parts { .. })
+            || matches!(self, Call::SubdirCounts { .. })
     }
 }
 
@@ -171,6 +177,7 @@ pub async fn serve(site: Site<'_>, call: &Call) -> Result<Reply, Stop> {
         Call::Xattrs { of, xattrs } => xattrs::add(site, *of, xattrs).map(|()| Reply::Done),
         Call::Results(copied) => results::store(site, copied),
         Call::IsScanned => site.with(|engine, _| Ok(if engine.is_in_doubt() { Reply::Busy } else { Reply::Done })),
+        Call::SubdirCounts { of, from } => lost_copies::counts_page(site, *of, *from),
         Call::RepairCopy { dir } => stranded::repair_copy(site, *dir),
         Call::NamesOn { after, sets } => inquiry::names_page(site, *after, sets),
     }

@@ -6,9 +6,11 @@
 //! | `transactions` | completes or aborts interrupted transactions, and forgets durable ones |
 //! | `outbox` | asks other sets for the transactions that a power loss has erased here |
 //! | `scan`, `lost_and_found` | the recovery scan, which repairs what no record describes |
+//! | `lost_copies` | corrects the link counts of directories whose copies were lost |
 //! | `pending_scan`, `scan_schedule` | whether and when that scan runs |
 
 pub mod lost_and_found;
+pub mod lost_copies;
 pub mod outbox;
 pub mod pending_scan;
 pub mod replay;
