@@ -48,6 +48,8 @@ pub struct LogReading {
     results: Vec<Effect>,
     /// The last record of the log is that of an effect.
     ends_with_effect: bool,
+    /// The `Note::Mark` records since the last rotation. The effects that it has carried over are between the first two.
+    marks_since_turn: usize,
 }
 
 #[derive(Debug)]
@@ -89,7 +91,10 @@ impl LogReading {
                     above.for_each(|record| record.did = Did::Void);
                 }
                 Note::Void(Some(gone)) => self.void_all(&gone.iter().copied().collect()),
-                Note::Mark(mark) => self.mark = self.mark.max(*mark),
+                Note::Mark(mark) => {
+                    self.mark = self.mark.max(*mark);
+                    self.marks_since_turn += 1;
+                }
                 Note::Flushed(mark) => {
                     self.mark = self.mark.max(*mark);
                     self.flushed = self.flushed.max(*mark);
@@ -111,7 +116,7 @@ impl LogReading {
                     }
                     self.overwritten.extend(files.iter().copied().map(Gfid));
                 }
-                Note::Turned(floor) => self.turned = self.turned.max(*floor),
+                Note::Turned(floor) => (self.turned, self.marks_since_turn) = (self.turned.max(*floor), 0),
                 Note::Cut => self.cut = self.cut.max(position),
             },
             Some(_) => {
@@ -132,10 +137,12 @@ impl LogReading {
         self.records.last().filter(|_| self.ends_with_effect)?.effect.as_ref()
     }
 
-    /// Whether an effect is at the end of the log only because a rotation has carried it over. `turned` alone cannot tell:
-    /// on a backup that has restarted within an epoch, it is above the positions of the primary.
+    /// Whether an effect is at the end of the log only because a rotation has carried it over. A second mark ends
+    /// these effects. It is missing if the rotation was interrupted or ran on 0.2.0, and then the positions have to tell.
+    /// They can mislead: a backup gets effects out of order, and its `turned` can be above the primary's positions.
     pub fn is_carried_over(&self, position: Position) -> bool {
-        position <= self.turned && self.records.iter().any(|record| record.position > position)
+        let is_overtaken = || self.records.iter().any(|record| record.position > position);
+        self.marks_since_turn < 2 && position <= self.turned && is_overtaken()
     }
 
     /// Results of former effects.

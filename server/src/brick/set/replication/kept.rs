@@ -49,6 +49,8 @@ impl Replica {
                 (_, None) | (Did::Healed, Some(_)) => vec![record(position, Note::Healed(keys.to_vec()))],
             });
         }
+        // This ends the effects that are carried over: see `LogReading::is_carried_over`.
+        kept.push(record(mark, Note::Mark(mark)));
         let bytes = |record: &Effect| postcard::to_allocvec(record).map_or(0, |bytes| bytes.len());
         // The answer to a heal can list more names than one record holds.
         let omitted = kept.extract_if(.., |record| bytes(record) as u64 > RECORD_MAX_BYTES).count();

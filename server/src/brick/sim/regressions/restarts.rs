@@ -6,6 +6,7 @@ use crate::brick::set::SetEngine;
 use crate::brick::set::admission::rules;
 use crate::brick::set::commit::Change;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::key::Key;
 use std::sync::Arc;
 
 /// Kills a node at each of its system calls during the call that `prepare` returns. The node is back before it is evicted.
@@ -44,6 +45,35 @@ fn a_backup_that_has_restarted_and_rotated_its_log_still_completes_an_interrupte
         (0..70).for_each(|offset| _ = stage.run(write(filler, offset, b"x")));
         rename(old, new)
     });
+}
+
+#[test]
+fn a_restarted_backup_completes_an_interrupted_step_that_a_later_effect_has_overtaken() {
+    let crashes = each_in_turn(|calls| {
+        play(Scenario { nodes: 3, segment_records: Some(30), ..volume(2, 2) }, |stage| {
+            let [old, new] = stage.names(ROOT, [0, 1]);
+            let filler = stage.create(stage.name(ROOT, 1));
+            stage.create(old);
+            stage.restart(2);
+            (0..70).for_each(|offset| _ = stage.run(write(filler, offset, b"x")));
+            let names_entry = |key: &Key| matches!(key, Key::Entry { .. });
+            let finish = stage.hold(body!(Replica(SetId(1), Message::ToMember(_, ToMember::Apply { effect, .. }))
+                if effect.keys.iter().any(names_entry)));
+            let renaming = stage.start(rename(old, new));
+            stage.until_caught(finish);
+            stage.begin(1, write(filler, 0, b"y"));
+            stage.until(|| stage.stored_data(2, 1, filler)[0] == b'y');
+            stage.crash_after(2, calls);
+            stage.release(finish);
+            stage.settle();
+            let has_crashed = !stage.is_up(2);
+            stage.boot(2);
+            stage.cancel_crash(2);
+            assert_eq!(stage.errno(&renaming), None);
+            has_crashed
+        })
+    });
+    assert!(crashes > 1);
 }
 
 #[test]
