@@ -270,8 +270,8 @@ impl Cache {
         }
     }
 
-    /// The locally opened files that have to be open on their servers before a request is sent, because it locks them or
-    /// may change their names. Call it after `begin`, which stops further local opens of them.
+    /// The locally opened files that have to be open on their servers before a request is sent, because it uses their locks
+    /// or may change their names. Call it after `begin`, which stops further local opens of them.
     pub fn opens_needed(&self, fop: &Fop) -> Vec<ObjectRef> {
         let file = |(gfid, open): (&Gfid, &LocalOpen)| ObjectRef { gfid: *gfid, home: open.home };
         match fop {
@@ -281,7 +281,7 @@ impl Cache {
                 let opens = self.local_opens.iter();
                 opens.filter(|(_, open)| open.names.iter().any(|name| names.contains(name))).map(file).collect()
             }
-            Fop::Link { object, .. } | Fop::Lock { object, kind: Some(_), .. } => {
+            Fop::Link { object, .. } | Fop::Lock { object, kind: Some(_), .. } | Fop::TestLock { object, .. } => {
                 Vec::from_iter(self.local_opens.get_key_value(&object.gfid).map(file))
             }
             _ => Vec::new(),
