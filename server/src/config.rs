@@ -68,7 +68,7 @@ struct Args {
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     certificate_life_s: Option<u64>,
     /// Status page and Prometheus metrics, or none. A loopback address serves plain HTTP; any other address
-    /// requires TLS with a node or administrator certificate [default:
+    /// requires TLS with a scraper, administrator or node certificate [default:
     /// 127.0.0.1:24181 if the node listens on port 24180, otherwise none]
     #[arg(long, value_name = "ADDRESS:PORT|none")]
     metrics: Option<String>,

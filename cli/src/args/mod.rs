@@ -37,7 +37,7 @@ use std::path::PathBuf;
 #[command(
     name = "brickctl",
     version,
-    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 degraded (--check, doctor, volume heal check)."
+    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 a check found a problem or a report is incomplete."
 )]
 pub struct Args {
     /// Options of every command.
