@@ -1,49 +1,71 @@
-//! A cluster and bricks that commit 9d31237 wrote open whole, and that volume grows and shrinks. Its objects keep their
-//! inode numbers, and have file handles.
+//! Today's programs open the clusters in `tests/fixtures`, which earlier releases stored.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::bricks::{Bricks, settled};
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME, brick_argument};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::file_handles::TreeHandles;
+use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::Need;
+use brickfs_tests::quota;
 use brickfs_tests::run::{project_dir, shell};
+use brickfs_tests::scrub::{Scrub, flip};
+use serde_json::{Value, json};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// The directory in which the fixture's cluster state expects the bricks.
-const LINK: &str = "/var/tmp/brickfs-9d31237";
+const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("getfattr")];
 
-/// Removes the link when the test ends.
-struct Link;
+/// An unpacked fixture. Only one test can use each, because its cluster state names the bricks by a fixed path.
+struct Fixture {
+    source: PathBuf,
+    /// That path: a symbolic link to the unpacked bricks.
+    link: PathBuf,
+}
 
-impl Drop for Link {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(LINK); // the next run replaces it
+impl Fixture {
+    fn unpack(commit: &str, dir: &Path) -> anyhow::Result<Fixture> {
+        let source = project_dir().join("tests/fixtures").join(commit);
+        let fixture = Fixture { source, link: format!("/var/tmp/brickfs-{commit}").into() };
+        let unpack =
+            r#"tar -C "$1" --numeric-owner --xattrs --xattrs-include='*' -xpzf "$2" && ln -sfn "$1/bricks" "$3""#;
+        shell(unpack, &[&dir, &fixture.source.join("cluster.tar.gz"), &fixture.link])?.ok()?;
+        Ok(fixture)
+    }
+
+    /// Compares a tree with a listing that was made through the release's own mount.
+    fn must_list(&self, tree: &Path, listing: &str) -> anyhow::Result<()> {
+        let expected = fs::read_to_string(self.source.join(listing)).at(&self.source)?;
+        let found = shell(r#"sh "$1" "$2""#, &[&self.source.with_file_name("list.sh"), &tree])?.ok()?;
+        let difference = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
+        ensure!(found == expected, "{} differs from {listing}, first in {difference:?}", tree.display());
+        Ok(())
     }
 }
 
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.link); // the next run replaces it
+    }
+}
+
+/// Its objects keep their inode numbers, and have file handles.
 #[test]
-fn a_volume_of_the_previous_release_opens_grows_and_shrinks() {
-    case(&[Need::Root, Need::Fuse, Need::Program("getfattr")], |case| {
-        let (dir, fixture, _link) = (case.on_disk()?, project_dir().join("tests/fixtures/9d31237"), Link);
-        let unpack =
-            r#"tar -C "$1" --numeric-owner --xattrs --xattrs-include='*' -xpzf "$2" && ln -sfn "$1/bricks" "$3""#;
-        shell(unpack, &[&dir, &fixture.join("cluster.tar.gz"), &LINK])?.ok()?;
+fn a_volume_stored_by_0_1_0_opens_grows_and_shrinks() {
+    case(NEEDS, |case| {
+        let dir = case.on_disk()?;
+        let fixture = Fixture::unpack("9d31237", &dir)?;
         let cluster = Cluster::empty(&dir)?;
         let volume = |args: &[&str]| cluster.brickctl(&[&["volume"], args].concat())?.ok();
-        let expected = fs::read_to_string(fixture.join("listing.txt")).at(&fixture)?;
         let first = cluster.second_mount("handles", &[])?;
         let handles = TreeHandles::of(first.path())?;
         first.unmount()?;
         let must_be_whole = |when: &str| {
             let mount = cluster.second_mount(when, &["-o", "strict"])?;
             handles.check(mount.path())?;
-            let listing = shell(r#"sh "$1" list "$2""#, &[&fixture.join("make.sh"), &mount.path()])?.ok()?;
-            let difference = listing.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
-            ensure!(listing == expected, "{when}: the listing differs, first in {difference:?}");
+            fixture.must_list(mount.path(), "listing.txt")?;
             mount.unmount()
         };
         // The leader raises the cluster version by itself, shortly after its start.
@@ -61,11 +83,76 @@ fn a_volume_of_the_previous_release_opens_grows_and_shrinks() {
         ensure!(Bricks::look(std::slice::from_ref(&added))?.file_count() > 0, "nothing has moved");
         must_be_whole("rebalanced")?;
 
-        let first = brick_argument(&Path::new(LINK).join("b1"));
+        let first = brick_argument(&fixture.link.join("b1"));
         for action in [&["start"][..], &["status", "--watch"], &["commit"]] {
             volume(&[&["remove-brick", VOLUME, &first], action].concat())?;
         }
         must_be_whole("shrunk")?;
         settled(&[dir.join("bricks/b2"), added]).map(drop)
     });
+}
+
+#[test]
+fn a_volume_stored_by_0_3_0_keeps_its_quota_snapshot_and_checksums() {
+    case(NEEDS, |case| {
+        let dir = case.on_disk()?;
+        let fixture = Fixture::unpack("83c2627", &dir)?;
+        // Damage from before the start shows only with the stored checksums: a rebuilt ledger would accept it.
+        // The ledger keeps the checksums beyond 512 KiB in another format.
+        let damaged = [("small", 100), ("large", 600_000)];
+        for (name, offset) in damaged {
+            let paths = ["b1", "b2"].map(|brick| fixture.link.join(brick).join(name));
+            flip(paths.iter().find(|path| path.is_file()).context(name)?, offset)?;
+        }
+        let cluster = Cluster::empty(&dir)?;
+        let live = cluster.second_mount("live", &["-o", "strict"])?;
+        fixture.must_list(&live.path().join("tree"), "listing.txt")?;
+        for (name, _) in damaged {
+            must_fail(fs::read(live.path().join(name)).map(drop), libc::EIO).context(name)?;
+        }
+        let scrub = Scrub::new(cluster.socket(), VOLUME);
+        let status = scrub.pass()?;
+        ensure!(status["damage_count"] == damaged.len(), "{status:#}");
+        check_stored_quota(&cluster, live.path())?;
+        live.unmount()?;
+
+        let snapshot =
+            Mount::start(&cluster.socket(), &format!("node-1:/{VOLUME}@before"), &dir.join("snapshot"), &[])?;
+        fixture.must_list(snapshot.path(), "snapshot.txt")?;
+        snapshot.unmount()?;
+        cluster.brickctl(&["-y", "volume", "stop", VOLUME])?.ok()?;
+        cluster.brickctl(&["-y", "snapshot", "restore", VOLUME, "before"])?.ok()?;
+        cluster.brickctl(&["volume", "start", VOLUME])?.ok()?;
+        let restored = cluster.second_mount("restored", &["-o", "strict"])?;
+        fixture.must_list(restored.path(), "snapshot.txt")?;
+        scrub.must_find_nothing()?;
+        restored.unmount()
+    });
+}
+
+/// The fixture's quota has reached its limit of inodes. It refuses another one until stored files are deleted.
+fn check_stored_quota(cluster: &Cluster, mount: &Path) -> anyhow::Result<()> {
+    let limited = mount.join("tree/limited");
+    let must_be_exact = || {
+        let (bytes, inodes) = quota::recount(&limited, &[])?;
+        eventually_ok(&format!("the quota counts {bytes} bytes and {inodes} inodes"), crate::pool::PATIENCE, || {
+            let report = cluster.brickctl(&["volume", "quota", VOLUME, "list", "-o", "json"])?.ok()?;
+            let row = &serde_json::from_str::<Value>(&report)?["quotas"][0];
+            ensure!(row["state"] == "active" && row["used"] == json!({"bytes": bytes, "inodes": inodes}), "{report}");
+            Ok(())
+        })
+    };
+    must_be_exact()?;
+    let space = rustix::fs::statvfs(&limited)?;
+    ensure!(space.f_blocks * space.f_frsize == 16 << 20, "df does not show the limit of 16 MiB");
+    must_fail(fs::write(limited.join("new"), "new"), libc::EDQUOT)?;
+    (1..=4).try_for_each(|number| fs::remove_file(limited.join(format!("file-{number}"))))?;
+    must_be_exact()?;
+    fs::write(limited.join("new"), "new")?;
+    must_be_exact()
+}
+
+fn must_fail(result: std::io::Result<()>, errno: i32) -> anyhow::Result<()> {
+    ensure!(result.as_ref().is_err_and(|error| error.raw_os_error() == Some(errno)), "{result:?}, not errno {errno}");
+    Ok(())
 }
