@@ -43,8 +43,8 @@ FUZZ_DIR := target/fuzz
 # The address sanitizer needs a nightly compiler; panics, hangs and hunger for memory are found without it.
 FUZZ_RUN = $(if $(shell rustup toolchain list 2>/dev/null | grep '^nightly-[a-z]'),rustup run nightly cargo fuzz run,$(CARGO) fuzz run --sanitizer none)
 TOOLS := target/tools
-# The commit of the previous release, which 'make upgrade-test' builds.
-PREVIOUS_RELEASE := 2a782fa
+# The commit of the previous release, which 'make upgrade-test' builds: 83c2627 is 0.3.0, 2a782fa is 0.2.0.
+PREVIOUS_RELEASE := 83c2627
 PREVIOUS_DIR := target/releases/$(PREVIOUS_RELEASE)
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
@@ -268,13 +268,15 @@ soak: root deps tools
 	done
 	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
 
-# The example is built too, which shows that it uses only that release's API.
+# The example is built too, which shows that it uses only that release's API. Its list of types needs 0.3.0.
 $(PREVIOUS_DIR)/bin:
 	@git cat-file -e $(PREVIOUS_RELEASE) 2>/dev/null || \
 	  { echo "commit $(PREVIOUS_RELEASE) is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
-	mkdir -p $(PREVIOUS_DIR)/source/client/examples $@.new
+	mkdir -p $(PREVIOUS_DIR)/source $@.new
 	git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS_DIR)/source
-	cp client/examples/released_api.rs $(PREVIOUS_DIR)/source/client/examples/
+	rm -rf $(PREVIOUS_DIR)/source/client/examples
+	cp -r client/examples $(PREVIOUS_DIR)/source/client/
+	git merge-base --is-ancestor 83c2627 $(PREVIOUS_RELEASE) || : >$(PREVIOUS_DIR)/source/client/examples/released_api/types.rs
 	cd $(PREVIOUS_DIR)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
 	  --bins --example released_api
 	cp $(addprefix $(PREVIOUS_DIR)/source/target/debug/,$(BINARIES)) $@.new/
@@ -282,7 +284,7 @@ $(PREVIOUS_DIR)/bin:
 	rm -rf $(PREVIOUS_DIR)/source
 
 upgrade-test: root deps tools $(PREVIOUS_DIR)/bin
-	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=the_previous_release tests/run.sh
+	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=upgraded_with_a_rollback tests/run.sh
 
 # packaging/Cargo.toml defines the packages. cargo-deb takes their files from a temporary target directory.
 deb: deb-tools $(if $(INSTALL_FROM),,release)

@@ -4,8 +4,9 @@
 //! any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of an earlier release.
 //! `make upgrade-test` sets `BRICKFS_PREVIOUS_RELEASE` to a directory with the real programs of the previous release.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::state::CLUSTER_VERSION;
+use brickfs_common::versions::{CLUSTER_VERSION_0_3, PEER_VERSIONS};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
@@ -30,16 +31,33 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const LOG: &str = "info,openraft=off,brickfs_server::manager::peers::members=debug";
 /// The cluster version of the release with peer protocol 1.
 const FIRST_CLUSTER_VERSION: u32 = 5;
-/// The cluster version of the release with peer protocol 2.
-const PREVIOUS_CLUSTER_VERSION: u32 = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Build {
-    /// Release 0.1.0.
+    /// This build, limited to peer protocol 1.
     First,
-    /// Release 0.2.0.
+    /// The programs in `BRICKFS_PREVIOUS_RELEASE`, or else this build, limited to peer protocol 2.
     Previous,
     Current,
+}
+
+impl Build {
+    /// The newest peer protocol and cluster version that it supports.
+    fn versions(self) -> anyhow::Result<(u32, u32)> {
+        Ok(match (self, std::env::var_os("BRICKFS_PREVIOUS_RELEASE")) {
+            (Build::First, _) => (1, FIRST_CLUSTER_VERSION),
+            (Build::Previous, None) => (2, 6),
+            (Build::Previous, Some(dir)) => {
+                let version = run(Command::new(PathBuf::from(dir).join("brickd")).arg("--version"))?.ok()?;
+                match version.split_whitespace().nth(1) {
+                    Some("0.2.0") => (2, 6),
+                    Some("0.3.0") => (3, 7),
+                    _ => bail!("add the versions of {} to this test", version.trim()),
+                }
+            }
+            (Build::Current, _) => (PEER_VERSIONS.max, CLUSTER_VERSION),
+        })
+    }
 }
 
 /// How to start a build of `program`.
@@ -143,6 +161,7 @@ fn under_load(
     create_flags: &[&str],
     change: impl FnOnce(&mut Copies, &Load) -> anyhow::Result<()>,
 ) -> anyhow::Result<Copies> {
+    let (_, cluster_version) = older.versions()?;
     let dir = case.in_memory()?;
     let mut nodes = Nodes::none(&dir)?;
     for _ in 0..3 {
@@ -159,7 +178,8 @@ fn under_load(
     let holders = [File::create(mounts[0].path().join("lock"))?, File::create(mounts[1].path().join("lock"))?];
     holders.iter().zip(0..).try_for_each(|(file, byte)| locks::set(file, Lock::Exclusive, (byte, 1)))?;
 
-    ensure!(check_caches(&volume.nodes, &mounts, "before")? == 0, "older servers have granted leases");
+    let recalled = check_caches(&volume.nodes, &mounts, "before")?;
+    ensure!(recalled == 0 || cluster_version >= CLUSTER_VERSION_0_3, "older servers have granted leases");
     let load = Load::default();
     std::thread::scope(|scope| {
         let writers = [scope.spawn(|| load.write(0, &mut first)), scope.spawn(|| load.write(1, &mut second))];
@@ -171,7 +191,7 @@ fn under_load(
         changed
     })?;
 
-    ensure!(check_caches(&volume.nodes, &mounts, "after")? > 0, "the upgrade has not enabled leases");
+    ensure!(check_caches(&volume.nodes, &mounts, "after")? > 0, "the upgraded servers grant no leases");
     let fresh = volume.mount(3, "c")?;
     for (holder, byte) in holders.into_iter().zip(0..) {
         let rival = File::options().write(true).open(fresh.path().join("lock"))?;
@@ -242,18 +262,19 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
 }
 
 #[test]
-fn the_previous_release_is_upgraded_with_a_rollback_under_load() {
+fn three_nodes_are_upgraded_with_a_rollback_under_load() {
     case(MOUNT, |case| {
+        let (protocol, cluster_version) = Build::Previous.versions()?;
         let volume = under_load(case, Build::Previous, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 2, 2], PREVIOUS_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [3, protocol, protocol], cluster_version)?;
             check_previous_brickctl(&volume.nodes)?;
 
             load.restart_as(volume, 1, Build::Previous)?;
             eventually_ok("the cluster records the rollback", PATIENCE, || {
                 let state = volume.nodes.cluster_json(2)?;
                 let nodes = state["nodes"].as_object().context("no nodes")?;
-                ensure!(nodes.values().all(|node| node["supports"] == PREVIOUS_CLUSTER_VERSION), "{state:#}");
+                ensure!(nodes.values().all(|node| node["supports"] == cluster_version), "{state:#}");
                 Ok(())
             })?;
 
