@@ -46,6 +46,12 @@ impl Scrub {
         })
     }
 
+    /// Waits until all data has checksums. A new brick has none in its first second, and a direct edit of a file that has
+    /// none yet becomes its valid content.
+    pub fn wait_covered(&self) -> anyhow::Result<()> {
+        self.wait("all data has checksums", is_covered).map(drop)
+    }
+
     /// Runs a whole pass.
     pub fn pass(&self) -> anyhow::Result<Value> {
         self.json("start")?;
@@ -54,7 +60,7 @@ impl Scrub {
 
     /// Checks that all data has checksums, and that neither a pass nor an earlier read has found anything wrong.
     pub fn must_find_nothing(&self) -> anyhow::Result<()> {
-        self.wait("all data has checksums", is_covered)?;
+        self.wait_covered()?;
         let status = self.pass()?;
         ensure!(total(&status, "/scrubbed_bytes") > 0, "there was no data to verify: {status:#}");
         ensure!(status["damage_count"] == 0 && total(&status, "/ledger/repaired_bytes") == 0, "{status:#}");

@@ -10,6 +10,7 @@ use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::{VOLUME, brick_on};
 use brickfs_tests::postgres::Postgres;
 use brickfs_tests::run::{programs_dir, project_dir, shell};
+use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use std::fs;
@@ -188,6 +189,7 @@ fn a_snapshot_serves_no_rotten_data_and_its_restore_repairs_it() {
     case(&DISKS, |case| {
         let mut pool = pool_on(case, Kind::Xfs, 1, (1, 1))?;
         let (mount, data) = (pool.mount("mount")?, b"0123456789".repeat(100_000));
+        Scrub::new(pool.nodes.socket(1), VOLUME).wait_covered()?;
         let names = ["before-0", "before-1", "after-0", "after-1"];
         names.iter().try_for_each(|name| fs::write(mount.path().join(name), &data))?;
         let rot = |when: &str, below: &str| {

@@ -10,6 +10,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{project_dir, run, shell};
+use brickfs_tests::scrub::Scrub;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
@@ -159,10 +160,13 @@ fn bad_sectors_and_an_emptied_brick_show_everywhere_without_replicas() {
         let nodes = &watched.volume.nodes;
         nodes.make_volume_over(1, "lone", 1, std::slice::from_ref(&brick))?;
         let mount = Mount::start(&nodes.socket(ASKED), "node-3:/lone", &dir.join("mount"), &["-o", "strict"])?;
-        fs::write(mount.path().join("file"), "x")?;
-        let fill = r#"dd if=/dev/zero of="$1" bs=1M count=40 conv=fsync && dd if="$1" iflag=nocache count=0"#;
-        shell(fill, &[&brick.join("file")])?.ok()?;
-        disk.lose_end(40)?;
+        let scrub = Scrub::new(nodes.socket(ASKED), "lone");
+        scrub.wait_covered()?;
+        // The file is as large as what remains of the disk, so some of it lies beyond that.
+        fs::write(mount.path().join("file"), vec![7; 32 << 20])?;
+        scrub.volume("sync", &[])?.ok()?;
+        shell(r#"dd if="$1" iflag=nocache count=0"#, &[&brick.join("file")])?.ok()?;
+        disk.lose_end(32)?;
         ensure!(fs::read(mount.path().join("file")).is_err());
         all_report(&watched, "lone", "read-errors", "damaged")?;
         mount.unmount()?;

@@ -218,7 +218,10 @@ fn pause_halfway(scrub: &Scrub, size: u64) -> anyhow::Result<()> {
 #[test]
 fn a_scrub_continues_from_its_position_after_a_kill() {
     case(MOUNT, |case| {
-        let mut stored = Stored::fill(case, Copies::start(case, 1, 1)?, 256)?;
+        let copies = Copies::start(case, 1, 1)?;
+        // `volume sync` may not have the time to add the checksums of a large file afterwards.
+        Scrub::new(copies.nodes.socket(3), VOLUME).wait_covered()?;
+        let mut stored = Stored::fill(case, copies, 256)?;
         let (size, file) = (stored.data.len() as u64, stored.on_brick(0, 0)?);
         let (scrub, nodes) = (&stored.scrub, &mut stored.copies.nodes);
         scrub.volume("bitrot", &["scrub-throttle", "lazy"])?.ok()?;

@@ -10,6 +10,7 @@ use brickfs_tests::locks::{self, Lock, is_refused};
 use brickfs_tests::loop_fs::{Kind, LoopFs, write_back_pages};
 use brickfs_tests::needs::{LOOP_MOUNT, Need, is_soak};
 use brickfs_tests::nodes::{Nodes, name_of};
+use brickfs_tests::scrub::Scrub;
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use rustix::fs::{Advice, fadvise};
@@ -291,6 +292,7 @@ fn what_a_disk_cannot_read_any_more_is_read_from_another() {
     case(LOOP_MOUNT, |case| {
         let (safe, disks) = start_on_ext4(case)?;
         let mount = safe.mount(3, "m")?;
+        Scrub::new(safe.nodes.socket(3), VOLUME).wait_covered()?;
         // As much as the half of the disk that will be left, where other things are as well.
         let data = (0..32).map(|mib| vec![mib; 1 << 20]).collect::<Vec<Vec<u8>>>().concat();
         let path = mount.path().join("file");

@@ -9,6 +9,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
 use brickfs_tests::run::shell;
+use brickfs_tests::scrub::Scrub;
 use brickfs_tests::tree::{Detail, Tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use serde_json::Value;
@@ -132,6 +133,7 @@ fn what_a_hand_has_changed_in_a_brick_is_found_named_and_healed() {
         let clean = site.heal(3, "check", 0)?;
         ensure!(clean["equal"] == true && clean["sets"][0]["objects_count"].as_u64() >= Some(250), "{clean:#}");
         let (primary, backup) = site.primary_and_backup(0)?;
+        Scrub::new(site.nodes.socket(1), VOLUME).wait_covered()?;
         let expected = edit(backup)?;
         let report = site.heal(3, "check", 3)?;
         ensure!(differences(&report) == expected, "expected {expected:#?}, not {report:#}");
