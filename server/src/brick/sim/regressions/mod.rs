@@ -2,6 +2,7 @@
 //! script causes the decisive faults itself. Where a script asserts nothing, the oracle detects the bug.
 
 mod heals;
+mod late_parts;
 mod power_losses;
 mod resizing;
 mod restarts;

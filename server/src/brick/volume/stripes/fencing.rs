@@ -21,7 +21,6 @@ use super::pieces::{self, Action};
 use crate::brick::records::stripe_record::Record;
 use crate::brick::set::admission::rules::part_permits::{self, changed_piece};
 use crate::brick::set::{SetEngine, Stop};
-use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::sessions::tokens::Token;
 use crate::brick::volume::{PeerReply, State, Volume, replication};
 use brickfs_common::errno::Errno;
@@ -100,15 +99,12 @@ async fn ask_home(volume: &Volume, file: ObjectRef) -> Result<u64, Stop> {
     if !is_supported(&volume.lock()) {
         return Ok(NO_TOKEN);
     }
-    let reply = match pieces::send(volume, file, Action::Permit).await {
-        Err(Stop::Failed(Errno::ESTALE)) => match locate::find(volume, file.gfid, None).await? {
-            Some(home) => pieces::send(volume, ObjectRef { home, ..file }, Action::Permit).await?,
-            // Nobody can truncate or lock a file that is gone.
-            None => return Ok(NO_TOKEN),
-        },
-        reply => reply?,
-    };
-    if let PeerReply::Token(token) = reply { Ok(token) } else { Err(Errno::EPROTO.into()) }
+    match pieces::send_to_home(volume, file, Action::Permit).await? {
+        Some(PeerReply::Token(token)) => Ok(token),
+        Some(_) => Err(Errno::EPROTO.into()),
+        // Nobody can truncate or lock a file that is gone.
+        None => Ok(NO_TOKEN),
+    }
 }
 
 /// Answers `Action::Permit`. Waiting for the turn cannot deadlock, because its holders need no permits.

@@ -7,6 +7,7 @@
 //! | `route` | sorts the calls of clients: run as usual, refuse, or hand to one of the next two |
 //! | `resize` | widens and truncates files, and completes that after a crash |
 //! | `append` | appends to striped files |
+//! | `creation` | creates a part, unless the call for that comes late |
 //! | `unsynced` | knows which truncations need no flush |
 //! | `fencing` | keeps writes to the parts in order with truncations and with the loss of locks |
 //! | `discard` | removes what a client's failed write has left in a piece |
@@ -16,6 +17,7 @@
 //! | `inquiry` | answers `heal check` and `volume locate` |
 
 mod append;
+mod creation;
 mod discard;
 pub(super) mod fencing;
 pub mod inquiry;
@@ -57,8 +59,8 @@ impl Home {
     }
 }
 
-/// One queue for each file that is being widened, truncated, appended to or deleted. A turn is taken before the volume's
-/// lock, never under it.
+/// One queue for each file that is being widened, truncated, appended to or deleted, and for each part that is being
+/// created. A turn is taken before the volume's lock, never under it.
 #[derive(Default)]
 pub struct Turns(Mutex<HashMap<Gfid, Weak<tokio::sync::Mutex<()>>>>);
 

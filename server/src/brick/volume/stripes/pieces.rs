@@ -1,10 +1,9 @@
 //! What the home of a striped file asks the sets that hold its pieces. The calls travel as postcard, so the order of
 //! variants and fields is the format. Each can be repeated, and one of an earlier intent changes nothing.
 
-use super::fencing;
 use super::unsynced::Term;
+use super::{creation, fencing};
 use crate::brick::records::effect::{Outcome, Step};
-use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::stripe_record::{Intent, Record, STRIPE_XATTR};
 use crate::brick::set::admission::rules::part_permits;
 use crate::brick::set::admission::space::expect_object;
@@ -15,7 +14,7 @@ use crate::brick::volume::data::file_io;
 use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::rebalance::locate;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume, replication};
-use brickfs_common::attr::{Attr, Kind, Timestamp};
+use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, WriteFlags};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -47,7 +46,7 @@ pub enum Action {
     /// Its attributes and its record.
     Look,
     /// Gives a part its share of intent `number`, and syncs it. With `create_in`, a missing part is created, unless the
-    /// layout generation is another one by now.
+    /// layout generation is another one by now or the intent has ended.
     Resize { number: u64, share: Intent, create_in: Option<u64> },
     /// Writes appended data, unless the piece has seen a later intent than `number`.
     Write { number: u64, offset: u64, data: Bytes },
@@ -116,6 +115,17 @@ pub(super) async fn ask(volume: &Volume, piece: ObjectRef, action: Action) -> Re
     }
 }
 
+/// Asks a file's home on behalf of one of its parts, which may be on another group. `None` if the file is gone.
+pub(super) async fn send_to_home(volume: &Volume, file: ObjectRef, action: Action) -> Result<Option<PeerReply>, Stop> {
+    match send(volume, file, action.clone()).await {
+        Err(Stop::Failed(Errno::ESTALE)) => match locate::find(volume, file.gfid, None).await? {
+            Some(home) => send(volume, ObjectRef { home, ..file }, action).await.map(Some),
+            None => Ok(None),
+        },
+        reply => reply.map(Some),
+    }
+}
+
 /// A piece, if it is on the set that `piece` names.
 pub(super) async fn look(volume: &Volume, piece: ObjectRef) -> Result<Option<Found>, Stop> {
     ask(volume, piece, Action::Look).await.or_else(|error| if error == Errno::ESTALE { Ok(None) } else { Err(error) })
@@ -155,6 +165,13 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
     let answer = match call.action {
         Action::Permit => fencing::grant_permit(volume, piece).await,
         Action::Write { .. } => write(volume, piece, &call.action).await,
+        Action::Resize { number, create_in: Some(generation), .. } => match act(volume, piece, &call.action) {
+            Err(Stop::Failed(Errno::ESTALE)) => {
+                let created = Box::pin(creation::create(volume, piece, number, generation)).await;
+                created.and_then(|()| act(volume, piece, &call.action))
+            }
+            answer => answer,
+        },
         _ => act(volume, piece, &call.action),
     };
     if matches!(call.action, Action::Disks) {
@@ -215,12 +232,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
         let here = set.member(set.primary).map(|primary| primary.node);
         return disks::disks_of(state.set(piece.home)?, here).map(PeerReply::Disks);
     }
-    let found = match (read(state, piece), action) {
-        (Err(Stop::Failed(Errno::ESTALE)), Action::Resize { create_in: Some(generation), .. }) => {
-            create(state, piece, *generation)?
-        }
-        (found, _) => found?,
-    };
+    let found = read(state, piece)?;
     match action {
         Action::Look => return Ok(PeerReply::Piece(Box::new(found))),
         Action::CheckCut { size } => {
@@ -313,17 +325,6 @@ pub(super) fn store(state: &mut State, piece: ObjectRef, record: Record) -> Resu
 pub(super) fn commit(state: &mut State, set: SetId, step: Step) -> Result<(), Stop> {
     let now = state.now();
     state.commit(set, None, now, vec![step], Outcome::default()).map(drop)
-}
-
-/// A part is an orphan that is its own set's from the start. Its room was checked before the intent was stored.
-fn create(state: &mut State, part: ObjectRef, generation: u64) -> Result<Found, Stop> {
-    // A set that is being removed may have reported already that it is empty.
-    if generation != state.map.layout.generation || state.map.is_leaving(part.home) {
-        return Err(Stop::UNAVAILABLE);
-    }
-    let stage = HandoverStep::Stage { gfid: part.gfid, kind: Kind::File, from: part.home, target: Vec::new() };
-    commit(state, part.home, Step::Handover(stage))?;
-    read(state, part)
 }
 
 /// Gives a piece its size and modification time. A truncation to the same size frees the space that is reserved beyond

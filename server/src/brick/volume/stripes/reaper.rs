@@ -12,6 +12,7 @@ use super::Home;
 use super::pieces::{self, Action};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::set::Stop;
+use crate::brick::set::admission::rules::stripes::is_resizing;
 use crate::brick::volume::namespace::unnamed;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;
@@ -91,6 +92,12 @@ async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> 
     let find = async |gfid: &Gfid| {
         let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
         let turn = volume.shared.stripe_turns.of(*gfid).try_lock_owned().ok()?;
+        if is_resizing(volume.lock().set(set).ok()?, gfid) {
+            // As long as the intent is stored, a late call can create a part (`creation`).
+            drop(turn);
+            home.complete_later();
+            return None;
+        }
         unnamed::forbid_link(&mut volume.lock(), home.file).ok()?;
         let parts = pieces::find_parts(volume, stripes, home.file).await.ok()?;
         Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect::<Vec<ObjectRef>>()))
