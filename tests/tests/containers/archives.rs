@@ -7,7 +7,7 @@ use brickfs_tests::case::case;
 use brickfs_tests::tree::{Detail, Tree};
 
 const ROOT: &str = "mkdir -p rootfs/etc rootfs/usr/sbin; ln -s usr/sbin rootfs/sbin; echo init >rootfs/sbin/init
-    echo long >rootfs/etc/$(printf %0120d 0); echo 'architecture: x86_64' >metadata.yaml
+    echo long >rootfs/etc/$(printf %0120d 0); echo architecture: $(uname -m) >metadata.yaml
     for n in $(seq 30); do echo $n | dd of=rootfs/sparse bs=64k seek=$n status=none; done";
 
 /// Commands that print `rootfs` in some form.
@@ -85,6 +85,66 @@ fn layers_are_merged_with_their_whiteouts() {
             bench.must_be_empty()?;
         }
         Ok(())
+    });
+}
+
+/// `image OS ARCHITECTURE` wraps the layer on its standard input as the directories `oci` and `docker`.
+const BUILDER: &str = r#"digest() { sha256sum <$1 | cut -c -64; }
+    blob() { cp $1 oci/blobs/sha256/$(digest $1); printf '{"digest":"sha256:%s"}' $(digest $1); }
+    image() { mkdir -p oci/blobs/sha256 docker; cat >docker/layer.tar; gzip <docker/layer.tar >layer.gz
+        printf '{"os":"%s","architecture":"%s","rootfs":{"diff_ids":["sha256:%s"]}}' \
+            ${1:-linux} ${2:-$(uname -m)} $(digest docker/layer.tar) >docker/config
+        echo '[{"Config":"config","Layers":["layer.tar"]}]' >docker/manifest.json
+        printf '{"config":%s,"layers":[%s]}' $(blob docker/config) $(blob layer.gz) >manifest
+        printf '{"manifests":[%s]}' $(blob manifest) >oci/index.json; echo {} >oci/oci-layout; }
+    mkdir -p src outside; echo data >src/a; ln -f src/a src/b; echo data >src/.wh.c; ln -sfn $PWD/outside src/out"#;
+
+#[test]
+fn layers_of_common_builders_are_imported_inside_the_image() {
+    case(ARCHIVES, |case| {
+        let bench = Bench::start(case)?;
+        for (layer, member) in [
+            ("tar -cPC src --no-recursion --transform 's,^[.]$,/,' . a", "a"),
+            ("tar -cP $PWD/src/a $PWD/src/b --transform s,/src/,/outside/,", "$PWD/outside/b"),
+            ("tar -cPC src out a --transform 's,^a,//out/a,'", "$PWD/outside/a"),
+            ("tar -cC src a | head -c 517", "a"),
+            ("tar -cC src a | head -c 1024", "a"),
+        ] {
+            let script = format!(
+                "{BUILDER}; {layer} | image; for form in oci docker; do brickctl image import i $form --format dir >&2
+                cat $BRICKFS_STORE/images/i/rootfs/{member}; brickctl image rm i >&2; done; ls -A outside"
+            );
+            must_print(bench.sh(&script)?, &["data", "data"]).context(layer)?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn foreign_truncated_and_escaping_images_are_refused() {
+    case(ARCHIVES, |case| {
+        let bench = Bench::start(case)?;
+        let lxd = "mkdir lxd; cp -a src lxd/rootfs; echo 'architecture: \"mips\"' >lxd/metadata.yaml";
+        for (make, forms, reason) in [
+            ("tar -c src | image linux mips", "oci docker", "architecture \"mips\""),
+            ("tar -c src | image windows", "oci docker", "for \"windows\""),
+            (lxd, "lxd", "architecture \"mips\""),
+            ("tar -cC src a | head -c 516 | image", "oci docker", "truncated"),
+            ("tar -cC src a .wh.c | head -c 1538 | image", "oci", "truncated"),
+            ("tar -cC src a b | head -c 1100 | image", "oci", "truncated"),
+            ("tar -cC src --posix a b | head -c 3072 | image", "oci", "truncated"),
+            ("tar -cC src a b | image; truncate -s 1024 docker/layer.tar", "docker", "checksum"),
+            ("tar -cC src a b | head -c 1024 | image; echo {} >docker/config", "docker", "truncated"),
+            ("tar -cPC src a --transform s,^,/../, | image", "oci", "'..'"),
+            ("tar -cPC src a b --transform s,^,$PWD/src/,RSh | image", "oci", "hard link"),
+        ] {
+            bench.sh(&format!("{BUILDER}; {make}"))?.ok()?;
+            for form in forms.split(' ') {
+                let refusal = bench.sh(&format!("brickctl image import i {form}"))?.refused(1).context(make)?;
+                must_contain(&refusal, reason).context(make)?;
+            }
+        }
+        bench.must_be_empty()
     });
 }
 

@@ -3,11 +3,12 @@
 pub mod compression;
 mod oci;
 pub mod pack;
+mod platform;
 mod sparse;
 mod unpack;
 
 use crate::containers::kernel::process::{find_program, run_tool};
-use crate::containers::tree::{Scratch, Sink, read_tree};
+use crate::containers::tree::{Scratch, Sink, open_inside, read_tree};
 use anyhow::{Context as _, bail};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -18,6 +19,8 @@ use std::process::Command;
 const BLOCK_BYTES: usize = 512;
 /// Prefix of the pax records that hold extended attributes.
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
+/// How much of an LXD image's `metadata.yaml` is searched for the architecture.
+const METADATA_BYTES_MAX: u64 = 1 << 20;
 /// A directory that has one of these is a root file system.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["bin", "etc", "sbin", "usr"];
 /// These are part of a root file system, and not a folder around one.
@@ -27,7 +30,7 @@ const DATA_DIRECTORIES: [&str; 6] = ["app", "home", "lib", "opt", "srv", "var"];
 pub fn read(input: impl Read, sink: Sink<'_>) -> anyhow::Result<()> {
     let (start, mut input) = compression::peek(input, 32)?;
     if !start.starts_with(b"hsqs") || !start.ends_with(&[4, 0, 0, 0]) {
-        return unpack::read_archive(&mut compression::decompress(input)?, sink);
+        return unpack::read_archive(&mut compression::decompress(input)?, unpack::EndMarker::Required, sink);
     }
     let mut unsquashfs = Command::new(find_program("unsquashfs", "squashfs-tools")?);
     let scratch = Scratch::local()?;
@@ -36,6 +39,16 @@ pub fn read(input: impl Read, sink: Sink<'_>) -> anyhow::Result<()> {
     run_tool(unsquashfs.args(["-no-progress", "-strict-errors", "-dest"]).arg(&tree).arg(&file), &[0])
         .context("the squashfs file cannot be unpacked")?;
     read_tree(&tree, sink)
+}
+
+fn check_lxd_platform(folder: &Path) -> anyhow::Result<()> {
+    let mut bytes = Vec::new();
+    open_inside(folder, "metadata.yaml")
+        .and_then(|file| file.take(METADATA_BYTES_MAX).read_to_end(&mut bytes))
+        .context("cannot read its metadata.yaml")?;
+    let text = String::from_utf8_lossy(&bytes);
+    let value = text.lines().find_map(|line| line.strip_prefix("architecture:")?.split_whitespace().next());
+    platform::check("linux", value.unwrap_or_default().trim_matches(['"', '\'']))
 }
 
 /// Finds the root file system in an unpacked tree. The layers of an OCI image are merged into the new directory `spare`.
@@ -52,7 +65,7 @@ pub fn find_root(tree: &Path, spare: &Path) -> anyhow::Result<PathBuf> {
         }
         if has("metadata.yaml") {
             match kind_of("rootfs") {
-                Some(kind) if kind.is_dir() => return Ok(folder.join("rootfs")),
+                Some(kind) if kind.is_dir() => return check_lxd_platform(&folder).map(|()| folder.join("rootfs")),
                 _ if has("rootfs.img") => bail!("it is the image of a virtual machine; use a container image"),
                 _ => bail!("it has only the metadata of an LXD image; import its rootfs.squashfs or rootfs.tar.xz"),
             }

@@ -1,7 +1,8 @@
 //! OCI image layouts and the output of `docker save`: finding an image's layers and merging them.
 
-use super::{compression, unpack};
-use crate::containers::tree::{Progress, TreeWriter, open_inside};
+use super::unpack::{self, EndMarker};
+use super::{compression, platform};
+use crate::containers::tree::{Kind, Progress, TreeWriter, open_inside};
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -9,7 +10,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const JSON_BYTES_MAX: u64 = 4 << 20;
 const INDEX_DEPTH_MAX: usize = 8;
@@ -54,7 +55,7 @@ pub fn layers(layout: &Path) -> anyhow::Result<Option<Vec<Blob>>> {
         && let Some(paths) = images[0]["Layers"].as_array()
     {
         ensure!(images[1].is_null(), SEVERAL_IMAGES);
-        let config = images[0]["Config"].as_str().and_then(|path| Blob::at(path).json(layout).ok()).unwrap_or_default();
+        let config = checked_config(layout, images[0]["Config"].as_str().map(Blob::at))?;
         let layer = |(index, path): (usize, &Value)| {
             let mut blob = Blob::at(path.as_str().context("its manifest.json is damaged")?);
             if blob.path.ends_with(".tar") {
@@ -71,6 +72,7 @@ pub fn layers(layout: &Path) -> anyhow::Result<Option<Vec<Blob>>> {
     let mut document = Blob::at("index.json").json(layout)?;
     for _ in 0..INDEX_DEPTH_MAX {
         if let Some(layers) = document["layers"].as_array() {
+            checked_config(layout, Blob::of(&document["config"]).ok())?;
             return layers.iter().map(Blob::of).collect::<anyhow::Result<_>>().map(Some);
         }
         document = Blob::of(choose(&document)?)?.json(layout)?;
@@ -78,15 +80,16 @@ pub fn layers(layout: &Path) -> anyhow::Result<Option<Vec<Blob>>> {
     bail!("its indexes are nested more than {INDEX_DEPTH_MAX} deep")
 }
 
+/// Reads an image's config, if it has one, and refuses another platform. An index need not name the platform.
+fn checked_config(layout: &Path, blob: Option<Blob>) -> anyhow::Result<Value> {
+    let config = blob.map(|blob| blob.json(layout)).transpose()?.unwrap_or_default();
+    platform::check(config["os"].as_str().unwrap_or_default(), config["architecture"].as_str().unwrap_or_default())?;
+    Ok(config)
+}
+
 /// The entry of an index for this machine.
 fn choose(index: &Value) -> anyhow::Result<&Value> {
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        "powerpc64" => "ppc64le",
-        other => other,
-    };
+    let architecture = platform::host_architecture();
     let fits = |entry: &&Value| {
         let platform = &entry["platform"];
         platform.is_null() || platform["os"] == "linux" && platform["architecture"] == architecture
@@ -100,13 +103,25 @@ fn choose(index: &Value) -> anyhow::Result<&Value> {
     Ok(first)
 }
 
+/// In a layer, `/` is the image's root. Nix and kaniko write such names.
+fn make_relative(path: &mut PathBuf) {
+    if let Ok(relative) = path.strip_prefix("/") {
+        *path = relative.to_owned();
+    }
+}
+
 /// Applies the layers, with their whiteouts, to the new directory `root`.
 pub fn merge(layout: &Path, layers: &[Blob], root: &Path) -> anyhow::Result<()> {
     let mut writer = TreeWriter::create(root, &Progress::start("Merging the layers", || None))?;
     for layer in layers {
         writer.begin_layer();
+        let marker = if layer.sha256.is_some() { EndMarker::Optional } else { EndMarker::Required };
         let apply = |file| {
-            unpack::read_archive(&mut compression::decompress(file)?, &mut |entry| {
+            unpack::read_archive(&mut compression::decompress(file)?, marker, &mut |mut entry| {
+                make_relative(&mut entry.path);
+                if let Kind::HardLink(target) = &mut entry.kind {
+                    make_relative(target);
+                }
                 let parent = entry.path.parent().unwrap_or(Path::new(""));
                 match entry.path.file_name().and_then(|name| name.as_bytes().strip_prefix(b".wh.")) {
                     Some(b".wh..opq") => writer.hide_lower(parent, None),

@@ -22,11 +22,21 @@ const GLOBAL_KEYS: [&str; 3] = ["uid", "gid", "mtime"];
 
 type Pax = BTreeMap<String, Vec<u8>>;
 
+/// Whether an archive must have the padding of its last member and the end marker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EndMarker {
+    /// Nothing else shows that the archive is complete.
+    Required,
+    /// A digest has shown that. Older releases of `umoci insert` stop after the last byte of data.
+    Optional,
+}
+
 /// Passes the members of an uncompressed archive to `sink`.
-pub fn read_archive(input: &mut dyn Read, sink: Sink<'_>) -> anyhow::Result<()> {
+pub fn read_archive(input: &mut dyn Read, marker: EndMarker, sink: Sink<'_>) -> anyhow::Result<()> {
     let (mut global, mut pax, mut extension_bytes) = (Pax::new(), Pax::new(), 0u64);
     for count in 0u64.. {
-        let Some(header) = read_header(input, count)? else { break };
+        let may_end = marker == EndMarker::Optional && extension_bytes == 0;
+        let Some(header) = read_header(input, count, may_end)? else { break };
         let size = numeric(&header.as_old().size, header.entry_size()).context("a member's size is damaged")?;
         let kind = header.entry_type().as_byte();
         if !b"xXgLKV".contains(&kind) {
@@ -67,12 +77,13 @@ fn damaged(error: io::Error) -> anyhow::Error {
     }
 }
 
-/// Returns `None` at the end marker. `count` headers have been read before.
-fn read_header(input: &mut dyn Read, count: u64) -> anyhow::Result<Option<Header>> {
+/// Returns `None` at the end marker, or with `may_end` at the end of the input. `count` headers have been read before.
+fn read_header(input: &mut dyn Read, count: u64, may_end: bool) -> anyhow::Result<Option<Header>> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     input.take(BLOCK_BYTES as u64).read_to_end(&mut block).map_err(damaged)?;
     match (block.len(), count) {
         (BLOCK_BYTES, _) => {}
+        (0, _) if may_end => return Ok(None),
         (0, 0) => bail!("the archive is empty"),
         (_, 0) => bail!(NOT_AN_ARCHIVE),
         _ => bail!("the archive is truncated: it has no end marker"),
@@ -97,8 +108,9 @@ fn numeric<T: Default>(field: &[u8], parsed: io::Result<T>) -> Option<T> {
     parsed.ok().or_else(|| field.iter().all(|byte| b" \0".contains(byte)).then(T::default))
 }
 
+/// If the input ends here, [`read_header`] decides whether it may.
 fn skip_padding(input: &mut dyn Read, size: u64) -> anyhow::Result<()> {
-    input.read_exact(&mut [0; BLOCK_BYTES][..size.wrapping_neg() as usize % BLOCK_BYTES]).map_err(damaged)
+    io::copy(&mut input.take(size.wrapping_neg() % BLOCK_BYTES as u64), &mut io::sink()).map(drop).map_err(damaged)
 }
 
 fn read_member(
@@ -116,6 +128,7 @@ fn read_member(
     let mut data = input.take(size);
     sink(entry_of(&mut data, header, path, pax).context(member)?)?;
     io::copy(&mut data, &mut io::sink()).map_err(damaged)?;
+    ensure!(data.limit() == 0, "the archive is truncated");
     skip_padding(input, size)
 }
 
