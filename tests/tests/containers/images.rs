@@ -212,6 +212,34 @@ fn an_interrupted_import_leaves_no_image() {
     });
 }
 
+/// Wrappers give the installed `mkfs.erofs` the help texts and defaults of other releases.
+#[test]
+fn mkfs_erofs_must_keep_times_and_is_given_a_block_size() {
+    case(ARCHIVES, |case| {
+        let bench = Bench::start(case)?;
+        bench
+            .sh("mkdir src; touch -d @1000 src/a; touch -d @-5000 src/b; brickctl image import i src --format dir")?
+            .ok()?;
+        let tools = case.on_disk()?;
+        let with_wrapper = |body: &str, command: &str| {
+            std::fs::write(tools.join("mkfs.erofs"), format!("#!/bin/bash\nPATH=${{PATH#*:}}\n{body}\n"))?;
+            bench.sh(&format!("chmod +x {0}/mkfs.erofs; PATH={0}:$PATH brickctl image {command}", tools.display()))
+        };
+        for (body, reason) in [
+            (r#"mkfs.erofs --ignore-mtime "$@" 2>&1 | sed /-mtime/d"#, "install erofs-utils 1.5"),
+            (r#"mkfs.erofs -T0 "$@""#, "has changed modification times"),
+        ] {
+            for command in ["import new src", "convert i"] {
+                must_contain(&with_wrapper(body, command)?.refused(1)?, reason)?;
+            }
+            must_print(bench.sh("cd $BRICKFS_STORE/images; ls -A; ls -A i")?, &["i", "image.json", "rootfs"])?;
+        }
+        with_wrapper(r#"echo ' -b#  block size'; echo "$@" >arguments; mkfs.erofs ${@#-b4096}"#, "convert i")?.ok()?;
+        must_contain(&bench.sh("cat arguments")?.ok()?, "-b4096")?;
+        bench.image("i", Detail::Everything)?.must_equal(&Tree::of(&bench.dir.join("src"), Detail::Everything)?)
+    });
+}
+
 #[test]
 fn an_lxc_container_is_imported_with_its_own_ids() {
     case(LXC, |case| {

@@ -2,7 +2,7 @@
 //! metadata, so most system calls of a container need no round trip to the servers.
 
 use super::disk::Disk;
-use super::{Layer, LayerAccess, Storage};
+use super::{Layer, LayerAccess, Storage, erofs};
 use crate::containers::kernel::loop_device::{self, LoopDevice};
 use crate::containers::kernel::mount::{self, Root};
 use crate::containers::kernel::process::{find_program, run_tool};
@@ -58,6 +58,7 @@ impl Storage for Files {
     }
 
     fn workspace(&self, _staging: &Path) -> anyhow::Result<Scratch> {
+        erofs::mkfs()?; // refuse an unsuitable release before the tree is unpacked
         Scratch::local()
     }
 
@@ -65,12 +66,14 @@ impl Storage for Files {
         // mkfs.erofs makes many small writes, which are faster on a local disk.
         let scratch = Scratch::local()?;
         let built = scratch.path().join("image");
-        let mut mkfs = Command::new(find_program("mkfs.erofs", "erofs-utils")?);
-        mkfs.env_remove("SOURCE_DATE_EPOCH"); // it would change modification times
-        run_tool(mkfs.arg("-d0").arg(&built).arg(tree), &[0])?;
+        run_tool(erofs::mkfs()?.arg(&built).arg(tree), &[0])?;
         // A conversion deletes the original, so the tool is not taken on trust.
-        let stored = count(&self.mount_image(&built)?.path())?;
-        ensure!(stored.files == count(tree)?.files, "mkfs.erofs has left files out; use the directory format");
+        let (stored, original) = (count(&self.mount_image(&built)?.path())?, count(tree)?);
+        ensure!(stored.files == original.files, "mkfs.erofs has left files out; use the directory format");
+        ensure!(
+            stored.mtime_sum == original.mtime_sum,
+            "mkfs.erofs has changed modification times; use the directory format"
+        );
         copy_sparse(&built, target, "Storing the image").with_context(|| format!("cannot write {}", target.display()))
     }
 

@@ -2,6 +2,7 @@
 
 mod directories;
 pub mod disk;
+mod erofs;
 mod files;
 
 use crate::args::StorageFormat;

@@ -199,6 +199,8 @@ pub fn fingerprint(root: &Path) -> anyhow::Result<u64> {
 pub struct Totals {
     /// Entries other than directories.
     pub files: u64,
+    /// The wrapping sum of their modification times in seconds, for comparing a copy with its original.
+    pub mtime_sum: i64,
     /// File data, without holes.
     pub bytes: u64,
     /// The holes.
@@ -216,7 +218,10 @@ pub fn count(root: &Path) -> anyhow::Result<Totals> {
         {
             totals.lost_and_found = Some(node.path.to_owned());
         }
-        totals.files += u64::from(node.file_type() != FileType::Directory);
+        if node.file_type() != FileType::Directory {
+            totals.files += 1;
+            totals.mtime_sum = totals.mtime_sum.wrapping_add(stat.stx_mtime.tv_sec);
+        }
         if node.file_type() == FileType::RegularFile && (stat.stx_nlink == 1 || linked.insert(stat.stx_ino)) {
             let mut data = stat.stx_size;
             if stat.stx_blocks.saturating_mul(512) < data {
