@@ -119,7 +119,7 @@ impl NewImage<'_> {
         check_unused(store, name)?;
         let mut format = format::choose(store, self.format)?;
         Staging::sweep(store);
-        let staging = Staging::new(store)?;
+        let staging = Staging::new(store, &store.images())?;
         let workspace = storage(format).workspace(staging.path())?;
         let unpacked = workspace.path().join("rootfs");
         let mut writer = TreeWriter::create(&unpacked, &progress)?;
@@ -185,7 +185,7 @@ pub fn convert(store: &Store, name: &str, check_unused: impl Fn() -> anyhow::Res
     check_unused()?;
     Staging::sweep(store);
     if !has_form(store, name, StorageFormat::File)? {
-        let staging = Staging::new(store)?;
+        let staging = Staging::new(store, &store.images().join(name))?;
         let workspace = files.workspace(staging.path())?;
         let tree = workspace.path().join("rootfs");
         copy_tree(&old, &tree, &format!("Converting {name}"))?;

@@ -28,7 +28,7 @@ pub fn set(store: &Store, lxc: &Lxc, name: &str, changes: &Changes) -> anyhow::R
     spec.check()?;
     create::check_network(store, lxc, &spec)?;
     owner.fence(false)?; // a frozen instance must not resume with an address that is given up here
-    let staging = Staging::new(store)?;
+    let staging = Staging::new(store, &container.path)?;
     store::write_json(&staging.path().join(SPEC), &spec)?;
     let _catalogue = store.lock()?;
     create::check_network(store, lxc, &spec)?;

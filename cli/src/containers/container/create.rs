@@ -40,7 +40,7 @@ pub fn create(store: &Store, lxc: &Lxc, name: &str, origin: Origin<'_>, settings
     let size = settings.size.or(inherited).map_or_else(|| format::default_layer_size(store), Ok)?;
     check_unused(store, lxc, name, &spec)?;
     Staging::sweep(store);
-    let (staging, lower) = (Staging::new(store)?, images::mount(store, image_name)?);
+    let (staging, lower) = (Staging::new(store, &store.containers())?, images::mount(store, image_name)?);
     let record = Record::create(staging.path(), format)?;
     let access = LayerAccess { format, path: record.layer_path(staging.path()), token: record.owner, waits: false };
     access.build(size, |layer| {

@@ -16,7 +16,7 @@ pub struct Staging {
 
 impl Staging {
     /// Creates an empty directory.
-    pub fn new(store: &Store) -> anyhow::Result<Staging> {
+    pub fn new(store: &Store, _parent: &Path) -> anyhow::Result<Staging> {
         let path = store.root.join("staging").join(new_id());
         let _catalogue = store.lock()?; // a sweep must not see the lock file before it is locked
         let create = || -> io::Result<File> {
