@@ -175,17 +175,18 @@ fn check_fits_file(totals: &Totals) -> anyhow::Result<()> {
 /// Replaces an image's directory with a file, or finishes an interrupted conversion. `check_unused` fails if one of the
 /// image's containers is running.
 pub fn convert(store: &Store, name: &str, check_unused: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let image = Image::open(store, name)?;
+    let (image, path) = (Image::open(store, name)?, store.images().join(name));
+    Staging::sweep_in(store, &path);
     if !has_form(store, name, StorageFormat::Dir)? {
         return Ok(());
     }
     let files = storage(format::choose(store, Some(StorageFormat::File))?);
-    let directory = File::open(store.images().join(name))?;
+    let directory = File::open(&path)?;
     let old = path_of(&directory).join(storage(StorageFormat::Dir).image_name());
     check_unused()?;
     Staging::sweep(store);
     if !has_form(store, name, StorageFormat::File)? {
-        let staging = Staging::new(store, &store.images().join(name))?;
+        let staging = Staging::new(store, &path)?;
         let workspace = files.workspace(staging.path())?;
         let tree = workspace.path().join("rootfs");
         copy_tree(&old, &tree, &format!("Converting {name}"))?;

@@ -45,7 +45,7 @@ const TAR: &str = "tar --numeric-owner --xattrs --xattrs-include='*'";
 
 /// A store on a mounted volume, and a local directory to work in.
 pub struct Bench {
-    cluster: Cluster,
+    pub cluster: Cluster,
     pub dir: PathBuf,
 }
 
@@ -187,7 +187,7 @@ fn an_interrupted_import_leaves_no_image() {
             .sh("mkdir src; for n in 1 2 3; do head -c 2000000 /dev/urandom >src/$n; done; tar -cf a.tar -C src 1 2 3")?
             .ok()?;
         let archive = std::fs::read(bench.dir.join("a.tar"))?;
-        let places = [("file", "."), ("dir", "$BRICKFS_STORE/staging/*")];
+        let places = [("file", "."), ("dir", "$BRICKFS_STORE/images/.staging-*")];
         for (signal, (format, place)) in
             [Signal::INT, Signal::KILL].into_iter().flat_map(|signal| places.map(|place| (signal, place)))
         {
@@ -207,6 +207,8 @@ fn an_interrupted_import_leaves_no_image() {
                 bench.must_be_empty()?;
             }
         }
+        // Releases up to 0.3 leave this behind.
+        bench.sh("cd $BRICKFS_STORE/staging; mkdir 0123456789abcdef; touch 0123456789abcdef.lock")?.ok()?;
         bench.sh("brickctl image import half a.tar; brickctl image rm half")?.ok()?;
         bench.must_be_empty()
     });

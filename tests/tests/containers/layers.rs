@@ -154,10 +154,7 @@ fn a_store_of_release_0_2_runs_and_survives_killed_conversions() {
             .ok()?;
         run_on(alpha)?;
         ensure!(alpha.layers("web")?.lines().count() == 1, "an old layer is left");
-        must_print(
-            alpha.sh("cd $BRICKFS_STORE; ls images/base; ls staging; ls $TMPDIR")?,
-            &["image.json", "rootfs.erofs"],
-        )?;
+        must_print(alpha.sh("cd $BRICKFS_STORE; ls -A images/base; ls $TMPDIR")?, &["image.json", "rootfs.erofs"])?;
         must_contain(&beta.sh("brickctl container clone second third 2>&1 || true")?.ok()?, "is running")?;
         beta.sh("brickctl container clone web third")?.ok()?;
         ensure!(beta.listed("third")?["format"] == "file");

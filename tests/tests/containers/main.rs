@@ -8,5 +8,6 @@ mod images;
 mod layers;
 mod lifecycle;
 mod outages;
+mod quotas;
 mod reference_walk;
 mod systemd;

@@ -46,9 +46,9 @@ fn e2fsprogs(name: &str) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// The volume's size, within limits that keep an empty layer small and quick to make.
+/// The size of the volume or of the containers' quota, within limits that keep an empty layer small and quick to make.
 pub fn default_layer_size(store: &Store) -> anyhow::Result<u64> {
-    let space = rustix::fs::statvfs(&store.root).context("cannot read the size of the volume")?;
+    let space = rustix::fs::statvfs(store.containers()).context("cannot read the size of the volume")?;
     Ok(space.f_blocks.saturating_mul(space.f_frsize).clamp(GIB, 256 * GIB) / MIB * MIB)
 }
 

@@ -110,7 +110,7 @@ fn import(image: &NewImage<'_>, source: Source, origin: &str) -> anyhow::Result<
         Source::Directory(path) => {
             let store = &image.store.root;
             ensure!(
-                !contains(&path, &store.join("staging")),
+                !contains(&path, &image.store.images()),
                 "it contains the store {}, which cannot be copied into itself",
                 store.display()
             );

@@ -7,7 +7,8 @@
 //! containers/NAME/container.json    image, network and mounts; replaced as a whole
 //! containers/NAME/state             who uses the layer; see `container::ownership`
 //! containers/NAME/layer-ID.ext4     or the directory layer-ID/; each holds upper/ and work/
-//! staging/ID/, staging/ID.lock      an image or container under construction
+//! **/.staging-ID/, .staging-ID.lock something under construction, next to its destination
+//! staging/ID/, staging/ID.lock      the same, by releases up to 0.3
 //! ```
 //!
 //! Lock order: `image.json`, a container's `state`, its layer, `store.json`. Every wait for a lock has a timeout.
@@ -213,11 +214,15 @@ pub fn check_name(what: &str, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The valid names in a directory, sorted. Unlike lookups, listings are never answered from a mount's cache.
-pub fn names_in(directory: &Path) -> anyhow::Result<Vec<String>> {
+fn all_names_in(directory: &Path) -> anyhow::Result<Vec<String>> {
     let list = || fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
     let listed = list().with_context(|| format!("cannot list {}", directory.display()))?;
-    let mut names: Vec<String> = listed.into_iter().filter_map(|name| name.into_string().ok()).collect();
+    Ok(listed.into_iter().filter_map(|name| name.into_string().ok()).collect())
+}
+
+/// The valid names in a directory, sorted. Unlike lookups, listings are never answered from a mount's cache.
+pub fn names_in(directory: &Path) -> anyhow::Result<Vec<String>> {
+    let mut names = all_names_in(directory)?;
     names.retain(|name| is_name(name));
     names.sort();
     Ok(names)

@@ -1,32 +1,36 @@
-//! Images and containers are built in `staging/` and published with one rename, so nobody ever sees half of one.
-//! The builder locks `staging/ID.lock`. A directory whose lock is free belongs to a command that was killed.
+//! Images and containers are built in a directory `.staging-ID` and published with one rename, so nobody ever sees half
+//! of one. That directory is next to the destination, because a rename cannot cross the boundary of a quota.
+//! The builder locks `.staging-ID.lock`. A directory whose lock is free belongs to a command that was killed.
 
 use super::lock::{self, Access};
-use super::{Store, names_in, new_id};
+use super::{Store, all_names_in, is_id, new_id};
 use anyhow::Context as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+/// No release lists a name with a leading dot as an image or a container.
+const PREFIX: &str = ".staging-";
+
 /// A directory under construction. It is deleted on drop unless it was published.
 pub struct Staging {
     path: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 impl Staging {
-    /// Creates an empty directory.
-    pub fn new(store: &Store, _parent: &Path) -> anyhow::Result<Staging> {
-        let path = store.root.join("staging").join(new_id());
+    /// Creates an empty directory for something that will be published in `parent`.
+    pub fn new(store: &Store, parent: &Path) -> anyhow::Result<Staging> {
+        Staging::sweep_in(store, parent);
+        let path = parent.join(format!("{PREFIX}{}", new_id()));
         let _catalogue = store.lock()?; // a sweep must not see the lock file before it is locked
-        let create = || -> io::Result<File> {
-            let file = File::create_new(path.with_extension("lock"))?;
-            lock::wait(&file, Access::Exclusive, super::LOCK_TIMEOUT)?;
-            fs::create_dir(&path)?;
-            Ok(file)
+        let create = || -> io::Result<Staging> {
+            let staging = Staging { lock: File::create_new(path.with_extension("lock"))?, path };
+            lock::wait(&staging.lock, Access::Exclusive, super::LOCK_TIMEOUT)?;
+            fs::create_dir(&staging.path)?;
+            Ok(staging)
         };
-        let lock = create().with_context(|| format!("cannot create {}", path.display()))?;
-        Ok(Staging { path, _lock: lock })
+        create().with_context(|| format!("cannot create a directory in {}", parent.display()))
     }
 
     /// Where to build.
@@ -56,12 +60,22 @@ impl Staging {
         publish().with_context(|| format!("cannot store {name}"))
     }
 
-    /// Deletes what killed commands left behind. A failure only wastes space, so it is a warning.
+    /// Deletes the unfinished images and containers of killed commands, also those of earlier releases.
     pub fn sweep(store: &Store) {
-        if let Err(error) = sweep(store) {
-            eprintln!("brickctl: warning: cannot clean up after an interrupted command: {error:#}");
-        }
+        Staging::sweep_in(store, &store.images());
+        Staging::sweep_in(store, &store.containers());
+        sweep(store, &store.root.join("staging"), "").unwrap_or_else(|error| warn(&error));
     }
+
+    /// Deletes what killed commands left in one directory.
+    pub fn sweep_in(store: &Store, parent: &Path) {
+        sweep(store, parent, PREFIX).unwrap_or_else(|error| warn(&error));
+    }
+}
+
+/// A failed sweep only wastes space.
+fn warn(error: &anyhow::Error) {
+    eprintln!("brickctl: warning: cannot clean up after an interrupted command: {error:#}");
 }
 
 impl Drop for Staging {
@@ -83,10 +97,10 @@ fn discard(path: &Path) -> io::Result<()> {
     unless_missing(fs::remove_file(path.with_extension("lock")))
 }
 
-fn sweep(store: &Store) -> anyhow::Result<()> {
-    let directory = store.root.join("staging");
-    for name in names_in(&directory)? {
-        let Some(id) = name.strip_suffix(".lock") else { continue };
+fn sweep(store: &Store, directory: &Path, prefix: &str) -> anyhow::Result<()> {
+    let is_staging = |stem: &&str| stem.strip_prefix(prefix).is_some_and(is_id);
+    for name in all_names_in(directory)? {
+        let Some(stem) = name.strip_suffix(".lock").filter(is_staging) else { continue };
         let catalogue = store.lock()?;
         let file = match lock::open(&directory.join(&name)) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -95,7 +109,7 @@ fn sweep(store: &Store) -> anyhow::Result<()> {
         let is_abandoned = lock::try_lock(&file, Access::Exclusive)?;
         drop(catalogue);
         if is_abandoned {
-            discard(&directory.join(id))?;
+            discard(&directory.join(stem))?;
         }
     }
     Ok(())
