@@ -175,7 +175,7 @@ fn a_directory_import_is_flushed_as_a_whole_and_notices_a_power_loss() {
         let mut command = alpha.command("cat $DIR/a.tar - | brickctl image import torn - --format dir 2>$DIR/said")?;
         let mut import = command.stdin(std::process::Stdio::piped()).spawn()?;
         eventually_ok("all files are written", WITHIN, || {
-            world.beta.sh("grep 499 $BRICKFS_STORE/staging/*/*/rootfs/499")?.ok()
+            world.beta.sh("grep 499 $BRICKFS_STORE/images/.staging-*/*/rootfs/499")?.ok()
         })?;
         cycle_power(&disk, &mut world.nodes)?;
         ensure!(!import.wait()?.success(), "an image was published although its files may be lost");
