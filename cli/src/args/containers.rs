@@ -207,7 +207,7 @@ pub enum ContainerCommand {
         #[arg(long, value_parser = parse_size)]
         size: Option<u64>,
     },
-    /// Show the files of a stopped container, read-only, until the directory is unmounted
+    /// Show the files of a stopped container, or of one in a mounted snapshot, read-only, until the directory is unmounted
     Mount {
         /// The container
         name: String,

@@ -10,4 +10,5 @@ mod lifecycle;
 mod outages;
 mod quotas;
 mod reference_walk;
+mod snapshots;
 mod systemd;

@@ -1,11 +1,13 @@
 //! `container mount`: a read-only view of a stopped container. A background process keeps the container's lock until
-//! the view is unmounted.
+//! the view is unmounted. A container in a snapshot needs no lock, and may have been running.
 
 use super::catalogue::Container;
 use super::ownership::{Owner, Standing};
+use crate::containers::format::{Layer, LayerAccess};
 use crate::containers::kernel::process::{own_command, wait_until_readable};
 use crate::containers::kernel::{mount, overlay};
-use crate::containers::store::Store;
+use crate::containers::store::record::{Phase, Record};
+use crate::containers::store::{Store, volume};
 use crate::containers::tree::{Progress, catch_interrupts};
 use anyhow::{Context as _, bail, ensure};
 use std::io::{BufRead as _, BufReader};
@@ -22,7 +24,12 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
     ensure!(directory.is_dir(), "{directory:?} is not a directory; create it first");
     let (name, directory) = (&container.name, directory.canonicalize()?);
     ensure!(!store.root.starts_with(&directory), "a mount on {directory:?} would hide the store");
-    Owner::acquire(container)?.fence(false)?;
+    let consequence = if volume::is_in_snapshot(&store.root)? {
+        "The snapshot's mount is in use"
+    } else {
+        Owner::acquire(container)?.fence(false)?;
+        "It cannot start"
+    };
     let mut command = own_command("expose")?;
     command.arg("--store").arg(&store.root).arg(name).arg(&directory).process_group(0);
     let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
@@ -31,7 +38,7 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
         last = line?;
         if last == READY {
             let directory = directory.display();
-            return Ok(format!("Container '{name}' is mounted read-only. It cannot start until 'umount {directory}'."));
+            return Ok(format!("Container '{name}' is mounted read-only. {consequence} until 'umount {directory}'."));
         }
     }
     bail!("cannot mount container '{name}': {}", last.trim_start_matches("brickctl: "))
@@ -40,16 +47,35 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
 /// The background process. It detaches the view when it is terminated or has lost the container.
 pub fn expose(store: &Store, container: &Container, directory: &Path) -> anyhow::Result<()> {
     catch_interrupts()?;
+    if volume::is_in_snapshot(&store.root)? {
+        let record = Record::read_uncached(&container.directory).context("cannot read its state")?;
+        ensure!(record.phase != Phase::Deleting, "it is partly deleted in this snapshot; use an earlier one");
+        let path = record.layer_path(&container.path);
+        let access = LayerAccess { format: record.format, path, token: record.owner, waits: false };
+        return show(store, container, &mut *access.open()?, directory, || false);
+    }
     let mut owner = Owner::acquire(container)?;
     owner.reserve()?;
     let mut layer = owner.layer().open()?;
+    show(store, container, &mut *layer, directory, || matches!(owner.confirm(), Standing::Lost(_)))?;
+    layer.close().and_then(|()| owner.release())
+}
+
+/// Mounts the view, and returns when it is gone.
+fn show(
+    store: &Store,
+    container: &Container,
+    layer: &mut dyn Layer,
+    directory: &Path,
+    mut has_lost_lock: impl FnMut() -> bool,
+) -> anyhow::Result<()> {
     let view = overlay::merged(&container.mount_image(store)?, layer.root())?;
     let device = rustix::fs::fstat(&view)?.st_dev;
     mount::attach(&view, directory).with_context(|| format!("cannot mount on {directory:?}"))?;
     let unmounted = mount::watch_unmount(view)?;
     eprintln!("{READY}");
     while !wait_until_readable(&unmounted, Some(CONFIRM_INTERVAL))? {
-        let is_lost = layer.failure().is_some() || matches!(owner.confirm(), Standing::Lost(_));
+        let is_lost = layer.failure().is_some() || has_lost_lock();
         let is_terminated = Progress::hidden().advance(0).is_err();
         // The user may have detached it already, and mounted something else there.
         if (is_lost || is_terminated) && !rustix::fs::stat(directory).is_ok_and(|stat| stat.st_dev != device) {
@@ -57,5 +83,5 @@ pub fn expose(store: &Store, container: &Container, directory: &Path) -> anyhow:
         }
         ensure!(!is_lost, "lost container '{}'", container.name);
     }
-    layer.close().and_then(|()| owner.release())
+    Ok(())
 }

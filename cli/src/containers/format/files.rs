@@ -7,7 +7,7 @@ use crate::containers::kernel::loop_device::{self, LoopDevice};
 use crate::containers::kernel::mount::{self, Root};
 use crate::containers::kernel::process::{find_program, run_tool};
 use crate::containers::store::lock::{self, Access};
-use crate::containers::store::{CACHE_LIFETIME, Store};
+use crate::containers::store::{CACHE_LIFETIME, Store, volume};
 use crate::containers::tree::{Scratch, copy_sparse, count};
 use anyhow::{Context as _, ensure};
 use rustix::mount::MountAttrFlags;
@@ -102,21 +102,22 @@ impl Storage for Files {
     }
 
     fn open_layer(&self, access: &LayerAccess) -> anyhow::Result<Box<dyn Layer>> {
+        let mode = if volume::is_in_snapshot(&access.path)? { "ro" } else { "discard" };
         let (mut disk, device) = Disk::attach(access, 0)?;
-        let mount = mount_ext4(device).map_err(|error| disk.explain(error))?;
+        let mount = mount_ext4(device, mode).map_err(|error| disk.explain(error))?;
         Ok(Box::new(FileLayer { root: Root::Detached(mount), disk }))
     }
 }
 
 /// The kernel replays the journal. A check is needed only after ext4 has found damage, or after an interrupted resize.
-fn mount_ext4(device: LoopDevice) -> anyhow::Result<std::os::fd::OwnedFd> {
+fn mount_ext4(device: LoopDevice, mode: &str) -> anyhow::Result<std::os::fd::OwnedFd> {
     let mut state = [0; 2];
     device.file.read_exact_at(&mut state, EXT4_STATE.0)?;
     if state != EXT4_STATE.1 {
         check_ext4(&device)?;
     }
     let source = format!("source={}", device.path);
-    mount::detached("ext4", &[&source, "discard", "noinit_itable", "errors=remount-ro"], MountAttrFlags::empty())
+    mount::detached("ext4", &[&source, mode, "noinit_itable", "errors=remount-ro"], MountAttrFlags::empty())
 }
 
 fn check_ext4(device: &LoopDevice) -> anyhow::Result<()> {

@@ -47,7 +47,7 @@ pub fn run(global: &Global, args: &ImageArgs) -> anyhow::Result<Outcome> {
             print_done(global, &format!("Image '{name}' is stored as a file."))?;
         }
         ImageCommand::List => list(global, Store::find(typed)?.as_ref())?,
-        ImageCommand::Export { name, file } => export(global, &Store::open(typed)?, name, file)?,
+        ImageCommand::Export { name, file } => export(global, &Store::open_to_read(typed)?, name, file)?,
         ImageCommand::Rm { name } => {
             let store = Store::open(typed)?;
             store::check_name("image", name)?;

@@ -78,8 +78,20 @@ impl Store {
         Ok(Some(Store { root: root.canonicalize()?, id: marker.id, format: marker.format }))
     }
 
-    /// Opens a store that must exist.
+    /// Opens a store that must exist. A snapshot is refused: it has the live store's ID, so commands would act on this
+    /// host's live containers and their configs.
     pub fn open(typed: Option<&Path>) -> anyhow::Result<Store> {
+        let store = Store::open_to_read(typed)?;
+        ensure!(
+            !volume::is_in_snapshot(&store.root)?,
+            "the store {} is in a snapshot; only 'list', 'container mount' and 'image export' work there",
+            store.root.display()
+        );
+        Ok(store)
+    }
+
+    /// Opens a store that must exist, and may be in a snapshot.
+    pub fn open_to_read(typed: Option<&Path>) -> anyhow::Result<Store> {
         match Store::find(typed)? {
             Some(store) => Ok(store),
             None => bail!(
@@ -91,11 +103,10 @@ impl Store {
 
     /// Opens the store, creating it on first use.
     pub fn open_or_create(typed: Option<&Path>) -> anyhow::Result<Store> {
-        if let Some(store) = Store::find(typed)? {
-            return Ok(store);
-        }
         let root = locate(typed)?;
-        initialise(&root).with_context(|| format!("cannot create the store {}", root.display()))?;
+        if Store::find(Some(&root))?.is_none() {
+            initialise(&root).with_context(|| format!("cannot create the store {}", root.display()))?;
+        }
         Store::open(Some(&root))
     }
 
