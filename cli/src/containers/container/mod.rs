@@ -65,11 +65,11 @@ pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {
             print_done(global, &change::convert(&store, &Container::open(&store, name)?, *size)?)?;
         }
         ContainerCommand::Mount { name, directory } => {
-            let store = open_store()?;
+            let store = Store::open_to_read(locations.store.as_deref())?;
             print_done(global, &inspect::mount(&store, &Container::open(&store, name)?, directory)?)?;
         }
         ContainerCommand::Expose { name, directory } => {
-            let store = open_store()?;
+            let store = Store::open_to_read(locations.store.as_deref())?;
             inspect::expose(&store, &Container::open(&store, name)?, directory)?;
         }
         ContainerCommand::List => listing::list(global, Store::find(locations.store.as_deref())?.as_ref())?,
