@@ -10,6 +10,7 @@ use crate::containers::kernel::process::log;
 use crate::containers::store::LOCK_TIMEOUT;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::record::{Record, final_reason};
+use crate::containers::store::volume;
 use anyhow::{Context as _, bail};
 use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::ReadWriteFlags;
@@ -29,9 +30,15 @@ pub fn open_direct(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)
 }
 
-/// Locks a layer's file, once a former owner's disk process has noticed the takeover or lost its lease.
+/// Locks a layer's file, once a former owner's disk process has noticed the takeover or lost its lease. A file in a
+/// snapshot has no writers, so it is only opened for reading.
 pub fn wait_for_lock(path: &Path) -> anyhow::Result<File> {
-    let file = open_direct(path)?;
+    let file = match open_direct(path) {
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && volume::is_in_snapshot(path)? => {
+            return Ok(File::open(path)?);
+        }
+        opened => opened?,
+    };
     lock::wait(&file, Access::Exclusive, LOCK_TIMEOUT).context("cannot lock the layer")?;
     Ok(file)
 }
@@ -84,6 +91,11 @@ impl Backing {
     /// Fails if the container is known to have another owner, who is waiting for the lock.
     pub fn check_owner(&self) -> anyhow::Result<()> {
         self.judge(Record::read_uncached(&self.directory)).map(drop)
+    }
+
+    /// Whether the file is in a snapshot.
+    pub fn is_read_only(&self) -> io::Result<bool> {
+        Ok(!rustix::fs::fcntl_getfl(&self.file)?.contains(OFlags::RDWR))
     }
 
     /// Whether the record could be read and names this owner.

@@ -8,6 +8,8 @@ use std::ops::Range;
 const BLOCK: usize = BLOCK_BYTES as usize;
 const BLOCKS_MAX: usize = (16 << 20) / BLOCK;
 const HOLES_MAX: usize = 256;
+/// Eight times the largest journal.
+const UNFLUSHED_ENTRIES_MAX: usize = (512 << 20) / BLOCK;
 /// The largest write that a mount sends as one request.
 const RUN_BLOCKS_MAX: usize = (512 << 10) / BLOCK;
 
@@ -28,6 +30,11 @@ impl Cache {
     /// Whether it must be flushed before it takes more.
     pub fn is_full(&self) -> bool {
         self.blocks.len() >= BLOCKS_MAX || self.holes.len() >= HOLES_MAX
+    }
+
+    /// Whether a cache that can never be flushed is within its limit.
+    pub fn fits_in_memory(&self) -> bool {
+        self.blocks.len() + self.holes.len() <= UNFLUSHED_ENTRIES_MAX
     }
 
     /// Records a write.

@@ -22,7 +22,13 @@ struct Drive {
 
 impl Drive {
     fn flush(&mut self) -> anyhow::Result<()> {
-        if !self.cache.is_empty() {
+        if self.backing.is_read_only()? {
+            // Even a read-only mount replays the journal. Those writes stay in the cache.
+            anyhow::ensure!(
+                self.cache.fits_in_memory(),
+                "the layer needs too many repairs; copy its file, then run e2fsck"
+            );
+        } else if !self.cache.is_empty() {
             self.backing.store(&self.cache)?;
             self.cache = Cache::default();
         }
