@@ -3,6 +3,7 @@
 mod archives;
 mod bind_mounts;
 mod failover;
+mod from_snapshot;
 mod hosts;
 mod images;
 mod layers;
@@ -10,5 +11,4 @@ mod lifecycle;
 mod outages;
 mod quotas;
 mod reference_walk;
-mod snapshots;
 mod systemd;
