@@ -158,6 +158,56 @@ fn a_host_that_wakes_after_its_lease_cannot_write_to_the_layer() {
     });
 }
 
+/// Each job waits for a byte from a FIFO, and then reports on the tmpfs /dev that it has run.
+const JOBS: &str = "mkfifo /dev/due; touch /dev/ran; for n in $(seq 20); do
+    setsid sh -c 'echo waits; read -n 1 byte; echo ran' <>/dev/due >>/dev/ran 2>&1 &
+done; until [ $(wc -l </dev/ran) = 20 ]; do sleep 0.1; done";
+
+/// Jobs become due in frozen containers. The supervisor ends `taken`. An operator thaws `stopped` and then kills it.
+#[test]
+fn no_process_of_a_frozen_instance_runs_after_a_takeover() {
+    lease::shorten();
+    case(LXC, |case| {
+        let world = World::start(case, 1, "timeout=0")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        let mut instances = Vec::new();
+        let mut launch = |name: &'static str| {
+            alpha.launch(name, "--size 32M")?;
+            alpha.inside(name, JOBS)?.ok()?;
+            let root = alpha.root_of(name)?;
+            let due = File::options().write(true).open(format!("{root}/dev/due"))?;
+            instances.push((name, due, File::open(format!("{root}/dev/ran"))?));
+            anyhow::Ok(())
+        };
+        launch("taken")?;
+        launch("stopped")?;
+        if std::path::Path::new("/sys/fs/cgroup/freezer").exists() {
+            alpha.sh("! mountpoint -q /sys/fs/cgroup/unified || umount -l /sys/fs/cgroup/unified")?.ok()?;
+            launch("taken-v1")?;
+            launch("stopped-v1")?;
+        }
+        alpha.signal_mount(Signal::STOP)?;
+        for (name, due, _) in &mut instances {
+            beta.wait_for_state(name, "interrupted")?;
+            must_be_frozen(alpha, name)?;
+            beta.sh(&format!("brickctl container start {name} --assume-fenced"))?.ok()?;
+            std::io::Write::write_all(due, &[b'x'; 20])?;
+            if name.starts_with("stopped") {
+                let init = alpha.lxc("info", name, "-p -H")?.ok()?;
+                alpha.lxc("unfreeze", name, "")?.ok()?;
+                Process::open(init.trim().parse()?)?.signal(Signal::KILL)?;
+            }
+        }
+        alpha.signal_mount(Signal::CONT)?;
+        for (name, _, ran) in instances {
+            alpha.wait_until_exited(name)?;
+            let count = std::io::read_to_string(ran)?.matches("ran").count();
+            ensure!(count == 0, "{count} jobs of {name} ran beside the new instance");
+        }
+        Ok(())
+    });
+}
+
 struct Resume<'a>(&'a Host);
 
 impl Drop for Resume<'_> {

@@ -138,7 +138,9 @@ impl Supervisor<'_> {
 
     fn freeze_or_thaw(&mut self) {
         let must_freeze = !self.is_confirmed();
-        let Some(init) = self.init.as_ref().filter(|_| must_freeze != self.is_frozen) else { return };
+        // With cgroup v1, `lxc-stop` alone cannot end a container that is frozen here.
+        self.init.iter().filter(|init| self.is_frozen && init.is_killed()).for_each(Init::kill);
+        let Some(init) = self.init.as_mut().filter(|_| must_freeze != self.is_frozen) else { return };
         self.is_frozen = must_freeze;
         match (init.set_frozen(must_freeze), must_freeze) {
             (Ok(()), true) => self.run.log("frozen: the volume has not confirmed its lock for 10 s"),
