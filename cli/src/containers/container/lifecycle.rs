@@ -1,20 +1,16 @@
-//! `start`, `stop` and `rm`. Each returns the line that reports what it did.
+//! `start` and `rm`. Each returns the line that reports what it did.
 
 use super::catalogue::{Container, SPEC, no_such_container};
 use super::config;
 use super::ownership::Owner;
-use crate::containers::lxc::{FLUSHED, Lxc, Runtime, has_interface};
-use crate::containers::store::lock::RETRY_INTERVAL;
+use crate::containers::lxc::{Lxc, Runtime, has_interface};
 use crate::containers::store::record::{Phase, STATE, host_name};
 use crate::containers::store::{self, Staging, Store};
 use anyhow::{Context as _, bail, ensure};
 use std::fs::{self, File};
-use std::time::{Duration, Instant};
 
-/// How long `stop` waits for the layer to be released.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-
-fn is_running_here(lxc: &Lxc, container: &Container) -> anyhow::Result<bool> {
+/// Whether LXC runs this very container on this host.
+pub fn is_running_here(lxc: &Lxc, container: &Container) -> anyhow::Result<bool> {
     let has_config = lxc.owner_of_config(&container.name)?.is_some_and(|owner| owner.container == container.spec.id);
     Ok(has_config && lxc.is_running(&container.name)?)
 }
@@ -59,56 +55,6 @@ fn first_lxc_error(runtime: &Runtime) -> Option<String> {
     let mut errors = log.lines().filter(|line| !line.contains("get_config_unsupported_key"));
     let message = errors.find_map(|line| line.splitn(3, " - ").nth(2))?;
     Some(format!("{message} (more in {})", runtime.lxc_log().display()))
-}
-
-/// Stops the container and waits until another host can start it.
-pub fn stop(store: &Store, lxc: &Lxc, name: &str, timeout: u16) -> anyhow::Result<String> {
-    let container = Container::open(store, name)?;
-    let was_running = is_running_here(lxc, &container)?;
-    let before = container.peek()?.0;
-    if was_running {
-        let seconds = timeout.to_string();
-        let stopped =
-            lxc.run("lxc-stop", name, &if timeout == 0 { vec!["--kill"] } else { vec!["--timeout", &seconds] });
-        if lxc.is_running(name)? {
-            stopped?;
-            bail!("container '{name}' is still running; try --timeout 0");
-        }
-    }
-    let started = Instant::now();
-    loop {
-        let (record, is_held) = container.peek()?;
-        let is_stopped_run = was_running && record.is_same_owner(&before) && record.host == host_name();
-        match record.phase {
-            Phase::Running | Phase::Stopping if is_held && (is_stopped_run || record.phase == Phase::Stopping) => {
-                ensure!(
-                    started.elapsed() < RELEASE_TIMEOUT,
-                    "container '{name}' has exited, but its layer is still locked"
-                );
-                std::thread::sleep(RETRY_INTERVAL);
-            }
-            Phase::Running if is_held => {
-                let host = &record.host;
-                ensure!(was_running, "container '{name}' is running on host {host}; run this command there");
-                return Ok(format!("Container '{name}' was stopped here, and is now running on host {host}."));
-            }
-            Phase::Running | Phase::Stopping | Phase::Recovering if !is_held => {
-                let log = lxc.runtime(&container.spec.id).log();
-                ensure!(
-                    !is_stopped_run || fs::read_to_string(&log).is_ok_and(|text| text.contains(FLUSHED)),
-                    "container '{name}' has exited, but what it had not synced may be lost; see {}",
-                    log.display()
-                );
-                return Ok(format!(
-                    "Container '{name}' is not running here. It did not stop cleanly on host {}, so the next start will \
-                     recover its layer.",
-                    record.last_host
-                ));
-            }
-            _ if was_running => return Ok(format!("Container '{name}' is stopped.")),
-            _ => return Ok(format!("Container '{name}' is not running.")),
-        }
-    }
 }
 
 /// Deletes a container, finishes an interrupted deletion, or deletes the config of a container that another host deleted.

@@ -11,6 +11,7 @@ mod listing;
 mod ownership;
 mod run;
 mod spec;
+mod stop;
 
 pub use catalogue::images_in_use;
 pub use lifecycle::require_stopped;
@@ -78,8 +79,8 @@ pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {
             print_done(global, &lifecycle::start(&store, &lxc, name, *assume_fenced)?)?;
         }
         ContainerCommand::Stop { name, timeout } => {
-            let (store, lxc) = open()?;
-            print_done(global, &lifecycle::stop(&store, &lxc, name, *timeout)?)?;
+            let lxc = Lxc::new(locations.lxcpath.as_deref())?;
+            print_done(global, &stop::stop(locations.store.clone(), lxc, name, *timeout)?)?;
         }
         ContainerCommand::Rm { name } => {
             let (store, lxc) = open()?;
