@@ -152,6 +152,10 @@ impl Layer for FileLayer {
         self.disk.failure()
     }
 
+    fn disk(&self) -> Option<&Disk> {
+        Some(&self.disk)
+    }
+
     fn sync(&mut self) -> anyhow::Result<()> {
         rustix::fs::syncfs(File::open(self.root.path())?).context("cannot flush the layer")
     }

@@ -44,6 +44,11 @@ pub trait Layer {
     /// Why the layer has stopped working, if it has.
     fn failure(&mut self) -> Option<String>;
 
+    /// The disk below a layer file.
+    fn disk(&self) -> Option<&disk::Disk> {
+        None
+    }
+
     /// Makes all changes durable.
     fn sync(&mut self) -> anyhow::Result<()>;
 

@@ -62,6 +62,9 @@ pub struct Record {
     pub last_host: String,
     /// The mount through which it did.
     pub last_mount: String,
+    /// What is wrong with the layer of the running container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 impl Record {
@@ -75,6 +78,7 @@ impl Record {
             host: host_name(),
             last_host: String::new(),
             last_mount: String::new(),
+            problem: None,
         };
         super::write_new(&directory.join(STATE), &record.encode()?)?;
         Ok(record)
