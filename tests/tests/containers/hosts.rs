@@ -69,12 +69,27 @@ impl World {
         volume_options: &[&str],
         disk: Option<&Path>,
     ) -> anyhow::Result<World> {
+        World::build(case, (servers, 2), mount_options, volume_options, disk)
+    }
+
+    /// A volume of one brick, so that `df` shows exactly what a file can take.
+    pub fn with_one_set(case: &Case, disk: &Path) -> anyhow::Result<World> {
+        World::build(case, (1, 1), "rw", &[], Some(disk))
+    }
+
+    fn build(
+        case: &Case,
+        (servers, sets): (usize, usize),
+        mount_options: &str,
+        volume_options: &[&str],
+        disk: Option<&Path>,
+    ) -> anyhow::Result<World> {
         let dir = case.in_memory()?;
         let net = Net::make(&dir, servers + 2)?;
         let nodes = Nodes::cluster_in(&dir, &net, servers)?;
         let replica = servers.min(2);
         let parent = disk.unwrap_or(&dir).join("bricks");
-        let bricks: Vec<PathBuf> = (0..2 * replica).map(|index| parent.join(index.to_string())).collect();
+        let bricks: Vec<PathBuf> = (0..sets * replica).map(|index| parent.join(index.to_string())).collect();
         fs::create_dir(parent)?;
         let typed: Vec<String> = bricks.iter().enumerate().map(|(i, path)| brick_on(i % servers + 1, path)).collect();
         let replica = replica.to_string();
@@ -215,6 +230,15 @@ impl Host {
     pub fn wait_for_state(&self, name: &str, state: &str) -> anyhow::Result<()> {
         let has_state = || self.listed(name).is_ok_and(|container| container["state"] == state);
         eventually(&format!("{name} is {state}"), WITHIN, has_state)
+    }
+
+    /// Waits until the store reports a container as running with this problem.
+    pub fn wait_for_problem(&self, name: &str, problem: Option<&str>) -> anyhow::Result<()> {
+        eventually_ok(&format!("the problem of {name} is {problem:?}"), WITHIN, || {
+            let listed = self.listed(name)?;
+            ensure!(listed["state"] == "running" && listed["problem"].as_str() == problem, "{listed}");
+            Ok(())
+        })
     }
 
     /// The names of a container's layers.

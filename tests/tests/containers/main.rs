@@ -2,6 +2,7 @@
 
 mod archives;
 mod bind_mounts;
+mod damage;
 mod failover;
 mod from_snapshot;
 mod hosts;
@@ -11,4 +12,5 @@ mod lifecycle;
 mod outages;
 mod quotas;
 mod reference_walk;
+mod space;
 mod systemd;

@@ -119,9 +119,9 @@ fn a_full_volume_pauses_a_container_and_leaves_its_layer_whole() {
         if is_soak() {
             let process = alpha.helper("disk", "web")?;
             fill()?;
-            ensure!(process.has_ended_within(Duration::from_secs(120))?, "the container waits for ever");
-            alpha.wait_until_exited("web")?;
-            alpha.sh("grep 'volume is full' /run/brickfs-lxc/*/log; truncate -s 0 $VOLUME/filler; brickctl container start web")?.ok()?;
+            ensure!(!process.has_ended_within(Duration::from_secs(120))?, "the container did not wait");
+            alpha.sh("truncate -s 0 $VOLUME/filler")?.ok()?;
+            writer.must_advance()?;
         }
         writer.must_be_kept(alpha, "web")?;
         alpha.stop_and_check("web")
@@ -199,6 +199,27 @@ fn a_stop_that_cannot_flush_fails() {
         disk.kill()?;
         ensure!(stop.wait()?.code() == Some(1), "the stop reported success");
         must_contain(&alpha.sh("cat $DIR/said")?.ok()?, "may be lost")
+    });
+}
+
+#[test]
+fn a_stop_ends_although_the_volume_does_not_answer() {
+    lease::shorten();
+    case(LXC, |case| {
+        let mut world = World::start(case, 1, "timeout=0")?;
+        let alpha = &world.alpha;
+        alpha.launch("web", "--size 64M")?;
+        let writer = Writer::start(alpha, "web")?;
+        world.nodes.kill(1)?;
+        must_contain(&alpha.sh("brickctl container stop web --timeout 0")?.refused(1)?, "does not answer")?;
+        if is_soak() {
+            ensure!(alpha.helper("disk", "web")?.has_ended_within(2 * WITHIN)?, "the disk waits for ever");
+            alpha.wait_until_exited("web")?;
+        }
+        world.nodes.start(1)?;
+        alpha.wait_until_exited("web")?;
+        eventually_ok("the layer is free", WITHIN, || alpha.sh("brickctl container start web")?.ok())?;
+        writer.must_be_kept(alpha, "web")
     });
 }
 

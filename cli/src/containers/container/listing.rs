@@ -13,6 +13,8 @@ use serde::Serialize;
 struct Listed {
     name: String,
     state: &'static str,
+    /// What is wrong with the layer of a running container.
+    problem: Option<String>,
     /// Where it runs or last ran.
     host: Option<String>,
     id: Option<String>,
@@ -58,7 +60,14 @@ impl Listed {
         };
         let host = Some(record.last_host).filter(|host| !host.is_empty());
         let size_bytes = container.layer_size().ok().flatten(); // `rm` may have deleted the layer
-        Ok(Listed { host, format: Some(record.format), size_bytes, ..Listed::new(store, name, container.spec, state) })
+        let problem = record.problem.filter(|_| state == "running");
+        Ok(Listed {
+            host,
+            problem,
+            format: Some(record.format),
+            size_bytes,
+            ..Listed::new(store, name, container.spec, state)
+        })
     }
 }
 
@@ -96,9 +105,10 @@ pub fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
         return write_out("There are no containers. Make one with 'brickctl container create NAME --image IMAGE'.\n");
     }
     let mut rows = vec![["NAME", "STATE", "HOST", "IMAGE", "ADDRESS"].map(str::to_owned).to_vec()];
-    rows.extend(containers.into_iter().map(|Listed { name, state, host, image, network, .. }| {
+    rows[0].extend(containers.iter().any(|listed| listed.problem.is_some()).then(|| "PROBLEM".to_owned()));
+    rows.extend(containers.into_iter().map(|Listed { name, state, host, image, network, problem, .. }| {
         let cells = [Some(name), Some(state.to_owned()), host, image, network.and_then(|network| network.ip)];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
+        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).into_iter().chain(problem).collect()
     }));
     write_out(&table(&rows))
 }

@@ -151,8 +151,17 @@ impl<'a> Owner<'a> {
         self.write(Record { phase: Phase::Running, last_host: host_name(), last_mount, ..self.record.clone() })
     }
 
+    /// Records what is wrong with the running container, if that has changed.
+    pub fn set_problem(&mut self, problem: Option<&str>) -> anyhow::Result<()> {
+        if self.record.problem.as_deref() == problem {
+            return Ok(());
+        }
+        self.write(Record { problem: problem.map(str::to_owned), ..self.record.clone() })
+    }
+
     fn write(&mut self, record: Record) -> anyhow::Result<()> {
-        let record = Record { owner: self.token.clone(), host: host_name(), ..record };
+        let problem = record.problem.filter(|_| record.phase == Phase::Running);
+        let record = Record { owner: self.token.clone(), host: host_name(), problem, ..record };
         let written = self.file.write_all_at(&record.encode()?, 0).and_then(|()| self.file.sync_data());
         written.with_context(|| format!("cannot update the state of container '{}'", self.container.name))?;
         self.record = record;

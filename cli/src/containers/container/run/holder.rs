@@ -1,13 +1,14 @@
 //! The holder: owns the container for one run. It takes the lock, mounts the overlay, confirms the lock every second,
 //! and records a clean stop once nothing on this host can write to the layer any more.
 
-use super::init::Init;
+use super::init::{Init, Stage};
 use super::tripwire::Tripwire;
 use super::{Message, Run, uptime};
 use crate::containers::container::catalogue::Container;
 use crate::containers::container::config;
 use crate::containers::container::ownership::{Owner, Standing};
 use crate::containers::format::Layer;
+use crate::containers::format::disk::{Disk, Monitor, Upkeep};
 use crate::containers::kernel::idmap::IdMap;
 use crate::containers::kernel::mount::{self, Root};
 use crate::containers::kernel::overlay;
@@ -25,6 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+const STAGE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a process outside the container may keep the overlay in use after the container has exited.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,11 +56,15 @@ pub fn hold(run: &Run) -> anyhow::Result<()> {
         Ok(overlay) => overlay,
         Err(error) => return layer.close().and_then(|()| owner.release()).and(Err(error)),
     };
+    let upkeep = layer.disk().and_then(|disk| {
+        let started = Upkeep::start(disk, &layer.root().path());
+        started.inspect_err(|error| run.log(&format!("cannot manage the space of its layer: {error}"))).ok()
+    });
     let confirmed_at = uptime();
     owner.require_held().inspect_err(|_| run.runtime.detach_rootfs())?;
     Message::Confirmed(confirmed_at).send(stdout());
-    let has_exited = keep_confirming(run, &mut owner, &mut *layer);
-    drop(tripwire);
+    let has_exited = keep_confirming(run, &mut owner, &mut *layer, upkeep.as_ref());
+    drop((tripwire, upkeep));
     if has_exited && let Err(error) = finish(run, &mut owner, overlay, layer) {
         run.log(&format!("the stop was not clean: {error:#}"));
     }
@@ -93,14 +99,31 @@ fn follow_supervisor(run: &Run, init: &OnceLock<Init>) {
     }
 }
 
+/// Lets the disk pause a running container for any time, but neither its start nor its end.
+fn follow_init(init: &Init, disk: &Monitor) {
+    let wait_during = |stage| {
+        while init.stage() == stage {
+            std::thread::sleep(STAGE_INTERVAL);
+        }
+    };
+    wait_during(Stage::Starting);
+    disk.allow_long_waits();
+    wait_during(Stage::Running);
+    disk.limit_waits();
+}
+
 /// Returns true when the container has exited, and false when the lock or the layer is lost.
-fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> bool {
+fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer, upkeep: Option<&Upkeep>) -> bool {
     let ((sender, exited), init) = (sync_channel(1), Arc::new(OnceLock::new()));
     let (their_run, their_init) = (run.clone(), init.clone());
     std::thread::spawn(move || {
         follow_supervisor(&their_run, &their_init);
         sender.send(())
     });
+    if let Some(disk) = layer.disk().map(Disk::monitor) {
+        let init = init.clone();
+        std::thread::spawn(move || follow_init(init.wait(), &disk));
+    }
     let mut was_held = true;
     loop {
         match exited.recv_timeout(CONFIRM_INTERVAL) {
@@ -109,7 +132,10 @@ fn keep_confirming(run: &Run, owner: &mut Owner<'_>, layer: &mut dyn Layer) -> b
                 let asked_at = uptime();
                 let standing = layer.failure().map_or_else(|| owner.confirm(), Standing::Lost);
                 match &standing {
-                    Standing::Held => drop(Message::Confirmed(asked_at).send(stdout())),
+                    Standing::Held => {
+                        Message::Confirmed(asked_at).send(stdout());
+                        let _ = owner.set_problem(upkeep.and_then(Upkeep::problem)); // the next round tries again
+                    }
                     Standing::Unknown(error) if was_held => run.log(&format!("cannot confirm its lock: {error:#}")),
                     Standing::Unknown(_) => {}
                     Standing::Lost(reason) => {
@@ -129,7 +155,7 @@ fn finish(run: &Run, owner: &mut Owner<'_>, overlay: OwnedFd, mut layer: Box<dyn
     let stopping = owner.require_held().and_then(|()| owner.set(Phase::Stopping));
     let synced = layer.sync().inspect(|()| run.log(FLUSHED));
     Message::Done.send(stdout()); // LXC keeps the container's mount namespace until its stop hook returns
-    stopping.and(synced)?;
+    stopping.and(synced).map_err(|error| layer.failure().map_or(error, anyhow::Error::msg))?;
     let is_unmounted = wait_until_readable(mount::watch_unmount(overlay)?, Some(UNMOUNT_TIMEOUT))?;
     ensure!(is_unmounted, "a process on this host still uses the container's root");
     layer.close()?;

@@ -47,7 +47,15 @@ impl Cache {
         while let Some((&offset, _)) = self.blocks.range(range.clone()).next() {
             self.blocks.remove(&offset);
         }
-        self.holes.push(range);
+        match self.holes.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => self.holes.push(range),
+        }
+    }
+
+    /// Whether `patch` replaces the block at `offset`.
+    pub fn covers(&self, offset: u64) -> bool {
+        self.blocks.contains_key(&offset) || self.holes.iter().any(|hole| hole.contains(&offset))
     }
 
     /// Applies the changes to data that was read from the file.

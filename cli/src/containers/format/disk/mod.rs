@@ -13,11 +13,17 @@
 //! It is a process of its own that holds no mount. Otherwise, when killed, it would wait for its own answers.
 
 mod backing;
+mod ballast;
+mod budget;
 mod cache;
 mod server;
+mod status;
+mod upkeep;
 
 pub use backing::wait_for_lock;
 pub use server::serve;
+pub use status::Monitor;
+pub use upkeep::Upkeep;
 
 use super::LayerAccess;
 use crate::containers::kernel::loop_device::LoopDevice;
@@ -28,8 +34,10 @@ use crate::containers::tree::path_of;
 use anyhow::{Context as _, anyhow, ensure};
 use rustix::mount::MountAttrFlags;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::path::Path;
-use std::process::{Child, Stdio};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// How long the last flush may take.
@@ -41,7 +49,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Disk {
     child: Child,
     process: OwnedFd,
-    failure: Option<String>,
+    monitor: Monitor,
+    reader: Option<JoinHandle<()>>,
+    layer: PathBuf,
+    device: PathBuf,
 }
 
 impl Disk {
@@ -53,34 +64,44 @@ impl Disk {
         let mount = mount::detached("fuse", &options, MountAttrFlags::empty())?;
         let mut command = own_command("disk")?;
         command.arg(&access.path).args([&access.token, &min_size.to_string()]).args(access.waits.then_some("--waits"));
-        let child = command.stdin(channel).stdout(Stdio::piped()).spawn().context("cannot start the disk process")?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let (monitor, reader) = Monitor::start(ours)?;
+        let child =
+            command.stdin(channel).stdout(OwnedFd::from(theirs)).spawn().context("cannot start the disk process")?;
         drop(command); // only the child may keep the channel open
         let process = open_process(child.id().cast_signed()).context("cannot watch the disk process")?;
-        let mut disk = Disk { child, process, failure: None };
+        let mut disk =
+            Disk { child, process, monitor, reader: Some(reader), layer: access.path.clone(), device: PathBuf::new() };
         let device = backing::open_direct(&path_of(&mount)).map_err(Into::into).and_then(|file| {
             file.metadata()?; // older loop drivers use the cached size
             LoopDevice::writable(&file)
         });
         drop(mount);
         let device = device.map_err(|error| disk.explain(error))?;
+        disk.device.push(&device.path);
         Ok((disk, device))
+    }
+
+    /// The connection to the process.
+    pub fn monitor(&self) -> Monitor {
+        self.monitor.clone()
     }
 
     /// Why the process has given up, if it has.
     pub fn failure(&mut self) -> Option<String> {
-        if self.child.try_wait().ok()?.is_some_and(|status| !status.success())
-            && let Some(output) = self.child.stdout.take()
-        {
-            let reason = std::io::read_to_string(output).ok().filter(|reason| !reason.is_empty());
-            self.failure = Some(reason.unwrap_or_else(|| "the layer's disk process has died".to_owned()));
-        }
-        self.failure.clone()
+        self.child.try_wait().ok()?.filter(|status| !status.success())?;
+        let _ = self.reader.take().map(JoinHandle::join);
+        Some(self.monitor.status().failure.unwrap_or_else(|| "the layer's disk process has died".to_owned()))
     }
 
     /// Replaces an I/O error of the device with its cause.
     pub fn explain(&mut self, error: anyhow::Error) -> anyhow::Error {
         let _ = wait_until_readable(&self.process, Some(EXIT_TIMEOUT));
-        self.failure().map_or(error, |reason| anyhow!(reason))
+        match self.failure() {
+            Some(reason) => anyhow!(reason),
+            None if self.monitor.status().has_damage => error.context(backing::DAMAGED),
+            None => error,
+        }
     }
 
     /// Waits until everything is durable and the layer's lock is free.

@@ -2,12 +2,12 @@
 
 use super::backing::Backing;
 use super::cache::Cache;
+use super::status::Reporter;
 use crate::args::DiskArgs;
 use crate::containers::kernel::loop_device::BLOCK_BYTES;
 use crate::containers::kernel::process::ignore_termination;
 use fuser::{Errno, FileAttr, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyEmpty, Request};
 use rustix::fs::FallocateFlags;
-use std::io::Write as _;
 use std::os::fd::AsFd as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,6 +21,26 @@ struct Drive {
 }
 
 impl Drive {
+    /// Returns false if a block is damaged and has not been overwritten since.
+    fn read(&mut self, offset: u64, data: &mut [u8]) -> anyhow::Result<bool> {
+        if !self.backing.read(offset, data)? {
+            for (offset, block) in (offset..).step_by(BLOCK_BYTES as usize).zip(data.chunks_mut(BLOCK_BYTES as usize)) {
+                if !self.cache.covers(offset) && !self.backing.read(offset, block)? {
+                    return Ok(false);
+                }
+            }
+        }
+        self.cache.patch(offset, data);
+        Ok(true)
+    }
+
+    fn tick(&mut self) -> anyhow::Result<()> {
+        self.backing.check_owner()?;
+        self.flush()?;
+        self.backing.refill_ballast();
+        Ok(())
+    }
+
     fn flush(&mut self) -> anyhow::Result<()> {
         if self.backing.is_read_only()? {
             // Even a read-only mount replays the journal. Those writes stay in the cache.
@@ -45,21 +65,30 @@ impl Drive {
 struct Server {
     drive: Arc<Mutex<Drive>>,
     size: u64,
+    reporter: Reporter,
 }
 
 /// Serves the FUSE channel on standard input until it is unmounted.
 pub fn serve(args: &DiskArgs) {
+    let reporter = Reporter::default();
     let run = || -> anyhow::Result<()> {
         ignore_termination()?;
         // Memory reclaim in this process must not wait for the file system above it. This needs CAP_SYS_RESOURCE.
         let _ = rustix::process::configure_io_flusher_behavior(true);
-        let (backing, size) = Backing::open(args)?;
-        let server = Server { drive: Arc::new(Mutex::new(Drive { backing, cache: Cache::default() })), size };
+        if args.waits {
+            reporter.watch_waits()?;
+        }
+        let (backing, size) = Backing::open(args, reporter.clone())?;
+        let server = Server {
+            drive: Arc::new(Mutex::new(Drive { backing, cache: Cache::default() })),
+            size,
+            reporter: reporter.clone(),
+        };
         let ticking = server.clone();
         std::thread::Builder::new().spawn(move || {
             loop {
                 std::thread::sleep(TICK);
-                ticking.with_drive(|drive| drive.backing.check_owner().and_then(|()| drive.flush()));
+                ticking.with_drive(Drive::tick);
             }
         })?;
         let channel = std::io::stdin().as_fd().try_clone_to_owned()?;
@@ -73,19 +102,13 @@ pub fn serve(args: &DiskArgs) {
         server.with_drive(Drive::flush);
         Ok(())
     };
-    run().unwrap_or_else(|error| give_up(&error));
-}
-
-/// Tells the parent why, and exits. No later write can follow a failed one, so ext4's journal stays valid.
-fn give_up(error: &anyhow::Error) -> ! {
-    let _ = write!(std::io::stdout(), "{error:#}").and_then(|()| std::io::stdout().flush());
-    std::process::exit(1)
+    run().unwrap_or_else(|error| reporter.give_up(&format!("{error:#}")));
 }
 
 impl Server {
-    fn with_drive(&self, work: impl FnOnce(&mut Drive) -> anyhow::Result<()>) {
-        let mut drive = self.drive.lock().unwrap_or_else(|_| give_up(&anyhow::anyhow!("the disk process panicked")));
-        work(&mut drive).unwrap_or_else(|error| give_up(&error));
+    fn with_drive<T>(&self, work: impl FnOnce(&mut Drive) -> anyhow::Result<T>) -> T {
+        let mut drive = self.drive.lock().unwrap_or_else(|_| self.reporter.give_up("the disk process panicked"));
+        self.reporter.timed(|| work(&mut drive)).unwrap_or_else(|error| self.reporter.give_up(&format!("{error:#}")))
     }
 
     fn is_whole_blocks(&self, offset: u64, length: u64) -> bool {
@@ -135,8 +158,11 @@ impl fuser::Filesystem for Server {
             return reply.error(Errno::EINVAL);
         }
         let mut data = vec![0; size as usize];
-        self.with_drive(|drive| drive.backing.read(offset, &mut data).map(|()| drive.cache.patch(offset, &mut data)));
-        reply.data(&data);
+        if self.with_drive(|drive| drive.read(offset, &mut data)) {
+            reply.data(&data);
+        } else {
+            reply.error(Errno::EIO);
+        }
     }
 
     fn write(
