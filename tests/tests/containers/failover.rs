@@ -171,20 +171,21 @@ fn no_process_of_a_frozen_instance_runs_after_a_takeover() {
         let world = World::start(case, 1, "timeout=0")?;
         let (alpha, beta) = (&world.alpha, &world.beta);
         let mut instances = Vec::new();
-        let mut launch = |name: &'static str| {
-            alpha.launch(name, "--size 32M")?;
+        let mut launch = |name: &'static str, prepare: &str| {
+            alpha.sh(&format!("brickctl container create {name} --image base --size 32M"))?.ok()?;
+            alpha.sh(&format!("unshare -m sh -ec '{prepare}; brickctl container start {name}'"))?.ok()?;
             alpha.inside(name, JOBS)?.ok()?;
             let root = alpha.root_of(name)?;
             let due = File::options().write(true).open(format!("{root}/dev/due"))?;
             instances.push((name, due, File::open(format!("{root}/dev/ran"))?));
             anyhow::Ok(())
         };
-        launch("taken")?;
-        launch("stopped")?;
+        launch("taken", ":")?;
+        launch("stopped", ":")?;
         if std::path::Path::new("/sys/fs/cgroup/freezer").exists() {
-            alpha.sh("! mountpoint -q /sys/fs/cgroup/unified || umount -l /sys/fs/cgroup/unified")?.ok()?;
-            launch("taken-v1")?;
-            launch("stopped-v1")?;
+            let hide_v2 = "! mountpoint -q /sys/fs/cgroup/unified || umount -l /sys/fs/cgroup/unified";
+            launch("taken-v1", hide_v2)?;
+            launch("stopped-v1", hide_v2)?;
         }
         alpha.signal_mount(Signal::STOP)?;
         for (name, due, _) in &mut instances {
