@@ -25,6 +25,8 @@ impl Staging {
         let path = parent.join(format!("{PREFIX}{}", new_id()));
         let _catalogue = store.lock()?; // a sweep must not see the lock file before it is locked
         let create = || -> io::Result<Staging> {
+            // A mount reports a power loss once per directory. One from before this command must not fail `publish`.
+            let _ = File::open(parent)?.sync_all();
             let staging = Staging { lock: File::create_new(path.with_extension("lock"))?, path };
             lock::wait(&staging.lock, Access::Exclusive, super::LOCK_TIMEOUT)?;
             fs::create_dir(&staging.path)?;
