@@ -23,7 +23,7 @@ pub struct Sample {
 /// The limits of one run.
 #[derive(Default)]
 pub struct Budget {
-    promised: Option<u64>,
+    last_limit: Option<u64>,
 }
 
 impl Budget {
@@ -33,8 +33,8 @@ impl Budget {
         let grace = (margin / 8).max(4 * MIB);
         let fitting = used.saturating_add(room).saturating_sub(unstored + margin);
         // A container needs a little space to boot. On a full volume, its ballast provides that.
-        let promised = self.promised.unwrap_or(used + (room / 4).max(BALLAST_BYTES / 4));
-        fitting.max(*self.promised.insert(promised.max(fitting).min(used + grace)))
+        let promised = self.last_limit.unwrap_or(used + (room / 4).max(BALLAST_BYTES / 4));
+        *self.last_limit.insert(fitting.max(promised.min(used + grace)))
     }
 }
 
@@ -53,6 +53,12 @@ mod tests {
         assert_eq!([limit(writer, 100, 84, 84), limit(writer, 50, 84, 34), limit(writer, 16, 84, 0)], [84; 3]);
         assert_eq!([limit(neighbour, 16, 10, 0), limit(neighbour, 12, 14, 0)], [14; 2]);
         assert_eq!(limit(neighbour, 96, 14, 0), 94);
+    }
+
+    #[test]
+    fn the_grace_counts_from_the_usage_at_which_the_room_has_gone() {
+        let budget = &mut Budget::default();
+        assert_eq!([limit(budget, 100, 0, 0), limit(budget, 0, 30, 0)], [84, 34]);
     }
 
     #[test]
