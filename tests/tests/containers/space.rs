@@ -59,11 +59,11 @@ fn clean_up_without_space(World { alpha, beta, .. }: &World) -> anyhow::Result<(
     let names = ["writer", "neighbour"];
     names.iter().try_for_each(|name| alpha.launch(name, "--size 128M"))?;
     alpha.inside("writer", &format!("echo kept >/notes; sync /notes; {}", write("/big", 30)))?.ok()?;
-    alpha
-        .sh("touch $VOLUME/filler; for size in 16M 1M 64K; do
-        while fallocate -o $(stat -c %s $VOLUME/filler) -l $size $VOLUME/filler; do :; done
-    done")?
-        .ok()?;
+    // A server refuses by an estimate, which can leave some room.
+    let fill = "cd $VOLUME; touch filler; for size in 16M 1M 64K; do
+        while fallocate -o $(stat -c %s filler) -l $size filler; do :; done
+    done; test $(df -k --output=avail . | tail -n 1) -lt 256";
+    eventually_ok("no space is left", WITHIN, || alpha.sh(fill)?.ok())?;
     for name in names {
         alpha.inside(name, &format!("setsid {} </dev/null >/dev/null 2>&1 &", write("/late", 3)))?.ok()?;
     }

@@ -128,20 +128,21 @@ impl Backing {
     /// Makes the cached changes durable. A failed attempt is repeated as a whole, because the servers may have lost
     /// power after acknowledging some of the writes.
     pub fn store(&mut self, cache: &Cache) -> anyhow::Result<()> {
-        let runs = cache.runs();
+        let (runs, mut holes) = (cache.runs(), cache.holes().to_vec());
+        self.ballast.iter().for_each(|ballast| ballast.spare(&self.file, &mut holes));
         self.persist(|file| {
             // A journal's commit block is flushed alone. A synchronous write saves it a round trip.
-            if let ([(offset, blocks)], []) = (&runs[..], cache.holes()) {
+            if let ([(offset, blocks)], []) = (&runs[..], &holes[..]) {
                 let data = blocks.concat();
                 if rustix::io::pwritev2(file, &[IoSlice::new(&data)], *offset, ReadWriteFlags::DSYNC)? == data.len() {
                     return Ok(());
                 }
             }
-            in_parallel(cache.holes(), |hole| punch(file, hole))?;
+            in_parallel(&holes, |hole| punch(file, hole))?;
             in_parallel(&runs, |(offset, blocks)| file.write_all_at(&blocks.concat(), *offset))?;
             file.sync_data()
         })?;
-        self.ballast.iter_mut().for_each(|ballast| ballast.repair(&self.file, cache.holes()));
+        self.ballast.iter_mut().for_each(|ballast| ballast.repair(&self.file, &holes));
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 /// The size of the ballast, except in very small layers.
 pub const BALLAST_BYTES: u64 = 8 << 20;
 const CHUNK: u64 = 512 << 10;
+const ZEROS: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
 #[derive(PartialEq, Eq)]
 enum State {
@@ -51,6 +52,18 @@ impl Ballast {
         self.state == State::Spent
     }
 
+    /// Cuts the ballast off holes where it already reads as zeros. Another writer could take its space before `repair`.
+    pub fn spare(&self, file: &File, holes: &mut Vec<Range<u64>>) {
+        for hole in holes.iter_mut().filter(|hole| !self.is_spent() && hole.end > self.range.start) {
+            let start = hole.start.max(self.range.start);
+            let mut data = vec![0; (hole.end - start) as usize];
+            if file.read_exact_at(&mut data, start).is_ok() && data.chunks(ZEROS.len()).all(|block| block == ZEROS) {
+                hole.end = start;
+            }
+        }
+        holes.retain(|hole| !hole.is_empty());
+    }
+
     /// Makes up for holes that have just been punched.
     pub fn repair(&mut self, file: &File, holes: &[Range<u64>]) {
         if !self.is_spent() && holes.iter().any(|hole| hole.end > self.range.start) {
@@ -83,7 +96,6 @@ fn allocate(file: &File, range: &Range<u64>) -> io::Result<()> {
 }
 
 fn release_zeros(file: &File, range: Range<u64>) {
-    const ZEROS: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
     let (mut data, mut holes) = (vec![0; CHUNK as usize], Vec::<Range<u64>>::new());
     for start in range.step_by(data.len()) {
         if file.read_exact_at(&mut data, start).is_err() {
