@@ -84,9 +84,6 @@ pub async fn mend(shards: &[Volume]) -> Mended {
     let mut mended = mend_shards(&sets).await;
     for (volume, sets) in sets {
         for set in sets {
-            if std::env::var("M").is_ok() {
-                continue;
-            }
             match lost_copies::correct_counts(volume, set).await {
                 Ok(corrected) => mended.total += corrected,
                 Err(error) => {
