@@ -211,6 +211,11 @@ impl LockTable {
         }
     }
 
+    /// Whether the table may lack locks that clients are about to reclaim.
+    pub fn is_grace(&self) -> bool {
+        self.is_grace
+    }
+
     /// Whether clients may still announce locks that they had before the start.
     pub fn set_grace(&mut self, is_grace: bool) {
         if std::mem::replace(&mut self.is_grace, is_grace) && !is_grace {

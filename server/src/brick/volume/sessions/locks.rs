@@ -39,8 +39,11 @@ pub fn run_locks(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Outcome> {
         }
         Fop::TestLock { object, owner, range, kind } => {
             let wanted = Wanted { owner: LockOwner { client, number: owner }, range, kind, pid: 0 };
-            let in_the_way = volume.lock().locks.with(|locks| locks.in_the_way(&object.gfid, &wanted));
-            FopReply { result: Ok(Answer::InTheWay(in_the_way)), ..done(request) }
+            match volume.lock().locks.with(|locks| (locks.in_the_way(&object.gfid, &wanted), locks.is_grace())) {
+                // The holder may not have reclaimed its lock yet.
+                (None, true) => Stop::UNAVAILABLE.reply(request),
+                (in_the_way, _) => FopReply { result: Ok(Answer::InTheWay(in_the_way)), ..done(request) },
+            }
         }
         Fop::CancelLock { object, request: cancelled } => {
             volume.lock().locks.with(|locks| locks.cancel(object.gfid, client, cancelled));
