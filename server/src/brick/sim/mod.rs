@@ -57,7 +57,7 @@ fn run(seed: u64) -> Report {
     runtime().block_on(async {
         let cluster = Cluster::new(Scenario::of(seed));
         let clients: Vec<Client> = (0..Scenario::CLIENTS).map(|index| Client::new(&cluster, index)).collect();
-        // One is strict, and the other has the default timeout.
+        // One is coherent, and the other has the timeout of `-o loose`.
         let mounts = [0, 1].map(|nth| Mount::new(&cluster, Scenario::CLIENTS + nth, Duration::from_secs(nth as u64)));
         let renewals = clients.iter().map(|client| client.renew_forever().boxed_local());
         let renewals =

@@ -97,7 +97,7 @@ impl Volume {
 
     /// Waits until no mount can use a cached state from before this shard's changes of the subjects. Acknowledgements
     /// depend on no request, so the caller may hold names.
-    async fn await_recalls(&self, subjects: Vec<Gfid>) -> Result<(), Stop> {
+    pub(super) async fn await_recalls(&self, subjects: Vec<Gfid>) -> Result<(), Stop> {
         self.leases().wait(|table| table.awaited_about(|| subjects)).end().await
     }
 

@@ -123,6 +123,7 @@ impl PeerCall {
             PeerCall::GetAttr { gfid } | PeerCall::AccessAcl { gfid } => vec![*gfid],
             PeerCall::Touch { dir, .. } | PeerCall::Describe { dir, .. } => vec![*dir],
             PeerCall::Inherit { copy } => vec![Gfid(copy.gfid)],
+            PeerCall::Elastic(call) => call.subjects(),
             _ => Vec::new(),
         }
     }

@@ -3,8 +3,10 @@
 use super::transit::{Dirty, Leaving, Transit, Withheld};
 use crate::brick::records::effect::{Item, Place};
 use crate::brick::records::handover::Role;
+use crate::brick::set::leases::recalls;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::ids::{ClientId, Gfid, TxId};
+use brickfs_common::leases::LeaseKey;
 use std::collections::BTreeSet;
 
 impl SetEngine {
@@ -62,6 +64,13 @@ impl SetEngine {
     /// Lets no further transaction take a name from a departing object.
     pub fn keep_names(&mut self, gfid: Gfid) {
         self.transit.leaving.entry(gfid).and_modify(|leaving| leaving.keeps_names = true);
+    }
+
+    /// Recalls the cache leases on a departing object, and grants no more.
+    pub fn end_leases(&mut self, tx: TxId, gfid: Gfid) -> Result<(), Stop> {
+        self.departure(tx, gfid)?.refuses_leases = true;
+        recalls::recall_key(self, LeaseKey::Object(gfid));
+        Ok(())
     }
 
     /// Holds all requests for a departing object.

@@ -14,6 +14,7 @@ use crate::brick::set::commit::Change;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::slots::compute_slot;
+use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
 use brickfs_common::replicate::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +76,8 @@ pub struct Leaving {
     pub is_sealed: bool,
     /// No further transaction may take a name from it. The seal implies this.
     pub keeps_names: bool,
+    /// Its cache leases have been recalled, and no more are granted. The seal implies this.
+    pub refuses_leases: bool,
     /// What has to be copied again.
     pub dirty: Dirty,
     /// While its writers are throttled: how many more bytes they may change. Further writes wait.
@@ -84,7 +87,7 @@ pub struct Leaving {
 impl Leaving {
     /// An object of which nothing has changed yet.
     pub fn new(tx: TxId, is_sealed: bool) -> Leaving {
-        Leaving { tx, is_sealed, keeps_names: false, dirty: Dirty::default(), allowance: None }
+        Leaving { tx, is_sealed, keeps_names: false, refuses_leases: false, dirty: Dirty::default(), allowance: None }
     }
 
     fn note(&mut self, start: u64, end: u64) {
@@ -144,6 +147,17 @@ impl Transit {
     /// Whether the object may be in use at its new home already, or may have some of its names there.
     pub fn may_have_left(&self, gfid: &Gfid) -> bool {
         self.leaving.get(gfid).and_then(|it| self.withheld.get(&it.tx)).is_some_and(|why| *why != Withheld::Flushing)
+    }
+
+    /// Whether a handover forbids a cache lease.
+    pub fn refuses_lease(&self, key: LeaseKey) -> bool {
+        match key {
+            LeaseKey::Object(gfid) => {
+                self.is_sealed(&gfid) || self.leaving.get(&gfid).is_some_and(|it| it.refuses_leases)
+            }
+            // This set may still list a name that its next home has changed already.
+            LeaseKey::Names(_) => self.withheld.values().any(|why| *why == Withheld::Recovered),
+        }
     }
 
     /// Whether name operations have to wait for a layout change.

@@ -124,6 +124,14 @@ pub fn recall_prepared(set: &SetEngine, tx: TxId, items: &[Item]) {
     set.leases.with(|table| table.change(set.id, &changed, Instant::now()));
 }
 
+/// Recalls the listings that a departing object leaves. The other sets learn of the commit only after this recall, so the
+/// new home cannot remove a name that a mount still lists from here.
+pub fn recall_departed(set: &SetEngine, tx: TxId, gfid: Gfid, places: &[Place]) {
+    let others = places.iter().map(names).chain([LeaseKey::Object(gfid)]).collect();
+    let changed = Changed { others, transaction: Some(Gfid(tx.0)), ..Changed::default() };
+    set.leases.with(|table| table.change(set.id, &changed, Instant::now()));
+}
+
 /// The keys that get no grant, because another set may have committed a change of them.
 pub fn prepared_keys(set: &SetEngine) -> Vec<LeaseKey> {
     let foreign = set.held().unfinished().filter(|holding| holding.coordinator != set.id);

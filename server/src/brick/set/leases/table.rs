@@ -372,6 +372,11 @@ impl Table {
         self.awaited.contains_key(recall)
     }
 
+    /// Whether a mount has a lease, or has not acknowledged its recall.
+    pub fn has_holder(&self, (set, key): Lease) -> bool {
+        self.holders(key).any(|(of, ..)| of == set)
+    }
+
     /// Whether a mount other than `except` may have opened a file under a lease. If so, `take_spared` returns it later.
     pub fn spares(&mut self, file: Gfid, except: Option<ClientId>) -> bool {
         let holder = self.holders(LeaseKey::Object(file)).find(|(_, client, _)| Some(*client) != except);

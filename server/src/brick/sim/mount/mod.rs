@@ -104,6 +104,11 @@ impl Mount {
         if let Cached::Hit(hit) = cached { Some(hit) } else { None }
     }
 
+    /// The cache's answer at this moment.
+    pub fn peek(&self, set: Option<SetId>, fop: &Fop) -> Option<FopReply> {
+        if let Cached::Hit(hit) = self.sessions().cache.peek(set, fop, now()) { Some(hit.reply) } else { None }
+    }
+
     async fn renew(&self, sets: Vec<SetId>) {
         let renew = |set| {
             let node = self.client.primary_of(set)?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Turns leases on, and starts a mount.
-fn mount(stage: &Stage) -> Rc<Mount> {
+pub(super) fn mount(stage: &Stage) -> Rc<Mount> {
     stage.command(manager::cache_leases("on"));
     let mount = Rc::new(Mount::new(&stage.cluster, Scenario::CLIENTS, Duration::ZERO));
     let served = mount.clone();
@@ -24,7 +24,7 @@ fn mount(stage: &Stage) -> Rc<Mount> {
     mount
 }
 
-fn stat(object: ObjectRef) -> Fop {
+pub(super) fn stat(object: ObjectRef) -> Fop {
     Fop::GetAttr { object }
 }
 
@@ -32,12 +32,12 @@ fn call(stage: &Stage, mount: &Mount, fop: Fop) -> FopReply {
     stage.block_on(mount.call(None, fop))
 }
 
-fn is_cached(stage: &Stage, mount: &Mount, fop: Fop) -> bool {
+pub(super) fn is_cached(stage: &Stage, mount: &Mount, fop: Fop) -> bool {
     stage.block_on(mount.consult(None, &fop)).is_some()
 }
 
 #[track_caller]
-fn lease(stage: &Stage, mount: &Mount, fop: Fop) {
+pub(super) fn lease(stage: &Stage, mount: &Mount, fop: Fop) {
     call(stage, mount, fop.clone());
     assert!(is_cached(stage, mount, fop), "no lease was granted");
 }

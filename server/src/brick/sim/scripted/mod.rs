@@ -11,6 +11,7 @@ mod fencing;
 mod file_handles;
 mod inheritance;
 mod leases;
+mod leases_in_moves;
 mod lost_transactions;
 mod parking;
 mod quotas;

@@ -128,7 +128,7 @@ impl Subject<'_> {
                 Err(errno) => return self.fail(format!("a read fails: {errno}")),
             };
             let Some(version) = (least..=self.begun.get()).find(|version| self.fits(seen, *version)) else {
-                let mount = if mount.timeout == Duration::ZERO { "strict" } else { "default" };
+                let mount = if mount.timeout == Duration::ZERO { "strict" } else { "loose" };
                 return self.fail(format!("the {mount} mount is stale: it shows {seen:?} after version {least}"));
             };
             self.known.borrow_mut().extend((version > least).then(|| (Instant::now(), version)));
@@ -169,18 +169,20 @@ impl Subject<'_> {
         self.cluster.manager.map().1.elastic.is_none()
     }
 
-    /// Looks for a name with a lookup or a listing. One pass over the sets can miss a file that moves between them.
+    /// Looks for a name with a lookup or a listing. While files move, a listing asks all sets twice, as a mount's does.
     async fn find(&self, mount: &Mount, number: usize) -> Result<Seen, Errno> {
         let text = number.to_string();
-        if self.is_unresized() && self.cluster.is_one_in(2) {
+        let map = self.cluster.manager.map().1;
+        if map.joined_count() == mount.client.set_count() && self.cluster.is_one_in(2) {
             let list = Fop::ReadDir { directory: self.dir, after: 0, limit: 100, plus: self.cluster.is_one_in(2) };
-            let sets = (0..self.cluster.scenario.sets as u16).map(SetId);
             let mut exists = false;
-            for page in join_all(sets.map(|set| mount.call(Some(set), list.clone()))).await {
-                let Answer::Entries { entries, .. } = page.result? else { return Err(Errno::EPROTO) };
-                exists |= entries.iter().any(|entry| entry.name == name(&text));
+            for _ in 0..=usize::from(map.is_moving()) {
+                for page in join_all(map.sets_in_use().map(|set| mount.call(Some(set), list.clone()))).await {
+                    let Answer::Entries { entries, .. } = page.result? else { return Err(Errno::EPROTO) };
+                    exists |= entries.iter().any(|entry| entry.name == name(&text));
+                }
             }
-            if self.is_unresized() {
+            if self.cluster.manager.map().1.layout.generation == map.layout.generation {
                 return Ok(Seen::Name(number, exists));
             }
         }

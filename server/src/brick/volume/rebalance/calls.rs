@@ -74,6 +74,18 @@ pub enum Call {
     SubdirCounts { of: SetId, from: Gfid },
 }
 
+impl Call {
+    /// See `PeerCall::subjects`. A name may leave its source only when no mount can use a listing of the destination that
+    /// lacks it.
+    pub fn subjects(&self) -> Vec<Gfid> {
+        match self {
+            Call::Hold { tx, .. } => vec![Gfid(tx.0)],
+            Call::Relink(order) => vec![order.file()],
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// A change of a staged file's data.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Edit {

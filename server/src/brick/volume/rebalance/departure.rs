@@ -5,6 +5,7 @@ use super::calls::{Call, Reply};
 use super::{Site, ask, flush, relink, steps};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::admission::transit::Withheld;
+use crate::brick::set::leases::recalls;
 use crate::brick::set::transactions::{coordinator, handover};
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -28,6 +29,7 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
     };
     if let Some(step) = step {
+        recalls::recall_departed(engine, *tx, gfid, &arrival.places);
         let mut restored = handover::restore_parents(engine, (arrival.kind, &arrival.places), -1)?;
         if arrival.kind == Kind::Directory {
             // Subdirectories may have left since its image was taken. This step has the count reported to its new home.

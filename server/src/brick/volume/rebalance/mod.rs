@@ -95,7 +95,13 @@ impl Site<'_> {
 }
 
 async fn ask(volume: &Volume, to: SetId, call: Call) -> Result<Reply, Stop> {
-    match volume.peer(to, PeerCall::Elastic(Box::new(call))).await? {
+    let subjects = call.subjects();
+    let reply = volume.peer(to, PeerCall::Elastic(Box::new(call))).await?;
+    // Another shard has waited for its recalls before it answered.
+    if !subjects.is_empty() && volume.is_here(to) {
+        volume.await_recalls(subjects).await?;
+    }
+    match reply {
         PeerReply::Elastic(reply) => Ok(*reply),
         _ => Err(Errno::EPROTO.into()),
     }

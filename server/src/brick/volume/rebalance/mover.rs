@@ -1,9 +1,9 @@
 //! The source's side of handovers. Each object has a two-phase commit of its own, and a batch shares the flushes.
 //!
 //! ```text
-//! watch ─▶ stage and copy ─▶ seal ─▶ copy the rest ─▶ prepare ─▶ flush the participants
-//!                                                                        │
-//!        finish the participants ◀─ depart ◀─ flush this set ◀─ commit ◀─┘
+//! watch ─▶ stage and copy ─▶ recall leases ─▶ seal ─▶ copy the rest ─▶ prepare ─▶ flush the participants
+//!                                                                                         │
+//!                         finish the participants ◀─ depart ◀─ flush this set ◀─ commit ◀─┘
 //! ```
 //!
 //! Before the commit, any failure is an abort and the object stays. The commit is a single record, and nobody learns of it
@@ -29,14 +29,19 @@ use brickfs_common::cluster::elastic::Amount;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// How often a followed object waits for its transactions before it is left to the next pass. That is about ten seconds.
 const WAITS_MAX: usize = 40;
 /// With more than this copied, the destinations are flushed before the files are sealed.
 const EARLY_FLUSH_BYTES: u64 = 8 << 20;
+/// The pauses between checks for the acknowledgements of a recall.
+const RECALL_PAUSE_MIN: Duration = Duration::from_millis(1);
+const RECALL_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Throttles the copying of data.
 pub trait Pace: Sync {
@@ -136,6 +141,7 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
     if going(&mut all).filter_map(|it| it.copy.as_ref()).map(DataCopy::unflushed).sum::<u64>() > EARLY_FLUSH_BYTES {
         flush_all(site, going(&mut all).map(|it| it.what.to).collect()).await;
     }
+    recall_leases(site, &mut all).await;
     // A rebalance rather leaves a file than slows its writers down.
     if site.map().is_leaving(site.set) {
         for _ in 0..WAITS_MAX {
@@ -166,6 +172,25 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
 
 fn going<'b>(all: &'b mut [&mut Handover]) -> impl Iterator<Item = &'b mut Handover> {
     all.iter_mut().map(|it| &mut **it).filter(|it| it.outcome.is_ok())
+}
+
+/// Recalls the objects' cache leases, and waits for the acknowledgements, which report the files that are open under a
+/// lease. Programs go on using the objects meanwhile. A silent mount is waited for until its client lease ends.
+async fn recall_leases(site: Site<'_>, all: &mut [&mut Handover]) {
+    for it in going(all) {
+        it.outcome = site.with(|engine, _| engine.end_leases(it.tx.id, it.what.gfid)).map_err(Refused::from);
+    }
+    let mut pause = RECALL_PAUSE_MIN;
+    while going(all).any(|it| it.is_leased(site)) && may_move(site) {
+        site.volume.world().rest(pause).await;
+        pause = (pause * 2).min(RECALL_PAUSE_MAX);
+    }
+    going(all).filter(|it| it.is_leased(site)).for_each(|it| it.outcome = Err(Refused::Unavailable));
+}
+
+fn may_move(site: Site<'_>) -> bool {
+    let mut state = site.volume.lock();
+    !state.is_stopped && source(&mut state, site.set).is_ok()
 }
 
 /// The lives of the sets that could be flushed.
@@ -249,6 +274,10 @@ impl Handover {
             lacks_claim: false,
             outcome,
         })
+    }
+
+    fn is_leased(&self, site: Site<'_>) -> bool {
+        site.volume.leases().with(|table| table.has_holder((site.set, LeaseKey::Object(self.what.gfid))))
     }
 
     fn note_asked(&mut self, site: Site<'_>, set: SetId) {

@@ -51,6 +51,13 @@ pub struct Order {
     places: Vec<Place>,
 }
 
+impl Order {
+    /// The file whose names move.
+    pub fn file(&self) -> Gfid {
+        self.gfid
+    }
+}
+
 /// What a name of this length takes in a record, where it stands up to three times.
 fn record_bytes(length: usize) -> usize {
     3 * length + 192

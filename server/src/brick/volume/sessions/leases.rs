@@ -97,7 +97,7 @@ impl Applicant {
             let engine = may_grant(state, set).then(|| state.brick(set))??;
             // A new primary waits for this one's lease, and so needs to know nothing of the mounts' terms.
             let (term, prepared) = (engine.lease_left()?.min(TERM), recalls::prepared_keys(engine));
-            keys.retain(|key| !prepared.contains(key));
+            keys.retain(|key| !prepared.contains(key) && !engine.transit().refuses_lease(*key));
             state.clients.leases.with(|table| table.grant(self.application, set, keys, term, Instant::now()))
         };
         by_set.into_iter().filter_map(grant).collect()
@@ -139,7 +139,7 @@ impl Applicant {
 
 /// Whether a set decides everything that its leases would cover, and changes it only by effects.
 fn may_grant(state: &mut State, set: SetId) -> bool {
-    let is_resizing = state.map.layout_change().is_some() || state.map.is_moving();
+    let is_resizing = state.map.layout_change().is_some() || state.map.is_after_loss();
     let is_on = state.options.has_cache_leases && state.world.cluster_version() >= CLUSTER_VERSION_0_3;
     is_on
         && !is_resizing
@@ -182,10 +182,8 @@ pub fn inherit(state: &mut State, noted: &[ClientId]) {
     }
 }
 
-/// Whether a set may do its part of a resize. Names get another owner only when no mount can use a lease, and files move
-/// only when all local opens have been reported too.
+/// Whether a set may do its part of a resize. Names get another owner only when no mount can use a lease. A handover
+/// recalls the leases of its own object.
 pub fn allow_resizing(state: &State, set: SetId) -> bool {
-    state.clients.leases.with(|table| {
-        table.awaited_by(set).is_empty() && !(state.map.moves_files() && table.in_use().any(|(_, of)| of == set))
-    })
+    state.map.moves_files() || state.clients.leases.with(|table| table.awaited_by(set).is_empty())
 }
