@@ -99,7 +99,7 @@ def summarise(systems: list[str], rounds: list[dict[str, Times]]) -> dict[str, T
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add_lab_arguments(parser, known=[LOCAL, *SYSTEMS], systems="local,gluster,brickfs")
-    parser.add_argument("--options", help="further mount options for BrickFS, such as strict")
+    parser.add_argument("--options", help="further mount options for BrickFS, such as loose")
     add_run_arguments(parser, rounds=1, work="/dev/shm/brickfs-applications")
     args = parser.parse_args()
     for program, package in [("ip", "iproute2"), ("git", "git"), ("rsync", "rsync")]:

@@ -1,5 +1,6 @@
 //! What was typed: by a person, by mount(8) or by /etc/fstab.
 
+use crate::consistency::Consistency;
 use crate::mount_options::{self, KernelOptions};
 use brickfs_client::config_file::{self, CLIENT_KEYS, Setting};
 use brickfs_client::log_filter;
@@ -33,7 +34,8 @@ const AFTER_HELP: &str = "\
 Mount options:
   ro, rw            Mount read-only or read-write [default: rw]
   bg, fg            With bg, keep trying in the background until the volume is available [default: fg]
-  strict            Show changes of names and attributes by other mounts at once, not within 1 s
+  loose             Cache names and attributes for 1 s. Faster, but can lose writes to files that other mounts change
+  strict            Do not merge opens, closes and small writes with other requests
   timeout=SECONDS   Same as --timeout
   poll=on|off       Same as --poll
   socket=PATH       Same as --socket
@@ -163,10 +165,8 @@ pub struct MountPlan {
     pub timeout: Option<Duration>,
     /// Keep trying to mount without a time limit, and let the mount command return meanwhile.
     pub bg: bool,
-    /// Exact close-to-open: no cached names and attributes.
-    pub strict: bool,
-    /// Every file is opened as with O_DIRECT.
-    pub gateway: bool,
+    /// How soon the changes of other mounts show.
+    pub consistency: Consistency,
     /// Look for the next message for a moment before sleeping.
     pub poll: bool,
     /// See `Mount::async_dio`.
@@ -311,13 +311,20 @@ fn read_namespace(text: String) -> Result<PathBuf, ArgumentError> {
     whole("-N", text.parse::<u32>().map_or_else(|_| text.into(), |pid| format!("/proc/{pid}/ns/mnt").into()))
 }
 
+fn set_consistency(plan: &mut MountPlan, option: Consistency) -> Result<(), ArgumentError> {
+    let conflict = "the mount option loose cannot be combined with strict or gateway; leave out loose";
+    plan.consistency = plan.consistency.with(option).ok_or_else(|| ArgumentError::Bad(conflict.into()))?;
+    Ok(())
+}
+
 /// Applies one option of `-o`. Returns false if it is unknown.
 fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentError> {
     match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
         ("remount", None) => plan.remount = true,
         (name @ ("bg" | "fg"), None) => plan.bg = name == "bg",
-        ("strict", None) => plan.strict = true,
-        ("gateway", None) => (plan.gateway, plan.strict) = (true, true),
+        ("loose", None) => set_consistency(plan, Consistency::Loose)?,
+        ("strict", None) => set_consistency(plan, Consistency::Strict)?,
+        ("gateway", None) => set_consistency(plan, Consistency::Gateway)?,
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
@@ -356,8 +363,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         bundle: typed.bundle,
         timeout: Some(Duration::from_secs(30)),
         bg: false,
-        strict: false,
-        gateway: false,
+        consistency: Consistency::Coherent,
         poll: POLL_DEFAULT,
         async_dio: false,
         idmap: false,
@@ -426,7 +432,10 @@ mod tests {
         assert_eq!(p.config, Path::new("/scratch/client.toml"));
         assert!(plan(&["/mnt"]).unwrap().hosts.is_empty());
         let p = plan(&["h:/v", "/mnt", "-o", "ro,strict,timeout=0"]).unwrap();
-        assert!(p.kernel.flags == MountFlags::RDONLY && p.strict && p.timeout.is_none());
+        assert!(p.kernel.flags == MountFlags::RDONLY && p.consistency == Consistency::Strict && p.timeout.is_none());
+        let consistency = |options| plan(&["h:/v", "/mnt", "-o", options]).ok().map(|plan| plan.consistency);
+        assert_eq!(["gateway,strict", "strict,gateway"].map(consistency), [Some(Consistency::Gateway); 2]);
+        assert_eq!(["loose,strict", "gateway,loose"].map(consistency), [None; 2]);
         assert!(!p.async_dio && plan(&["h:/v", "/mnt", "-o", "async_dio"]).unwrap().async_dio);
         assert!(p.poll && !plan(&["h:/v", "/mnt", "-o", "poll=off"]).unwrap().poll);
         assert!(plan(&["h:/v", "/mnt", "-o", "poll=on"]).unwrap().poll);

@@ -97,7 +97,7 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     command.check_not_interrupted()?;
     // Until here a signal just ends the process. From here on it must unmount.
     let signals = hear_signals()?;
-    let fs = Fs::new(volume.clone(), root, plan.strict);
+    let fs = Fs::new(volume.clone(), root, plan.consistency);
     let ticking = Arc::downgrade(&fs);
     volume.on_tick(move |now| {
         if let Some(fs) = ticking.upgrade() {

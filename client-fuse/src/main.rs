@@ -2,6 +2,7 @@
 
 mod adapter;
 mod cli;
+mod consistency;
 mod daemon;
 mod fs;
 mod heap;

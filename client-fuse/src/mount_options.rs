@@ -66,7 +66,7 @@ pub fn split_servers(list: &str) -> Vec<&str> {
 pub fn advice_for(option: &str) -> &'static str {
     match option.split('=').next().unwrap_or_default() {
         "attribute-timeout" | "entry-timeout" | "negative-timeout" => {
-            "changes by other mounts show within 1 s, or at once with the option strict"
+            "changes by other mounts show at once, or within 1 s with the option loose"
         }
         "fetch-attempts" | "retry" => {
             "a mount retries for as long as its option timeout=SECONDS says, or forever with bg"

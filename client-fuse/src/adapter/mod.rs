@@ -7,6 +7,7 @@ mod replies;
 mod short_offsets;
 
 use crate::cli::MountPlan;
+use crate::consistency::Consistency;
 use crate::fs::{BACKGROUND_MAX, Creating, End, Fs, Listing, Locking, Writing, sync_all};
 use crate::shifts::Shifts;
 use brickfs_client::volume::Volume;
@@ -74,7 +75,7 @@ impl Mount {
             shifts,
             async_dio: plan.async_dio,
             idmap: plan.idmap,
-            added_open_flags: if plan.gateway { libc::O_DIRECT } else { 0 },
+            added_open_flags: if plan.consistency == Consistency::Gateway { libc::O_DIRECT } else { 0 },
             maps_direct_files: false,
             short_offsets,
             lock_waits: LockWaits::default(),
@@ -380,7 +381,7 @@ impl Filesystem for Mount {
         reply: ReplyData,
     ) {
         // The kernel names a lock owner only in reads that bypass the page cache.
-        let read = if lock_owner.is_some() { Fs::read_uncached } else { Fs::read };
+        let read = if lock_owner.is_some() { Fs::read_uncached } else { Fs::read_pages };
         read(&self.fs(), caller(req), ino.0, fh.0, (offset, size), replies::data(reply));
     }
 

@@ -1,6 +1,6 @@
 //! Attributes, extended attributes, link targets and space.
 
-use super::{Asked, Fs, Reply, Told, caching, lock, losses, pages};
+use super::{Asked, Fs, Reply, Told, caching, lock, losses, pages, revalidation};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Change, Range};
 use brickfs_common::attr::{Attr, Kind, SetAttr, StatFs};
@@ -75,6 +75,10 @@ impl Fs {
 
     /// Tells the kernel what a reply says of an inode.
     fn tell_attr(&self, ino: u64, reply: FopReply, asked: Asked, done: Reply<Told>) {
+        if let Some((filled, attr)) = self.gateway_pages.as_ref().zip(reply.attr.as_ref()) {
+            let version = revalidation::version_of(self, &reply, asked).map(|version| version.hashes);
+            filled.revalidate(&self.pages, attr.gfid, version.unwrap_or_default());
+        }
         match (reply.result, reply.attr) {
             (Ok(_), Some(attr)) => {
                 self.learn(Some(&attr), asked);

@@ -1,7 +1,7 @@
 //! Reads of small files that need no request. Under a lease, their data comes from the cache.
 //!
-//! Without a lease, the data that came with an open serves only the reads that follow at once. It is dropped with the read
-//! of its last byte, a close or another open, and when a change of data or a lock of this mount is answered.
+//! Without a lease, a loose mount uses the data that came with an open for the reads that follow at once. It is dropped with
+//! the read of its last byte, a close or another open, and when a change of data or a lock of this mount is answered.
 //!
 //! Who opens a file need not read it, so the brick leaves the access time alone. Where a read would have moved it, one byte is
 //! read from the brick, which nobody waits for and which travels with the next call.
@@ -126,6 +126,9 @@ pub(super) fn read_leased(fs: &Fs, caller: Caller, object: ObjectRef, (offset, s
 /// Keeps the content that came with a reply, unless the cache has it.
 pub(super) fn keep_content(fs: &Fs, caller: Caller, reply: &FopReply, asked: Asked) {
     let (Ok(Answer::Data(data)), Some(attr), None) = (&reply.result, &reply.attr, asked.lease) else { return };
+    if !lock(&fs.tables).is_loose() {
+        return;
+    }
     let (session, version) = (fs.backend.session(), revalidation::version_of(fs, reply, asked));
     let content =
         Content { data: data.clone(), attr: attr.clone(), asked, session, version, opener: caller, is_opened: false };

@@ -70,6 +70,16 @@ impl Fs {
         });
     }
 
+    /// Serves a read that fills the page cache.
+    pub fn read_pages(self: &Arc<Self>, caller: Caller, ino: u64, handle: u64, at: (u64, u32), done: Reply<Bytes>) {
+        if let Some(filled) = &self.gateway_pages
+            && let Ok(object) = self.object(ino)
+        {
+            filled.note_fill(ino, object.gfid, Instant::now());
+        }
+        self.read(caller, ino, handle, at, done);
+    }
+
     /// Serves a read that bypasses the page cache. The kernel does not limit it to the size that it knows, so a follower (see
     /// `appends`) could read past the size that its next fstat(2) reports, and tail(1) would call the file truncated. The cached
     /// attributes are therefore dropped first. Not for reads that fill a page: an earlier drop may be waiting for that page.

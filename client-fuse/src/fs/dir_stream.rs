@@ -323,7 +323,7 @@ mod tests {
     use brickfs_common::fop::ObjectRef;
     use brickfs_common::ids::Gfid;
     use brickfs_common::name::Name;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     fn entry(cookie: u64, name: &str) -> DirEntry {
         let name = Name::new(name.as_bytes().to_vec()).unwrap();
@@ -342,7 +342,7 @@ mod tests {
 
     fn now() -> Asked {
         let root = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
-        Tables::new(root, Duration::ZERO).asked(Instant::now())
+        Tables::new(root, crate::consistency::Consistency::Strict).asked(Instant::now())
     }
 
     fn fill(stream: &mut DirStream) {

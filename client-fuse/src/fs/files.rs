@@ -95,7 +95,7 @@ impl Fs {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
         let wants_descriptor = reads && lock(&self.holds).has_room_for_files();
-        let wants_content = is_for_reading(flags) && lock(&self.tables).may_be_late(ino);
+        let wants_content = is_for_reading(flags) && lock(&self.tables).may_fetch_ahead(ino);
         let fop = Fop::Open { object, truncate, writes, wants_descriptor, wants_content };
         self.submit(caller, fop, move |fs, mut reply, asked| match reply.result {
             Ok(_) => {

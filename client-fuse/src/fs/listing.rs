@@ -85,7 +85,7 @@ impl Fs {
             dir.stream.seek(offset);
             let reads_ahead = offset != 0;
             dir.uses_attrs = reads_ahead && (dir.uses_attrs || plus);
-            let may_refetch = plus && reads_ahead && lock(&self.tables).may_be_late(dir.ino);
+            let may_refetch = plus && reads_ahead && lock(&self.tables).may_fetch_ahead(dir.ino);
             dir.filling = Some(Filling { reply, plus, caller, offset, has_entries: false, reads_ahead, may_refetch });
         }
         self.fill(&dir);

@@ -18,6 +18,7 @@ mod dir_stream;
 mod dir_sync;
 mod dir_window;
 mod files;
+mod gateway_pages;
 mod invalidations;
 mod listing;
 mod local_opens;
@@ -35,6 +36,7 @@ mod syncfs;
 mod tests;
 mod unlocks;
 
+use crate::consistency::{Consistency, TIMEOUT};
 use crate::prefetch::Planner;
 use crate::tables::handles::{Handles, OpenFile};
 use crate::tables::holds::{Holds, Releases};
@@ -72,8 +74,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 pub use syncfs::{flush_and_count_losses, sync_all};
 
-/// How long what a reply says answers the kernel's questions, and how long a closed file is held open.
-const TIMEOUT: Duration = Duration::from_secs(1);
 /// A mount that has ended waits this long for an answer to writes that programs have left.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 /// A thread that has waited this long for writes is looked after: it may have been sent a signal.
@@ -136,6 +136,8 @@ pub struct Fs {
     appends: Mutex<Appends>,
     retries: Mutex<retries::Retries>,
     moved_dirs: moved_dirs::MovedDirs,
+    /// Only on a gateway.
+    gateway_pages: Option<gateway_pages::GatewayPages>,
     /// Some descriptors have lost the locks of their files.
     has_cut_off: AtomicBool,
     /// What the kernel has cached and is wrong.
@@ -155,14 +157,13 @@ fn attr_of(reply: FopReply) -> Result<Attr, Errno> {
 }
 
 impl Fs {
-    /// A mount of `root`, a directory of the volume. With `is_strict` only leases answer from memory.
-    pub fn new(backend: impl Backend + 'static, root: ObjectRef, is_strict: bool) -> Arc<Fs> {
-        let timeout = if is_strict { Duration::ZERO } else { TIMEOUT };
+    /// A mount of `root`, a directory of the volume.
+    pub fn new(backend: impl Backend + 'static, root: ObjectRef, consistency: Consistency) -> Arc<Fs> {
         Arc::new(Fs {
             backend: Box::new(backend),
-            tables: Mutex::new(Tables::new(root, timeout)),
+            tables: Mutex::new(Tables::new(root, consistency)),
             files: Mutex::default(),
-            holds: Mutex::new(Holds::new(timeout, open_files::for_caches())),
+            holds: Mutex::new(Holds::new(consistency.merge_window(), open_files::for_caches())),
             contents: Mutex::default(),
             prefetch: Mutex::default(),
             dirs: Mutex::default(),
@@ -177,6 +178,7 @@ impl Fs {
             appends: Mutex::default(),
             retries: Mutex::default(),
             moved_dirs: moved_dirs::MovedDirs::default(),
+            gateway_pages: (consistency == Consistency::Gateway).then(Default::default),
             has_cut_off: AtomicBool::new(false),
             invalidations: Invalidations::default(),
             pages: Pages::default(),
@@ -294,6 +296,7 @@ impl Fs {
     /// Applies a new term or a recall. It does not wait for the kernel.
     pub fn handle_lease_event(&self, event: &LeaseEvent) {
         lock(&self.tables).cache().handle(event);
+        self.gateway_pages.iter().for_each(|filled| filled.handle(&self.pages, event));
     }
 
     /// Sends what only waits for another call to share a message with. It came first, and goes first.
@@ -483,6 +486,7 @@ impl Fs {
         self.send_deferred();
         self.mind_lease(now);
         self.moved_dirs.expire(now);
+        self.gateway_pages.iter().for_each(|filled| filled.expire(&self.pages, now));
         retries::expire_pins(self, now);
         let due = lock(&self.holds).take_due(now);
         self.send_releases(due);

@@ -47,12 +47,12 @@ impl Fs {
             Ok(named) => named,
             Err(errno) => return done(Err(errno)),
         };
-        let (expects_open, may_be_late) = {
+        let (expects_open, may_fetch_ahead) = {
             let mut tables = lock(&self.tables);
-            (tables.expects_open(parent), tables.may_be_late(parent))
+            (tables.expects_open(parent), tables.may_fetch_ahead(parent))
         };
         let (parent_ref, name) = (object, wire_name);
-        let wants_content = may_be_late && lock(&self.contents).are_wanted;
+        let wants_content = may_fetch_ahead && lock(&self.contents).are_wanted;
         let lookup = Fop::Lookup { parent: parent_ref, name: name.clone() };
         let fop = match expects_open && lock(&self.holds).has_room() {
             true => Fop::LookupOpen { parent: parent_ref, name: name.clone(), wants_content },

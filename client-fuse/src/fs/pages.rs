@@ -222,6 +222,10 @@ pub(super) fn passing_pages(fs: &Arc<Fs>, write: &Writing<'_>, open: OpenFile, d
     let span = (write.offset, if write.is_append { 0 } else { write.data.len() as u64 });
     let is_append = write.is_append;
     Box::new(move |written| match written {
+        Ok(_) if fs.gateway_pages.is_some() => {
+            fs.gateway_pages.iter().for_each(|filled| filled.outdate(&fs.pages, file.1));
+            if fs.pages.is_crowded() { done(written) } else { fs.pages.after_drops(file.0, move || done(written)) }
+        }
         Ok(_) if open.direct && fs.pages.is_crowded() => {
             fs.pages.drop_all_soon(file);
             done(written);

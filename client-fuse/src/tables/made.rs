@@ -44,7 +44,7 @@ impl MadeFiles {
 
     /// The kernel is told how the file is. If that is not what is known here, somebody else has changed it.
     pub fn tell(&mut self, ino: u64, attr: &Attr) {
-        let shown = |attr: &Attr| (attr.size, attr.perm, attr.uid, attr.gid, attr.nlink);
+        let shown = |attr: &Attr| (attr.size, attr.perm, attr.uid, attr.gid, attr.nlink, attr.has_capability);
         if self.0.get(&ino).is_some_and(|made| shown(&made.attr) != shown(attr)) {
             self.0.remove(&ino);
         }

@@ -3,8 +3,8 @@
 //!
 //! What may be told to the kernel: attributes that were decided after the mount's own last change of the
 //! object, and never older ones than the kernel has been told. Both are kept apart by a count of own
-//! changes (`Asked::clock`) and by ctime, which the home never sets back. What is told holds for the time
-//! that is left of its second, counted from when the question was asked: two mounts differ by no more.
+//! changes (`Asked::clock`) and by ctime, which the home never sets back. The kernel may keep an answer only
+//! with `-o loose`, for one second from when the request was sent.
 //!
 //! Where programs lock files they may do so on several mounts, and a lock guards more than its file: sqlite looks for a
 //! journal beside the database that it has locked, and repairs the database with it. So in a directory with a locked
@@ -22,6 +22,7 @@ pub mod unsynced;
 pub mod versions;
 pub mod vouched;
 
+use crate::consistency::Consistency;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
 use brickfs_common::cache::{Cache, LeaseId};
 use brickfs_common::fop::{Fop, ObjectRef};
@@ -73,7 +74,10 @@ pub struct Tables {
     nameless: HashMap<u64, Attr>,
     /// The last name under which the kernel was told of each directory, for `moved_from`.
     dir_names: HashMap<u64, Arc<[u8]>>,
+    /// `Consistency::timeout`.
     ttl: Duration,
+    /// `Consistency::merge_window`.
+    merge_window: Duration,
 }
 
 /// Whether a file runs as its owner or group. A write takes that away, and the kernel hears nothing of it where the write passes its
@@ -83,8 +87,9 @@ fn gives_rights(attr: &Attr) -> bool {
 }
 
 impl Tables {
-    /// Tables with the root alone. Answers may be out of date for `ttl`.
-    pub fn new(root: ObjectRef, ttl: Duration) -> Tables {
+    /// Tables with the root alone.
+    pub fn new(root: ObjectRef, consistency: Consistency) -> Tables {
+        let ttl = consistency.timeout();
         Tables {
             inodes: InodeTable::new(root),
             cache: Cache::new(root.gfid, ttl),
@@ -97,6 +102,7 @@ impl Tables {
             nameless: HashMap::new(),
             dir_names: HashMap::new(),
             ttl,
+            merge_window: consistency.merge_window(),
         }
     }
 
@@ -198,15 +204,25 @@ impl Tables {
         self.inodes.get(parent).is_some_and(|dir| dir.has_more_locks || dir.has_locks && !has_locks(ino))
     }
 
-    /// Whether mounts may see each other's changes of an object late: not with `-o strict`, nor where files are locked.
-    pub fn may_be_late(&self, ino: u64) -> bool {
+    /// Whether the mount may use what no lease covers.
+    pub fn is_loose(&self) -> bool {
+        !self.ttl.is_zero()
+    }
+
+    /// Whether an open should fetch a small file, or a listing fresh attributes. Only a loose mount can use them without a lease.
+    pub fn may_fetch_ahead(&self, ino: u64) -> bool {
+        self.may_merge(ino) && (self.is_loose() || self.cache.has_terms())
+    }
+
+    /// Whether requests for an object may be merged: not with `-o strict`, nor where files are locked.
+    fn may_merge(&self, ino: u64) -> bool {
         let has_locks = |ino| self.inodes.get(ino).is_some_and(|inode| inode.has_locks);
-        !self.ttl.is_zero() && !has_locks(ino) && !self.parent(ino).is_some_and(has_locks)
+        !self.merge_window.is_zero() && !has_locks(ino) && !self.parent(ino).is_some_and(has_locks)
     }
 
     /// Whether a write may wait for what follows: this descriptor has made the file a moment ago, and is about to be closed.
     pub fn may_plug(&self, ino: u64, handle: u64, now: Instant) -> bool {
-        self.made.age(ino, handle, now).is_some_and(|age| age < self.ttl) && self.may_be_late(ino)
+        self.made.age(ino, handle, now).is_some_and(|age| age < self.merge_window) && self.may_merge(ino)
     }
 
     /// A file has been locked. Answers which other files of its directory the kernel was told of so lately that it must
@@ -311,9 +327,10 @@ impl Tables {
     }
 
     /// Whether a page of a directory is recent enough for its attributes to be used, as far as the directory is concerned.
+    /// A mount that is not loose uses them under their leases, which do not age.
     pub fn is_page_current(&self, parent: u64, asked: Asked, now: Instant) -> bool {
         let is_unchanged = self.inodes.get(parent).is_some_and(|dir| dir.changed_at <= asked.clock);
-        is_unchanged && !self.remaining(asked, now).is_zero()
+        !self.is_loose() || is_unchanged && !self.remaining(asked, now).is_zero()
     }
 
     /// A name of a directory is about to be removed, moved or replaced. The kernel lets nobody list it until that is answered.
@@ -385,7 +402,7 @@ impl Tables {
 
     /// This mount has made a file and opened it for writing, by a descriptor and a thread.
     pub fn made_file(&mut self, ino: u64, maker: (u64, u32), attr: Attr, at: Instant) {
-        if !self.ttl.is_zero() {
+        if !self.merge_window.is_zero() {
             self.made.made(ino, maker, attr, at);
         }
     }
@@ -394,7 +411,7 @@ impl Tables {
     /// descriptor that reports an error, and the attributes after it; `None` if the brick must be asked.
     pub fn set_made(&mut self, ino: u64, who: (u32, u32), set: &SetAttr) -> Option<(ObjectRef, u64, Attr)> {
         let object = self.object(ino)?;
-        if self.parent(ino).is_none_or(|parent| self.is_beside_locks(ino, parent)) {
+        if !self.is_loose() || self.parent(ino).is_none_or(|parent| self.is_beside_locks(ino, parent)) {
             return None;
         }
         let (handle, attr) = self.made.set(ino, who, set)?;
@@ -428,14 +445,15 @@ impl Tables {
         }
     }
 
-    /// The attributes of a file that this mount has created within the timeout and is still writing.
+    /// The attributes of a file that this mount has created a moment ago and is still writing. Another mount's change
+    /// of them ends the lease for longer than that moment.
     pub fn just_made(&self, ino: u64, now: Instant) -> Option<&Attr> {
-        self.made.recent(ino, now, self.ttl)
+        self.made.recent(ino, now, self.merge_window).filter(|_| self.is_loose() || self.is_leased(ino, now))
     }
 
     /// Whether a name that is looked up now will probably be opened, if it is a file.
     pub fn expects_open(&mut self, parent: u64) -> bool {
-        !self.ttl.is_zero() && self.habits.expects_open(parent)
+        !self.merge_window.is_zero() && self.habits.expects_open(parent)
     }
 
     /// A name was looked up and leads to a file.

@@ -15,7 +15,7 @@ pub fn attr(n: u8, kind: Kind) -> Attr {
 }
 
 fn tables() -> Tables {
-    Tables::new(ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, TTL)
+    Tables::new(ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, Consistency::Loose)
 }
 
 /// Passes the reply to a request that was sent at `at` through the cache.

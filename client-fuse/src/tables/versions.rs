@@ -16,6 +16,11 @@ use std::num::NonZeroU64;
 /// suffices. So pages outlive a lease that ends without a change, and an open under a lease needs no counter.
 pub type Hashes = [Option<NonZeroU64>; 2];
 
+/// Whether two versions are known to be the same.
+pub fn is_same_version(one: Hashes, other: Hashes) -> bool {
+    one.into_iter().zip(other).any(|(one, other)| one.is_some() && one == other)
+}
+
 /// A file's version as a reply has shown it. Data that is read later is of this version or a newer one.
 #[derive(Clone, Copy, Debug)]
 pub struct Version {
@@ -45,7 +50,7 @@ impl CachedVersion {
     }
 
     fn is(&self, hashes: Hashes) -> bool {
-        self.hashes.into_iter().zip(hashes).any(|(own, other)| own.is_some() && own == other)
+        is_same_version(self.hashes, hashes)
     }
 
     /// A descriptor is opened on this version. Returns whether the kernel may keep its pages.

@@ -9,9 +9,9 @@
 //! Every request that is sent passes `begin` and `finish`, and every lease event passes `handle`.
 //!
 //! An entry is **current** if a lease covers it, the term of the lease's set is running, and no change of this mount that
-//! could alter it is in flight. A current entry is as good as a reply, so it serves strict mounts and exclusive creates too.
+//! could alter it is in flight. A current entry is as good as a reply, so it serves all mounts and exclusive creates too.
 //!
-//! Without a lease, a mount that is not strict uses two kinds of **recent** entries until its timeout has passed since their
+//! Without a lease, a loose mount uses two kinds of **recent** entries until its timeout has passed since their
 //! request: attributes, and the absence of names in a directory that it has created.
 //!
 //! The kernel may keep an answer for the same timeout, counted from when the answer was known to be true. A recall therefore
@@ -110,7 +110,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// An empty cache for a mount of `root` that may be out of date for `timeout`, which is zero for a strict mount.
+    /// An empty cache for a mount of `root` that may be out of date for `timeout`, which is zero unless it is loose.
     pub fn new(root: Gfid, timeout: Duration) -> Cache {
         Cache {
             root,

@@ -73,3 +73,11 @@ fn none_is_asked_for_where_each_read_is_to_reach_the_brick() {
         assert!(matches!(rig.answer(done()), Fop::Open { wants_content: false, .. }));
     }
 }
+
+#[test]
+fn a_coherent_mount_does_not_use_it_without_a_lease() {
+    let (now, rig) = (Instant::now(), Rig::with(Consistency::Coherent));
+    rig.open(rig.file(7), libc::O_RDONLY);
+    rig.answer(with_content());
+    assert_eq!(read_content(&rig.fs, ME, FILE, (0, 9), now), None);
+}

@@ -179,9 +179,13 @@ impl Rig {
     }
 
     fn with_strict(is_strict: bool) -> Rig {
+        Rig::with(if is_strict { Consistency::Strict } else { Consistency::Loose })
+    }
+
+    fn with(consistency: Consistency) -> Rig {
         let brick = Arc::new(Brick::default());
         let root = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
-        Rig { fs: Fs::new(Link(brick.clone()), root, is_strict), brick }
+        Rig { fs: Fs::new(Link(brick.clone()), root, consistency), brick }
     }
 
     /// Names of the calls that wait for the brick.
