@@ -144,7 +144,7 @@ define install_tools
 endef
 
 # The tools that need no compiler.
-downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways
+downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways $(TOOLS)/dovecot
 
 tools: nextest deb-tools downloads
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
@@ -169,12 +169,15 @@ $(TOOLS)/bin/promtool:
 
 # Debian's packages would start these servers on this machine, so only their libraries are installed. Samba's programs
 # work only with the same version of its libraries, so those are unpacked too.
-$(TOOLS)/gateways:
-	@echo "unpacking: $(GATEWAY_PACKAGES) (in $@)"
+$(TOOLS)/gateways: SERVERS := $(GATEWAY_PACKAGES) samba-libs
+$(TOOLS)/gateways: LIBRARIES := libldb2 libwbclient0
+$(TOOLS)/dovecot: SERVERS := dovecot-core
+$(TOOLS)/gateways $(TOOLS)/dovecot:
+	@echo "unpacking: $(SERVERS) (in $@)"
 	@apt-get update -qq && $(APT_INSTALL) --no-upgrade \
-	  $$(apt-cache depends $(GATEWAY_PACKAGES) samba-libs | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u) >/dev/null
+	  $$(apt-cache depends $(SERVERS) | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u) >/dev/null
 	@set -e; rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
-	apt-get download -qq -o APT::Sandbox::User=root $(GATEWAY_PACKAGES) samba-libs libldb2 libwbclient0; \
+	apt-get download -qq -o APT::Sandbox::User=root $(SERVERS) $(LIBRARIES); \
 	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done; \
 	[ ! -d sbin ] || mv sbin/* usr/sbin/
 	@mv $@.new $@

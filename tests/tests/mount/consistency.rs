@@ -185,10 +185,19 @@ fn under_load<T>(mounts: &[Mount; 2], checks: impl FnOnce() -> anyhow::Result<T>
 }
 
 #[test] // PROTOCOL 33
+fn default_mounts_see_each_others_changes_at_once() {
+    see_changes_at_once(&[]);
+}
+
+#[test] // PROTOCOL 33
 fn strict_mounts_see_each_others_changes_at_once() {
+    see_changes_at_once(&["-o", "strict"]);
+}
+
+fn see_changes_at_once(args: &[&str]) {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
-        let mounts = two_mounts(&cluster, &["-o", "strict"])?;
+        let mounts = two_mounts(&cluster, args)?;
         let dirs = [0, 1].map(|number: usize| mounts[number].path().join("shared"));
         fs::create_dir(&dirs[0]).at(&dirs[0])?;
         // A file that both have open for all of the time.
@@ -221,10 +230,10 @@ fn strict_mounts_see_each_others_changes_at_once() {
 }
 
 #[test] // PROTOCOL 33
-fn other_mounts_see_changes_a_second_later_at_most() {
+fn loose_mounts_see_changes_a_second_later_at_most() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
-        let mounts = two_mounts(&cluster, &[])?;
+        let mounts = two_mounts(&cluster, &["-o", "loose"])?;
         let dirs = [0, 1].map(|number: usize| mounts[number].path().join("shared"));
         fs::create_dir(&dirs[0]).at(&dirs[0])?;
         under_load(&mounts, || {
@@ -267,7 +276,8 @@ fn look_around_for(dir: &Path, time: Duration) -> anyhow::Result<()> {
 #[test]
 fn of_those_who_race_for_a_name_one_wins() {
     case(MOUNT, |case| {
-        race(case, &[], scaled(200, 25_000), 3)?;
+        race(case, &["-o", "loose"], scaled(200, 25_000), 3)?;
+        race(case, &[], scaled(70, 10_000), 1)?;
         race(case, &["-o", "strict"], scaled(70, 10_000), 0)
     });
 }

@@ -162,6 +162,63 @@ fn an_nfs_client_sees_an_overwrite_of_the_same_size_and_needs_a_privileged_port(
 }
 
 #[test]
+fn a_file_that_was_read_over_nfs_is_freed_when_another_mount_deletes_it() {
+    case(NEEDS, |case| {
+        let (volume, [first, second]) = start(case)?;
+        let host = Host::new(&volume)?;
+        let _gateway = host.serve("nfs", &first)?;
+        host.open("3", "/dir/file")?.expect("read", "start\n")?;
+        let stored = (0..2).find_map(|set| File::open(volume.members(set)[0].1.join("dir/file")).ok());
+        let stored = stored.context("no brick has the file")?;
+        fs::remove_file(second.path().join("dir/file"))?;
+        eventually_ok("the brick has deleted the file", START_TIMEOUT, || {
+            ensure!(stored.metadata()?.nlink() == 0);
+            Ok(())
+        })
+    });
+}
+
+/// Reads a small file as the kernel's NFS server does.
+fn splice(file: &File) -> anyhow::Result<String> {
+    let (output, input) = std::io::pipe()?;
+    rustix::fs::sendfile(input, file, Some(&mut 0), 4096)?;
+    Ok(std::io::read_to_string(output)?)
+}
+
+#[test]
+fn a_gateway_mount_splices_an_overwrite_of_the_same_size_and_time() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let gateway = cluster.second_mount("gateway", OPTIONS)?;
+        for leases in ["on", "off"] {
+            cluster.brickctl(&["volume", "set", VOLUME, "cache-leases", leases])?.ok()?;
+            let overwrite = |text: &str| {
+                let mut file =
+                    File::options().write(true).create(true).truncate(false).open(cluster.mount().join(leases))?;
+                file.write_all(text.as_bytes())?;
+                file.set_modified(std::time::UNIX_EPOCH)
+            };
+            overwrite("old")?;
+            let mut file = File::options().read(true).write(true).open(gateway.path().join(leases))?;
+            ensure!(splice(&file)? == "old");
+            for text in ["one", "two", "six"] {
+                overwrite(text)?;
+                file.metadata()?;
+                ensure!(splice(&file)? == text, "old data instead of {text:?} with leases {leases}");
+            }
+            file.write_all(b"own")?;
+            ensure!(splice(&file)? == "own");
+            overwrite("new")?;
+            eventually_ok("a reader that asks for no attributes gets the new data", START_TIMEOUT, || {
+                ensure!(splice(&file)? == "new");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_gateway_mount_reports_a_refused_write_at_once() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;

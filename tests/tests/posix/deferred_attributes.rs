@@ -71,8 +71,8 @@ fn create(path: &Path) -> anyhow::Result<File> {
 }
 
 /// Mount options with which a file's first write goes at once, by a ring, and with which it is plugged.
-const AT_ONCE: &str = "poll=on";
-const PLUGGED: &str = "poll=off";
+const AT_ONCE: &str = "loose,poll=on";
+const PLUGGED: &str = "loose,poll=off";
 
 #[test]
 fn files_in_the_making_are_as_on_a_local_disk() {
@@ -82,6 +82,11 @@ fn files_in_the_making_are_as_on_a_local_disk() {
 #[test]
 fn plugged_files_in_the_making_are_as_on_a_local_disk() {
     case(MOUNT, |case| compare_with_local_disk(case, PLUGGED));
+}
+
+#[test]
+fn new_files_on_a_default_mount_are_as_on_a_local_disk() {
+    case(MOUNT, |case| compare_with_local_disk(case, "poll=off"));
 }
 
 fn compare_with_local_disk(case: &Case, options: &str) -> anyhow::Result<()> {
