@@ -44,6 +44,7 @@ pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
 }
 
 /// Mounts and serves until unmounted.
+#[allow(clippy::disallowed_methods, reason = "the parent process passes the mount point this way")]
 pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     let mut plan = plan.clone();
     let mut command = MountCommand::inherit(plan.status_fd.take());

@@ -107,6 +107,7 @@ impl MountPoint {
         let fixed =
             format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
         let data = CString::new([&[fixed], selinux_options(options)].concat().join(",")).with_context(failed)?;
+        #[allow(clippy::disallowed_methods, reason = "a documented setting for tests")]
         let block_device = std::env::var(FUSEBLK_VARIABLE).ok();
         let (source, fs_type) = block_device.as_deref().map_or((source, FS_TYPE), |path| (path, "fuseblk.brickfs"));
         let mount = || Ok(rustix::mount::mount(source, &self.path, fs_type, options.flags, Some(data.as_c_str()))?);

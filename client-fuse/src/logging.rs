@@ -15,6 +15,7 @@ const SYSLOG_SOCKET: &str = "/dev/log";
 
 /// Starts logging. `log-level` takes precedence over the environment variable `BRICKFS_LOG`.
 pub fn start(plan: &MountPlan, is_background: bool) -> anyhow::Result<()> {
+    #[allow(clippy::disallowed_methods, reason = "BRICKFS_LOG is a documented setting")]
     let filter = match (&plan.log_filter, std::env::var("BRICKFS_LOG")) {
         (Some(filter), _) => filter.clone(),
         (None, Ok(filter)) => brickfs_client::log_filter::normalize(&filter).context("BRICKFS_LOG")?,

@@ -1,6 +1,8 @@
 //! Access to a BrickFS volume without a mount: placement of names, one session with a node, retries that
 //! run once, the write-behind queues. The mount (`client-fuse`) is a thin adapter over it.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
+
 pub mod away;
 mod driving;
 pub mod inode_search;

@@ -6,6 +6,8 @@
 //! sync, and for how long) with `replicate` (how its members stay equal)
 //! and `heal` (how they are compared).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
+
 pub mod acl;
 pub mod activity;
 pub mod attr;

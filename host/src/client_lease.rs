@@ -19,6 +19,7 @@ pub fn client_lease() -> Duration {
 
 /// Reads and checks the variable.
 pub fn from_environment() -> Result<Duration, String> {
+    #[allow(clippy::disallowed_methods, reason = "a documented setting for tests")]
     let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Duration::from_secs(DEFAULT_S)) };
     match text.to_str().and_then(|text| text.parse().ok()) {
         Some(seconds @ SHORTEST_S..=DEFAULT_S) => Ok(Duration::from_secs(seconds)),

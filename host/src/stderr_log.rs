@@ -43,6 +43,7 @@ pub fn severity(level: Level) -> i32 {
 
 /// The variable alone proves nothing: processes with a redirected standard error inherit it too.
 fn is_journal() -> bool {
+    #[allow(clippy::disallowed_methods, reason = "systemd sets JOURNAL_STREAM")]
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     rustix::fs::fstat(io::stderr()).is_ok_and(|stat| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 }

@@ -3,6 +3,8 @@
 //! run the volumes (`workers`), and Raft has a thread of its own. It is a library beside the binary, so that benchmarks can
 //! work with a brick, and fuzzers with what it decodes.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
+
 pub mod bench;
 mod brick;
 mod config;

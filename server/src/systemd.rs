@@ -11,6 +11,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the bricks are served and the Unix socket accepts connections. Does nothing outside systemd.
 pub fn notify_ready() {
+    #[allow(clippy::disallowed_methods, reason = "systemd sets NOTIFY_SOCKET")]
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, b"READY=1\n") {
         tracing::warn!(socket = %socket.display(), "cannot tell systemd that brickd is ready: {error}");

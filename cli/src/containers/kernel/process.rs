@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Looks in PATH and in the directories of system programs.
 pub fn find_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
+    #[allow(clippy::disallowed_methods, reason = "PATH is a standard variable")]
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     let found = directories.map(|directory| directory.join(name)).find(|program| program.is_file());

@@ -22,6 +22,7 @@ impl Scratch {
     /// A directory on this host. Those that killed commands have left are deleted first.
     pub fn local() -> anyhow::Result<Scratch> {
         // /tmp is often small, or mounted nodev.
+        #[allow(clippy::disallowed_methods, reason = "TMPDIR is a standard variable")]
         let parent = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
             if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())

@@ -34,6 +34,7 @@ pub fn run_hook(run: &Run) -> anyhow::Result<()> {
 }
 
 /// Returns once the lock is held and the overlay is mounted.
+#[allow(clippy::disallowed_methods, reason = "LXC passes its arguments to hooks this way")]
 fn start_supervisor(run: &Run, monitor: Pid) -> anyhow::Result<()> {
     let name = &run.args.name;
     ensure!(
@@ -58,6 +59,7 @@ fn start_supervisor(run: &Run, monitor: Pid) -> anyhow::Result<()> {
 
 /// The last check before the container's init runs.
 fn report_init(run: &Run, monitor: Pid) -> anyhow::Result<()> {
+    #[allow(clippy::disallowed_methods, reason = "LXC passes its arguments to hooks this way")]
     let init = std::env::var("LXC_PID").ok().and_then(|pid| pid.parse().ok()).context("LXC has not set LXC_PID")?;
     ensure!(
         tell(run, monitor, &Message::Started(init)),

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 /// Tests lower a mount's limit through the environment.
 static LIMITS: LazyLock<Limits> = LazyLock::new(|| {
+    #[allow(clippy::disallowed_methods, reason = "a documented setting for tests")]
     let lowered = std::env::var("BRICKFS_TEST_LEASES_MAX").ok().and_then(|text| text.parse().ok());
     Limits { holder: lowered.unwrap_or(1 << 18), shard: 1 << 20 }
 });
