@@ -112,7 +112,7 @@ fn a_node_that_has_just_restarted_is_not_refused() {
 }
 
 #[test]
-fn a_connected_mount_of_the_previous_release_is_refused() {
+fn a_connected_mount_without_feature_bits_is_refused() {
     lease::shorten();
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 2, 2, 1)?;
