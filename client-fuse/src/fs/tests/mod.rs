@@ -15,6 +15,7 @@ mod writes;
 
 use super::backend::Backend;
 use super::{Fs, Opened, Reply, Told, Writing, lock};
+use crate::consistency::Consistency;
 use brickfs_client::volume::{Caller, Done};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
