@@ -148,3 +148,20 @@ fn a_mounted_snapshot_keeps_a_ledger_that_it_could_not_open() {
         }
     });
 }
+
+#[test]
+fn a_snapshot_has_the_link_count_of_a_rename_that_is_committed_but_not_answered() {
+    play(volume(2, 1), |stage| {
+        let (parent, old) = (stage.mkdir(stage.name(ROOT, 0)), stage.name(ROOT, 1));
+        stage.mkdir(old);
+        let unlock = stage.hold(peer!(UnlockRenames { .. }));
+        let renames = start_waiting(stage, rename(old, stage.name(parent, 1)));
+        ask_for_snapshot(stage, true);
+        stage.until(|| !stage.cluster.manager.volume().snapshots.all.is_empty());
+        assert!(renames.waits());
+        stage.release(unlock);
+        let number = stage.cluster.manager.volume().snapshots.all[0].number;
+        let image = stage.cluster.nodes[0].disks.lock().image(parent.home, number).unwrap();
+        assert_eq!(image.inodes[&parent.gfid].meta.spread, [(SetId(1), 1)]);
+    });
+}

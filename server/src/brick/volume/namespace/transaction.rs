@@ -14,6 +14,7 @@
 use super::directories;
 use crate::brick::records::effect::{Commitment, Effect, Item, Old, Participant, Step};
 use crate::brick::set::Stop;
+use crate::brick::set::directories::touches;
 use crate::brick::set::transactions::coordinator;
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::errno::Errno;
@@ -139,7 +140,10 @@ pub fn commit_tx(
         steps.insert(0, Step::Commit { tx: tx.id, commitment: commitment.clone() });
     }
     let effect = state.commit(tx.set, Some(asker), time, steps, outcome)?;
-    coordinator::decide(state.set(tx.set)?, tx.id, commitment);
+    let engine = state.set(tx.set)?;
+    coordinator::decide(engine, tx.id, commitment);
+    // The operation waits for other sets before it reports these. A snapshot must know meanwhile that they are owed.
+    touches::note(engine, &effect, true);
     Ok(effect)
 }
 
