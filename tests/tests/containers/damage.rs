@@ -1,7 +1,7 @@
 //! Blocks without a good replica in a container's layer, image and state file.
 
 use crate::hosts::{LXC, WITHIN, World, must_contain, must_print};
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::nodes::VOLUME;
@@ -73,7 +73,39 @@ fn a_container_with_a_damaged_image_or_state_file_can_be_stopped() {
         damage(&world, "containers/web/state", "phase")?;
         alpha.wait_for_state("web", "unreadable")?;
         must_contain(&beta.sh("brickctl container stop web --timeout 0")?.refused(1)?, "is not running here")?;
-        beta.wait_until_exited("web")
+        beta.wait_until_exited("web")?;
+        let again = beta.sh("brickctl container stop web --timeout 0")?.refused(1)?;
+        ensure!(!again.contains("may be lost"), "{again}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stop_in_an_unreadable_store_spares_the_container_of_another_store() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        let (alpha, beta) = (&world.alpha, &world.beta);
+        let in_other_store = "brickctl image export base $DIR/base.tar; export BRICKFS_STORE=$VOLUME/other
+            brickctl image import base $DIR/base.tar; brickctl container create web --image base --size 32M
+            brickctl container start web";
+        alpha.sh(in_other_store)?.ok()?;
+        beta.sh("brickctl container create web --image base --size 32M")?.ok()?;
+        damage(&world, "containers/web/state", "phase")?;
+        alpha.sh("brickctl container stop web --timeout 0")?.refused(1)?;
+        must_print(alpha.inside("web", "echo alive")?, &["alive"])
+    });
+}
+
+#[test]
+fn a_problem_that_a_failed_update_has_left_in_the_state_file_is_cleared() {
+    case(LXC, |case| {
+        let world = World::start(case, 1, "rw")?;
+        world.alpha.launch("web", "--size 32M")?;
+        let plant = r#"cd $BRICKFS_STORE/containers/web
+            sed -E 's/\} {20}/,"problem":"damaged"}/' state >$DIR/state; grep -q damaged $DIR/state
+            dd if=$DIR/state of=state bs=4k conv=notrunc,fsync"#;
+        world.alpha.sh(plant)?.ok()?;
+        world.beta.wait_for_problem("web", None)
     });
 }
 

@@ -94,6 +94,12 @@ fn render(store: &Store, lxc: &Lxc, name: &str, spec: &Spec) -> anyhow::Result<S
     Ok(format!("{}\n\n{LOCAL_SETTINGS}", lines.join("\n")))
 }
 
+/// Whether this host's config of a container was written for the store at this path. It does not touch the volume.
+pub fn names_store(lxc: &Lxc, name: &str, store: &Path) -> anyhow::Result<bool> {
+    let store = shell_word(&std::path::PathBuf::from_iter(std::path::absolute(store)?.components()))?;
+    Ok(lxc.read_config(name)?.is_some_and(|text| text.contains(&format!(" --store {store} --lxcpath "))))
+}
+
 /// Refuses a name under which LXC has something on this host, except a stopped container's config from this store.
 pub fn check_replaceable(store: &Store, lxc: &Lxc, name: &str) -> anyhow::Result<()> {
     let directory = lxc.path.join(name);

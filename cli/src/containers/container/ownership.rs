@@ -242,7 +242,11 @@ impl<'a> Owner<'a> {
             Ok((record, _)) if record.owner != self.token => {
                 Standing::Lost(format!("host {} has taken it over", record.host))
             }
-            Ok((_, true)) => Standing::Held,
+            Ok((record, true)) => {
+                // A `set_problem` whose sync has failed may have changed the file all the same.
+                self.record.problem = record.problem;
+                Standing::Held
+            }
             Ok((_, false)) => Standing::Unknown(anyhow::anyhow!("another process holds the lock")),
             Err(error) => {
                 final_reason(&error).map_or(Standing::Unknown(error), |reason| Standing::Lost(reason.to_owned()))

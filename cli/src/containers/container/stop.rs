@@ -1,6 +1,7 @@
 //! `container stop`. Every step has a time limit, because each can block on the volume.
 
 use super::catalogue::Container;
+use super::config;
 use super::lifecycle::is_running_here;
 use crate::containers::lxc::{FLUSHED, Lxc};
 use crate::containers::store::lock::RETRY_INTERVAL;
@@ -29,6 +30,11 @@ fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 
 pub fn stop(store: Option<PathBuf>, lxc: Lxc, name: &str, timeout: u16) -> anyhow::Result<String> {
     store::check_name("container", name)?;
     let (patience, their_name) = (brickfs_client::client_lease(), name.to_owned());
+    // Another store may have a container of the same name.
+    let is_configured_here = match &store {
+        Some(store) => config::names_store(&lxc, name, store),
+        None => lxc.owner_of_config(name).map(|owner| owner.is_some()),
+    };
     let found = within(patience, move || {
         let container = Container::open(&Store::open(store.as_deref())?, &their_name)?;
         anyhow::Ok((container.peek()?.0, container))
@@ -36,9 +42,12 @@ pub fn stop(store: Option<PathBuf>, lxc: Lxc, name: &str, timeout: u16) -> anyho
     let is_io_error =
         |error: &anyhow::Error| error.root_cause().downcast_ref().and_then(Errno::from_io_error) == Some(Errno::IO);
     let (before, container) = match found {
-        None => return stop_without_store(lxc, name, timeout, anyhow!(NO_ANSWER)),
-        Some(Err(error)) if is_io_error(&error) => return stop_without_store(lxc, name, timeout, error),
-        Some(found) => found?,
+        Some(Ok(found)) => found,
+        Some(Err(error)) if !is_io_error(&error) => return Err(error),
+        failed => {
+            let cause = failed.and_then(Result::err).unwrap_or_else(|| anyhow!(NO_ANSWER));
+            return if is_configured_here? { stop_without_store(lxc, name, timeout, cause) } else { Err(cause) };
+        }
     };
     let stopped = within(Duration::from_secs(timeout.into()) + EXIT_TIMEOUT + RELEASE_TIMEOUT, move || {
         let was_running = is_running_here(&lxc, &container)?;
@@ -52,12 +61,11 @@ pub fn stop(store: Option<PathBuf>, lxc: Lxc, name: &str, timeout: u16) -> anyho
 
 /// Ends this host's instance although the store cannot be read. It always fails, because the flush cannot be confirmed.
 fn stop_without_store(lxc: Lxc, name: &str, timeout: u16, cause: anyhow::Error) -> anyhow::Result<String> {
-    if lxc.owner_of_config(name)?.is_none() {
-        return Err(cause);
-    }
     let (limit, their_name) = (Duration::from_secs(timeout.into()) + brickfs_client::client_lease(), name.to_owned());
-    let outcome = match within(limit, move || stop_in_lxc(&lxc, &their_name, timeout)).transpose()? {
-        Some(()) => "is not running here",
+    let stop = move || lxc.is_running(&their_name)?.then(|| stop_in_lxc(&lxc, &their_name, timeout)).transpose();
+    let outcome = match within(limit, stop).transpose()? {
+        Some(None) => return Err(cause.context(format!("container '{name}' is not running here"))),
+        Some(Some(())) => "is not running here",
         None => "is killed but still waits for I/O",
     };
     Err(cause.context(format!("container '{name}' {outcome}, and what it had not synced may be lost")))
