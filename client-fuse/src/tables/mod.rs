@@ -448,7 +448,9 @@ impl Tables {
     /// The attributes of a file that this mount has created a moment ago and is still writing. Another mount's change
     /// of them ends the lease for longer than that moment.
     pub fn just_made(&self, ino: u64, now: Instant) -> Option<&Attr> {
-        self.made.recent(ino, now, self.merge_window).filter(|_| self.is_loose() || self.is_leased(ino, now))
+        self.made
+            .recent(ino, now, self.merge_window)
+            .filter(|attr| self.is_loose() || self.cache.has_usable_lease(attr.gfid, now))
     }
 
     /// Whether a name that is looked up now will probably be opened, if it is a file.

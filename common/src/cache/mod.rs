@@ -234,6 +234,11 @@ impl Cache {
         self.leased(gfid, now).map(|(_, lease)| LeaseId(lease.received))
     }
 
+    /// Whether the mount has a lease on an object, and its term is running.
+    pub fn has_usable_lease(&self, gfid: Gfid, now: Instant) -> bool {
+        self.leased(gfid, now).is_some_and(|(_, lease)| self.is_running(lease.set, now))
+    }
+
     /// An object with its lease, unless the mount may have changed it by a name that the cache does not know.
     fn leased(&self, gfid: Gfid, now: Instant) -> Option<(&Object, Held)> {
         let object = self.objects.get(gfid)?;

@@ -117,3 +117,17 @@ fn read_ahead_takes_a_directory_for_listed_only_when_the_parts_of_all_sets_are_c
         assert_eq!(View::of(&rig.fs).is_listed(root), is_listed, "after the page of set {set}");
     }
 }
+
+#[test]
+fn a_coherent_mount_knows_that_its_new_file_has_no_capability_only_during_a_term() {
+    for (term, is_known) in [(LONG, true), (Duration::ZERO, false)] {
+        let rig = Rig::with(Consistency::Coherent);
+        grant(&rig, term);
+        let creating = Creating { parent: ROOT, name: b"new", perm: 0o644, umask: 0, flags: libc::O_WRONLY };
+        let created = rig.ask(|fs, done| fs.create(ME, creating, done));
+        rig.answer(with(attr(7, Kind::File, 0)));
+        let (Told { ino, .. }, Opened { handle, .. }) = created.take().unwrap();
+        rig.write(ino, handle, 0, b"x");
+        assert_eq!(rig.ask(|fs, done| fs.get_xattr(ME, ino, b"security.capability", done)).is_there(), is_known);
+    }
+}
