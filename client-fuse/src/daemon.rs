@@ -2,8 +2,10 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order};
+use crate::consistency::Consistency;
+use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order, Turn};
 use crate::kernel_mount::{MountPoint, change_flags};
+use crate::lanes::Lanes;
 use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::readahead;
@@ -130,7 +132,10 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
         let session = session.spawn().context("cannot start the FUSE session")?;
         invalidate_as_asked(fs.clone(), session.notifier())?;
-        drop_passed_pages(fs.clone(), session.notifier())?;
+        let turns = Arc::new(Lanes::new(fs.pages.connect()));
+        for _ in 0..if plan.consistency == Consistency::Gateway { GATEWAY_PAGE_THREADS } else { 1 } {
+            drop_passed_pages(fs.clone(), turns.clone(), session.notifier())?;
+        }
         invalidate_moved_dirs(&fs, session.notifier())?;
         obey_signals(signals, point.clone(), &fs)?;
         command.report_mounted()?;
@@ -176,11 +181,14 @@ fn invalidate_moved_dirs(fs: &Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Res
     fs.invalidate_moved_dirs(invalidate).context("cannot start a cache invalidation thread")
 }
 
+/// A gateway drops the pages of every file that it splices. Each file that is being read from an unavailable set blocks
+/// one of these threads.
+const GATEWAY_PAGE_THREADS: usize = 32;
+
 /// Drops the pages that writes pass (`fs::pages`), on a thread of its own too. The thread ends with the process.
-fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
-    let turns = fs.pages.connect();
+fn drop_passed_pages(fs: Arc<Fs>, turns: Arc<Lanes<Turn>>, notifier: fuser::Notifier) -> anyhow::Result<()> {
     let run = move || {
-        for turn in turns {
+        turns.serve(|turn| {
             turn(&fs.pages, &|ino, order| match order {
                 Order::Drop(span) => drop_pages(&notifier, ino, span),
                 Order::Store(offset, byte) => {
@@ -189,7 +197,7 @@ fn drop_passed_pages(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<(
                     }
                 }
             });
-        }
+        });
     };
     std::thread::Builder::new()
         .name("brickfs-pages".into())

@@ -8,6 +8,7 @@ mod fs;
 mod heap;
 mod hosts;
 mod kernel_mount;
+mod lanes;
 mod local_file;
 mod logging;
 mod mount_command;

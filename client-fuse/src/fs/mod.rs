@@ -67,7 +67,7 @@ pub use listing::{Item, Listing};
 use locks::LockOwners;
 pub use locks::Locking;
 use pages::Pages;
-pub use pages::{ALL_PAGES, BACKGROUND_MAX, NO_PAGES, Order};
+pub use pages::{ALL_PAGES, BACKGROUND_MAX, NO_PAGES, Order, Turn};
 pub use ranges::End;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};

@@ -61,7 +61,7 @@ pub struct Pages {
     due: Mutex<HashMap<u64, u32>>,
     /// Inodes of which `drop_all_soon` has a turn waiting.
     soon: Mutex<HashSet<u64>>,
-    thread: OnceLock<mpsc::Sender<Turn>>,
+    thread: OnceLock<mpsc::Sender<(u64, Turn)>>,
 }
 
 impl Pages {
@@ -171,7 +171,7 @@ impl Pages {
         then: impl FnOnce() + Send + 'static,
     ) {
         *lock(&self.due).entry(ino).or_default() += 1;
-        self.in_turn(move |pages, tell| {
+        self.in_turn(ino, move |pages, tell| {
             drop_pages(pages, tell);
             if let Entry::Occupied(mut due) = lock(&pages.due).entry(ino) {
                 *due.get_mut() -= 1;
@@ -194,21 +194,21 @@ impl Pages {
 
     /// Runs `then` when the drops of an inode are done that were asked for until now.
     fn after_drops(&self, ino: u64, then: impl FnOnce() + Send + 'static) {
-        if self.is_due(ino) { self.in_turn(|_, _| then()) } else { then() }
+        if self.is_due(ino) { self.in_turn(ino, |_, _| then()) } else { then() }
     }
 
-    fn in_turn(&self, turn: impl FnOnce(&Pages, Tell<'_>) + Send + 'static) {
+    fn in_turn(&self, ino: u64, turn: impl FnOnce(&Pages, Tell<'_>) + Send + 'static) {
         let turn: Turn = Box::new(turn);
         let unsent = match self.thread.get() {
-            Some(thread) => thread.send(turn).err().map(|unsent| unsent.0),
+            Some(thread) => thread.send((ino, turn)).err().map(|unsent| unsent.0.1),
             None => Some(turn),
         };
         // There is no kernel to be told.
         unsent.into_iter().for_each(|turn| turn(self, &|_, _| ()));
     }
 
-    /// From now on a thread takes the turns from here and runs them. For one call.
-    pub fn connect(&self) -> mpsc::Receiver<Turn> {
+    /// From now on other threads run the turns, those of one inode in order. Call it once.
+    pub fn connect(&self) -> mpsc::Receiver<(u64, Turn)> {
         let (sender, turns) = mpsc::channel();
         self.thread.get_or_init(|| sender);
         turns
@@ -281,7 +281,7 @@ pub(super) fn tell_end(
     let store = move |last: Result<Bytes, Errno>| {
         let fs = storing;
         let Some(byte) = last.ok().and_then(|last| last.first().copied()) else { return then() };
-        fs.clone().pages.in_turn(move |_, tell| {
+        fs.clone().pages.in_turn(ino, move |_, tell| {
             if lock(&fs.tables).kernel_size(&gfid) != before {
                 // The file may have been changed here, and the byte be old.
                 return tell_end(&fs, caller, (ino, handle), (gfid, size), then);
@@ -343,7 +343,7 @@ mod tests {
         pages.drop_then(FILE, (100, 0), note("written"));
         pages.after_drops(FILE.0, note("attributes"));
         pages.after_drops(8, note("of another file"));
-        for turn in turns.try_iter() {
+        for (_, turn) in turns.try_iter() {
             turn(&pages, &|ino, order| {
                 assert_eq!((ino, order), (FILE.0, Order::Drop((100, 0))));
                 note("dropped")();

@@ -19,7 +19,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const NEEDS: &[Need] = &[
     Need::Root,
@@ -215,6 +215,34 @@ fn a_gateway_mount_splices_an_overwrite_of_the_same_size_and_time() {
             })?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_splice_from_an_unavailable_set_holds_up_no_other_file() {
+    case(MOUNT, |case| {
+        let volume = Copies::start(case, 2, 1)?;
+        let gateway = volume.mount_with(3, "gateway", OPTIONS)?;
+        let names = Vec::from_iter((0..40).map(|number: u32| number.to_string()));
+        names.iter().try_for_each(|name| fs::write(gateway.path().join(name), "data"))?;
+        let open_on = |set: usize| {
+            let name = names.iter().find(|name| volume.members(set)[0].1.join(name).exists());
+            anyhow::Ok(File::open(gateway.path().join(name.context("the set is empty")?))?)
+        };
+        let (healthy, unavailable) = (open_on(0)?, open_on(1)?);
+        volume.nodes.pause(2)?;
+        let waiting = std::thread::spawn(move || splice(&unavailable));
+        let (sender, ended) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            // The pages of both files expire meanwhile.
+            let end = Instant::now() + Duration::from_secs(3);
+            let mut rounds = std::iter::repeat(()).take_while(|()| Instant::now() < end);
+            sender.send(rounds.try_for_each(|()| splice(&healthy).and_then(|_| Ok(healthy.metadata().map(drop)?))))
+        });
+        let ended = ended.recv_timeout(Duration::from_secs(15));
+        volume.nodes.resume(2)?;
+        ensure!(waiting.join().ok().context("the reader panicked")?? == "data");
+        ended.context("the healthy file hangs")?
     });
 }
 
