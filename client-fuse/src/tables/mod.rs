@@ -69,8 +69,8 @@ pub struct Tables {
     clock: u64,
     /// That count at the last change of any object that the kernel has forgotten since.
     forgotten_at: u64,
-    /// FIFOs, devices and sockets whose last name this mount has removed, until the kernel forgets them. It opens these without a
-    /// word, so no brick has kept them.
+    /// Directories and special files whose last name this mount has removed, until the kernel forgets them. Bricks do not know
+    /// that these are open, and so have not kept them.
     nameless: HashMap<u64, Attr>,
     /// The last name under which the kernel was told of each directory, for `moved_from`.
     dir_names: HashMap<u64, Arc<[u8]>>,
@@ -168,7 +168,7 @@ impl Tables {
         self.inodes.get(ino).and_then(|inode| inode.name()).map(|name| name.parent)
     }
 
-    /// The last attributes of a special file that this mount has removed, and their timeout.
+    /// The last attributes of a directory or special file that this mount has removed, and their timeout.
     pub fn nameless(&self, ino: u64) -> Option<(Attr, Duration)> {
         self.nameless.get(&ino).map(|last| (last.clone(), self.ttl))
     }
@@ -343,8 +343,8 @@ impl Tables {
 
     /// An object has lost a name, and is this now.
     pub fn unlinked(&mut self, attr: &Attr) {
-        let (ino, is_special) = (self.ino(&attr.gfid), !matches!(attr.kind, Kind::File | Kind::Directory));
-        if is_special && attr.nlink == 0 && self.inodes.get(ino).is_some() {
+        let ino = self.ino(&attr.gfid);
+        if attr.kind != Kind::File && attr.nlink == 0 && self.inodes.get(ino).is_some() {
             self.nameless.insert(ino, attr.clone());
         }
     }
