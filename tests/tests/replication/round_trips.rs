@@ -135,7 +135,7 @@ impl Trial<'_> {
     fn mount(&self) -> anyhow::Result<Remote<'_>> {
         let Copies { nodes, dir, .. } = &self.lab.copies;
         let (source, started) = (format!("{}:/{VOLUME}", nodes.address(1)), Instant::now());
-        let options = format!("bundle={},log-level={LOG_FILTER}", dir.join("bundle").display());
+        let options = format!("loose,bundle={},log-level={LOG_FILTER}", dir.join("bundle").display());
         let mount = Mount::of_client(&dir.join("client.toml"), Some(&source), &self.point, &["-o", &options])?;
         // This opens a session with every primary. A mount that opens one later forgets which names do not exist.
         rustix::fs::statvfs(&self.point).at(&self.point)?;
