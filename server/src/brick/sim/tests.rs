@@ -145,7 +145,7 @@ fn an_fsync_that_syncs_nothing_is_found() {
 #[test]
 fn a_write_that_recalls_no_lease_is_found() {
     assert_found(Mistake::WriteRecallsNothing, "the strict mount is stale");
-    assert_found(Mistake::WriteRecallsNothing, "the default mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, "the loose mount is stale");
 }
 
 #[test]
