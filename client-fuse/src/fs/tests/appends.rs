@@ -4,9 +4,9 @@ use super::*;
 use crate::fs::{NO_PAGES, Order};
 
 /// Runs the waiting turns of the page thread; returns what they tell the kernel.
-fn orders_of(rig: &Rig, turns: &std::sync::mpsc::Receiver<crate::fs::pages::Turn>) -> Vec<Order> {
+fn orders_of(rig: &Rig, turns: &std::sync::mpsc::Receiver<(u64, crate::fs::pages::Turn)>) -> Vec<Order> {
     let orders = Mutex::new(Vec::new());
-    turns.try_iter().for_each(|turn| turn(&rig.fs.pages, &|_, order| lock(&orders).push(order)));
+    turns.try_iter().for_each(|(_, turn)| turn(&rig.fs.pages, &|_, order| lock(&orders).push(order)));
     orders.into_inner().unwrap()
 }
 

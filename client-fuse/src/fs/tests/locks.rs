@@ -49,7 +49,7 @@ fn who_gets_a_lock_is_told_when_the_kernel_has_dropped_what_it_had() {
     let answered = rig.lock(ino, handle, OWNER, Some(LockKind::Shared));
     rig.answer(done());
     assert!(!answered.is_there());
-    turns.try_recv().unwrap()(&rig.fs.pages, &|of, order| assert_eq!((of, order), (ino, Order::Drop(ALL_PAGES))));
+    turns.try_recv().unwrap().1(&rig.fs.pages, &|of, order| assert_eq!((of, order), (ino, Order::Drop(ALL_PAGES))));
     assert_eq!(answered.take(), Ok(()));
     let answered = rig.lock(ino, handle, OWNER, Some(LockKind::Exclusive));
     rig.answer(refused(Errno::EDEADLK));
@@ -63,7 +63,7 @@ fn each_who_gets_a_lock_is_told_when_the_kernel_knows_how_far_the_file_has_grown
     let (turns, stored) = (rig.fs.pages.connect(), std::cell::RefCell::new(Vec::new()));
     let take_turns = || {
         let note = |_, order| stored.borrow_mut().extend(Some(order).filter(|order| matches!(order, Order::Store(..))));
-        turns.try_iter().for_each(|turn| turn(&rig.fs.pages, &note));
+        turns.try_iter().for_each(|(_, turn)| turn(&rig.fs.pages, &note));
     };
     // The kernel throws this away, for a drop comes before it has taken it.
     let asked = rig.fs.asked();
