@@ -74,6 +74,9 @@ fn a_container_with_a_damaged_image_or_state_file_can_be_stopped() {
         alpha.wait_for_state("web", "unreadable")?;
         must_contain(&beta.sh("brickctl container stop web --timeout 0")?.refused(1)?, "is not running here")?;
         beta.wait_until_exited("web")?;
+        // The end of the run has replaced the damaged record.
+        alpha.wait_for_state("web", "stopped")?;
+        damage(&world, "containers/web/state", "phase")?;
         let again = beta.sh("brickctl container stop web --timeout 0")?.refused(1)?;
         ensure!(!again.contains("may be lost"), "{again}");
         Ok(())
