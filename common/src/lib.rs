@@ -19,6 +19,7 @@ pub mod fop;
 pub mod heal;
 pub mod health;
 pub mod ids;
+pub mod jobs;
 pub mod layout;
 pub mod leases;
 pub mod lock_proofs;

@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Between nodes.
-pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 3 };
+pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 4 };
 /// Between `brickctl` and `brickd`.
 pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: ADMIN_VERSION };
 /// Between a mount and `brickd`.
 pub const MOUNT_VERSIONS: Versions = Versions { min: 1, max: PROTOCOL_VERSION };
 /// From this cluster version on, every node understands the steps, payloads and calls that release 0.3.0 adds.
 pub const CLUSTER_VERSION_0_3: u32 = 7;
+/// The same for release 0.4.0.
+pub const CLUSTER_VERSION_0_4: u32 = 8;
 
 /// A range of protocol versions, including both ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -55,6 +57,7 @@ impl Versions {
         match self.max {
             1 => 5,
             2 => 6,
+            3 => CLUSTER_VERSION_0_3,
             _ => CLUSTER_VERSION,
         }
     }

@@ -36,6 +36,8 @@ pub const CHECKSUMS: &str = "checksums";
 pub const SCRUB_INTERVAL: &str = "scrub-interval";
 /// The option that says how much of its time a scrub leaves to applications.
 pub const SCRUB_THROTTLE: &str = "scrub-throttle";
+/// The option that says how much of a brick's time its background jobs may take together.
+pub const JOB_BUDGET: &str = "job-budget";
 /// The options that need cluster version 7.
 pub const OPTIONS_0_3: [&str; 5] = [CACHE_LEASES, CHECKSUMS, LOCK_RECLAIM, SCRUB_INTERVAL, SCRUB_THROTTLE];
 /// The options that only volumes with replicas have.
@@ -63,6 +65,8 @@ pub enum OptionKind {
     Choice(&'static [&'static str]),
     /// A whole percentage from 0 to this, written with or without `%`.
     Percent(u8),
+    /// A whole percentage from 1 to 100.
+    Share,
     /// `auto`, or a whole number from 1 to this.
     CountOrAuto(u16),
     /// Whole milliseconds from and to these, written with or without `ms`.
@@ -109,6 +113,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Text(COMMENT_MAX_BYTES),
         default: "",
         help: "free text shown by 'volume info'",
+    },
+    OptionSpec {
+        key: JOB_BUDGET,
+        kind: OptionKind::Share,
+        default: "100%",
+        help: "how much of each brick's time heals, scrubs and other background jobs may take together",
     },
     OptionSpec {
         key: LEASE,
@@ -232,6 +242,7 @@ impl OptionKind {
             OptionKind::Switch => "on or off".to_owned(),
             OptionKind::Choice(words) => format!("one of {}", words.join(", ")),
             OptionKind::Percent(max) => format!("a whole percentage from 0% to {max}%"),
+            OptionKind::Share => "a whole percentage from 1% to 100%".to_owned(),
             OptionKind::CountOrAuto(max) => format!("auto, or a whole number from 1 to {max}"),
             OptionKind::Milliseconds(from, to) => format!("whole milliseconds from {from}ms to {to}ms"),
             OptionKind::IntervalOrOff => "off, or a duration from 1s to 3650d, such as 12h or 30d".to_owned(),
@@ -251,6 +262,7 @@ impl OptionKind {
             },
             OptionKind::Choice(words) => words.contains(&value).then(|| value.to_owned()),
             OptionKind::Percent(max) => parse_percent(value, *max).map(|percent| format!("{percent}%")),
+            OptionKind::Share => OptionKind::Percent(100).normalise(value).filter(|share| share != "0%"),
             OptionKind::CountOrAuto(_) if value == "auto" => Some("auto".to_owned()),
             OptionKind::CountOrAuto(max) => {
                 parse_number(value).filter(|count| (1..=u64::from(*max)).contains(count)).map(|count| count.to_string())
@@ -312,7 +324,7 @@ pub fn respell_value(key: &str, value: &str) -> Option<String> {
     let respelled = match kind {
         OptionKind::Text(_) => Some(value.to_owned()),
         OptionKind::Switch | OptionKind::Choice(_) => switch(),
-        OptionKind::Percent(_) => word.strip_suffix('%').map(|number| number.trim_end().to_owned()),
+        OptionKind::Percent(_) | OptionKind::Share => word.strip_suffix('%').map(|number| number.trim_end().to_owned()),
         OptionKind::CountOrAuto(_) => None,
         OptionKind::Milliseconds(..) => parse_duration_ms(&word).map(|ms| ms.to_string()),
         OptionKind::IntervalOrOff => match word.as_str() {
@@ -369,6 +381,11 @@ pub fn reserve_percent(options: &BTreeMap<String, String>) -> u8 {
 /// The share of free space, in percent, below which a replica set takes no new files.
 pub fn min_free_percent(options: &BTreeMap<String, String>) -> u8 {
     options.get(MIN_FREE_DISK).and_then(|value| parse_percent(value, 100)).unwrap_or(10)
+}
+
+/// The share of a brick's time, in percent, that its background jobs may take.
+pub fn job_budget_percent(options: &BTreeMap<String, String>) -> u8 {
+    options.get(JOB_BUDGET).and_then(|value| parse_percent(value, 100)).unwrap_or(100).max(1)
 }
 
 /// How many times as long as it has worked a rebalance rests.

@@ -81,6 +81,8 @@ causes! {
          disk if damage recurs";
     LedgerFailed, "ledger-failed", Degraded, "check dmesg and the free space; the checksums are then rebuilt automatically";
     ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
+    JobFailing, "job-failing", Degraded,
+        "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";

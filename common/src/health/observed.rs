@@ -154,6 +154,9 @@ pub struct BrickStatus {
     /// Its current or last scrub.
     #[serde(default)]
     pub scrub: Option<Progress>,
+    /// Its unfinished background jobs.
+    #[serde(default)]
+    pub jobs: Vec<crate::jobs::JobStatus>,
 }
 
 /// What a planned stop needs to know of a replica.
@@ -191,6 +194,7 @@ impl BrickStatus {
             ledger: None,
             marks: Vec::new(),
             scrub: None,
+            jobs: Vec::new(),
         }
     }
 

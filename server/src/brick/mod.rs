@@ -2,6 +2,7 @@
 
 pub mod activity;
 pub mod host;
+pub mod jobs;
 pub mod lifecycle;
 pub mod records;
 pub mod session;

@@ -56,7 +56,9 @@ fn metadata_takes_no_block_on_a_new_brick_and_an_old_brick_keeps_its_format() {
         cluster.stop_brickd()?;
         let format_path = bricks[0].join(".brickfs/format");
         let mut format: Value = serde_json::from_slice(&fs::read(&format_path).at(&format_path)?)?;
-        ensure!(std::mem::replace(&mut format["features"], json!([])) == json!(["compact-meta", "cluster-7"]));
+        ensure!(
+            std::mem::replace(&mut format["features"], json!([])) == json!(["compact-meta", "cluster-7", "cluster-8"])
+        );
         fs::write(&format_path, format.to_string()).at(&format_path)?;
         cluster.start_brickd()?;
         fs::write(path("old"), "data").and_then(|()| fs::rename(path("old"), path("older"))).at(mount.path())?;

@@ -6,7 +6,7 @@ use std::fs;
 
 const BRICK: &str = "server/src/brick/";
 /// Each of these folders may use only those before it.
-const LAYERS: [&str; 8] = ["records", "store", "set", "volume", "lifecycle", "activity", "host", "session"];
+const LAYERS: [&str; 9] = ["records", "store", "jobs", "set", "volume", "lifecycle", "activity", "host", "session"];
 /// The files that translate between "send this again" and its code in the protocols.
 const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/retry.rs"];
 

@@ -203,6 +203,11 @@ impl Command {
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } | Command::Snapshot { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if key == crate::volume_spec::JOB_BUDGET =>
+            {
+                8
+            }
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if OPTIONS_0_3.contains(&key.as_str()) =>
             {
                 7

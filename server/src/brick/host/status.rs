@@ -5,6 +5,7 @@ use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::NodeId;
+use brickfs_common::jobs::JobStatus;
 
 pub use brickfs_common::health::{BrickStatus, Readiness};
 
@@ -13,7 +14,11 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot) -> Option<Br
     let member = set.member_on(node)?;
     let mut status = BrickStatus::new(set.id, member);
     match slot {
-        Slot::Open(engine) => status = describe(engine, status),
+        Slot::Open(engine) => {
+            status = describe(engine, status);
+            status.jobs = engine.jobs().list();
+            status.faults.extend(status.jobs.iter().filter_map(JobStatus::fault));
+        }
         Slot::Failed(reason) => status.take_offline(Fault::new(Cause::NotServed, reason)),
         Slot::Elsewhere => return None,
     }

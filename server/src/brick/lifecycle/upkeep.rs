@@ -2,6 +2,7 @@
 //! on timers and the simulator on its own schedule, as they do `recovery::transactions::pass_barriers`,
 //! `recovery::transactions::settle_unfinished`, `stripes::reaper::run` and `rebalance::driver::tick`.
 
+use crate::brick::jobs::Budget;
 use crate::brick::lifecycle::slots;
 use crate::brick::lifecycle::slots::tell_map;
 use crate::brick::lifecycle::ways::Ways;
@@ -14,7 +15,7 @@ use crate::brick::volume::sessions::{leases, locks, orphans};
 use crate::brick::volume::{Slot, State, Volume};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
-use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use brickfs_common::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4};
 use tokio::time::Instant;
 
 /// Ends expired client leases, deletes orphans and starts a recovery scan that is due. Call it every second.
@@ -32,6 +33,8 @@ pub fn tick_clients(volume: &Volume) {
 /// Renews the replicas' leases, resends what was not acknowledged and watches the disks. Call it every 100 ms.
 pub fn tick_replicas(volume: &Volume) {
     slots::close_wiped(volume);
+    let budget = Budget::of(&volume.lock().map.options);
+    volume.lock().bricks().for_each(|engine| engine.jobs().set_budget(budget));
     driver::tick(volume);
     leases::tick(&mut volume.lock());
     volume.lock().follow_quotas();
@@ -40,6 +43,9 @@ pub fn tick_replicas(volume: &Volume) {
     volume.lock().bricks().for_each(disks::watch);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {
         volume.lock().bricks().for_each(|engine| engine.store().finish_upgrade());
+    }
+    if volume.world().cluster_version() >= CLUSTER_VERSION_0_4 {
+        volume.lock().bricks().for_each(|engine| engine.store().note_cluster_8());
     }
 }
 

@@ -13,6 +13,7 @@ pub mod snapshots;
 mod stop;
 pub mod transactions;
 
+use crate::brick::jobs::Jobs;
 use crate::brick::records::effect::{Claim, Effect, Note, Outcome, Place, Step};
 use crate::brick::records::meta::{Meta, Position};
 use crate::brick::set::admission::transit::Transit;
@@ -66,6 +67,7 @@ pub struct SetEngine {
     replication: replication::Replication,
     quotas: quotas::QuotaState,
     snapshots: snapshots::State,
+    jobs: Jobs,
     /// The cache leases of the shard.
     leases: leases::Leases,
     /// See `leases::recalls::act_for`.
@@ -80,6 +82,7 @@ impl SetEngine {
             id,
             transactions: Transactions::default(),
             directories: Directories::default(),
+            jobs: Jobs::new(store.path()),
             store,
             transit: Transit::default(),
             admission: Default::default(),
@@ -107,6 +110,11 @@ impl SetEngine {
     /// The same, for the questions that fill no cache.
     pub fn disk(&self) -> &dyn BrickStore {
         &*self.store
+    }
+
+    /// The brick's background jobs.
+    pub fn jobs(&self) -> &Jobs {
+        &self.jobs
     }
 
     /// Ends the engine and keeps its brick open.

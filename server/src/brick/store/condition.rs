@@ -24,6 +24,10 @@ pub trait BrickCondition {
     fn finish_upgrade(&mut self) {}
     /// Whether `finish_upgrade` has marked the brick, so that no older release opens it.
     fn refuses_older_releases(&self) -> bool;
+    /// Call it regularly once the cluster is at version 8.
+    fn note_cluster_8(&mut self);
+    /// Whether the brick is durably marked so that releases before 0.4.0 refuse it.
+    fn has_cluster_8(&self) -> bool;
     /// The checksums of the brick's file data.
     fn checksums(&self) -> &Checksums;
 

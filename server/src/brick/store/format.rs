@@ -77,6 +77,8 @@ const COMPACT_META: &str = "compact-meta";
 const STRIPES: &str = "stripes";
 /// The feature of a brick that has been served at cluster version 7, and so may have its steps and records.
 const CLUSTER_7: &str = "cluster-7";
+/// The cluster has reached version 8, so the brick may hold what release 0.3.0 cannot read or keep up to date.
+const CLUSTER_8: &str = "cluster-8";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -114,12 +116,21 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
 
 /// Marks a brick so that releases before 0.3.0 refuse it, even with a cluster state that was restored from their time.
 pub fn note_cluster_7(brick_dir: &Path) -> anyhow::Result<()> {
+    note_feature(brick_dir, CLUSTER_7)
+}
+
+/// Marks the brick so that releases before 0.4.0 refuse it.
+pub fn note_cluster_8(brick_dir: &Path) -> anyhow::Result<()> {
+    note_feature(brick_dir, CLUSTER_8)
+}
+
+fn note_feature(brick_dir: &Path, feature: &str) -> anyhow::Result<()> {
     let dot = brick_dir.join(DOT_DIR);
     let (mut file, _lock) = read_for_update(&dot)?;
-    if file.features.iter().any(|known| known == CLUSTER_7) {
+    if file.features.iter().any(|known| known == feature) {
         return Ok(());
     }
-    file.features.push(CLUSTER_7.to_owned());
+    file.features.push(feature.to_owned());
     write_file(&dot, &file)?;
     Ok(File::open(&dot)?.sync_all()?)
 }
@@ -139,6 +150,11 @@ pub fn has_compact_meta(brick_dir: &Path) -> bool {
 /// Whether `note_cluster_7` has marked the brick.
 pub fn has_cluster_7(brick_dir: &Path) -> bool {
     has_feature(brick_dir, CLUSTER_7)
+}
+
+/// Whether `note_cluster_8` has marked the brick.
+pub fn has_cluster_8(brick_dir: &Path) -> bool {
+    has_feature(brick_dir, CLUSTER_8)
 }
 
 fn has_feature(brick_dir: &Path, feature: &str) -> bool {
@@ -237,8 +253,10 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
         bail!("{} has format version {version}, this brickd reads version {FORMAT_VERSION}", brick_dir.display());
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
-    if let Some(feature) =
-        file.features.iter().find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7].contains(&feature.as_str()))
+    if let Some(feature) = file
+        .features
+        .iter()
+        .find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7, CLUSTER_8].contains(&feature.as_str()))
     {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }

@@ -18,6 +18,7 @@ pub mod posix;
 pub mod renew;
 pub mod requirements;
 pub mod usage;
+pub mod walker;
 mod write;
 pub mod xattrs;
 

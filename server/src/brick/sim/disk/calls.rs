@@ -97,7 +97,8 @@ impl Descriptor {
         let entries = inodes[self.inode].entries.iter();
         let entries =
             entries.map(|(name, it)| Ok(Entry { name: name.clone(), inode: *it as u64, kind: inodes[*it].kind() }));
-        Ok(Box::new(Vec::from_iter(entries).into_iter()))
+        let disks = self.disks.clone();
+        Ok(Box::new(Vec::from_iter(entries).into_iter().inspect(move |_| disks.lock().counts.entries += 1)))
     }
 
     pub fn readlinkat(&self, path: impl Arg) -> Result<Vec<u8>> {
@@ -172,7 +173,9 @@ impl Descriptor {
 /// Attributes.
 impl Descriptor {
     pub fn fstat(&self) -> Result<Stat> {
-        let inode = &self.disks.lock().inodes[self.inode];
+        let mut disks = self.disks.lock();
+        disks.counts.stats += 1;
+        let inode = &disks.inodes[self.inode];
         let Attrs { mode, uid, gid, links, atime, mtime, ctime, .. } = inode.attrs;
         Ok(Stat {
             st_dev: inode.device,
@@ -249,7 +252,7 @@ impl Descriptor {
 /// Data and durability.
 impl Descriptor {
     pub fn pread(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
-        let disks = self.disks.lock();
+        let mut disks = self.disks.lock();
         let inode = &disks.inodes[self.inode];
         if disks.devices[&inode.device].failure == Some(Failure::Reads) {
             let readable = buffer.len().min(PAGE_BYTES.saturating_sub(offset) as usize);
@@ -262,7 +265,9 @@ impl Descriptor {
         if !inode.data.is_readable(offset, buffer.len()) {
             return Err(Errno::IO);
         }
-        Ok(inode.data.cached.read_into(buffer, offset))
+        let count = inode.data.cached.read_into(buffer, offset);
+        disks.counts.read_bytes += count as u64;
+        Ok(count)
     }
 
     pub fn pread_spare(&self, data: &mut Vec<u8>, offset: u64) -> Result<usize> {
@@ -284,6 +289,7 @@ impl Descriptor {
     /// Writes up to the end of a page. The caller continues, as after any short write.
     pub fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
         let count = data.len().min((PAGE_BYTES - offset % PAGE_BYTES) as usize);
+        self.disks.lock().counts.written_bytes += count as u64;
         self.change(Change::Write(offset, data[..count].to_vec())).map(|()| count)
     }
 

@@ -105,6 +105,19 @@ pub struct Disks {
     pub corrupted: Vec<(Gfid, u64)>,
     /// Reads that must not wait for the disk find nothing in the page cache.
     pub has_cold_cache: bool,
+    /// What the node has asked of its disks.
+    pub counts: Counts,
+}
+
+/// Counts of calls, for tests of what an operation costs.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Counts {
+    /// Directory entries that were listed.
+    pub entries: u64,
+    /// Calls of the `stat` family.
+    pub stats: u64,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
 }
 
 /// The disks, shared by the processes that use them one after the other.
@@ -114,10 +127,22 @@ pub struct SharedDisks(Arc<Mutex<Disks>>);
 impl SharedDisks {
     /// Empty disks, which serve the node's paths on this thread from now on.
     pub fn new(node: usize, seed: u64, clock: impl Fn() -> Timestamp + Send + 'static) -> SharedDisks {
-        let (inodes, devices, bricks, log_writes, process, now, corrupted, has_cold_cache) = Default::default();
+        let (inodes, devices, bricks, log_writes, process, now, corrupted, has_cold_cache, counts) = Default::default();
         let (clock, rng) = (Box::new(clock), Rng::new(Rng::new(seed << 8 | node as u64).next()));
-        let mut disks =
-            Disks { node, inodes, devices, bricks, log_writes, process, clock, now, rng, corrupted, has_cold_cache };
+        let mut disks = Disks {
+            node,
+            inodes,
+            devices,
+            bricks,
+            log_writes,
+            process,
+            clock,
+            now,
+            rng,
+            corrupted,
+            has_cold_cache,
+            counts,
+        };
         disks.add_root(SYSTEM_DEVICE);
         let shared = SharedDisks(Arc::new(Mutex::new(disks)));
         take_marks();

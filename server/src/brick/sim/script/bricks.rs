@@ -23,6 +23,11 @@ impl Stage<'_> {
         self.process(node).calls.die_after(calls as u64);
     }
 
+    /// What a node has asked of its disks since the previous call.
+    pub fn take_counts(&self, node: usize) -> crate::brick::sim::disk::Counts {
+        std::mem::take(&mut self.cluster.nodes[node].disks.lock().counts)
+    }
+
     pub fn cancel_crash(&self, node: usize) {
         self.process(node).calls.live();
     }

@@ -89,7 +89,7 @@ pub struct Entry {
 }
 
 /// The entries of a directory, without `.` and `..`.
-pub type Entries = Box<dyn Iterator<Item = Result<Entry>>>;
+pub type Entries = Box<dyn Iterator<Item = Result<Entry>> + Send + Sync>;
 
 /// Lists a directory that was just opened.
 pub fn entries(dir: File) -> Result<Entries> {

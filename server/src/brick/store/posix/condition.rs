@@ -6,6 +6,7 @@ use crate::brick::records::effect::Effect;
 use crate::brick::records::meta::Position;
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::condition::BrickCondition;
+use crate::brick::store::format::{note_cluster_7, note_cluster_8};
 use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
@@ -35,8 +36,16 @@ impl BrickCondition for PosixStore {
     }
 
     fn finish_upgrade(&mut self) {
-        self.upgrade.finish(&self.path);
+        self.upgrade.finish(&self.path, note_cluster_7);
         self.claims.allow_packs();
+    }
+
+    fn note_cluster_8(&mut self) {
+        self.upgrade_8.finish(&self.path, note_cluster_8);
+    }
+
+    fn has_cluster_8(&self) -> bool {
+        matches!(self.upgrade_8, Upgrade::Recorded)
     }
 
     fn refuses_older_releases(&self) -> bool {

@@ -60,7 +60,7 @@ use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
 use crate::brick::records::effect::Stamp;
 use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
-use crate::brick::store::format::{DOT_DIR, has_compact_meta};
+use crate::brick::store::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_compact_meta};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
@@ -117,6 +117,7 @@ pub struct PosixStore {
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
     upgrade: upgrade::Upgrade,
+    upgrade_8: upgrade::Upgrade,
     mount: MountRecord,
     checksums: checksums::Owner,
     counting: Option<counting::Counting>,
@@ -213,7 +214,8 @@ impl PosixStore {
             limits: fs_limits::probe(&dot).map_err(errno)?,
             ballast,
             has_compact_meta: has_compact_meta(path),
-            upgrade: upgrade::Upgrade::read(path),
+            upgrade: upgrade::Upgrade::new(has_cluster_7(path)),
+            upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
             log,
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,

@@ -1,6 +1,5 @@
-//! Knows whether a brick's cluster has reached version 7, and records that in the brick's format.
+//! Knows whether a brick's cluster has reached a version, and records that in the brick's format.
 
-use crate::brick::store::format::{has_cluster_7, note_cluster_7};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -10,7 +9,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// How far a brick has followed the upgrade.
 pub(super) enum Upgrade {
-    /// Other bricks may be served by release 0.2.0.
+    /// Other bricks may be served by an older release.
     Pending,
     /// The record failed at this time.
     Unrecorded(Instant),
@@ -18,20 +17,20 @@ pub(super) enum Upgrade {
 }
 
 impl Upgrade {
-    pub fn read(brick: &Path) -> Upgrade {
-        if has_cluster_7(brick) { Upgrade::Recorded } else { Upgrade::Pending }
+    pub fn new(is_recorded: bool) -> Upgrade {
+        if is_recorded { Upgrade::Recorded } else { Upgrade::Pending }
     }
 
     pub fn is_pending(&self) -> bool {
         matches!(self, Upgrade::Pending)
     }
 
-    /// Call it regularly once the cluster is at version 7.
-    pub fn finish(&mut self, brick: &Path) {
+    /// Call it regularly once the cluster is at that version.
+    pub fn finish(&mut self, brick: &Path, note: fn(&Path) -> anyhow::Result<()>) {
         if !self.is_pending() && !matches!(self, Upgrade::Unrecorded(at) if at.elapsed() >= RETRY_EVERY) {
             return;
         }
-        let noted = note_cluster_7(brick);
+        let noted = note(brick);
         if let (Err(error), true) = (&noted, self.is_pending()) {
             tracing::warn!(brick = %brick.display(), "cannot yet mark the brick for older releases to refuse: {error:#}");
         }
@@ -47,7 +46,7 @@ mod tests {
     fn a_record_that_failed_is_tried_again() {
         let (no_brick, long_ago) = (tempfile::tempdir().unwrap(), Instant::now() - RETRY_EVERY);
         let mut upgrade = Upgrade::Unrecorded(long_ago);
-        upgrade.finish(no_brick.path());
+        upgrade.finish(no_brick.path(), crate::brick::store::format::note_cluster_7);
         assert!(matches!(upgrade, Upgrade::Unrecorded(at) if at > long_ago));
     }
 }

@@ -1,0 +1,88 @@
+//! What a brick reports about its background jobs.
+
+use crate::health::{Cause, Fault};
+use serde::{Deserialize, Serialize};
+
+/// The kinds of background work.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobKind {
+    /// Brings a replica in sync.
+    Heal,
+    /// Compares the replicas of a set.
+    Comparison,
+    /// Verifies data against its checksums.
+    Scrub,
+    /// Gives the new owners of slots their claims.
+    Sweep,
+    /// Moves files to other sets.
+    Rebalance,
+    /// Counts the usage of quotas.
+    QuotaCount,
+    /// Assigns existing files to their quotas.
+    QuotaTags,
+    /// Repairs the namespace after a power loss on all replicas.
+    RecoveryScan,
+    /// Makes the image of a snapshot.
+    Imaging,
+    /// Adds missing checksums.
+    Checksums,
+    /// Looks after the parts of striped files.
+    StripeParts,
+    /// Reported by a node of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl JobKind {
+    /// The name in commands, metrics and file names.
+    pub fn name(self) -> &'static str {
+        match self {
+            JobKind::Heal => "heal",
+            JobKind::Comparison => "comparison",
+            JobKind::Scrub => "scrub",
+            JobKind::Sweep => "sweep",
+            JobKind::Rebalance => "rebalance",
+            JobKind::QuotaCount => "quota-count",
+            JobKind::QuotaTags => "quota-tags",
+            JobKind::RecoveryScan => "recovery-scan",
+            JobKind::Imaging => "imaging",
+            JobKind::Checksums => "checksums",
+            JobKind::StripeParts => "stripe-parts",
+            JobKind::Other => "other",
+        }
+    }
+}
+
+/// One job of one brick.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct JobStatus {
+    /// What it does.
+    pub kind: JobKind,
+    /// What it works for, such as the brick that is healed. It may be empty.
+    pub subject: String,
+    /// The files, directories and names that it has handled.
+    pub objects: u64,
+    /// The data that it has handled.
+    pub bytes: u64,
+    /// The estimated share of the work that is done, in millionths.
+    pub done_ppm: Option<u32>,
+    /// The recent rate of `objects`.
+    pub objects_per_second: u64,
+    /// The recent rate of `bytes`.
+    pub bytes_per_second: u64,
+    /// The time that it needs at its recent rate.
+    pub seconds_left: Option<u64>,
+    /// Why its last step failed.
+    pub error: Option<String>,
+    /// Its steps have failed for so long that the volume is unhealthy.
+    pub failing: bool,
+}
+
+impl JobStatus {
+    /// The fault of its brick, if the job keeps failing.
+    pub fn fault(&self) -> Option<Fault> {
+        let cause = self.error.as_ref().filter(|_| self.failing)?;
+        Some(Fault::new(Cause::JobFailing, format!("its {} job keeps failing: {cause}", self.kind.name())))
+    }
+}
