@@ -12,6 +12,7 @@
 //! has joined.
 
 use super::base::Base;
+use super::full_heal::FullHeal;
 use super::message::{Action, Did, Flusher, Message, Ordered, Report, ToMember};
 use super::position::Position;
 use super::primary::{Primary, others, somebody_may_have_joined};
@@ -214,7 +215,9 @@ impl Primary {
                 self.waiting.insert(brick, report);
                 continue;
             }
-            let plan = plan_member(&base.journal, &self.window.positions(), &report, is_in_sync);
+            let (resumed, remainder) = super::resume::resumed(base, brick, &report).unzip();
+            let known = remainder.as_ref().unwrap_or(&report);
+            let plan = plan_member(&base.journal, &self.window.positions(), known, is_in_sync);
             let Some(stream) = self.streams.get_mut(&brick).filter(|s| s.stage == Stage::Asking) else { continue };
             stream.id.member = report.run;
             stream.plan.add(&plan.dirty.iter().collect::<Vec<_>>());
@@ -225,8 +228,14 @@ impl Primary {
             stream.plan.lost_removals.on_primary = base.journal.lost_power();
             stream.needs_results = plan.needs_results;
             stream.reported_mark = report.mark;
-            let is_full = plan.is_full || (!is_in_sync && report.mark < base.lost_to);
-            let from = is_full.then_some(Gfid([0; 16]));
+            let is_full = plan.is_full || (!is_in_sync && known.mark < base.lost_to);
+            let full = if is_full {
+                base.heal_limits.map(|limits| FullHeal::new(limits, base.new_position()))
+            } else {
+                resumed
+            };
+            full.into_iter().for_each(|full| stream.plan.begin_full_heal(full));
+            let from = (is_full && base.heal_limits.is_none()).then_some(Gfid([0; 16]));
             stream.unlisted = (from, from);
             stream.forget = plan.forget;
             for effect in self.window.owe(brick, &plan.has) {

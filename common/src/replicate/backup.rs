@@ -10,9 +10,13 @@
 
 use super::base::Base;
 use super::compare::{Topic, is_at};
+use super::full_heal::Side;
 use super::key::{Key, TO_END};
-use super::message::{Acked, Action, Did, Flusher, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
+use super::message::{
+    Acked, Action, Did, Flusher, MemberOutcome, Message, Offer, Ordered, Report, Stream, ToMember, ToPrimary,
+};
 use super::position::Position;
+use super::resume;
 use super::space::FreeSpace;
 use crate::errno::Errno;
 use crate::ids::{BrickId, Gfid};
@@ -125,7 +129,7 @@ impl Backup {
                 if stream > self.stream.begun() {
                     *self = Backup { stream: Stream { member: base.run, ..stream }, ..Backup::default() };
                 }
-                let report = base.report();
+                let report = Report { checkpoint: resume::to_report(base), ..base.report() };
                 answer(base, from, stream, ToPrimary::Report(Box::new(report)));
             }
             ToMember::Apply { effect, is_dropped, acked } => {
@@ -145,6 +149,17 @@ impl Backup {
             }
             ToMember::TakeOut { position, keys } => {
                 base.out.push(Action::TakeOut { stream, from, position, keys });
+            }
+            // The answer has been lost. The primary heals the names one by one.
+            ToMember::Offer { position, offer: Offer::Names(names) } if base.journal.has(position) => {
+                let keys = names.into_iter().map(|(key, _)| key).collect();
+                self.take_message(base, from, stream, ToMember::TakeOut { position, keys });
+            }
+            ToMember::Offer { position, offer } => base.out.push(Action::Match { stream, from, position, offer }),
+            ToMember::Checkpoint(checkpoint) => resume::keep(base, checkpoint),
+            ToMember::ListPage { floor, request } => {
+                base.raise_floor(floor);
+                base.out.push(Action::ListPage { stream, peer: from, side: Side::Replica, request });
             }
             ToMember::Results { content } => base.out.push(Action::KeepResults { stream, from, content }),
             // A second one that comes late must not take what this stream has brought.

@@ -1,5 +1,6 @@
 //! What a member is in every role: its map, its lease, its log, and what is to be done.
 
+use super::full_heal::{Checkpoint, Limits};
 use super::history::History;
 use super::journal::Journal;
 use super::message::{Acked, Action, Message, Report};
@@ -79,6 +80,10 @@ pub struct Base {
     pub options: Options,
     /// Its disk has failed: what it says of itself stays as it was then, until another process has looked.
     pub has_failed: bool,
+    /// `None` before cluster version 8, when heals compare nothing and list whole bricks at once.
+    pub heal_limits: Option<Limits>,
+    /// How far the full heal of this brick has come.
+    pub checkpoint: Option<Box<Checkpoint>>,
     /// What is to be done.
     pub out: Vec<Action>,
 }

@@ -11,18 +11,23 @@
 //! so that two directories that swapped places never stand in each other's way, and nothing that is needed again is
 //! deleted. What the primary does not have any more is deleted by the member only when nothing is dirty.
 //!
+//! From cluster version 8, the step that takes names out leaves those that are right, and puts in all but directories.
+//! Data is compared by digests before it is sent, unless it is known to differ.
+//!
 //! Effects that come meanwhile are applied where all their keys are clean; else they are dropped and their keys are
 //! dirty here.
 
+use super::full_heal::{Cursor, FullHeal, Page, Side};
 use super::healing::first_piece;
-use super::key::{Key, KeySet, TO_END};
+use super::key::{Key, KeySet, SHAPE_OF_TREE, TO_END};
 use super::lost_removals::LostRemovals;
-use super::stream::HEALS_MAX;
 use crate::attr::Kind;
 use crate::ids::Gfid;
 
 /// Bytes of one piece of data.
 pub const PIECE_BYTES: u64 = 256 << 10;
+/// Steps in flight for the data of one file.
+const STEPS_PER_FILE_MAX: usize = 4;
 /// Names taken out at once.
 const TAKE_OUT_MAX: usize = 64;
 /// Keys that are looked at for one that is free; the others come later.
@@ -53,6 +58,9 @@ pub struct HealPlan {
     dirty: KeySet,
     /// Names that still stand where they may be wrong.
     standing: KeySet,
+    /// Data that is not worth a comparison.
+    differing: KeySet,
+    full: Option<FullHeal>,
     /// What follows from a power loss on either side.
     pub lost_removals: LostRemovals,
 }
@@ -61,10 +69,80 @@ impl HealPlan {
     /// Makes keys dirty.
     pub fn add<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>) {
         for key in keys {
+            if self.full.as_mut().is_some_and(|full| full.defer(key)) {
+                continue;
+            }
             if matches!(key, Key::Entry { .. }) && !self.dirty.overlaps(key) {
                 self.standing.insert(key);
             }
             self.dirty.insert(key);
+        }
+    }
+
+    /// Makes keys dirty that the replica certainly lacks.
+    pub fn add_missing<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>) {
+        for key in keys {
+            self.add([key]);
+            if matches!(key, Key::Data { gfid, .. } if self.dirty.has_data(gfid)) {
+                self.differing.insert(key);
+            }
+        }
+    }
+
+    /// Whether the replica may have this data already.
+    pub fn may_be_equal(&self, key: &Key) -> bool {
+        matches!(key, Key::Data { gfid, start, .. }
+            if !self.differing.overlaps(&Key::Data { gfid: *gfid, start: *start, end: start.saturating_add(1) }))
+    }
+
+    /// Makes everything from the heal's frontier on dirty.
+    pub fn begin_full_heal(&mut self, full: FullHeal) {
+        let known = std::mem::take(&mut self.dirty);
+        (self.full, self.standing) = (Some(full), KeySet::default());
+        known.iter().for_each(|key| self.add([&key]));
+    }
+
+    /// The full heal, if this is one.
+    pub fn full_heal(&self) -> Option<&FullHeal> {
+        self.full.as_ref()
+    }
+
+    /// The same, with the dirty keys before its frontier.
+    pub(super) fn full_heal_mut(&mut self) -> Option<(&mut FullHeal, &KeySet)> {
+        Some((self.full.as_mut()?, &self.dirty))
+    }
+
+    /// Takes a page of a full heal's listings.
+    pub fn take_page(&mut self, side: Side, page: Page) {
+        let passed = self.full.as_mut().map(|full| full.take(side, page));
+        self.add(passed.iter().flatten());
+    }
+
+    /// Whether nothing is left to heal.
+    pub fn is_complete(&self) -> bool {
+        self.dirty.is_empty() && self.full.as_ref().is_none_or(FullHeal::is_listed)
+    }
+
+    /// Whether any of these keys has still to be healed.
+    pub fn is_dirty(&self, keys: &[Key]) -> bool {
+        let is_ahead = |frontier: &Cursor| keys.iter().any(|key| Cursor::of(key) >= *frontier);
+        self.dirty.overlaps_any(keys) || self.frontier().is_some_and(is_ahead)
+    }
+
+    fn frontier(&self) -> Option<&Cursor> {
+        self.full.as_ref().map(FullHeal::frontier).filter(|frontier| **frontier != Cursor::End)
+    }
+
+    /// Whether an effect with this key could fail on the replica although the key is clean: it removes a directory that is
+    /// not empty there yet, or moves one while others may lie in old places.
+    pub fn may_fail(&self, key: &Key) -> bool {
+        match key {
+            Key::Data { gfid, start, end } => {
+                let is_unlisted = |frontier: &Cursor| !matches!(frontier, Cursor::Name(parent, _) if parent > gfid);
+                self.dirty.has_entry_of(gfid)
+                    || ((*start, *end) == (0, TO_END) && self.frontier().is_some_and(is_unlisted))
+            }
+            _ => *key == SHAPE_OF_TREE && (self.dirty.objects().next().is_some() || self.frontier().is_some()),
         }
     }
 
@@ -75,23 +153,23 @@ impl HealPlan {
 
     /// Whether the heal of a directory's `Data` key has to make the primary's names in it dirty.
     pub fn needs_own_names(&self) -> bool {
-        self.lost_removals.on_replica
+        self.lost_removals.on_replica && self.full.is_none()
     }
 
     /// Whether the heal of an object has to ask the replica for its names in it. `kind` is `None` if the primary does not
     /// have the object.
     pub fn needs_replicas_names(&self, gfid: Gfid, kind: Option<Kind>) -> bool {
-        let has_changed = || self.dirty.has_data(&gfid);
+        let has_changed = || self.dirty.has_data(&gfid) && self.full.is_none();
         self.lost_removals.on_primary && kind.is_none_or(|kind| kind == Kind::Directory && has_changed())
     }
 
-    /// What is dirty.
+    /// What is dirty, without what a full heal has still to list.
     pub fn dirty(&self) -> &KeySet {
         &self.dirty
     }
 
-    /// The next step whose keys are not busy.
-    pub fn next(&self, is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
+    /// The next step whose keys are not busy. It overlaps none of the data that is `in_flight`.
+    pub fn next(&self, in_flight: &[&Key], is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
         let free = |keys: &mut dyn Iterator<Item = Key>| keys.take(LOOKED_AT_MAX).find(|key| !is_busy(key));
         if let Some(object) = free(&mut self.dirty.objects()) {
             return Some(HealStep::Copy(object));
@@ -106,14 +184,59 @@ impl HealPlan {
         } else {
             None
         };
-        name.or_else(|| self.next_data(is_busy))
+        name.or_else(|| self.next_data(in_flight, is_busy))
     }
 
     /// Data of a file that is there: they need neither names nor other files.
-    fn next_data(&self, is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
+    fn next_data(&self, in_flight: &[&Key], is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
         let is_there = |key: &Key| !matches!(key, Key::Data { gfid, .. } if self.dirty.has_object(gfid));
-        let mut data = self.dirty.data().take(LOOKED_AT_MAX).filter(is_there).flat_map(to_read);
+        let mut data =
+            self.dirty.data().take(LOOKED_AT_MAX).filter(is_there).filter_map(|key| self.to_read(&key, in_flight));
         data.find(|key| !is_busy(&first_piece(key))).map(HealStep::Copy)
+    }
+
+    /// The first part of a range that is not in flight. Only the read finds out how much of it fits into one step, because
+    /// holes take no room. So one range is read in sequence, while its earlier steps travel.
+    fn to_read(&self, range: &Key, in_flight: &[&Key]) -> Option<Key> {
+        let &Key::Data { gfid, mut start, mut end } = range else { return None };
+        let of_file = |key: &&Key| match **key {
+            Key::Data { gfid: file, start, end } if file == gfid => Some((start, end)),
+            _ => None,
+        };
+        let mut taken: Vec<(u64, u64)> = in_flight.iter().filter_map(of_file).collect();
+        taken.sort_unstable();
+        for &(from, to) in &taken {
+            if from <= start { start = start.max(to) } else { end = end.min(from) }
+        }
+        let end = end.min(self.differing.next_boundary(&gfid, start));
+        (start < end && taken.len() < STEPS_PER_FILE_MAX).then_some(Key::Data { gfid, start, end })
+    }
+
+    /// The replica has compared the keys of a step with the primary's. See `ToPrimary::Matched`.
+    pub fn matched(&mut self, step: &HealStep, equal: &[Key], other: &[Key]) {
+        match step {
+            HealStep::TakeOut(_) => self.done(step, other),
+            HealStep::Copy(_) => self.differing.extend(other),
+        }
+        equal.iter().for_each(|key| self.clean(key));
+        self.end_if_complete();
+    }
+
+    fn clean(&mut self, key: &Key) {
+        self.dirty.remove(key);
+        match *key {
+            Key::Entry { .. } if self.full.is_none() => self.lost_removals.note_healed(key),
+            Key::Data { gfid, .. } if !self.dirty.has_data(&gfid) => {
+                self.differing.remove(&Key::Data { gfid, start: 0, end: TO_END });
+            }
+            _ => self.differing.remove(key),
+        }
+    }
+
+    fn end_if_complete(&mut self) {
+        if self.is_complete() {
+            self.lost_removals = LostRemovals::default();
+        }
     }
 
     /// A step is done; of data it may have been less than was asked for. Data that are named with an object are those that
@@ -127,23 +250,17 @@ impl HealPlan {
             (HealStep::Copy(object @ Key::Object { .. }), _) => {
                 self.add_replicas_objects(healed);
                 self.dirty.remove(object);
-                self.add(healed.iter().filter(|key| matches!(key, Key::Data { .. })));
+                self.full.iter_mut().for_each(FullHeal::count_object);
+                self.add_missing(healed.iter().filter(|key| matches!(key, Key::Data { .. })));
                 if self.lost_removals.on_primary {
                     let names: Vec<&Key> = healed.iter().filter(|key| self.is_new(key)).collect();
                     self.add(names);
                 }
             }
             (HealStep::Copy(Key::Entry { .. }), [missing @ Key::Object { .. }]) => self.add([missing]),
-            (HealStep::Copy(key), _) => {
-                healed.iter().for_each(|key| self.dirty.remove(key));
-                if matches!(key, Key::Entry { .. }) {
-                    self.lost_removals.note_healed(key);
-                }
-            }
+            (HealStep::Copy(_), _) => healed.iter().for_each(|key| self.clean(key)),
         }
-        if self.dirty.is_empty() {
-            self.lost_removals = LostRemovals::default();
-        }
+        self.end_if_complete();
     }
 
     /// Makes the objects dirty that have lost a name on the replica, if the primary may have deleted them without a record.
@@ -152,21 +269,6 @@ impl HealPlan {
             self.add(answered.iter().filter(|key| matches!(key, Key::Object { .. })));
         }
     }
-}
-
-/// The parts of a range that may be healed at the same time: its first pieces, so that a large range does not cost a round
-/// trip for each. An open-ended range is read as one, because only the read finds the end of the file.
-fn to_read(key: Key) -> impl Iterator<Item = Key> {
-    let rest = |key: &Key| match *key {
-        Key::Data { gfid, start, end } if end != TO_END && end.saturating_sub(start) > PIECE_BYTES => {
-            Some(Key::Data { gfid, start: start + PIECE_BYTES, end })
-        }
-        _ => None,
-    };
-    std::iter::successors(Some(key), rest).take(HEALS_MAX).map(|key| match key {
-        Key::Data { end: TO_END, .. } => key,
-        key => first_piece(&key),
-    })
 }
 
 #[cfg(test)]
@@ -183,7 +285,7 @@ mod tests {
 
     fn steps(plan: &mut HealPlan) -> Vec<HealStep> {
         let mut steps = Vec::new();
-        while let Some(step) = plan.next(|_| false) {
+        while let Some(step) = plan.next(&[], |_| false) {
             plan.done(&step, step.keys());
             steps.push(step);
         }
@@ -201,7 +303,7 @@ mod tests {
         assert_eq!(done[0], HealStep::Copy(Key::Object { gfid: A }));
         assert_eq!(done[1], HealStep::TakeOut(names.to_vec()));
         assert_eq!(done[2..6], names.map(HealStep::Copy));
-        assert_eq!(done.len(), 8, "two pieces of data: {done:?}");
+        assert_eq!(done.len(), 7, "the data comes last: {done:?}");
     }
 
     #[test] // PROTOCOL 17: under load
@@ -209,17 +311,17 @@ mod tests {
         let mut plan = HealPlan::default();
         plan.add(&[entry(ROOT, "a"), entry(ROOT, "b")]);
         let busy = |key: &Key| *key == entry(ROOT, "a");
-        let first = plan.next(busy).unwrap();
+        let first = plan.next(&[], busy).unwrap();
         assert_eq!(first, HealStep::TakeOut(vec![entry(ROOT, "b")]));
         plan.done(&first, &[]);
-        assert_eq!(plan.next(busy), None, "a still stands: nothing is put in");
-        let second = plan.next(|_| false).unwrap();
+        assert_eq!(plan.next(&[], busy), None, "a still stands: nothing is put in");
+        let second = plan.next(&[], |_| false).unwrap();
         plan.done(&second, &[]);
-        let put = plan.next(|_| false).unwrap();
+        let put = plan.next(&[], |_| false).unwrap();
         plan.done(&put, put.keys());
         // A rename was dropped: it moves the healed name as well.
         plan.add(&[entry(ROOT, "a"), entry(ROOT, "b")]);
-        assert_eq!(plan.next(|_| false).unwrap(), HealStep::TakeOut(vec![entry(ROOT, "a")]));
+        assert_eq!(plan.next(&[], |_| false).unwrap(), HealStep::TakeOut(vec![entry(ROOT, "a")]));
         steps(&mut plan);
     }
 
@@ -229,8 +331,8 @@ mod tests {
         let data = |gfid| Key::Data { gfid, start: 0, end: 5 };
         plan.add(&[Key::Object { gfid: A }, data(A), data(B), entry(ROOT, "a")]);
         let busy = |key: &Key| matches!(key, Key::Object { .. } | Key::Entry { .. });
-        assert_eq!(plan.next(busy), Some(HealStep::Copy(data(B))));
-        assert_eq!(plan.next(|key| busy(key) || *key == data(B)), None);
+        assert_eq!(plan.next(&[], busy), Some(HealStep::Copy(data(B))));
+        assert_eq!(plan.next(&[], |key| busy(key) || *key == data(B)), None);
     }
 
     #[test]
@@ -238,14 +340,12 @@ mod tests {
         let mut plan = HealPlan::default();
         let pieces = |from, to| Key::Data { gfid: A, start: from * PIECE_BYTES, end: to * PIECE_BYTES };
         plan.add(&[pieces(0, 100)]);
-        let mut in_flight: Vec<HealStep> = Vec::new();
-        while let Some(step) = plan.next(|key| in_flight.iter().any(|step| step.keys()[0].overlaps(key))) {
-            in_flight.push(step);
-        }
-        assert_eq!(in_flight, (0..HEALS_MAX as u64).map(|at| HealStep::Copy(pieces(at, at + 1))).collect::<Vec<_>>());
-        plan.done(&in_flight[2], in_flight[2].keys());
-        assert_eq!(plan.dirty().data().collect::<Vec<_>>(), [pieces(0, 2), pieces(3, 100)]);
-        assert_eq!(steps(&mut plan).len(), 99);
+        assert_eq!(plan.next(&[&pieces(0, 100)], |_| false), None, "the first step has not been read yet");
+        assert_eq!(plan.next(&[&pieces(4, 8), &pieces(0, 4)], |_| false), Some(HealStep::Copy(pieces(8, 100))));
+        plan.matched(&HealStep::Copy(pieces(4, 8)), &[pieces(4, 7)], &[pieces(7, 8)]);
+        assert!(!plan.may_be_equal(&pieces(7, 8)) && plan.may_be_equal(&pieces(8, 100)));
+        assert_eq!(steps(&mut plan), [pieces(0, 4), pieces(7, 8), pieces(8, 100)].map(HealStep::Copy));
+        assert_eq!(plan, HealPlan::default());
     }
 
     #[test] // PROTOCOL 19
@@ -277,10 +377,10 @@ mod tests {
         let mut plan = HealPlan::default();
         let tail = |start| Key::Data { gfid: A, start, end: TO_END };
         plan.add(&[tail(5)]);
-        let step = plan.next(|_| false).unwrap();
+        let step = plan.next(&[], |_| false).unwrap();
         assert_eq!(step, HealStep::Copy(tail(5)));
         plan.done(&step, &[Key::Data { gfid: A, start: 5, end: 100 }]);
-        let step = plan.next(|_| false).unwrap();
+        let step = plan.next(&[], |_| false).unwrap();
         assert_eq!(step, HealStep::Copy(tail(100)));
         plan.done(&step, &[tail(100)]);
         assert!(plan.dirty().is_empty());

@@ -77,17 +77,24 @@ impl Primary {
             let apply = ToMember::Apply { effect, is_dropped, acked };
             base.send(brick, Message::ToMember(stream.id, apply));
         }
+        if stream.stage == Stage::Healing {
+            super::resume::advance(base, brick, stream, now_ms);
+        }
         stream.begin_heals(now_ms, is_wanted, || base.new_position());
         for (position, step) in stream.heals_to_send(now_ms) {
-            let stream = stream.id;
+            let (heal, stream) = (stream.heals.get_mut(&position), stream.id);
             match step {
                 HealStep::Copy(key) => base.out.push(Action::Heal { to: brick, stream, position, key }),
+                HealStep::TakeOut(keys) if base.heal_limits.is_some() => {
+                    base.out.push(Action::OfferNames { to: brick, stream, position, keys });
+                }
                 HealStep::TakeOut(keys) => {
+                    heal.into_iter().for_each(|heal| heal.note_sent(None, now_ms));
                     base.send(brick, Message::ToMember(stream, ToMember::TakeOut { position, keys }));
                 }
             }
         }
-        if stream.stage == Stage::Healing && stream.plan.dirty().is_empty() && stream.heals.is_empty() {
+        if stream.stage == Stage::Healing && stream.plan.is_complete() && stream.heals.is_empty() {
             (stream.stage, stream.asked_ms) = (Stage::Copying, 0);
             if !base.map.in_sync.contains(&brick) {
                 self.differing.remove(&brick);
@@ -150,13 +157,17 @@ impl Primary {
         self.shed(base, now_ms);
     }
 
-    /// What every member has on its disk, those that are away too (PROTOCOL 19). Who has a new disk is compared in full.
+    /// What every member has on its disk, those that are away too (PROTOCOL 19). For a new disk, its checkpoint counts.
     fn all_flushed(&self, base: &Base) -> Position {
         let of = |brick: BrickId| match brick == base.me {
             true => base.journal.flushed(),
             false => self.flushed.get(&brick).copied().unwrap_or_default(),
         };
-        let counted = base.map.members.iter().filter(|member| !base.map.fresh.contains(&member.brick));
+        let counted = base
+            .map
+            .members
+            .iter()
+            .filter(|member| base.heal_limits.is_some() || !base.map.fresh.contains(&member.brick));
         counted.map(|member| of(member.brick)).min().unwrap_or_default()
     }
 

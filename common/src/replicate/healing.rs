@@ -12,6 +12,7 @@
 
 use super::catch_up::{HealStep, PIECE_BYTES};
 use super::key::{Key, overlap};
+use super::stream::Resend;
 use crate::ids::Gfid;
 use std::collections::BTreeSet;
 
@@ -24,8 +25,12 @@ pub struct Healing {
     held: Vec<Key>,
     /// Of data: from here on what was read may be an earlier state.
     sure_to: u64,
-    /// When it was sent last; `None`: it waits for effects on the same keys.
-    pub sent_ms: Option<u64>,
+    /// When it was sent.
+    pub resend: Resend,
+    /// The driver has been asked to read it, and has not sent it yet.
+    pub is_reading: bool,
+    /// Whether digests were sent in place of the data. A resend does the same, because the replica acts once on a position.
+    pub is_offer: Option<bool>,
     /// The primary has listed the directory for this heal, which a resend need not repeat.
     pub has_listed: bool,
     /// The directories in which the states that were sent place the healed directory or name. Each resend reads the state again.
@@ -36,7 +41,30 @@ impl Healing {
     /// A heal that begins: its keys are locked.
     pub fn new(step: HealStep) -> Healing {
         let held = step.keys().iter().map(first_piece).collect();
-        Healing { step, held, sure_to: u64::MAX, sent_ms: None, has_listed: false, parents: BTreeSet::new() }
+        Healing {
+            step,
+            held,
+            sure_to: u64::MAX,
+            resend: Resend::default(),
+            is_reading: false,
+            is_offer: None,
+            has_listed: false,
+            parents: BTreeSet::new(),
+        }
+    }
+
+    /// The keys that it locks.
+    pub fn held(&self) -> &[Key] {
+        &self.held
+    }
+
+    /// Its state has been read and is sent. The first read of data decides how far the step reaches.
+    pub fn note_sent(&mut self, read: Option<&Key>, now_ms: u64) {
+        if let Some(range @ Key::Data { .. }) = read.filter(|_| self.resend.first_ms().is_none()) {
+            (self.step, self.held) = (HealStep::Copy(range.clone()), vec![first_piece(range)]);
+        }
+        self.is_reading = false;
+        self.resend.note_sent(now_ms);
     }
 
     /// Also locks the directory whose name this heal brings. An effect that removes or moves a directory does not have
@@ -80,7 +108,7 @@ impl Healing {
     /// What it brings is read now. The member has not answered effects with these keys, which it applies; what it drops is
     /// in what is read. A second reading takes nothing back: it may be the first one that is taken over.
     pub fn begin_to_read<'a>(&mut self, applied: impl Iterator<Item = &'a [Key]>) {
-        if self.sent_ms.is_none() {
+        if self.resend.first_ms().is_none() {
             self.sure_to = u64::MAX;
         }
         applied.for_each(|keys| self.disturb(keys));

@@ -199,6 +199,7 @@ impl Journal {
             is_torn: self.is_torn,
             last_acked: self.last_acked,
             primary_barrier: Position::default(),
+            checkpoint: None,
         }
     }
 }

@@ -77,6 +77,32 @@ pub struct KeySet {
     objects: BTreeSet<Gfid>,
     /// None of them is empty.
     data: BTreeMap<Gfid, Ranges>,
+    totals: RangeTotals,
+}
+
+/// Counts of the ranges in a set of keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RangeTotals {
+    /// All ranges.
+    pub count: usize,
+    /// Those that reach to the end of their file.
+    pub tails: usize,
+    /// The bytes of the others.
+    pub bytes: u128,
+}
+
+impl RangeTotals {
+    fn insert(&mut self, ranges: &mut Ranges, start: u64, end: u64) {
+        ranges.insert(start, end);
+        self.count += 1;
+        if end == TO_END { self.tails += 1 } else { self.bytes += u128::from(end - start) }
+    }
+
+    fn remove(&mut self, ranges: &mut Ranges, start: u64) {
+        let Some(end) = ranges.remove(&start) else { return };
+        self.count -= 1;
+        if end == TO_END { self.tails -= 1 } else { self.bytes -= u128::from(end - start) }
+    }
 }
 
 impl KeySet {
@@ -92,10 +118,10 @@ impl KeySet {
                 while let Some((&other, &other_end)) = ranges.range(..=end).next_back()
                     && other_end >= start
                 {
-                    ranges.remove(&other);
+                    self.totals.remove(ranges, other);
                     (start, end) = (start.min(other), end.max(other_end));
                 }
-                ranges.insert(start, end);
+                self.totals.insert(ranges, start, end);
             }
             Key::Data { .. } => (),
         }
@@ -112,16 +138,16 @@ impl KeySet {
             Key::Entry { parent, name } => drop(self.entries.remove(&(*parent, name.clone()))),
             Key::Object { gfid } | Key::Touch { gfid } => drop(self.objects.remove(gfid)),
             Key::Data { gfid, start, end } => {
-                let Some(ranges) = self.data.get_mut(gfid) else { return };
+                let Some(ranges) = self.data.get_mut(gfid).filter(|_| start < end) else { return };
                 let cut: Vec<(u64, u64)> =
-                    ranges.range(..end).map(|(s, e)| (*s, *e)).filter(|(_, e)| e > start).collect();
+                    ranges.range(..end).rev().map(|(s, e)| (*s, *e)).take_while(|(_, e)| e > start).collect();
                 for (other, other_end) in cut {
-                    ranges.remove(&other);
+                    self.totals.remove(ranges, other);
                     if other < *start {
-                        ranges.insert(other, *start);
+                        self.totals.insert(ranges, other, *start);
                     }
                     if other_end > *end {
-                        ranges.insert(*end, other_end);
+                        self.totals.insert(ranges, *end, other_end);
                     }
                 }
                 if ranges.is_empty() {
@@ -171,7 +197,19 @@ impl KeySet {
 
     /// How many there are: entries, objects and ranges.
     pub fn len(&self) -> usize {
-        self.entries.len() + self.objects.len() + self.data.values().map(BTreeMap::len).sum::<usize>()
+        self.entries.len() + self.objects.len() + self.totals.count
+    }
+
+    /// The numbers of names, of objects and of ranges.
+    pub fn counts(&self) -> (usize, usize, RangeTotals) {
+        (self.entries.len(), self.objects.len(), self.totals)
+    }
+
+    /// The first start or end of a range after an offset.
+    pub fn next_boundary(&self, gfid: &Gfid, offset: u64) -> u64 {
+        let Some(ranges) = self.data.get(gfid) else { return TO_END };
+        let end = ranges.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset);
+        end.or_else(|| ranges.range(offset..).next().map(|(start, _)| *start)).unwrap_or(TO_END)
     }
 
     /// The objects, then the entries, then the data: the order in which they can be healed.
@@ -260,6 +298,8 @@ mod tests {
                 (range.0..range.0 + range.1).for_each(|i| bytes[i as usize] = is_in);
                 if is_in { set.insert(&key(*range)) } else { set.remove(&key(*range)) }
             }
+            let (count, filled) = (set.data().count(), bytes.iter().filter(|is_in| **is_in).count());
+            prop_assert_eq!(set.counts().2, RangeTotals { count, tails: 0, bytes: filled as u128 });
             let expected = (asked.0..asked.0 + asked.1).any(|i| bytes[i as usize]);
             prop_assert_eq!(set.overlaps(&key(asked)), expected);
             prop_assert_eq!(set.overlaps(&Key::Object { gfid: F }), bytes.contains(&true));

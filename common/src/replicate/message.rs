@@ -1,6 +1,7 @@
 //! What the members of a set say to each other, and what a member asks of who drives it.
 
 use super::compare::Topic;
+use super::full_heal::{Checkpoint, Page, PageRequest, Side};
 use super::key::Key;
 use super::position::Position;
 use super::space::{DiskReport, FreeSpace};
@@ -106,15 +107,20 @@ pub struct Report {
     pub is_torn: bool,
     /// The newest effect that it has applied and knows to be acked (`rollback`). Release 0.1.0 ends the message before
     /// this field.
-    #[serde(deserialize_with = "position_if_sent")]
+    #[serde(deserialize_with = "default_unless_sent")]
     pub last_acked: Position,
     /// The last durable barrier that the primary has announced to it (`history`). Release 0.2.0 ends the message before this field.
-    #[serde(deserialize_with = "position_if_sent")]
+    #[serde(deserialize_with = "default_unless_sent")]
     pub primary_barrier: Position,
+    /// How far an interrupted full heal has come. Release 0.3.0 ends the message before this field.
+    #[serde(deserialize_with = "default_unless_sent")]
+    pub checkpoint: Option<Box<Checkpoint>>,
 }
 
-fn position_if_sent<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Position, D::Error> {
-    Ok(Position::deserialize(deserializer).unwrap_or_default())
+fn default_unless_sent<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// What is acked, as a member that is equal is told.
@@ -244,6 +250,31 @@ pub enum ToMember {
         /// The step, in the driver's encoding.
         content: Bytes,
     },
+    /// A step of a heal in which the replica keeps what is right already.
+    Offer {
+        /// Its place in the order.
+        position: Position,
+        /// What the primary has.
+        offer: Offer,
+    },
+    /// Asks for a page of a full heal's listing.
+    ListPage {
+        /// The replica's change index knows nothing before this.
+        floor: Position,
+        /// The page.
+        request: PageRequest,
+    },
+    /// The progress of a full heal, which the replica stores.
+    Checkpoint(Box<Checkpoint>),
+}
+
+/// What a replica compares with its own state. The bytes are in the store's encoding.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Offer {
+    /// The digests of a range of data. The replica changes nothing.
+    Data(Key, Bytes),
+    /// Names with their states. The replica takes out those that it cannot make equal yet, and those without a state.
+    Names(Vec<(Key, Option<Bytes>)>),
 }
 
 /// From a member to the primary.
@@ -309,6 +340,17 @@ pub enum ToPrimary {
         /// Number of the question.
         number: u64,
     },
+    /// The answer to an `Offer`.
+    Matched {
+        /// Its position.
+        position: Position,
+        /// The names or ranges that are equal now.
+        equal: Vec<Key>,
+        /// For data, the ranges that differ. For names, the objects that have lost one.
+        other: Vec<Key>,
+    },
+    /// The answer to `ListPage`.
+    Page(Box<Page>),
 }
 
 /// A message between members.
@@ -414,7 +456,8 @@ pub enum Action {
         keys: Vec<Key>,
     },
     /// Read what is here of a key and send it as `ToMember::Heal`, of data a bounded piece from the start of the range
-    /// and the key of that piece. Nobody changes the key until it is healed.
+    /// and the key of that piece. Nobody changes the key until it is healed. The driver may take its time, and may send an
+    /// `Offer` instead. It then calls `Member::heal_sent` or `Member::heal_failed`.
     Heal {
         /// To whom.
         to: BrickId,
@@ -425,6 +468,41 @@ pub enum Action {
         /// What.
         key: Key,
     },
+    /// Send the states of names as an `Offer`, then call `Member::heal_sent`.
+    OfferNames {
+        /// To whom.
+        to: BrickId,
+        /// In which stream.
+        stream: Stream,
+        /// The position of the step.
+        position: Position,
+        /// The names.
+        keys: Vec<Key>,
+    },
+    /// Log an offer's keys as healed, call `Member::note_matched`, and answer with `ToPrimary::Matched`.
+    Match {
+        /// The stream it came in.
+        stream: Stream,
+        /// From whom.
+        from: BrickId,
+        /// The position of the step.
+        position: Position,
+        /// What the primary has.
+        offer: Offer,
+    },
+    /// List a page of this brick, then call `Member::page_listed`.
+    ListPage {
+        /// The stream.
+        stream: Stream,
+        /// The brick at its other end.
+        peer: BrickId,
+        /// The role of this brick.
+        side: Side,
+        /// The page.
+        request: PageRequest,
+    },
+    /// Store this for `Member::restore_checkpoint` in the next process. A failure only costs time.
+    SaveCheckpoint(Box<Checkpoint>),
     /// Send the results that clients may still ask for as `ToMember::Results`.
     CopyResults {
         /// To whom.

@@ -19,6 +19,7 @@ use super::adopt::Adopting;
 use super::base::{Admission, Base};
 use super::conflict;
 use super::duties::ask_listing;
+use super::full_heal::Side;
 use super::key::{Key, KeySet};
 use super::late_flushes::LateFlushes;
 use super::message::{
@@ -292,14 +293,19 @@ impl Primary {
                     }
                     MemberOutcome::Refused(error) => {
                         (stream.has_failed, stream.lacks_something) = (true, conflict::is_missing(error));
+                        stream.refusal = Some(error);
                     }
                 }
             }
             ToPrimary::Healed { position, keys } => {
-                if stream.healed(position, &keys) {
+                if stream.healed(position, &keys, now_ms) {
                     base.out.push(Action::Unlocked);
                 }
             }
+            ToPrimary::Matched { position, equal, other } => {
+                base.out.extend(stream.matched(position, &equal, &other, now_ms).then_some(Action::Unlocked));
+            }
+            ToPrimary::Page(page) => stream.plan.take_page(Side::Replica, *page),
             ToPrimary::Forgotten if stream.stage == Stage::Forgetting => {
                 stream.forget = None;
                 self.next_stage(base, from);
@@ -425,7 +431,7 @@ impl Primary {
     /// Members that are being healed, with how many keys are left of each.
     pub fn left(&self) -> impl Iterator<Item = (BrickId, usize)> + '_ {
         let healed = self.streams.iter().filter(|(_, stream)| stream.stage < Stage::Equal);
-        healed.map(|(brick, stream)| (*brick, stream.plan.dirty().len()))
+        healed.map(|(brick, stream)| (*brick, super::progress::keys_left(&stream.plan)))
     }
 
     /// The other members that must apply every change, with their space after the effects that are in flight.

@@ -1,5 +1,7 @@
-//! What is left to be healed on a member, counted anew from the plan each time that somebody asks: never from a queue.
+//! What is left to be healed on a member, from the counters of its plan.
 
+use super::catch_up::HealPlan;
+use super::full_heal::FullHeal;
 use super::key::{Key, TO_END};
 use super::member::Member;
 use super::stream::Stage;
@@ -49,10 +51,30 @@ impl Left {
         left
     }
 
+    /// What a plan has left. The part that a full heal has not listed yet is an estimate.
+    pub fn of_plan(plan: &HealPlan) -> Left {
+        let (names, objects, ranges) = plan.dirty().counts();
+        let (more_objects, more_names) = plan.full_heal().map(FullHeal::estimate_ahead).unwrap_or_default();
+        Left {
+            names: names as u64 + more_names,
+            objects: objects as u64 + more_objects,
+            ranges: ranges.count as u64 + more_objects,
+            bytes: u64::try_from(ranges.bytes).unwrap_or(u64::MAX),
+            tails: Left::of(plan.dirty().data().take(4 * TAILS_MAX)).tails,
+            tails_count: ranges.tails as u64 + more_objects,
+        }
+    }
+
     /// Whether there is nothing.
     pub fn is_nothing(&self) -> bool {
         (self.names, self.objects, self.ranges) == (0, 0, 0)
     }
+}
+
+/// The number of keys that a plan has left.
+pub fn keys_left(plan: &HealPlan) -> usize {
+    let (objects, names) = plan.full_heal().map(FullHeal::estimate_ahead).unwrap_or_default();
+    plan.dirty().len() + (2 * objects + names) as usize
 }
 
 /// How the healing of a member stands.
@@ -82,7 +104,7 @@ impl Member {
         let is_known = stream.stage >= Stage::Healing;
         Some(Progress {
             stage: Some(stream.stage),
-            left: is_known.then(|| Left::of(stream.plan.dirty().iter())),
+            left: is_known.then(|| Left::of_plan(&stream.plan)),
             steps_done: stream.steps_done,
             for_ms: now_ms.saturating_sub(stream.begun_ms),
         })

@@ -11,10 +11,11 @@
 
 use super::catch_up::{HealPlan, HealStep};
 use super::healing::Healing;
-use super::key::{Key, SHAPE_OF_TREE};
+use super::key::Key;
 use super::message::{Ordered, Stream};
 use super::position::Position;
 use super::space::{FreeSpace, InFlight};
+use crate::errno::Errno;
 use crate::ids::Gfid;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,12 +25,40 @@ use std::sync::Arc;
 pub const HEALS_MAX: usize = 8;
 /// A message that was not answered for so long is sent again; of effects only those that were lost.
 pub const RESEND_MS: u64 = 400;
+/// The longest wait before a step of a heal is sent again. Its keys are locked meanwhile.
+const RESEND_MAX_MS: u64 = 3_200;
 /// A key that could not be read is tried again after so long.
 const UNREADABLE_MS: u64 = 60_000;
 /// So long does a heal give way to those who want its keys: one that is wanted all the time has to come to its end, too.
 const GIVES_WAY_MS: u64 = 100;
 /// Effects that are sent at once.
 const SEND_MAX: usize = 64;
+
+/// Decides when an unanswered message is sent again. Each wait is twice as long as the one before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Resend {
+    /// When it was sent first and last.
+    sent_ms: Option<(u64, u64)>,
+}
+
+impl Resend {
+    /// Whether to send it now, if answers have lately taken `usual_ms`.
+    pub fn is_due(&self, now_ms: u64, usual_ms: u64) -> bool {
+        self.sent_ms.is_none_or(|(first_ms, last_ms)| {
+            now_ms >= last_ms + (RESEND_MS.max(2 * usual_ms) + last_ms.saturating_sub(first_ms)).min(RESEND_MAX_MS)
+        })
+    }
+
+    /// It has been sent.
+    pub fn note_sent(&mut self, now_ms: u64) {
+        self.sent_ms = Some((self.first_ms().unwrap_or(now_ms), now_ms));
+    }
+
+    /// When it was sent first.
+    pub fn first_ms(&self) -> Option<u64> {
+        self.sent_ms.map(|(first_ms, _)| first_ms)
+    }
+}
 
 /// Where a stream stands.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -38,7 +67,7 @@ pub enum Stage {
     Asking,
     /// It is told which effects did not happen.
     Forgetting,
-    /// It and the primary tell every key that they have.
+    /// It and the primary tell every key that they have. From cluster version 8, `full_heal` does that while healing.
     Listing,
     /// Effects flow, what is dirty is healed.
     Healing,
@@ -98,6 +127,12 @@ pub struct MemberStream {
     held_back_ms: Option<u64>,
     /// How many are done.
     pub steps_done: u64,
+    /// How long the replica took to answer the last one.
+    answer_ms: u64,
+    /// No heal begins before this time, which keeps to the disk budget.
+    pub rests_until_ms: u64,
+    /// The error with which it has refused an effect or a heal.
+    pub refusal: Option<Errno>,
     /// It refused what others took: it has to leave (R8).
     pub has_failed: bool,
     /// The cause is a missing name or object, not its disk (`conflict`).
@@ -142,6 +177,9 @@ impl MemberStream {
             unreadable: Vec::new(),
             held_back_ms: None,
             steps_done: 0,
+            answer_ms: 0,
+            rests_until_ms: 0,
+            refusal: None,
             has_failed: false,
             lacks_something: false,
             vetoed: BTreeSet::new(),
@@ -168,24 +206,20 @@ impl MemberStream {
 
     /// Whether keys are to be healed.
     pub fn is_dirty(&self, keys: &[Key]) -> bool {
-        self.plan.dirty().overlaps_any(keys)
+        self.plan.is_dirty(keys)
     }
 
     /// Takes an effect that is to be sent. What touches a dirty key is dropped there, and all its keys are dirty
     /// (PROTOCOL 17). So is the removal of a directory that is not empty there yet, and the move of one while others may
     /// lie in old places.
     pub fn owe(&mut self, effect: Arc<Ordered>) {
-        let may_fail = |key: &Key| match key {
-            Key::Data { gfid, .. } => self.plan.dirty().has_entry_of(gfid),
-            _ => *key == SHAPE_OF_TREE && self.plan.dirty().objects().next().is_some(),
-        };
-        let mut is_dropped = self.is_dirty(&effect.keys) || effect.keys.iter().any(may_fail);
+        let mut is_dropped = self.is_dirty(&effect.keys) || effect.keys.iter().any(|key| self.plan.may_fail(key));
         for heal in self.heals.values_mut() {
             heal.disturb(&effect.keys);
             is_dropped |= heal.lock_removed_parent(&effect.keys);
         }
         if is_dropped {
-            self.plan.add(&effect.keys);
+            self.plan.add_missing(&effect.keys);
         }
         self.unsent.insert(effect.position);
         self.owed.insert(effect.position, Owed { effect, is_dropped, sent_ms: None });
@@ -252,7 +286,7 @@ impl MemberStream {
         mut position: impl FnMut() -> Position,
     ) {
         self.unreadable.retain(|(_, until_ms)| now_ms < *until_ms);
-        while self.flows() && self.heals.len() < HEALS_MAX {
+        while self.flows() && self.heals.len() < HEALS_MAX && now_ms >= self.rests_until_ms {
             let gives_way = self.held_back_ms.is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < GIVES_WAY_MS);
             if self.heals.values().any(|heal| heal.holds(&is_wanted)) {
                 // Who wants it waits for that one, and has its time after it.
@@ -266,7 +300,8 @@ impl MemberStream {
                 gives_way && is_wanted
             };
             let is_busy = |key: &Key| self.locks(std::slice::from_ref(key)) || is_unreadable(key) || is_wanted(key);
-            let step = self.plan.next(is_busy);
+            let in_flight: Vec<&Key> = self.heals.values().filter_map(|heal| heal.step.keys().first()).collect();
+            let step = self.plan.next(&in_flight, is_busy);
             if is_held_back.get() {
                 self.held_back_ms.get_or_insert(now_ms);
             }
@@ -280,11 +315,29 @@ impl MemberStream {
     }
 
     /// It has taken over what was sent of a heal. False: there is no such heal.
-    pub fn healed(&mut self, position: Position, keys: &[Key]) -> bool {
-        let Some(heal) = self.heals.remove(&position) else { return false };
+    pub fn healed(&mut self, position: Position, keys: &[Key], now_ms: u64) -> bool {
+        let Some(heal) = self.end_heal(position, now_ms) else { return false };
         self.plan.done(&heal.step, &heal.healed(keys));
-        self.steps_done += 1;
         true
+    }
+
+    /// The same for `ToPrimary::Matched`.
+    pub fn matched(&mut self, position: Position, equal: &[Key], other: &[Key], now_ms: u64) -> bool {
+        let Some(heal) = self.end_heal(position, now_ms) else { return false };
+        self.plan.matched(&heal.step, &heal.healed(equal), other);
+        true
+    }
+
+    fn end_heal(&mut self, position: Position, now_ms: u64) -> Option<Healing> {
+        let heal = self.heals.remove(&position)?;
+        self.answer_ms = heal.resend.first_ms().map_or(0, |sent_ms| now_ms.saturating_sub(sent_ms));
+        self.steps_done += 1;
+        Some(heal)
+    }
+
+    /// Whether the primary has lately failed to read a dirty key.
+    pub fn has_unreadable(&self) -> bool {
+        !self.unreadable.is_empty()
     }
 
     /// What a heal is to bring cannot be read: its keys are free, and not tried again for a while.
@@ -312,13 +365,30 @@ impl MemberStream {
     pub fn heals_to_send(&mut self, now_ms: u64) -> Vec<(Position, HealStep)> {
         let owed = &self.owed;
         let is_free = |heal: &Healing| !owed.values().any(|owed| heal.locks(&owed.effect.keys));
-        let is_due = |heal: &Healing| heal.sent_ms.is_none_or(|sent_ms| now_ms.saturating_sub(sent_ms) >= RESEND_MS);
+        let is_due = |heal: &Healing| !heal.is_reading && heal.resend.is_due(now_ms, self.answer_ms);
         let due = self.heals.iter_mut().filter(|(_, heal)| is_due(heal) && is_free(heal));
         due.map(|(at, heal)| {
             heal.begin_to_read(owed.values().filter(|owed| !owed.is_dropped).map(|owed| owed.effect.keys.as_slice()));
-            heal.sent_ms = Some(now_ms);
+            heal.is_reading = true;
             (*at, heal.step.clone())
         })
         .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resends_back_off_and_follow_the_time_that_answers_take() {
+        let times = |usual_ms| {
+            let mut resend = Resend::default();
+            Vec::from_iter(
+                (0..10_000).filter(|at| resend.is_due(*at, usual_ms).then(|| resend.note_sent(*at)).is_some()),
+            )
+        };
+        assert_eq!(times(0), [0, 400, 1_200, 2_800, 6_000, 9_200]);
+        assert_eq!(times(1_000), [0, 2_000, 5_200, 8_400]);
     }
 }

@@ -5,6 +5,7 @@ use super::store::{Fx, Object, OpId, State};
 use crate::cluster::map::SetMap;
 use crate::ids::Gfid;
 use crate::replicate::change_index::ChangeIndex;
+use crate::replicate::full_heal::Checkpoint;
 use crate::replicate::journal::Journal;
 use crate::replicate::key::{Key, TO_END};
 use crate::replicate::message::{Did, Ordered, Request};
@@ -36,6 +37,7 @@ pub struct Files {
     pub mark: Position,
     /// The index as it was stored last.
     pub index: ChangeIndex,
+    pub checkpoint: Option<Box<Checkpoint>>,
     /// How many flushes had begun before: a later one may end first.
     taken: u64,
     /// No loss of power was to be made good.

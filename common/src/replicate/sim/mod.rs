@@ -14,6 +14,7 @@ mod comparing;
 mod decide;
 mod disk;
 mod ending;
+mod heals;
 mod load;
 mod node;
 mod oracle;
@@ -45,6 +46,7 @@ struct Ended {
     recovery_ms: u64,
     replaced: usize,
     put_back: usize,
+    resumed: usize,
     /// No member of the last in_sync lives: the set waits, as it must (R4).
     waits: bool,
 }
@@ -88,6 +90,7 @@ fn history(seed: u64, sabotage: Sabotage, traces: bool) -> Result<Ended, String>
         recovery_ms,
         replaced: usize::from(world.has_replaced()),
         put_back: world.put_back_count,
+        resumed: world.nodes.iter().map(|node| node.resumed_count).sum(),
         waits,
     })
 }
@@ -115,6 +118,7 @@ fn no_history_breaks_a_rule() {
         sum.recovery_ms = sum.recovery_ms.max(ended.recovery_ms);
         waiting += u64::from(ended.waits);
         sum.replaced += ended.replaced;
+        sum.resumed += ended.resumed;
         sum.put_back += ended.put_back;
     }
     println!(
@@ -122,6 +126,7 @@ fn no_history_breaks_a_rule() {
           copies put back, longest recovery {} ms, {waiting} wait (R4)",
         sum.answered, sum.epochs, sum.losses, sum.compared, sum.replaced, sum.put_back, sum.recovery_ms
     );
+    assert!(seeds < 100 || sum.resumed as u64 > seeds / 50, "only {} full heals were resumed", sum.resumed);
     assert!(waiting <= 2 + seeds / 50, "too many sets wait for the dead to show anything");
     assert!(sum.compared as u64 > seeds * 10, "members were hardly compared");
     assert!(sum.answered as u64 > seeds * 60 && sum.epochs > seeds * 5, "the weather was too bad or too good");

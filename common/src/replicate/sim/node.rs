@@ -10,6 +10,7 @@ use crate::cluster::map::SetMap;
 use crate::ids::{BrickId, Gfid};
 use crate::membership::lease::{LEASE_MS, Lease};
 use crate::replicate::base::{Admission, Options};
+use crate::replicate::full_heal::{Cursor, Limits};
 use crate::replicate::key::Key;
 use crate::replicate::member::{Member, Start};
 use crate::replicate::message::{
@@ -20,7 +21,7 @@ use crate::replicate::primary::Listed;
 use crate::replicate::replies::Waits;
 use crate::replicate::space::FreeSpace;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// How long an operation that cannot be decided waits here; then its client asks again.
@@ -63,10 +64,15 @@ pub struct Node {
     /// What must never happen and did.
     pub broken: Option<String>,
     sabotage: Sabotage,
+    /// The cluster is at version 8.
+    has_offers: bool,
+    /// What each stream's listing has read ahead, with its round and whether it is of names.
+    pub(super) listings: BTreeMap<(Stream, u64, bool), BTreeSet<Cursor>>,
+    pub resumed_count: usize,
 }
 
 impl Node {
-    pub fn new(id: BrickId, map: Arc<SetMap>, loads: Loads, sabotage: Sabotage) -> Node {
+    pub fn new(id: BrickId, map: Arc<SetMap>, loads: Loads, sabotage: Sabotage, seed: u64) -> Node {
         let disk = Disk::new((0, map));
         Node {
             id,
@@ -84,6 +90,9 @@ impl Node {
             out: Vec::new(),
             broken: None,
             sabotage,
+            has_offers: sabotage == Sabotage::None && !seed.is_multiple_of(7),
+            listings: BTreeMap::new(),
+            resumed_count: 0,
         }
     }
 
@@ -123,7 +132,11 @@ impl Node {
             journal,
             options: Options { lost_ms: 1200, ..Options::default() },
         };
-        self.member = Some(Member::start(start, now_ms));
+        let member = self.member.insert(Member::start(start, now_ms));
+        member.restore_checkpoint(self.disk.files.checkpoint.clone());
+        if self.has_offers {
+            member.enable_offers(Limits::SMALL);
+        }
         self.work(now_ms);
     }
 
@@ -155,6 +168,9 @@ impl Node {
         let Some(member) = &mut self.member else { return };
         self.sabotage.forge_grants(member, now_ms);
         member.tick(now_ms);
+        if member.end_checkpoint() {
+            self.disk.files.checkpoint = None;
+        }
         self.disk.turn_log(&member.journal().index);
         if self.sabotage == Sabotage::None {
             self.compare_some();
@@ -329,11 +345,6 @@ impl Node {
                 keys.iter().for_each(|key| self.disk.files.state.take_out(key));
                 member.healed((stream, from), position, keys);
             }
-            Action::Heal { to, stream, position, key } => {
-                let content = self.loads.put(Load::Content(self.disk.files.state.read(&key)));
-                let heal = ToMember::Heal { position, key, content };
-                self.out.push(Out::Peer(to, Message::ToMember(stream, heal)));
-            }
             Action::KeepMark { mark } => {
                 self.disk.files.mark = mark;
                 (self.disk.lost_power, self.disk.older_since) = (false, None);
@@ -411,7 +422,7 @@ impl Node {
                     self.out.push(Out::Peer(to, Message::ToPrimary(stream, ToPrimary::Listing { from, keys, next })));
                 }
             }
-            other => unreachable!("{other:?} is done by the caller"),
+            other => self.perform_for_heal(now_ms, other),
         }
     }
 

@@ -94,7 +94,7 @@ impl World {
         // The last node has no brick of the set at first, where one takes the place of another.
         let count = set.members.len() + usize::from(Climate::of(seed, sabotage) == Climate::Disks);
         let (loads, map) = (Loads::default(), Arc::new(set.clone()));
-        let nodes = (0..count).map(|i| Node::new(brick_of(i), map.clone(), loads.clone(), sabotage));
+        let nodes = (0..count).map(|i| Node::new(brick_of(i), map.clone(), loads.clone(), sabotage, seed));
         let nodes: Vec<Node> = nodes.collect();
         // The margin of a tenth covers two clocks that are wrong by a little less than a twentieth each.
         let clocks: Vec<Clock> = (0..count).map(|_| Clock::draw(&mut rng, 45_000)).collect();

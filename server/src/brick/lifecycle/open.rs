@@ -9,6 +9,7 @@ use crate::brick::records::effect::{Effect, Note, Step};
 use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::set::directories::inherited;
+use crate::brick::set::replication::catch_up::job::load_checkpoint;
 use crate::brick::set::replication::granted::Granted;
 use crate::brick::set::replication::history_file::HistoryFile;
 use crate::brick::set::replication::index::StoredIndex;
@@ -362,7 +363,9 @@ fn open_member(
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
     let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !scan_record::is_pending(&engine);
-    if is_whole && has_no_name && engine.store().has_nameless_file() == Ok(true) {
+    // A full heal brings the files before their names.
+    let checkpoint = load_checkpoint(&engine, member.incarnation).filter(|_| !set.in_sync.contains(&member.brick));
+    if is_whole && checkpoint.is_none() && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }
     if reading.lost_at.is_some() || older.is_some() {
@@ -397,6 +400,7 @@ fn open_member(
         .with_context(|| format!("cannot read the replica's history in {}", dot_dir.display()))?;
     // The peers are told that the last barrier is durable, and a crash may have left its record in the page cache.
     engine.disk().log_flusher()().map_err(open_error)?;
+    machine.restore_checkpoint(checkpoint);
     machine.resume_history(history, reading.flushed());
     let found = Found { stored, recent, last, flushed_at, lost_at, overwrites, older, torn, granted, note, process };
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);

@@ -25,6 +25,18 @@ pub struct Scan {
     pub is_cut: bool,
 }
 
+/// The work of a heal that waits for the disk or takes long, and needs no lock.
+pub trait HealReader: Send {
+    /// Reads into the kernel's cache what `HealStore::read_key` needs for these keys.
+    fn warm(&self, keys: &[Key]);
+    /// The digests of data that `HealStore::read_key` has returned.
+    fn offer(&self, key: &Key, content: &[u8]) -> Bytes;
+    /// The ranges in which such data equals another replica's offer.
+    fn equal_ranges(&self, offer: &[u8], key: &Key, content: &[u8]) -> Vec<Key>;
+    /// Whether a file may have data at or after an offset.
+    fn has_data_from(&self, gfid: &Gfid, offset: u64) -> bool;
+}
+
 /// The part of a store that exports and imports the state of keys. The encoding of that state is the store's own.
 pub trait HealStore {
     /// The state of a key. Of data it reads at most `max_bytes`, and returns the key of the range that it covered.
@@ -41,6 +53,10 @@ pub trait HealStore {
     fn peek_name(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Gfid>, Errno>;
     /// Whether an object is missing, or is only the placeholder that a heal has created as the parent of a directory.
     fn lacks_object(&mut self, gfid: &Gfid) -> bool;
+    /// Whether an object is here with a readable record, and is no placeholder.
+    fn has_object(&mut self, gfid: &Gfid) -> bool;
+    /// What a heal uses without the lock. This does not use the disk.
+    fn heal_reader(&self) -> Box<dyn HealReader>;
     /// Whether a state is that of a non-empty file of which this store has no data.
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool;
     /// The keys of everything that changed at `time` or later.

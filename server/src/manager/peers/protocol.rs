@@ -7,7 +7,7 @@
 use crate::brick::volume::PeerCall;
 use crate::security::rules::Line;
 use brickfs_common::cluster::state::ClusterState;
-use brickfs_common::replicate::message::{Message, ToMember};
+use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
 use brickfs_common::versions::{PEER_VERSIONS, Versions};
 
 /// The versions that a node speaks with this `max_protocol` setting.
@@ -50,6 +50,8 @@ pub fn parse_alpn(name: &[u8]) -> Option<(Line, u32)> {
 /// The version that introduced a replication message.
 pub fn version_of_message(message: &Message) -> u32 {
     match message {
+        Message::ToMember(_, ToMember::Offer { .. } | ToMember::ListPage { .. } | ToMember::Checkpoint(_)) => 4,
+        Message::ToPrimary(_, ToPrimary::Matched { .. } | ToPrimary::Page(_)) => 4,
         Message::ToMember(_, ToMember::Repair { .. }) | Message::Damaged(_) | Message::Differed => 3,
         Message::ToMember(..) | Message::ToPrimary(..) | Message::Request(_) | Message::Grant(_) | Message::Here => 1,
         Message::Disk(_) | Message::RolledBack(_) => 2,

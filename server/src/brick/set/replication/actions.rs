@@ -1,6 +1,8 @@
 //! Performs the actions of a replica's state machine on the brick and on the stored results, in order. Each change is
 //! logged before it is made.
 
+use super::catch_up::reads::{self, Read};
+use super::catch_up::{job, pages};
 use super::heal::{self, Heal};
 use super::key_listing::{self, Wanted};
 use super::overwrites::overwritten;
@@ -60,13 +62,13 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
                 state.tell(set, from, Message::ToPrimary(stream, ToPrimary::Fetched { effects: vec![effect] }));
             }
         }
-        Action::Heal { to: peer, stream, position, key } => heal::send(engine, Heal { peer, stream, position }, &key),
-        Action::TakeOver { stream, from: peer, position, key, content } => {
-            heal::take_over(engine, Heal { peer, stream, position }, &key, &content)?;
-        }
-        Action::TakeOut { stream, from: peer, position, keys } => {
-            heal::take_out(engine, Heal { peer, stream, position }, &keys)?;
-        }
+        Action::Heal { .. }
+        | Action::OfferNames { .. }
+        | Action::Match { .. }
+        | Action::TakeOver { .. }
+        | Action::TakeOut { .. }
+        | Action::ListPage { .. } => perform_heal(shard, engine, action)?,
+        Action::SaveCheckpoint(checkpoint) => job::save_checkpoint(shard, engine, checkpoint),
         Action::List { stream, to, of, from } => {
             key_listing::begin_list(shard, replica, Wanted { stream, to, of, from })
         }
@@ -103,6 +105,30 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
         // `Replica::pump` performs these.
         Action::Send { .. } | Action::Ask { .. } | Action::LookForMap | Action::Unlocked => {}
         Action::Reply(_) | Action::DropReply(_) => {}
+    }
+    Ok(())
+}
+
+fn perform_heal(shard: &impl Shard, engine: &mut SetEngine, action: Action) -> Result<(), Errno> {
+    let step = |peer, stream, position| Heal { peer, stream, position };
+    match action {
+        Action::Heal { to, stream, position, key } => {
+            reads::start(shard, engine, step(to, stream, position), Read::Key(key))
+        }
+        Action::OfferNames { to, stream, position, keys } => {
+            reads::start(shard, engine, step(to, stream, position), Read::Names(keys))
+        }
+        Action::Match { stream, from, position, offer } => {
+            reads::start(shard, engine, step(from, stream, position), Read::Match(offer))
+        }
+        Action::TakeOver { stream, from, position, key, content } => {
+            heal::take_over(engine, step(from, stream, position), &key, &content)?
+        }
+        Action::TakeOut { stream, from, position, keys } => {
+            heal::take_out(engine, step(from, stream, position), &keys)?
+        }
+        Action::ListPage { stream, peer, side, request } => pages::start(shard, engine, (stream, peer), side, request),
+        _ => {}
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use super::older::OlderCopy;
 use super::shard::{Event, Shard, ShardState};
-use super::{Replica, Replicas as _, actions, conflicts, disks, durability, flush, past, repair};
+use super::{Replica, Replicas as _, actions, catch_up, conflicts, disks, durability, flush, past, repair};
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 use crate::brick::set::transactions;
@@ -121,6 +121,7 @@ pub fn tick(shard: &impl Shard) {
             // It asks until the map shows another primary or a read-only set.
             replica.member.fail();
         }
+        catch_up::job::tick(engine);
         conflicts::tick(shard, engine);
         repair::schedule::tick(shard, engine);
     });

@@ -1,6 +1,7 @@
 //! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
 //! `common::replicate::lost_removals` explains the additional keys that they exchange after a power loss.
 
+use super::Replica;
 use crate::brick::records::effect::Note;
 use crate::brick::set::{Repair, SetEngine};
 use crate::brick::store::BrickStore;
@@ -8,13 +9,13 @@ use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::key::{Key, TO_END};
-use brickfs_common::replicate::message::{MemberOutcome, Message, Stream, ToMember, ToPrimary};
+use brickfs_common::replicate::message::{MemberOutcome, Message, Offer, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::replicate::stream::MemberStream;
 use bytes::Bytes;
 
 /// Most bytes of data that are healed at once.
-const HEAL_BYTES_MAX: usize = 1 << 20;
+pub const HEAL_BYTES_MAX: usize = 1 << 20;
 /// Most names of one directory in a replica's answer. Even the longest fit into one frame.
 const ANSWERED_NAMES_MAX: usize = 1 << 19;
 
@@ -38,7 +39,7 @@ fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<Key>, Errno>
 }
 
 /// The objects that bear these names here. A damaged name is left out, because the heal replaces it anyway.
-fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
+pub fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
     let object_at = |key: &Key| match key {
         Key::Entry { parent, name } => store.peek_name(parent, name).ok()?.map(|gfid| Key::Object { gfid }),
         _ => None,
@@ -46,38 +47,42 @@ fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
     names.iter().filter_map(object_at).collect()
 }
 
-fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
+/// The primary's stream, unless it has ended.
+pub fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
     engine.replica_mut()?.member.stream_to(heal.peer, heal.stream)
 }
 
-fn has_lost_power(engine: &SetEngine) -> bool {
+/// Whether this replica has lost power or is an older copy.
+pub fn has_lost_power(engine: &SetEngine) -> bool {
     engine.replica().is_some_and(|replica| replica.is_to_be_made_good())
 }
 
-/// On the primary: sends the state of a key.
-pub fn send(engine: &mut SetEngine, heal: Heal, key: &Key) {
-    let Heal { peer, stream, position } = heal;
-    match read(engine, heal, key) {
-        Ok((key, content)) => {
-            if let Some(replica) = &mut engine.replication.replica {
-                replica.compares.healed_bytes += content.len() as u64;
-                replica.tell(peer, Message::ToMember(stream, ToMember::Heal { position, key, content }));
-            }
+/// Sends a message of a heal, and counts the states and digests in it.
+pub fn tell(replica: &mut Replica, heal: Heal, message: Message) {
+    replica.compares.healed_bytes += match &message {
+        Message::ToMember(
+            _,
+            ToMember::Heal { content, .. } | ToMember::Offer { offer: Offer::Data(_, content), .. },
+        ) => content.len(),
+        Message::ToMember(_, ToMember::Offer { offer: Offer::Names(names), .. }) => {
+            names.iter().flat_map(|(_, state)| state).map(Bytes::len).sum()
         }
-        // Another member may have it; alone, this one tries again later, and the other is not whole until then.
-        Err(error) => {
-            note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
-            engine.disk_failed("a read", error);
-            if let Some(replica) = &mut engine.replication.replica {
-                let now_ms = replica.now_ms();
-                replica.member.heal_failed(now_ms, peer, stream, position);
-            }
-        }
+        _ => 0,
+    } as u64;
+    replica.tell(heal.peer, message);
+}
+
+/// The primary cannot read a key. Another replica may have it. Without one, the primary tries again later.
+pub fn fail_read(engine: &mut SetEngine, heal: Heal, key: &Key, error: Errno) {
+    note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
+    engine.disk_failed("a read", error);
+    if let Some(replica) = engine.replica_mut() {
+        replica.member.heal_failed(replica.now_ms(), heal.peer, heal.stream, heal.position);
     }
 }
 
 /// The key and the state to send. It also tells the plan what the state implies.
-fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
+pub fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
     let read = engine.store.read_key(key, HEAL_BYTES_MAX);
     let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
     if let Key::Entry { parent, .. } = &key
@@ -123,7 +128,7 @@ fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), E
 fn add_own_nameless(engine: &mut SetEngine, heal: Heal) -> Result<(), Errno> {
     let (store, Some(replica)) = (&mut *engine.store, &mut engine.replication.replica) else { return Ok(()) };
     let Some(MemberStream { plan, .. }) = replica.member.stream_to(heal.peer, heal.stream) else { return Ok(()) };
-    if plan.lost_removals.on_replica && !plan.lost_removals.has_added_nameless {
+    if plan.needs_own_names() && !plan.lost_removals.has_added_nameless {
         plan.add(&store.nameless_keys()?);
         plan.lost_removals.has_added_nameless = true;
     }
@@ -235,7 +240,8 @@ pub fn take_out(engine: &mut SetEngine, heal: Heal, names: &[Key]) -> Result<(),
     Ok(())
 }
 
-fn answer(engine: &mut SetEngine, heal: Heal, message: ToPrimary) {
+/// Answers the primary.
+pub fn answer(engine: &mut SetEngine, heal: Heal, message: ToPrimary) {
     if let Some(replica) = &mut engine.replication.replica {
         replica.tell(heal.peer, Message::ToPrimary(heal.stream, message));
     }
@@ -248,7 +254,7 @@ fn note_failure(engine: &mut SetEngine, what: String) {
 }
 
 /// A heal cannot be done here: this member leaves again, and comes back after a pause (R8).
-fn refuse(engine: &mut SetEngine, heal: Heal, error: Errno, what: String) {
+pub fn refuse(engine: &mut SetEngine, heal: Heal, error: Errno, what: String) {
     note_failure(engine, what);
     let outcome = MemberOutcome::Refused(error);
     answer(engine, heal, ToPrimary::Answered { position: heal.position, outcome, free: None });

@@ -46,6 +46,11 @@ impl HistoryFile {
         Ok((HistoryFile { path, cluster_version, exists: history.is_some() }, history.unwrap_or_default()))
     }
 
+    /// The cluster's current version.
+    pub fn cluster_version(&self) -> u32 {
+        self.cluster_version.load(Ordering::Relaxed)
+    }
+
     /// Saves the member's history if it has changed.
     pub fn save(&mut self, member: &mut Member) {
         // Until the upgrade has finished, an older release could run the brick again and leave the file outdated.

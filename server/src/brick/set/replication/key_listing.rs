@@ -1,10 +1,12 @@
 //! Lists every key of a brick, for a full comparison with another replica (PROTOCOL 2, 17). There may be millions, so they
 //! are read a few at a time while requests and leases continue. Keys that change meanwhile are healed through their effects.
+//! From cluster version 8, `catch_up::pages` replaces this.
 
 use super::inspect::{Brick as _, Served};
 use super::shard::{Shard, ShardState as _};
 use super::{Replica, driver};
 use crate::brick::set::Stop;
+use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
@@ -47,14 +49,18 @@ pub fn begin_list(shard: &impl Shard, replica: &mut Replica, wanted: Wanted) {
 fn list_objects(shard: &impl Shard, set: SetId, brick: BrickId, from: Gfid) -> Result<(Vec<Key>, Option<Gfid>), Stop> {
     let mut brick = Served(shard, set, brick);
     let scanner = brick.scanner()?;
-    let (gfids, next) = scanner.ids(&from, OBJECTS)?;
-    gfids.iter().for_each(|gfid| scanner.warm(gfid));
+    let (mut walker, mut gfids) = (brick.with(|store| Walker::new(store.path(), Area::ALL, from))?, Vec::new());
+    while gfids.len() < OBJECTS && walker.position().is_some() {
+        let found = walker.step(OBJECTS - gfids.len())?;
+        walker.warm(&found);
+        gfids.extend(found.iter().map(|it| it.gfid));
+    }
     let dirs = brick.each(&gfids, |store, gfid| store.dir_to_list(gfid))?;
     let mut keys = Vec::new();
     for (gfid, dir) in gfids.iter().zip(dirs) {
         keys.extend(scanner.keys(gfid, &dir?)?);
     }
-    Ok((keys, next))
+    Ok((keys, walker.position()))
 }
 
 fn end_list(

@@ -14,7 +14,7 @@
 //! | `driver`, `actions` | the inputs and the outputs of the state machine |
 //! | `durability`, `single`, `flush` | flushes and syncs |
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
-//! | `heal`, `key_listing` | catching up |
+//! | `heal`, `catch_up`, `key_listing` | catching up |
 //! | `inspect`, `ordered_query`, `read_check` | comparing replicas for `volume heal`, for moves and before reads |
 //! | `repair` | replaces data that fails its checksum |
 //! | `conflicts` | effects that meet an edit which was made directly on a brick |
@@ -22,6 +22,7 @@
 
 mod actions;
 pub mod capacity;
+pub mod catch_up;
 pub mod compare;
 pub(super) mod conflicts;
 mod differing;
@@ -76,6 +77,7 @@ use brickfs_common::replicate::member::Member;
 use brickfs_common::replicate::message::{Action, Message, Ordered, ReplyId, Request, Stream};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::replicate::replies::Waits;
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use bytes::Bytes;
 use compare::Compares;
 use disk_check::DiskCheck;
@@ -170,6 +172,7 @@ pub struct Replica {
     lost_at: Option<(Position, Timestamp)>,
     /// Listings that are under way: by stream, compared member and first object.
     listings: BTreeSet<(Stream, BrickId, Gfid)>,
+    catch_up: catch_up::CatchUp,
     /// Questions of `volume heal`.
     compares: Compares,
     /// When files were written last.
@@ -321,6 +324,7 @@ impl Replica {
             noted_mark: Position::default(),
             lost_at: found.lost_at,
             listings: BTreeSet::new(),
+            catch_up: Default::default(),
             compares: Compares::default(),
             overwrites: found.overwrites,
             written: Written::default(),
@@ -558,6 +562,9 @@ impl Replica {
 
     /// Does what can be done without the volume; the rest stays, in its order.
     fn pump(&mut self) {
+        if self.history_file.cluster_version() >= CLUSTER_VERSION_0_4 {
+            self.member.enable_offers(catch_up::LIMITS);
+        }
         self.history_file.save(&mut self.member);
         self.queue.extend(self.member.take_actions());
         while let Some(action) = self.queue.pop_front() {
@@ -571,7 +578,10 @@ impl Replica {
                 Action::DropReply(reply) => self.reply(reply, false),
                 // Maps come by themselves; what waits tries again by itself.
                 Action::LookForMap | Action::Unlocked => {}
-                action @ (Action::Heal { .. } | Action::CopyResults { .. }) => self.aside.push_back(action),
+                action @ (Action::Heal { .. }
+                | Action::OfferNames { .. }
+                | Action::ListPage { .. }
+                | Action::CopyResults { .. }) => self.aside.push_back(action),
                 // Whoever is alone in sync raises the mark with each effect: what waits for that effect goes at once, and not
                 // when the volume looks here the next time.
                 Action::KeepMark { mark } if !self.is_to_be_made_good() => self.forget_recent(mark),

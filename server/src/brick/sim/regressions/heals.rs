@@ -2,6 +2,7 @@
 
 use super::*;
 use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::Offer::Names;
 
 /// Sets 0 and 3 share no node. After a blackout, one backup stays in sync and is healed from the scans alone. The other
 /// drops out and is compared in full, which is why two replicas would hide these bugs.
@@ -87,23 +88,20 @@ fn a_heal_that_parks_a_directory_deletes_its_former_contents() {
 
 #[test] // PROTOCOL 19
 fn a_power_loss_during_the_heal_after_a_power_loss_loses_no_names() {
-    let log = play(separate_sets(), |stage| {
+    play(separate_sets(), |stage| {
         let [file, claimed] = stage.names(stage.mkdir(stage.name(ROOT, 2)), [2, 0]);
         stage.run(link(stage.create(file), claimed));
         stage.create(stage.name(ROOT, 0));
         // No log has these names above its barrier. They become dirty only because their ctimes are recent.
         flush(stage);
         flush(stage);
-        let names = stage.hold(to_backup!(Heal { key: Key::Entry { .. }, .. }));
+        let end = stage.hold(to_backup!(Results { .. }));
         stage.lose_power(1, Kept::Everything);
         stage.boot(1);
-        stage.until(|| stage.hits(names) > 0 && stage.brick_on(1, 0).claims.is_empty());
+        stage.until_caught(end);
+        assert!(!stage.brick_on(1, 0).claims.is_empty(), "the heal leaves a right claim in place");
         stage.lose_power(1, UNLOGGED);
-        log_on(stage, 1, 0)
     });
-    // The ctimes of the directories lead to these names too, but a primary of release 0.1.0 depends on the log.
-    let has_name = |keys: &[Key]| keys.iter().any(|key| matches!(key, Key::Entry { .. }));
-    assert!(log.iter().any(|effect| matches!(&effect.steps[..], [Step::Note(Note::Healed(keys))] if has_name(keys))));
 }
 
 #[test] // PROTOCOL 17
@@ -115,7 +113,7 @@ fn a_file_that_is_deleted_during_a_heal_goes_with_its_stale_name() {
         age(stage);
         stage.kill(1);
         stage.run(unlink(stale));
-        let removal = stage.hold(to_backup!(TakeOut { .. }));
+        let removal = stage.hold(to_backup!(Offer { offer: Names(_), .. }));
         stage.boot(1);
         stage.until_caught(removal);
         stage.run(unlink(last));
@@ -158,7 +156,8 @@ fn the_late_heal_of_a_claim_does_not_outlast_its_removed_directory() {
         // The stale claim stays until set 0 releases the transaction that removes the directory.
         let drop_claim = stage.lose(peer!(DropClaim { .. }));
         let release = stage.hold(peer!(Release { .. }));
-        let heal = stage.hold(to_backup!(Heal { key: Key::Entry { parent, .. }, .. } if *parent == dir.gfid));
+        let is_inside = move |key: &Key| matches!(key, Key::Entry { parent, .. } if *parent == dir.gfid);
+        let heal = stage.hold(to_backup!(Offer { offer: Names(names), .. } if names.iter().any(|it| is_inside(&it.0))));
         _ = [unlink(claimed), rmdir(outer)].map(|fop| stage.run(fop));
         stage.run_flushes(true);
         stage.until_caught(release);

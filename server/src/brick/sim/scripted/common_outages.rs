@@ -84,11 +84,8 @@ fn a_partly_healed_replica_does_not_serve_when_min_in_sync_is_lowered() {
         set_minimum(stage, "2");
         let file = stage.create((ROOT, "file"));
         stage.run(write_sync(file, 0, b"synced"));
-        // The heal removes the doubtful names, and stops before it adds them again.
-        let adds_name = stage.hold(body!(Replica(
-            _,
-            Message::ToMember(_, ToMember::Heal { key: brickfs_common::replicate::key::Key::Entry { .. }, .. })
-        )));
+        // The heal stops between the objects and their names.
+        let adds_name = stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::Offer { .. }))));
         stage.lose_power(1, Kept::Nothing);
         stage.boot(1);
         stage.until_caught(adds_name);

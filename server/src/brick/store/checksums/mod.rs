@@ -19,7 +19,7 @@ mod header;
 mod journal;
 mod ledger;
 mod marks;
-mod objects;
+pub(super) mod objects;
 mod patches;
 mod pieces;
 mod rows;

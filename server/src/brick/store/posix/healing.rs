@@ -5,7 +5,7 @@ use super::copies::look::{self, Looker};
 use super::copies::{self, digest, walk};
 use crate::brick::store::files::{FileStore as _, OpenFile};
 use crate::brick::store::fs::File;
-use crate::brick::store::heal::{HealStore, OpenDir, Scan, Scanner};
+use crate::brick::store::heal::{HealReader, HealStore, OpenDir, Scan, Scanner};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::portion::{Digests, Inside};
@@ -44,6 +44,14 @@ impl HealStore for PosixStore {
 
     fn lacks_object(&mut self, gfid: &Gfid) -> bool {
         copies::lacks_object(self, gfid)
+    }
+
+    fn has_object(&mut self, gfid: &Gfid) -> bool {
+        copies::has_object(self, gfid)
+    }
+
+    fn heal_reader(&self) -> Box<dyn HealReader> {
+        Box::new(copies::offer::Reader::of(self))
     }
 
     fn lacks_data(&mut self, gfid: &Gfid, content: &[u8]) -> bool {

@@ -15,7 +15,7 @@ use super::fs::{self, File};
 use super::posix::{errno, handle_path};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-pub use names::{Names, SortedNames};
+pub use names::{Names, SortedNames, find_dir};
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

@@ -22,7 +22,7 @@ pub(super) fn warm(dir: &File, path: &[u8]) {
 }
 
 /// Follows a directory's handles to the root and its path back, which caches both. A rename can make it fail or go astray.
-pub(super) fn find_dir(dot: &File, gfid: &Gfid) -> Option<File> {
+pub fn find_dir(dot: &File, gfid: &Gfid) -> Option<File> {
     let (mut names, mut at) = (Vec::new(), *gfid);
     while at != Gfid::ROOT {
         let text = fs::readlinkat(dot, format!("handles/{}.d", handle_path(&at))).ok()?;

@@ -19,7 +19,7 @@ const UNREADABLE_MAX: u64 = 16;
 /// A damaged piece, and what identifies a good copy of it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Damage {
-    offset: u64,
+    pub offset: u64,
     sum: Option<Sum>,
     patch: Option<Patch>,
 }

@@ -33,6 +33,7 @@ pub(super) fn take_entry(store: &mut PosixStore, parent: &Gfid, name: &[u8], wan
     check_place(parent, name)?;
     let place = Place { parent: parent.0, name: name.to_vec() };
     match &wanted.claim {
+        Some(_) if store.claim(parent, name).is_ok_and(|here| here == wanted.claim) => {}
         Some(claim) => store.claims.put(&place, claim)?,
         None => store.claims.remove(&place)?,
     }
@@ -81,7 +82,8 @@ fn put_file_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File)
 fn put_dir_name(store: &mut PosixStore, gfid: &Gfid, place: &Place, dir: &File) -> Result<(), Errno> {
     let here = store.read_meta_at(&proc_path(dir, &place.name)).ok().flatten();
     if here.is_some_and(|meta| meta.gfid == *gfid) {
-        return store.put_dir_handle(gfid, &place.parent(), &place.name);
+        let has_handle = place::place_of_dir(store, gfid).is_ok_and(|known| known.as_ref() == Some(place));
+        return if has_handle { Ok(()) } else { store.put_dir_handle(gfid, &place.parent(), &place.name) };
     }
     if store.parked_dirs.contains(gfid) || place::any_dir(store, gfid)?.is_none() {
         return refuse(store, place, gfid, "it is missing here");

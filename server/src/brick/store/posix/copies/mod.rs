@@ -8,6 +8,7 @@
 //! - `entry`: what is at a place: an object's name, the copy of a directory, a claim;
 //! - `place`: directories that move, by way of the limbo: from there a start finds them whatever a crash has cut;
 //! - `data`: bytes of a file; what is a hole stays one;
+//! - `offer`: the digests that spare a heal equal data;
 //! - `aside`: what a hand has put in the way;
 //! - `walk`: all keys, those that changed after a time, space;
 //! - `digest`, `look`: what members are compared by, key by key and portion by portion.
@@ -28,6 +29,7 @@ mod entry;
 pub(super) mod handover;
 pub mod look;
 mod object;
+pub(super) mod offer;
 mod place;
 pub mod walk;
 
@@ -183,6 +185,11 @@ pub fn peek_name(store: &mut PosixStore, parent: &Gfid, name: &[u8]) -> Result<O
         Err(ReadError::Errno(error)) => Err(error),
         Err(ReadError::Damaged(_)) => Err(Errno::EPROTO),
     }
+}
+
+/// See `HealStore::has_object`.
+pub fn has_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
+    *gfid == Gfid::ROOT || matches!(object::record_here(store, gfid), Ok(Some((meta, _))) if !meta.is_placeholder())
 }
 
 /// See `HealStore::lacks_object`.

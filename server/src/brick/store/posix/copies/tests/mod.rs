@@ -80,7 +80,7 @@ fn run(history: &mut History, rng: &mut Rng, bricks: &mut [&mut Brick], count: u
 fn heal_once(rng: &mut Rng, a: &mut Brick, b: &mut Brick, dirty: &[Key], mut goes_on: impl FnMut() -> bool) {
     let mut plan = HealPlan::default();
     plan.add(dirty);
-    while let Some(step) = plan.next(|_| false).filter(|_| goes_on()) {
+    while let Some(step) = plan.next(&[], |_| false).filter(|_| goes_on()) {
         let times = 1 + usize::from(rng.is_one_in(4));
         let healed = match &step {
             HealStep::TakeOut(keys) => {
