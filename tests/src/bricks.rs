@@ -12,9 +12,9 @@ use std::time::Duration;
 /// The directory of BrickFS at a brick's root.
 pub const DOT_DIR: &str = ".brickfs";
 /// What stays in it for good. Everything else there is work that is not finished.
-const LASTING: [&str; 14] = [
+const LASTING: [&str; 15] = [
     "ballast", "spare", "format", "log", "handles", "claims", "clients", "mounted", "unseen", "run", "index", "past",
-    "history", "ledger",
+    "history", "ledger", "trail",
 ];
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SHOWN: usize = 10;

@@ -20,6 +20,7 @@ use crate::brick::set::replication::overwrites::{Overwrites, doubtful};
 use crate::brick::set::replication::past;
 use crate::brick::set::replication::payload::encode_payload;
 use crate::brick::set::replication::torn::Torn;
+use crate::brick::set::replication::trail::Trail;
 use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
 use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::store::format::DOT_DIR;
@@ -344,7 +345,8 @@ fn open_member(
     let dot_dir = path.join(DOT_DIR);
     let mut note = BrickNote::open(&ways.notes, member.brick, member.incarnation)
         .with_context(|| format!("cannot open the brick's progress record in {}", ways.notes.display()))?;
-    let is_older = note.noted().tells_older(last_run(&dot_dir)?, reading.flushed());
+    let previous_run = last_run(&dot_dir)?;
+    let is_older = note.noted().tells_older(previous_run, reading.flushed());
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
@@ -358,6 +360,7 @@ fn open_member(
     let now_us = u64::try_from(now_us).unwrap_or(0);
     // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
     let (run, first_seq) = begin_run(&dot_dir, reading.last(), now_us, note.noted().run.max(now_us))?;
+    let trail = open_trail(&*store, (previous_run, run), reading.last()).map_err(open_error)?;
     note.note_run(run).context("cannot write the brick's progress record")?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
@@ -375,7 +378,7 @@ fn open_member(
         engine.note_at(time, position, note).map_err(open_error)?;
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
-    let mut scanned = find_doubtful(engine.store(), &reading, older.is_some()).map_err(open_error)?;
+    let mut scanned = find_doubtful(engine.store(), &reading, trail.as_ref(), older.is_some()).map_err(open_error)?;
     if reading.lost_at.is_some() {
         let key = scan_record::write_before_heal(&mut engine, now);
         scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
@@ -402,10 +405,19 @@ fn open_member(
     engine.disk().log_flusher()().map_err(open_error)?;
     machine.restore_checkpoint(checkpoint);
     machine.resume_history(history, reading.flushed());
-    let found = Found { stored, recent, last, flushed_at, lost_at, overwrites, older, torn, granted, note, process };
+    let found =
+        Found { stored, recent, last, flushed_at, lost_at, overwrites, trail, older, torn, granted, note, process };
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
+}
+
+/// Opens the trail, if the file system keeps metadata in order. A full brick must still open, so it goes without.
+fn open_trail(store: &dyn WritableStore, runs: (u64, u64), last: Position) -> Result<Option<Trail>, Errno> {
+    match store.fsync_commits_all_names().then(|| Trail::open(&store.path().join(DOT_DIR), runs, last)) {
+        Some(Err(Errno::ENOSPC | Errno::EDQUOT)) => Ok(None),
+        opened => opened.transpose(),
+    }
 }
 
 /// Rolls back the transactions whose commit record survived a power loss without its rename. This replica may become the
@@ -437,10 +449,21 @@ fn in_doubt(reading: &LogReading) -> Result<Vec<Ordered>, Errno> {
 
 /// What is in doubt on a brick after a loss of power; `None`: more than can be told. The loss gets its number, and the root
 /// directory, which bears it, is in doubt too: the number stays only where the state of this member counts.
-fn find_doubtful(store: &mut dyn BrickStore, reading: &LogReading, is_older: bool) -> Result<Option<Vec<Key>>, Errno> {
+fn find_doubtful(
+    store: &mut dyn BrickStore,
+    reading: &LogReading,
+    trail: Option<&Trail>,
+    is_older: bool,
+) -> Result<Option<Vec<Key>>, Errno> {
     // All of an older copy is in doubt, and it leads only if an operator has chosen it (`SetEngine::told_loss`).
     let Some((flushed, barrier)) = reading.lost_at.filter(|_| !is_older) else { return Ok(Some(Vec::new())) };
-    let scanned = scan_since(store, barrier, &reading.lost_overwrites)?;
+    let scanned = match trail.and_then(Trail::inherited_keys) {
+        Some(keys) => {
+            tracing::info!(brick = %store.path().display(), keys = keys.len(), "a power loss has left recent changes in doubt");
+            Some(keys)
+        }
+        None => scan_since(store, barrier, &reading.lost_overwrites)?,
+    };
     // Behind the look for what has changed: this changes the root.
     store.note_loss(flushed);
     Ok(scanned.map(|keys| [keys, vec![Key::Object { gfid: Gfid::ROOT }]].concat()))

@@ -159,7 +159,7 @@ impl SetEngine {
         } else {
             self.snapshots.note(&ordered.keys);
             conflicts::make_way(self, &effect, &ordered.keys)?;
-            self.store.append(&effect)?;
+            self.write_ahead(&effect)?;
         }
         self.note_position(effect.position);
         count_change(self, effect.client(), &effect);

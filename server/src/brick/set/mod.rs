@@ -161,7 +161,7 @@ impl SetEngine {
     /// The same, with the time that it is about.
     pub fn note_at(&mut self, time: Timestamp, position: Position, note: Note) -> Result<(), Errno> {
         let (steps, outcome) = (vec![Step::Note(note)], Outcome::default());
-        self.store.append(&Effect { position, time, client: [0; 16], request: 0, steps, outcome })
+        self.write_ahead(&Effect { position, time, client: [0; 16], request: 0, steps, outcome })
     }
 
     /// What this dentry set knows of a name.

@@ -90,6 +90,16 @@ impl Node {
         drop(server);
     }
 
+    /// Leaves the bricks as an older release would, so that a power loss leads to the ctime scan.
+    pub fn remove_trails(&self) {
+        let top = super::disk::brick_path(self.index, 0).with_file_name(".");
+        self.disks.as_operator(|| {
+            for (brick, _) in crate::brick::store::fs::read_dir(top).unwrap().flatten() {
+                crate::brick::store::fs::remove_tree(brick.join(".brickfs/trail")).ok();
+            }
+        });
+    }
+
     /// Kills the process, and takes unsynced changes from the disks.
     pub fn lose_power(&self, cluster: &Cluster) {
         self.kill();
@@ -98,6 +108,10 @@ impl Node {
         // The extremes are the common cases on real disks.
         let choose = |count: usize| [0, count - 1, cluster.below(count), cluster.below(count)][cluster.below(4)];
         disks.devices().into_iter().for_each(|device| disks.lose_power(device, choose));
+        drop(disks);
+        if cluster.is_one_in(5) {
+            self.remove_trails();
+        }
         cluster.count(Event::PowerLoss, 1);
         cluster.manager.note_power_loss(self.index);
     }

@@ -5,7 +5,6 @@ use super::catch_up::reads::{self, Read};
 use super::catch_up::{job, pages};
 use super::heal::{self, Heal};
 use super::key_listing::{self, Wanted};
-use super::overwrites::overwritten;
 use super::resend::load;
 use super::shard::{Event, Shard, ShardState};
 use super::{Replica, Replicas as _, disks, flush, ordered_query, read_check, repair};
@@ -15,16 +14,15 @@ use crate::brick::set::transactions::power_loss;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
+use brickfs_common::ids::{BrickId, ClientId, SetId};
 use brickfs_common::replicate::compare::Topic;
 use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::replicate::space::FreeSpace;
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::slice::from_ref;
 
-/// Most files or effects that one log record names.
+/// Most effects that one log record names.
 const NAMED_AT_ONCE: usize = 8_192;
 
 /// Performs one action. A replica that cannot do so leaves its set (R8).
@@ -165,17 +163,10 @@ fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_
     received.ok().inspect(|effect| disks::report_copy(engine, from.1, effect, free))
 }
 
-/// Applies an effect of a former primary. It cannot wait, so the first one that overwrites old data logs the files of all
-/// that follow, and flushes the log once.
+/// Applies an effect of a former primary.
 fn adopt(engine: &mut SetEngine, ordered: &Ordered) -> Result<Effect, Errno> {
     if !engine.may_write_over(&ordered.keys) {
-        let following = engine.replica().map(Replica::adopted_next).unwrap_or_default();
-        let files: BTreeSet<Gfid> = overwritten(&ordered.keys).chain(following).map(|(gfid, _)| gfid).collect();
-        for some in files.iter().map(|gfid| gfid.0).collect::<Vec<_>>().chunks(NAMED_AT_ONCE) {
-            note_at_mark(engine, Note::Overwritten { files: some.to_vec(), is_all: false })?;
-        }
-        engine.store.log_flusher()()?;
-        engine.replica_mut().into_iter().for_each(|replica| replica.overwrites.named_at_once(&files));
+        engine.name_adopted(&ordered.keys)?;
     }
     let effect = engine.receive(ordered, false)?;
     engine.replica_mut().into_iter().for_each(|replica| replica.note_recent(ordered));

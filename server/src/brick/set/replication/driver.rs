@@ -132,7 +132,7 @@ pub(super) fn request_barriers(shard: &impl Shard) {
     drive_all(shard, |engine| {
         let (is_dirty, has_failed) = (engine.replication.applied != engine.replication.flushed, engine.has_failed());
         if let Some(replica) = engine.replica_mut()
-            && (std::mem::take(&mut replica.has_written) || is_dirty || (!has_failed && replica.is_barrier_unsure()))
+            && (std::mem::take(&mut replica.has_written) || is_dirty || (!has_failed && replica.needs_barrier()))
         {
             replica.member.barrier();
         }

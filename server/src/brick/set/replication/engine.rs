@@ -10,7 +10,6 @@ use crate::brick::records::effect::{Effect, Note, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::Position;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{Asker, SetEngine, Stop};
-use crate::brick::store::Overwriting;
 use crate::brick::store::files::DataFile;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -165,18 +164,8 @@ impl SetEngine {
                 may = false;
             }
         }
-        for (gfid, offset) in overwritten(keys) {
-            if replica.overwrites.write_over(&gfid) {
-                continue;
-            }
-            may &= match self.store.overwriting(&gfid, offset, replica.last_barrier().1) {
-                Overwriting::Nothing => true,
-                Overwriting::Young => replica.overwrites.write_over_young(gfid),
-                Overwriting::Old => {
-                    replica.overwrites.ask(gfid);
-                    false
-                }
-            };
+        for (gfid, range) in overwritten(keys) {
+            may &= self.may_overwrite_range(gfid, &range);
         }
         may
     }
@@ -196,7 +185,7 @@ impl SetEngine {
             None => effect.position = self.next_stamp(effect.time).position,
         }
         self.position = effect.position;
-        let appended = self.store.append(&effect);
+        let appended = self.write_ahead(&effect);
         self.replication.failures.log = appended.err().filter(|error| error.is_of_disk());
         appended.map_err(|error| self.disk_failed("its effect log", error))?;
         Ok(effect)

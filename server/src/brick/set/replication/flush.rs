@@ -51,7 +51,8 @@ fn run<S: Shard>(
 /// Flushes a brick for those who asked. Afterwards the log records that the mark is on the disk.
 pub(super) fn begin_flush<S: Shard>(shard: &S, state: &mut S::State, set: SetId, asked: Option<Vec<Flusher>>) {
     let (at, Some(asked), Some(engine)) = (state.now(), asked, state.brick(set)) else { return };
-    let (flusher, applied) = (engine.store.flusher(), engine.replication.applied);
+    let flusher = if asked.contains(&Flusher::Clock) { engine.barrier_flusher() } else { engine.store.flusher() };
+    let applied = engine.replication.applied;
     let Some(replica) = engine.replica_mut() else { return };
     let (mark, sure) = (replica.member.journal().mark(), replica.flushed_for_sure());
     let barrier = asked.contains(&Flusher::Clock).then(|| replica.overwrites.begin_barrier());
@@ -91,6 +92,7 @@ fn end_flush(engine: &mut SetEngine, flushing: Flushing, flushed: Result<(), Err
     asked.iter().for_each(|asked| replica.member.flushed(replica.now_ms(), *asked, sure));
     if barrier.is_some() {
         replica.member.tell_flushed();
+        replica.trail.iter_mut().for_each(|trail| trail.end_barrier());
     }
     true
 }
@@ -139,7 +141,7 @@ pub fn name_overwritten<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
     replica.naming_since_ms = Some(replica.now_ms());
     state.make_log_room(set);
     let Some(engine) = state.brick(set) else { return };
-    let (noted, flusher) = (actions::note_at_mark(engine, note), engine.store.log_flusher());
+    let (noted, flusher) = (actions::note_at_mark(engine, note), engine.naming_flusher());
     let checksums = engine.store.checksums().clone();
     let work = move || noted.and_then(|()| flusher()).map(|()| checksums.store_intents());
     run(shard, engine, work, move |shard, mut state, named| end_naming(shard, &mut state, set, named));
@@ -149,6 +151,7 @@ fn end_naming<S: Shard>(shard: &S, state: &mut S::State, set: SetId, named: Resu
     if let (Err(error), Some(engine)) = (named, state.brick(set)) {
         engine.leave("a flush of the log", error);
     }
+    state.brick(set).into_iter().for_each(SetEngine::end_naming_flush);
     let Some(replica) = state.replica(set) else { return };
     replica.naming_since_ms = None;
     replica.overwrites.end_naming();
@@ -163,4 +166,6 @@ fn end_naming<S: Shard>(shard: &S, state: &mut S::State, set: SetId, named: Resu
         }
     }
     drive(shard, state, set);
+    // A parked write may have asked for another region of a file that was being named.
+    name_overwritten(shard, state, set);
 }

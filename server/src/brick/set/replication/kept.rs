@@ -102,9 +102,10 @@ impl Replica {
         self.noted_flushed.max(self.member.journal().flushed())
     }
 
-    /// Whether the record of the last barrier may not be on the disk yet. The node notes a barrier only when it is (`notes`).
-    pub fn is_barrier_unsure(&self) -> bool {
+    /// Whether an unchanged brick needs a barrier: to make the record of the last one durable (`notes`), or to empty the trail.
+    pub fn needs_barrier(&self) -> bool {
         self.noted_flushed > self.member.journal().flushed()
+            || (!self.is_to_be_made_good() && self.trail.as_ref().is_some_and(|trail| trail.needs_barrier()))
     }
 
     /// The acked mark, if it has risen since this was asked last.

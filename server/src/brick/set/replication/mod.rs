@@ -19,6 +19,7 @@
 //! | `repair` | replaces data that fails its checksum |
 //! | `conflicts` | effects that meet an edit which was made directly on a brick |
 //! | `journal`, `kept`, `index`, `overwrites` | what a replica knows after a restart |
+//! | `write_ahead`, `trail` | what is in doubt after a power loss |
 
 mod actions;
 pub mod capacity;
@@ -60,6 +61,8 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod torn;
+pub mod trail;
+mod write_ahead;
 mod written;
 
 use crate::brick::records::effect::Effect;
@@ -179,6 +182,8 @@ pub struct Replica {
     written: Written,
     /// Files that are written over.
     overwrites: Overwrites,
+    /// The keys of recent changes, if the file system has an ordered journal.
+    trail: Option<trail::Trail>,
     /// Effects of other members that wait for that.
     delayed: Vec<Action>,
     /// It is an older copy that was put back, until that is made good.
@@ -214,6 +219,8 @@ pub struct Found {
     pub lost_at: Option<(Position, Timestamp)>,
     /// Files that the log names.
     pub overwrites: Overwrites,
+    /// The keys of recent changes.
+    pub trail: Option<trail::Trail>,
     /// An older copy was put back.
     pub older: Option<OlderCopy>,
     /// It was being healed after a loss of power.
@@ -327,6 +334,7 @@ impl Replica {
             catch_up: Default::default(),
             compares: Compares::default(),
             overwrites: found.overwrites,
+            trail: found.trail,
             written: Written::default(),
             delayed: Vec::new(),
             older: found.older,
@@ -500,7 +508,7 @@ impl Replica {
     }
 
     /// Where those effects write over data that are to be adopted next.
-    fn adopted_next(&self) -> Vec<(Gfid, u64)> {
+    fn adopted_next(&self) -> Vec<(Gfid, std::ops::Range<u64>)> {
         let adopted = self.queue.iter().map_while(|action| match action {
             Action::Adopt { effect } => Some(effect),
             _ => None,

@@ -9,14 +9,17 @@
 //! ```
 //!
 //! One flush is for all that were asked for meanwhile; who goes on writing the same files does not wait again.
+//!
+//! These names are read only if the `trail` cannot tell, and by older releases.
 
 use crate::brick::records::effect::Note;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Files that are told apart; with more of them it may be any file.
-const FILES_MAX: usize = 8_192;
+const FILES_MAX: usize = if cfg!(test) { 8 } else { 8_192 };
 /// What file systems zero in place is less than a block of theirs; a smaller one than this is not in use.
 const BLOCK_BYTES: u64 = 4_096;
 /// Stands for any file.
@@ -154,11 +157,11 @@ fn note(files: &BTreeSet<Gfid>, is_all: bool) -> Note {
 
 /// Where an effect with these keys writes over data. What removes a file writes nothing, nor does what cuts it at the
 /// border of a block; else the rest of the block becomes zeros in place.
-pub fn overwritten(keys: &[Key]) -> impl Iterator<Item = (Gfid, u64)> + '_ {
+pub fn overwritten(keys: &[Key]) -> impl Iterator<Item = (Gfid, Range<u64>)> + '_ {
     let changes_inode = |gfid: &Gfid| keys.iter().any(|key| matches!(key, Key::Object { gfid: of } if of == gfid));
     keys.iter().filter_map(move |key| match key {
         Key::Data { gfid, start, end: TO_END } if start % BLOCK_BYTES == 0 && changes_inode(gfid) => None,
-        Key::Data { gfid, start, .. } => Some((*gfid, *start)),
+        Key::Data { gfid, start, end } => Some((*gfid, *start..*end)),
         _ => None,
     })
 }
@@ -257,9 +260,9 @@ mod tests {
     #[test]
     fn what_removes_a_file_or_cuts_it_between_blocks_writes_nothing_over() {
         let (gfid, end) = (file(1), TO_END);
-        assert_eq!(overwritten(&write(1)).collect::<Vec<_>>(), [(gfid, 0)]);
+        assert_eq!(overwritten(&write(1)).collect::<Vec<_>>(), [(gfid, 0..5)]);
         let cut = |start| [Key::Object { gfid }, Key::Data { gfid, start, end }];
         assert_eq!(overwritten(&cut(0)).count() + overwritten(&cut(8192)).count(), 0);
-        assert_eq!(overwritten(&cut(5)).collect::<Vec<_>>(), [(gfid, 5)], "the rest of the block");
+        assert_eq!(overwritten(&cut(5)).collect::<Vec<_>>(), [(gfid, 5..end)], "the rest of the block");
     }
 }

@@ -48,6 +48,7 @@ fn leading(dir: &Path, lost_at: Option<(Position, Timestamp)>) -> Replica {
     let (journal, options) = (Journal::default(), Options::default());
     let start = Start { me, run: 1, first_seq: 1, map: (0, map), lease, journal, options };
     let found = Found {
+        trail: None,
         stored: StoredIndex::open(dir).unwrap(),
         recent: Vec::new(),
         last: Position::default(),

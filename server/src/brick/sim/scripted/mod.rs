@@ -13,6 +13,7 @@ mod inheritance;
 mod leases;
 mod leases_in_moves;
 mod lost_transactions;
+mod outage_costs;
 mod parking;
 mod quotas;
 mod races;

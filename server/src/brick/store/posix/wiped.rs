@@ -5,14 +5,17 @@
 //! done; a loss of power may, and so does a heal until its end.
 
 use super::{PosixStore, errno, handle_path, open_dir};
-use crate::brick::store::BrickStore as _;
 use crate::brick::store::fs;
+use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
 use rustix::fs::AtFlags;
 
 /// Files that are looked at of those whose handles begin with one byte, evenly spread: a brick that is whole may have millions
 /// below names with a dot.
 const LOOKED_AT_MAX: usize = 64;
+/// The handles from which they are chosen.
+const LISTED_MAX: usize = 1_024;
 
 /// Whether the brick's own directories were removed while it is open. Asks no disk.
 pub fn is_wiped(store: &PosixStore) -> bool {
@@ -41,16 +44,22 @@ pub fn has_shown_names(store: &PosixStore) -> Result<bool, Errno> {
     Ok(false)
 }
 
-/// Whether there is a file that only its handle keeps; of many files, one of a sample. May list all handles.
+/// Whether there is a file that only its handle keeps; of many files, one of a sample.
 pub fn has_nameless_file(store: &PosixStore) -> Result<bool, Errno> {
-    for first in 0..=u8::MAX {
-        let mut files = store.handles(first)?;
-        files.retain(|(_, is_dir)| !is_dir);
-        for (gfid, _) in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
-            let stat = fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
+    let (mut walker, mut count) = (Walker::new(&store.path, &[Area::Files], Walker::START), 0);
+    while walker.position().is_some() {
+        let files = walker.step(LISTED_MAX)?;
+        for file in files.iter().step_by(files.len().div_ceil(LOOKED_AT_MAX).max(1)) {
+            let stat = fs::statat(&store.handles, handle_path(&file.gfid), AtFlags::SYMLINK_NOFOLLOW);
             if stat.map_err(errno)?.st_nlink == 1 {
                 return Ok(true);
             }
+        }
+        count += files.len();
+        if let Some(last) = files.last().filter(|_| count >= LISTED_MAX) {
+            let Some(byte) = last.gfid.0[0].checked_add(1) else { break };
+            let next = Gfid((u128::from(byte) << 120).to_be_bytes());
+            (walker, count) = (Walker::new(&store.path, &[Area::Files], next), 0);
         }
     }
     Ok(false)

@@ -1,11 +1,12 @@
-//! The keys of a brick that may have changed since a time, after a loss of power (PROTOCOL 19); its space, for the set's
-//! decision on ENOSPC (PROTOCOL 22). Handles lead to all objects, as they do when a brick is looked through (`volume::recovery::scan`).
+//! The ctime scan: finds what may have changed before a power loss, if the trail cannot tell (PROTOCOL 19). It reads every
+//! inode of the brick.
 
 use super::{PosixStore, object, place};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::fs::{self, File, Stat};
 use crate::brick::store::heal::Scan;
 use crate::brick::store::posix::{errno, open_dir};
+use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
@@ -16,6 +17,7 @@ use std::collections::BTreeSet;
 
 /// Keys that a scan tells; with more all are in doubt.
 const SCANNED_MAX: usize = 1 << 20;
+const OBJECTS_PER_STEP: usize = 4_096;
 
 pub(super) fn all_data(gfid: Gfid) -> Key {
     Key::Data { gfid, start: 0, end: TO_END }
@@ -45,13 +47,11 @@ fn lstat(dir: &File, name: &[u8]) -> Result<Stat, Errno> {
 /// Every key that is here, none twice.
 #[cfg(test)]
 pub fn list_keys(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-    let (looker, mut next) = (super::look::looker(store)?, Some(Gfid([0; 16])));
-    while let Some(from) = next {
-        let (gfids, after) = looker.ids(&from, 3)?;
-        for gfid in gfids {
+    let (looker, mut walker) = (super::look::looker(store)?, Walker::new(&store.path, Area::ALL, Walker::START));
+    while walker.position().is_some() {
+        for Found { gfid, .. } in walker.step(3)? {
             looker.keys(&gfid, place::any_dir(store, &gfid)?.as_deref())?.into_iter().for_each(&mut *each);
         }
-        next = after;
     }
     Ok(())
 }
@@ -68,17 +68,14 @@ pub fn scan_changed_since(store: &mut PosixStore, time: Timestamp) -> Result<Sca
 }
 
 fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-    walk_dir(store, Gfid::ROOT, since, each)?;
-    for first in 0..=u8::MAX {
-        for (gfid, is_dir) in store.handles(first)? {
-            match is_dir {
-                true => walk_dir(store, gfid, since, each)?,
-                false => walk_file(store, gfid, since, each)?,
+    let mut walker = Walker::new(&store.path, &[Area::Files, Area::Dirs, Area::Orphans], Walker::START);
+    while walker.position().is_some() {
+        for Found { gfid, area } in walker.step(OBJECTS_PER_STEP)? {
+            match area {
+                Area::Dirs => walk_dir(store, gfid, since, each)?,
+                _ => walk_file(store, gfid, since, each)?,
             }
         }
-    }
-    for gfid in store.orphans()? {
-        walk_file(store, gfid, since, each)?;
     }
     walk_claims(store, since, each)?;
     walk_nameless(store, each);
