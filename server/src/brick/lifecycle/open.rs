@@ -368,7 +368,8 @@ fn open_member(
     let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !scan_record::is_pending(&engine);
     // A full heal brings the files before their names.
     let checkpoint = load_checkpoint(&engine, member.incarnation).filter(|_| !set.in_sync.contains(&member.brick));
-    if is_whole && checkpoint.is_none() && has_no_name && engine.store().has_nameless_file() == Ok(true) {
+    let is_being_filled = checkpoint.is_some() || set.fresh.contains(&member.brick);
+    if is_whole && !is_being_filled && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
     }
     if reading.lost_at.is_some() || older.is_some() {

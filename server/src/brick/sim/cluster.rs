@@ -28,6 +28,7 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub enum Event {
     Failover,
     Heal,
+    FullHealResumed,
     KillAtStoreCall,
     PowerLoss,
     /// A read found an acknowledged change undone, as a power loss on all in-sync replicas may do.
@@ -51,9 +52,10 @@ pub enum Event {
 }
 
 impl Event {
-    pub const ALL: [Event; 19] = [
+    pub const ALL: [Event; 20] = [
         Event::Failover,
         Event::Heal,
+        Event::FullHealResumed,
         Event::KillAtStoreCall,
         Event::PowerLoss,
         Event::UnsyncedDataLost,

@@ -1,7 +1,7 @@
 //! The adapter between the simulator and the server's code. It does what `host` does in `brickd`: it opens the volume, gives
 //! it its surroundings, calls its periodic work, and passes on handshakes, calls and messages.
 
-use super::cluster::{Cluster, lock};
+use super::cluster::{Cluster, Event, lock};
 use super::disk::index::SimulatedTable;
 use super::disk::notes_path;
 use super::intercept::Body;
@@ -34,8 +34,9 @@ use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
-use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::ids::{BrickId, ClientId, Gfid, NodeId, SetId};
 use brickfs_common::leases::{Grant, LeaseRequest};
+use brickfs_common::replicate::message::{Message, ToPrimary};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -126,10 +127,20 @@ fn capture_delay(cluster: &Cluster, call: &PeerCall) -> Option<Duration> {
         .then(|| cluster.up_to(if network::strikes(cluster, 3) { 7_000 } else { 300 }))
 }
 
+/// In a third of the histories, each replica that catches up claims to have lost track of its changes.
+fn provoke_full_heal(cluster: &Cluster, (set, from): (SetId, BrickId), message: &mut Message) {
+    let Message::ToPrimary(stream, ToPrimary::Report(report)) = message else { return };
+    let is_catching_up = |it: &SetMap| it.id == set && it.epoch == stream.epoch && it.catching_up.contains(&from);
+    let is_chosen = !cluster.scenario.is_scripted && cluster.scenario.seed.is_multiple_of(3);
+    report.is_cut |= is_chosen && cluster.manager.map().1.sets.iter().any(is_catching_up);
+    cluster.count(Event::FullHealResumed, report.checkpoint.is_some().into());
+}
+
 fn tell_replica(sender: &Process, node: NodeId, message: MemberMessage) {
-    let (Some(process), MemberMessage { set, from, to, message, .. }) = (receiver(sender, node), message) else {
+    let (Some(process), MemberMessage { set, from, to, mut message, .. }) = (receiver(sender, node), message) else {
         return;
     };
+    provoke_full_heal(&sender.cluster, (set, from), &mut message);
     let duplicate = network::strikes(&sender.cluster, 50).then(|| message.clone());
     for message in duplicate.into_iter().chain([message]) {
         let (receiver, sender) = (process.clone(), sender.host());

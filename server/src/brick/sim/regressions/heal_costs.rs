@@ -1,0 +1,180 @@
+//! What a heal sends and reads, at two sizes.
+
+use super::*;
+use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
+use brickfs_common::jobs::{JobKind, JobStatus};
+use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::{Offer, ToPrimary};
+use std::sync::{Arc, Mutex};
+
+const CHUNK: usize = 256 << 10;
+
+#[derive(Default, Debug)]
+struct Traffic {
+    data_bytes: usize,
+    data_offers: usize,
+    objects: usize,
+    offered_names: usize,
+    single_names: usize,
+    checkpoints: usize,
+    most_dirty: usize,
+    longest_page: usize,
+}
+
+/// Counts the heals from now on.
+fn watch(stage: &Stage) -> Arc<Mutex<Traffic>> {
+    let shared = Arc::<Mutex<Traffic>>::default();
+    let traffic = shared.clone();
+    stage.hold(move |message| {
+        let mut seen = traffic.lock().unwrap();
+        match message.body {
+            Body::Replica(_, Message::ToPrimary(_, ToPrimary::Page(page))) => {
+                seen.longest_page = seen.longest_page.max(page.found.len())
+            }
+            Body::Replica(_, Message::ToMember(_, sent)) => match sent {
+                ToMember::Heal { key: Key::Data { .. }, content, .. } => seen.data_bytes += content.len(),
+                ToMember::Heal { key: Key::Entry { .. }, .. } => seen.single_names += 1,
+                ToMember::Heal { .. } => seen.objects += 1,
+                ToMember::Offer { offer: Offer::Data(..), .. } => seen.data_offers += 1,
+                ToMember::Offer { offer: Offer::Names(names), .. } => seen.offered_names += names.len(),
+                ToMember::Checkpoint(it) => {
+                    (seen.checkpoints, seen.most_dirty) = (seen.checkpoints + 1, seen.most_dirty.max(it.dirty.len()))
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        false
+    });
+    shared
+}
+
+fn fill(stage: &Stage, file: ObjectRef, chunks: usize) {
+    (0..chunks).for_each(|chunk| _ = stage.run(write(file, (chunk * CHUNK) as u64, &vec![7; CHUNK])));
+}
+
+fn create_files(stage: &Stage, count: usize) -> Vec<(Entry<'static>, ObjectRef)> {
+    (0..count).map(|_| stage.name(ROOT, 0)).map(|name| (name, stage.create(name))).collect()
+}
+
+/// Does what `volume reset-brick` does to a backup of set 0.
+fn reset_brick(stage: &Stage, node: usize) {
+    let set = &stage.map().sets[0];
+    let (brick, incarnation) = (set.members[node].brick, set.members[node].incarnation);
+    let set = SetAt { volume: super::super::manager::VOLUME, set: set.id, epoch: set.epoch };
+    let change = SetChange::RenewBrick { brick, incarnation, successor: None };
+    stage.command(Command::ChangeSet(ChangeSet { set, change, now_ms: 0 }));
+}
+
+#[test]
+fn a_heal_sends_only_the_data_that_differs() {
+    for chunks in [2, 20] {
+        play(volume(1, 2), |stage| {
+            let file = stage.create((ROOT, "image"));
+            fill(stage, file, chunks);
+            stage.kill(1);
+            fill(stage, file, chunks);
+            stage.run(write(file, CHUNK as u64 + 5, b"new"));
+            let seen = watch(stage);
+            stage.boot(1);
+            until_healed(stage);
+            assert!((1..5_000).contains(&seen.lock().unwrap().data_bytes), "{seen:?}");
+        });
+    }
+}
+
+#[test]
+fn a_heal_does_not_link_right_names_again() {
+    for count in [4, 40] {
+        play(volume(1, 2), |stage| {
+            let files = create_files(stage, count);
+            stage.kill(1);
+            for (name, _) in files {
+                _ = [rename(name, (ROOT, "away")), rename((ROOT, "away"), name)].map(|fop| stage.run(fop));
+            }
+            let seen = watch(stage);
+            stage.boot(1);
+            until_healed(stage);
+            let seen = seen.lock().unwrap();
+            assert!(seen.offered_names >= count && seen.single_names == 0, "{seen:?}");
+        });
+    }
+}
+
+#[test]
+fn a_refill_compares_no_data_and_plans_one_range_at_a_time() {
+    for count in [15, 150] {
+        play(volume(1, 2), |stage| {
+            fill(stage, create_files(stage, count)[0].1, 10);
+            let seen = watch(stage);
+            reset_brick(stage, 1);
+            until_healed(stage);
+            let seen = seen.lock().unwrap();
+            assert!(seen.data_offers == 0 && seen.data_bytes < 11 * CHUNK && seen.objects < count + 5, "{seen:?}");
+            assert!(seen.checkpoints >= count / 30 && seen.most_dirty <= 15 && seen.longest_page <= 3, "{seen:?}");
+        });
+    }
+}
+
+#[test] // PROTOCOL 17
+fn an_interrupted_refill_continues_where_it_was() {
+    let interruptions: [fn(&Stage); 4] =
+        [|stage| stage.restart(2), |stage| stage.restart(0), |stage| stage.promote(0, 1), |stage| stage.restart(1)];
+    for (interrupt, count) in interruptions.into_iter().flat_map(|it| [(it, 60), (it, 120)]) {
+        play(volume(1, 3), |stage| {
+            let files = create_files(stage, count);
+            age(stage);
+            stage.run_flushes(true);
+            let seen = watch(stage);
+            let steps = || seen.lock().map(|seen| seen.objects + seen.offered_names).unwrap();
+            reset_brick(stage, 2);
+            // The smaller refill has reached the names, and the larger one has not.
+            assert!((0..5_000).inspect(|_| stage.sleep(5)).any(|_| steps() >= 80), "{seen:?}");
+            interrupt(stage);
+            stage.run(write(files[0].1, 0, b"meanwhile"));
+            stage.run(unlink(files[1].0));
+            stage.until(|| stage.in_sync(0).len() == 3);
+            // The primary's heal of the other backup counts too.
+            assert!(steps() < 2 * count + 60, "{count}: {seen:?}");
+        });
+    }
+}
+
+fn heal_job(stage: &Stage) -> Option<JobStatus> {
+    let jobs = stage.process(0).server()?.volume.lock().brick(SetId(0))?.jobs().list();
+    jobs.into_iter().find(|job| job.kind == JobKind::Heal)
+}
+
+#[test]
+fn a_heal_shows_its_progress_and_keeps_to_the_budget() {
+    let [full, tenth] = ["100%", "10%"].map(|budget| {
+        play(volume(1, 2), |stage| {
+            stage.command(Command::SetOption {
+                name: stage.map().name.clone(),
+                key: "job-budget".into(),
+                value: budget.into(),
+            });
+            create_files(stage, 100);
+            reset_brick(stage, 1);
+            stage.until(|| heal_job(stage).is_some_and(|job| job.objects > 0 && job.done_ppm > Some(0)));
+            (0..2_000).inspect(|_| stage.sleep(50)).position(|_| heal_job(stage).is_none()).unwrap()
+        })
+    });
+    assert!(tenth > 3 * full, "{tenth} and {full} periods");
+}
+
+#[test]
+fn a_heal_that_keeps_failing_shows_its_cause() {
+    play(volume(1, 2), |stage| {
+        stage.kill(1);
+        fill(stage, stage.create((ROOT, "file")), 8);
+        stage.fill_disk(1, 0, Some(CHUNK as u64));
+        stage.boot(1);
+        stage.sleep(40_000);
+        let job = heal_job(stage).unwrap();
+        assert!(job.failing && job.error.as_ref().unwrap().contains(&Errno::ENOSPC.to_string()), "{job:?}");
+        stage.fill_disk(1, 0, None);
+        stage.sleep(40_000);
+        assert!(heal_job(stage).is_none() && stage.in_sync(0).len() == 2);
+    });
+}
