@@ -47,10 +47,10 @@ pub fn next_data(file: &File, from: u64) -> Option<u64> {
     }
 }
 
-/// The first piece that begins in or after the next hole. `from` has data.
-pub fn data_end(file: &File, from: u64) -> u64 {
-    let hole = Disk::of(file).and_then(|disk| disk.seek(file, SeekFrom::Hole(from * PIECE_BYTES)));
-    hole.map_or(u64::MAX, |offset| offset.div_ceil(PIECE_BYTES).max(from + 1))
+/// The first of some pieces that begins in or after a hole, or their end. The first one has data.
+pub fn data_end(file: &File, pieces: Range<u64>) -> u64 {
+    let hole = Disk::of(file).and_then(|disk| disk.data_end(file, bytes_of(&pieces)));
+    hole.map_or(pieces.end, |offset| offset.div_ceil(PIECE_BYTES).max(pieces.start + 1))
 }
 
 /// Reads whole pieces, or up to the end of the file.

@@ -166,7 +166,7 @@ impl Checksums {
             let limit = match at < data {
                 true => data,
                 false if is_direct || at + 1 >= end => end,
-                false => objects::data_end(file, at).min(end),
+                false => objects::data_end(file, at..end.min(at + STEP_PIECES)),
             };
             let step = at..limit.min(at + STEP_PIECES.min((max_bytes - done.bytes).div_ceil(PIECE_BYTES)));
             if !step.is_empty() {
@@ -230,9 +230,19 @@ impl Checksums {
 
     /// A digest of a file's stored checksums, which is equal for equal contents. `None` if any are missing or marked.
     pub fn digest(&self, gfid: &Gfid) -> Option<u128> {
-        let (size, mut digest, mut at) = (self.expected_size(gfid)?, Xxh3::new(), 0);
-        let end = size.div_ceil(PIECE_BYTES);
+        let (size, mut digest) = (self.expected_size(gfid)?, Xxh3::new());
         digest.update(&size.to_le_bytes());
+        self.digest_sums(gfid, 0..size, digest).filter(|_| !self.is_damaged(gfid, 0..u64::MAX))
+    }
+
+    /// The same for a range. Zeros and holes add nothing to the digest.
+    pub fn digest_of_range(&self, gfid: &Gfid, range: Range<u64>) -> Option<u128> {
+        let end = range.end.min(self.expected_size(gfid)?).max(range.start);
+        self.digest_sums(gfid, range.start..end, Xxh3::new()).filter(|_| !self.is_damaged(gfid, range))
+    }
+
+    fn digest_sums(&self, gfid: &Gfid, range: Range<u64>, mut digest: Xxh3) -> Option<u128> {
+        let Range { start: mut at, end } = pieces_of(&range);
         while at < end {
             let (sums, step) = self.next_sums(gfid, at..end)?;
             at = step.end;
@@ -241,7 +251,7 @@ impl Checksums {
                 digest.update(&sum);
             }
         }
-        (self.covers(gfid, 0..size) && !self.is_damaged(gfid, 0..u64::MAX)).then(|| digest.digest128())
+        self.covers(gfid, range).then(|| digest.digest128())
     }
 
     /// The first stored checksums in a range that may not be those of zeros, and their pieces.

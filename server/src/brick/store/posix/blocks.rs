@@ -2,10 +2,11 @@
 
 use super::errno;
 use super::extents::{Extent, FIEMAP_EXTENT_UNWRITTEN, extents, reserved};
+use super::ranges::Disk;
 use crate::brick::store::files::Blocks;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
-use rustix::fs::{IFlags, SeekFrom};
+use rustix::fs::IFlags;
 use std::ops::Range;
 
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
@@ -63,7 +64,7 @@ fn by_seeking(file: &File, Range { start: mut at, end }: Range<u64>) -> Result<B
         return Ok(Blocks::Missing);
     }
     while at < end {
-        at = fs::seek(file, SeekFrom::Hole(at)).map_err(errno)?;
+        at = Disk::Other.data_end(file, at..end)?;
         if at < end {
             let Some(next) = reserved_from(file, at..end)? else { return Ok(Blocks::Missing) };
             at = next;

@@ -1,4 +1,4 @@
-//! Finds the ranges of a file that have space on the disk but no data. `SEEK_DATA` reports these as holes.
+//! Maps a part of a file: where its data ends, and which ranges have space but no data. `SEEK_DATA` reports these as holes.
 
 #![allow(unsafe_code)] // rustix has no wrappers for FS_IOC_FIEMAP, FS_IOC_FSGETXATTR and cachestat(2)
 
@@ -18,6 +18,8 @@ use std::os::fd::AsRawFd as _;
 pub const EXTENTS_MAX: usize = 256;
 /// Most bytes in one `Reserved`. Reserving them takes some ten milliseconds where every page has to be allocated.
 const RESERVED_BYTES_MAX: u64 = 64 << 20;
+/// Where `SEEK_DATA` has to probe for a hole, a smaller one than this may count as data.
+const PROBE_BYTES: u64 = 4096;
 
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
 pub const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
@@ -64,6 +66,31 @@ pub fn extents(file: &File, range: Range<u64>) -> Result<Option<Vec<Extent>>, Er
         Err(Sys::OPNOTSUPP | Sys::NOTTY) => Ok(None),
         Err(error) => Err(errno(error)),
     }
+}
+
+/// See `Disk::data_end`. `None` if the file system offers nothing better than `SEEK_HOLE`.
+pub fn data_end(file: &File, Range { start: mut at, end }: Range<u64>) -> Result<Option<u64>, Errno> {
+    while at < end {
+        let found = match extents(file, at..end)? {
+            Some(found) => found,
+            None if fs::fstatfs(file).map_err(errno)?.f_type == libc::TMPFS_MAGIC => Vec::new(),
+            None => return Ok(None),
+        };
+        let mapped = found.get(EXTENTS_MAX - 1).map_or(end, |last| (last.offset + last.length).clamp(at + 1, end));
+        let written = found.iter().filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN == 0);
+        for next in written.map(|extent| extent.offset..extent.offset + extent.length).chain(Some(mapped..mapped)) {
+            // Between written extents, the page cache may hold data that FIEMAP does not show.
+            while at < next.start.min(end) {
+                match fs::seek(file, SeekFrom::Data(at)) {
+                    Ok(data) if data == at => at = (at + 1).next_multiple_of(PROBE_BYTES),
+                    Ok(_) | Err(Sys::NXIO) => return Ok(Some(at)),
+                    Err(error) => return Err(errno(error)),
+                }
+            }
+            at = at.max(next.end);
+        }
+    }
+    Ok(Some(end))
 }
 
 /// See `DataFile::reserved`.
@@ -123,7 +150,7 @@ fn add_pages_in_holes(file: &File, range: Range<u64>, page: u64, found: &mut Res
     };
     let mut at = range.start;
     while at < range.end.min(found.end) {
-        let hole = seek(SeekFrom::Hole(at), at)?;
+        let hole = Disk::Other.data_end(file, at..range.end)?;
         // The page in which the data ends is not a reservation.
         let first = if hole > at { hole.div_ceil(page) } else { hole / page };
         at = seek(SeekFrom::Data(hole), range.end)?;

@@ -1,12 +1,13 @@
 //! Ranges of a brick's files: fallocate(2), written out where the file system refuses it, and copies. Both come to the
 //! same end when they are begun again after they were cut.
 
-use super::errno;
+use super::{errno, extents};
 use crate::brick::store::files::Allocation;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno as Sys;
+use std::ops::Range;
 
 /// Most bytes that are allocated at once where that takes a few extents.
 const EXTENTS_PIECE_BYTES: u64 = 256 << 20;
@@ -24,6 +25,12 @@ const BLOCK_BYTES: u64 = 4096;
 const EXTENT_FLAG: u32 = 0x0008_0000;
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
+
+#[cfg(test)]
+thread_local! {
+    /// The data that `SEEK_HOLE` has passed over for this thread.
+    pub static SOUGHT_BYTES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
 
 /// Which file system a brick lies on, as far as ranges go.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,17 +57,40 @@ impl Disk {
     /// of a disk that was made as ext3): they are said to be without holes. And where there are no more data, it now and
     /// then answers the file's size, in place of ENXIO.
     pub fn seek(self, file: &File, to: SeekFrom) -> Result<u64, Errno> {
-        let is_blind = self == Disk::Ext
-            && file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.bits() & EXTENT_FLAG == 0);
         let (SeekFrom::Data(at) | SeekFrom::Hole(at)) = to else {
             return fs::seek(file, to).map_err(errno);
         };
-        let found = if is_blind { None } else { Some(fs::seek(file, to).map_err(errno)?) };
+        let found = if self.is_blind(file) { None } else { Some(fs::seek(file, to).map_err(errno)?) };
         let size = fs::fstat(file).map_err(errno)?.st_size as u64;
+        #[cfg(test)]
+        if let (SeekFrom::Hole(_), Some(hole)) = (to, found) {
+            SOUGHT_BYTES.set(SOUGHT_BYTES.get() + hole.saturating_sub(at));
+        }
         match to {
             _ if at >= size => Err(Errno::ENXIO),
             SeekFrom::Data(_) => Some(found.unwrap_or(at)).filter(|data| *data < size).ok_or(Errno::ENXIO),
             _ => Ok(found.unwrap_or(size)),
+        }
+    }
+
+    fn is_blind(self, file: &File) -> bool {
+        self == Disk::Ext
+            && file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.bits() & EXTENT_FLAG == 0)
+    }
+
+    /// The first offset in a range that has no data, or the end of the range. The cost follows the range, whereas
+    /// `SEEK_HOLE` visits every extent or page up to the next hole, which may be terabytes away.
+    pub fn data_end(self, file: &File, range: Range<u64>) -> Result<u64, Errno> {
+        let has_more = range.end < fs::fstat(file).map_err(errno)?.st_size as u64;
+        if has_more
+            && !self.is_blind(file)
+            && let Some(end) = extents::data_end(file, range.clone())?
+        {
+            return Ok(end);
+        }
+        match self.seek(file, SeekFrom::Hole(range.start)) {
+            Err(Errno::ENXIO) => Ok(range.start),
+            hole => Ok(hole?.min(range.end)),
         }
     }
 
@@ -319,6 +349,25 @@ mod tests {
             // ext4 allocates when it writes back.
             fs::fsync(&file).unwrap();
             assert!(blocks(&file) * 512 >= SIZE as u64, "{dir}");
+        }
+    }
+
+    #[test]
+    fn the_end_of_data_in_a_range_is_where_seek_hole_finds_it() {
+        for (dir, is_synced) in DIRS.into_iter().flat_map(|dir| [(dir, false), (dir, true)]) {
+            let file = file_in(dir);
+            let disk = Disk::of(&file).unwrap();
+            Allocator::new(disk).allocate(&file, 0, SIZE as u64, 400_000).unwrap();
+            file.write_all_at(&[1; 30_000], 800_000).unwrap();
+            if is_synced {
+                fs::fsync(&file).unwrap();
+            }
+            for start in (0..1_100_000).step_by(9_999) {
+                let hole = disk.seek(&file, SeekFrom::Hole(start)).unwrap_or(start);
+                for end in [start + 1, start + 250_000] {
+                    assert_eq!(disk.data_end(&file, start..end), Ok(hole.min(end)), "{start}..{end} in {dir}");
+                }
+            }
         }
     }
 

@@ -244,7 +244,7 @@ impl TreeClone {
             if data >= end {
                 break;
             }
-            let length = seek(SeekFrom::Hole(data))?.clamp(data + 1, end) - data;
+            let length = self.image.disk.data_end(from, data..end)?.max(data + 1) - data;
             match ranges::copy_range((from, data), (to, data), length)? {
                 // The source has been truncated, which the next pass learns.
                 0 => break,

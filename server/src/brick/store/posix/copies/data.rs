@@ -111,11 +111,11 @@ pub fn read_extents(
         if at == limit {
             break;
         }
-        let hole = next(disk, file, SeekFrom::Hole(at), limit)?;
+        let hole = disk.data_end(file, at..limit.min(at.saturating_add(left)))?;
         if hole <= at {
             continue; // A hole was punched here between the two seeks. There may be data after it.
         }
-        let bytes = read_exactly(file, at, (hole - at).min(left) as usize)?;
+        let bytes = read_exactly(file, at, (hole - at) as usize)?;
         if bytes.is_empty() {
             return Ok((limit, extents));
         }

@@ -132,3 +132,18 @@ fn a_file_that_lost_its_record_is_made_anew() {
     assert_eq!(std::fs::read(&path).unwrap(), b"good");
     assert_eq!(std::fs::read_dir(b.path.join(".brickfs/aside")).unwrap().count(), 2, "its two names");
 }
+
+#[test]
+fn reading_a_file_in_pieces_seeks_over_each_byte_a_fixed_number_of_times() {
+    use crate::brick::store::posix::ranges::SOUGHT_BYTES;
+    for size in [16 * PIECE_BYTES, 64 * PIECE_BYTES] {
+        let mut brick = brick();
+        file(&mut brick).write_all_at(&vec![1; size as usize], 0).unwrap();
+        SOUGHT_BYTES.set(0);
+        for start in (0..size).step_by(PIECE_BYTES as usize) {
+            brick.store.digest(&Key::Data { gfid: F, start, end: start + PIECE_BYTES }).unwrap();
+            brick.store.read_key(&Key::Data { gfid: F, start, end: TO_END }, PIECE_BYTES as usize).unwrap();
+        }
+        assert!(SOUGHT_BYTES.get() <= size, "{} for {size}", SOUGHT_BYTES.get());
+    }
+}
