@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 /// Files up to this are told with their objects, larger ones piece by piece.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
-/// Pieces that are told at once: 64 MiB.
-const PIECES_MAX: usize = 256;
+/// Pieces that are read for one answer: 16 MiB.
+const PIECES_MAX: usize = 64;
 
 /// What reads a brick beside its store.
 pub struct Looker {
@@ -189,7 +189,7 @@ impl Looker {
         let mut told = Digests { of: Vec::new(), until: None };
         let Some(file) = self.open(gfid)? else { return Ok(told) };
         let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
-        let mut piece = from;
+        let (mut piece, mut read) = (from, 0);
         loop {
             let at = match self.disk.seek(&file, SeekFrom::Data(piece.saturating_mul(PIECE_BYTES))) {
                 Ok(at) if at < size => at,
@@ -197,7 +197,7 @@ impl Looker {
                 Err(error) => return Err(error),
             };
             piece = piece.max(at / PIECE_BYTES);
-            if told.of.len() >= PIECES_MAX {
+            if read >= PIECES_MAX {
                 told.until = Some(piece);
                 return Ok(told);
             }
@@ -205,7 +205,7 @@ impl Looker {
             if digest != digest_of_nothing() {
                 told.of.push((piece, digest));
             }
-            piece += 1;
+            (piece, read) = (piece + 1, read + 1);
         }
     }
 

@@ -147,3 +147,13 @@ fn reading_a_file_in_pieces_seeks_over_each_byte_a_fixed_number_of_times() {
         assert!(SOUGHT_BYTES.get() <= size, "{} for {size}", SOUGHT_BYTES.get());
     }
 }
+
+#[test]
+fn written_zeros_count_towards_the_size_of_an_answer() {
+    for pieces in [65, 130] {
+        let mut brick = brick();
+        file(&mut brick).write_all_at(&vec![0; pieces * PIECE_BYTES as usize], 0).unwrap();
+        let told = look::looker(&brick.store).unwrap().pieces(&F, 0).unwrap();
+        assert_eq!((told.of.len(), told.until), (0, Some(64)));
+    }
+}
