@@ -22,6 +22,9 @@ use crate::volume_spec::scrub_interval_ms;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// A time that is further ahead than this came from a wrong clock.
+const CLOCK_SKEW_MAX_MS: u64 = 600_000;
+
 /// What the nodes have reported about a volume's bricks.
 pub type Statuses = BTreeMap<BrickId, BrickStatus>;
 
@@ -143,6 +146,14 @@ impl Progress {
         self.error.as_ref().or(self.earlier_error.as_ref())
     }
 
+    /// How long the brick has gone without a complete pass. If a wrong clock has dated that pass, the age counts from
+    /// an earlier event, so that it keeps rising.
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        let is_complete = self.phase == Phase::Ended && self.error.is_none() && self.completed_ms.is_some();
+        let times = [self.completed_ms, is_complete.then_some(self.pass), Some(self.since_ms)];
+        now_ms.saturating_sub(times.into_iter().flatten().find(|time| is_plausible(*time, now_ms)).unwrap_or(0))
+    }
+
     /// Ends the pass.
     pub fn end(&mut self, now_ms: u64) {
         (self.phase, self.ended_ms, self.earlier_error) = (Phase::Ended, Some(now_ms), None);
@@ -152,13 +163,20 @@ impl Progress {
     }
 }
 
-/// When the schedule starts the next pass, as far as these bricks know, once the current one has ended.
-pub fn next_pass_ms<'a>(volume: &VolumeState, bricks: impl Iterator<Item = &'a Progress>) -> Option<u64> {
+/// Whether a time can have been read from a correct clock.
+pub fn is_plausible(time_ms: u64, now_ms: u64) -> bool {
+    time_ms <= now_ms.saturating_add(CLOCK_SKEW_MAX_MS)
+}
+
+/// When the schedule starts the next pass, as far as these bricks know, once the current one has ended. Times in the
+/// future are ignored. If there are no others, the pass is due.
+pub fn next_pass_ms<'a>(volume: &VolumeState, bricks: impl Iterator<Item = &'a Progress>, now_ms: u64) -> Option<u64> {
+    let (interval_ms, counts) = (scrub_interval_ms(&volume.map.options)?, |time: &u64| is_plausible(*time, now_ms));
     let last = match volume.scrub {
-        Some(pass) => bricks.filter_map(|brick| brick.ended_ms).fold(pass.changed_ms, u64::max),
-        None => bricks.map(|brick| brick.since_ms).min()?,
+        Some(pass) => bricks.filter_map(|brick| brick.ended_ms).chain([pass.changed_ms]).filter(counts).max(),
+        None => Some(bricks.map(|brick| brick.since_ms).min()?).filter(counts),
     };
-    Some(last.saturating_add(scrub_interval_ms(&volume.map.options)?))
+    Some(last.map_or(now_ms, |last| last.saturating_add(interval_ms)))
 }
 
 /// The bricks of a set that are online and in sync.

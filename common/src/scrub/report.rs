@@ -117,7 +117,7 @@ impl Damage {
 
 impl ScrubStatus {
     /// The status without paths and problems.
-    pub fn of(volume: &VolumeState, statuses: &Statuses) -> ScrubStatus {
+    pub fn of(volume: &VolumeState, statuses: &Statuses, now_ms: u64) -> ScrubStatus {
         let bricks: Vec<_> = members(volume).map(|(set, member)| brick_scrub(volume, set, member, statuses)).collect();
         let state = bricks.iter().map(|brick| brick.state).max().unwrap_or(ScrubState::Idle);
         let ledgers = || bricks.iter().filter_map(|brick| brick.ledger.as_ref());
@@ -136,7 +136,7 @@ impl ScrubStatus {
             },
             started_ms: volume.scrub.map(|pass| pass.started_ms),
             completed_ms: bricks.iter().map(|brick| brick.completed_ms).min().flatten(),
-            next_ms: next_pass_ms(volume, progress).filter(|_| is_scheduled),
+            next_ms: next_pass_ms(volume, progress, now_ms).filter(|_| is_scheduled),
             damage: list_damage(volume, statuses),
             damage_count: ledgers().map(|ledger| ledger.damaged_ranges).sum(),
             problems: Vec::new(),

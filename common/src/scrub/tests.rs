@@ -7,6 +7,7 @@ use crate::health::tests::{brick, found, healthy};
 use crate::health::{Cause, Impact, Observed};
 use std::sync::Arc;
 
+const NOW_MS: u64 = 1_000;
 const MONTH_MS: u64 = 30 * 86_400_000;
 
 fn request(observed: &mut Observed, action: ScrubAction, now_ms: u64) {
@@ -15,7 +16,7 @@ fn request(observed: &mut Observed, action: ScrubAction, now_ms: u64) {
 }
 
 fn schedule(observed: &Observed) -> (ScrubState, Option<u64>) {
-    let status = ScrubStatus::of(&observed.volumes[0].state, &observed.volumes[0].bricks);
+    let status = ScrubStatus::of(&observed.volumes[0].state, &observed.volumes[0].bricks, NOW_MS);
     (status.state, status.next_ms)
 }
 
@@ -87,4 +88,17 @@ fn a_failed_ledger_or_pass_is_not_healthy() {
     brick(&mut observed, 1).scrub = Some(progress);
     brick(&mut observed, 1).ledger = Some(LedgerStatus { error: Some("EIO".into()), ..LedgerStatus::default() });
     assert_eq!(found(&observed), [(Cause::LedgerFailed, Impact::Degraded), (Cause::ScrubFailed, Impact::Degraded)]);
+}
+
+#[test]
+fn times_from_a_clock_that_was_ahead_stop_neither_the_schedule_nor_the_age() {
+    let (mut observed, future) = (healthy(2), 12 * MONTH_MS);
+    request(&mut observed, ScrubAction::Start, future);
+    let mut progress = Progress { since_ms: 5, pass: future, ..Progress::default() };
+    progress.end(future);
+    (1..=2).for_each(|number| brick(&mut observed, number).scrub = Some(progress.clone()));
+    assert_eq!((schedule(&observed).1, progress.age_ms(NOW_MS)), (Some(NOW_MS), NOW_MS - 5));
+    progress.end(20);
+    brick(&mut observed, 1).scrub = Some(progress);
+    assert_eq!(schedule(&observed).1, Some(20 + MONTH_MS), "one wrong clock must not cause constant scrubs");
 }

@@ -180,7 +180,7 @@ fn checksum_figures(volume: &VolumeState, brick: &BrickStatus) -> Option<Checksu
     Some(ChecksumFigures {
         ledger: brick.ledger.clone()?,
         was_scrubbed: progress.completed_ms.is_some(),
-        scrub_age_s: now_ms().saturating_sub(progress.completed_ms.unwrap_or(progress.since_ms)) / 1_000,
+        scrub_age_s: progress.age_ms(now_ms()) / 1_000,
         scrub_interval_s: scrub_interval_ms(&volume.map.options).unwrap_or(0) / 1_000,
         scrubbed_bytes: pass.filter(|pass| pass.phase != Phase::Ended).map(|pass| pass.bytes),
     })

@@ -134,9 +134,16 @@ pub(super) fn scrub(
     seen: Option<u64>,
     now_ms: u64,
 ) -> Result<(), Refusal> {
+    // Older releases date a new pass after the last one, even if a wrong clock has put that in the future.
+    let corrects_date = state.cluster_version >= crate::versions::CLUSTER_VERSION_0_4
+        && action == ScrubAction::Start
+        && seen.is_some_and(|seen| !crate::scrub::is_plausible(seen, now_ms));
     let volume = volume_mut(state, name)?;
     if volume_spec::has_checksums(&volume.map.options) {
-        volume.scrub = Pass::after(volume.scrub, seen, action, now_ms);
+        volume.scrub = match corrects_date && volume.scrub.map(|pass| pass.started_ms) == seen {
+            true => Pass::after(None, None, action, now_ms),
+            false => Pass::after(volume.scrub, seen, action, now_ms),
+        };
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use super::{paths, request};
 use crate::brick::set::scrub::marks;
 use crate::manager::heal::restore::copy_files;
 use crate::manager::health::{Assessment, Purpose, assess};
+use crate::manager::node::now_ms;
 use crate::manager::{BrickOrder, CommandId, Manager, locate};
 use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::admin::AdminResult;
@@ -38,7 +39,7 @@ fn status(manager: &Manager, name: &str, finds_paths: bool) -> anyhow::Result<Sc
     let Assessment { observed, verdict, .. } = assess(manager, Purpose::Volume(name))?;
     let volume = &observed.volumes[0];
     ensure!(volume.state.started, "volume '{name}' is stopped: start it first");
-    let mut status = ScrubStatus::of(&volume.state, &volume.bricks);
+    let mut status = ScrubStatus::of(&volume.state, &volume.bricks, now_ms());
     status.problems = verdict.volume(name).shown();
     if finds_paths {
         paths::fill(manager, &volume.state.map, &mut status.damage, PATH_PATIENCE);

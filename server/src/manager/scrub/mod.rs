@@ -118,7 +118,7 @@ impl Scrubber {
                 if let Some(pass) = wanted.filter(|pass| progress.in_pass(pass.started_ms).phase != Phase::Ended) {
                     let work = BrickPass::new(scrubber, asker.clone(), (id, set.id), member.clone(), pass.started_ms);
                     threads.start(Job::Pass(member.brick), move || work.run());
-                } else if next_pass_ms(volume, [&progress].into_iter()).is_some_and(|due| due <= now_ms()) {
+                } else if next_pass_ms(volume, [&progress].into_iter(), now_ms()).is_some_and(|due| due <= now_ms()) {
                     let volume = volume.clone();
                     threads.start(Job::Schedule(id), move || scrubber.start_if_due(&volume));
                 }
@@ -127,7 +127,7 @@ impl Scrubber {
     }
 
     fn start_if_due(&self, volume: &VolumeState) {
-        let status = ScrubStatus::of(volume, &self.statuses(volume.map.id, volume.members()));
+        let status = ScrubStatus::of(volume, &self.statuses(volume.map.id, volume.members()), now_ms());
         if let Some(node) = self.node.upgrade().filter(|_| status.next_ms.is_some_and(|due| due <= now_ms())) {
             let command = request(&status, ScrubAction::Start);
             self.runtime.spawn(async move {
