@@ -182,14 +182,17 @@ impl Brick for Closed<'_> {
     }
 }
 
-/// A replica that a shard serves. Its methods give `Retry` once it is closed.
+/// A brick that a shard serves. Its methods give `Retry` once it is closed.
 pub(super) struct Served<'a, S>(pub &'a S, pub SetId, pub BrickId);
 
 impl<S: Shard> Brick for Served<'_, S> {
     fn with<R>(&mut self, look: impl FnOnce(&mut dyn BrickStore) -> R) -> Result<R, Stop> {
         let Served(shard, set, brick) = *self;
         let mut state = shard.lock();
-        let engine = state.brick(set).filter(|engine| engine.replica().is_some_and(|replica| replica.me == brick));
+        let members = state.map().sets.get(usize::from(set.0)).map(|set| &set.members[..]);
+        let is_single = matches!(members, Some([only]) if only.brick == brick);
+        let engine =
+            state.brick(set).filter(|engine| engine.replica().map_or(is_single, |replica| replica.me == brick));
         Ok(look(&mut *engine.filter(|engine| !engine.store.is_wiped()).ok_or(Stop::UNAVAILABLE)?.store))
     }
 
