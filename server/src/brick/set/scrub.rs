@@ -5,19 +5,20 @@ use super::SetEngine;
 use super::replication::shard::{Shard, ShardState as _};
 use super::replication::status::has_all_data;
 use crate::brick::store::checksums::{Checksums, PIECE_BYTES, Status};
-use crate::brick::store::heal::Scanner;
+use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::health::BrickStatus;
-use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::ids::SetId;
 use brickfs_common::scrub::Cursor;
 use brickfs_common::scrub::damage::{LedgerStatus, MARKS_SHOWN, Mark};
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 
 /// A batch ends after this much data or this many objects.
 const BATCH_BYTES: u64 = 32 << 20;
-const BATCH_OBJECTS: usize = 256;
-/// Objects that are listed at once, in 4 MiB. Each listing reads all of `orphans` and `claims`, so there must be few.
-const LISTED_MAX: usize = 1 << 18;
+const BATCH_OBJECTS: usize = if cfg!(test) { 32 } else { 256 };
+/// It also ends after so many steps of the walker, which may find nothing.
+const BATCH_WALKS: usize = 16;
 
 /// The result of one batch.
 #[derive(Debug, Default)]
@@ -26,6 +27,8 @@ pub struct Batch {
     pub files: u64,
     /// The data that it has verified.
     pub bytes: u64,
+    /// All data on the brick.
+    pub total_bytes: u64,
     /// The brick has got new marks meanwhile.
     pub found_damage: bool,
     /// The first error that made it skip something.
@@ -34,32 +37,37 @@ pub struct Batch {
     pub next: Option<Cursor>,
 }
 
-/// Reads one brick from a cursor to its end. It keeps nothing open between batches.
+/// Reads one brick from a cursor to its end.
 pub struct Reader {
     cursor: Cursor,
-    listed: VecDeque<Gfid>,
-    /// Where the next listing begins.
-    unlisted: Option<Gfid>,
+    listed: VecDeque<Found>,
+    walker: Option<Walker>,
+    shortage: Option<Errno>,
 }
 
 impl Reader {
     /// A reader that begins at `cursor`.
     pub fn new(cursor: Cursor) -> Reader {
-        Reader { cursor, listed: VecDeque::new(), unlisted: Some(cursor.gfid) }
+        Reader { cursor, listed: VecDeque::new(), walker: None, shortage: None }
+    }
+
+    /// The lack of descriptors or memory, if that is why the last step gave no batch.
+    pub fn take_shortage(&mut self) -> Option<Errno> {
+        self.shortage.take()
     }
 
     /// Verifies the next batch, which waits for the disk. `None` if the brick cannot be scrubbed now.
     pub fn step(&mut self, shard: &impl Shard, set: SetId) -> Option<Batch> {
-        let ((checksums, scanner), start) = (open(shard, set)?, self.cursor);
-        let Status { is_on, problem, found_pieces, .. } = checksums.status();
+        let ((checksums, brick), start) = (open(shard, set)?, self.cursor);
+        let Status { is_on, problem, found_pieces, data_bytes, .. } = checksums.status();
         if !is_on {
             return problem.map(|problem| Batch { error: Some(problem), ..Batch::default() });
         }
-        let mut batch = Batch { error: problem, ..Batch::default() };
-        let result = scanner.and_then(|scanner| self.read(&checksums, &*scanner, &mut batch));
+        let mut batch = Batch { error: problem, total_bytes: data_bytes, ..Batch::default() };
+        let result = self.read(&checksums, &brick, &mut batch);
         if result.is_err_and(is_transient) || !checksums.is_on() || open(shard, set).is_none() {
             // A batch also proves nothing if the brick was closed or lost its ledger meanwhile.
-            *self = Reader::new(start);
+            *self = Reader { shortage: result.err().filter(|error| is_transient(*error)), ..Reader::new(start) };
             return None;
         }
         if let Err(error) = result {
@@ -68,11 +76,22 @@ impl Reader {
         Some(Batch { found_damage: checksums.status().found_pieces != found_pieces, ..batch })
     }
 
-    fn read(&mut self, checksums: &Checksums, scanner: &dyn Scanner, batch: &mut Batch) -> Result<(), Errno> {
-        for count in 0.. {
-            batch.next = self.advance(scanner)?;
-            let has_room = count < BATCH_OBJECTS && batch.bytes < BATCH_BYTES;
-            let Some(Cursor { gfid, offset }) = batch.next.filter(|_| has_room) else { break };
+    fn read(&mut self, checksums: &Checksums, brick: &Path, batch: &mut Batch) -> Result<(), Errno> {
+        let walker =
+            self.walker.get_or_insert_with(|| Walker::new(brick, &[Area::Files, Area::Orphans], self.cursor.gfid));
+        let (mut objects, mut walks) = (0, 0);
+        while let Some(gfid) = self.listed.front().map(|found| found.gfid).or(walker.position()) {
+            let offset = if gfid == self.cursor.gfid { self.cursor.offset } else { 0 };
+            self.cursor = Cursor { gfid, offset };
+            if objects == BATCH_OBJECTS || walks == BATCH_WALKS || batch.bytes >= BATCH_BYTES {
+                batch.next = Some(self.cursor);
+                break;
+            }
+            if self.listed.is_empty() {
+                (self.listed, walks) = (walker.step(BATCH_OBJECTS)?.into(), walks + 1);
+                continue;
+            }
+            objects += 1;
             match checksums.scrub(&gfid, offset, BATCH_BYTES) {
                 Ok(scrubbed) => {
                     batch.bytes += scrubbed.bytes;
@@ -91,34 +110,19 @@ impl Reader {
         }
         Ok(())
     }
-
-    /// Moves the cursor to the first object that is not finished.
-    fn advance(&mut self, scanner: &dyn Scanner) -> Result<Option<Cursor>, Errno> {
-        if let Some(from) = self.unlisted.filter(|_| self.listed.is_empty()) {
-            let (listed, unlisted) = scanner.ids(&from, LISTED_MAX)?;
-            (self.listed, self.unlisted) = (listed.into(), unlisted);
-        }
-        let Some(&gfid) = self.listed.front() else { return Ok(None) };
-        if gfid != self.cursor.gfid {
-            self.cursor = Cursor { gfid, offset: 0 };
-        }
-        Ok(Some(self.cursor))
-    }
 }
 
 fn is_transient(error: Errno) -> bool {
     matches!(error.0, libc::EMFILE | libc::ENFILE | libc::ENOMEM)
 }
 
-type Opened = (Checksums, Result<Box<dyn Scanner>, Errno>);
-
 /// Access to a brick that has all the data of its set, and whose ledger is complete or has failed.
-fn open(shard: &impl Shard, set: SetId) -> Option<Opened> {
+fn open(shard: &impl Shard, set: SetId) -> Option<(Checksums, PathBuf)> {
     let mut state = shard.lock();
     let engine = state.brick(set)?;
     let (store, ledger) = (engine.disk(), engine.disk().checksums().status());
     let is_settled = if ledger.is_on { !ledger.is_rebuilding } else { ledger.problem.is_some() };
-    (has_all_data(engine) && is_settled).then(|| (store.checksums().clone(), store.scanner()))
+    (has_all_data(engine) && is_settled).then(|| (store.checksums().clone(), store.path().to_owned()))
 }
 
 /// All damaged ranges of a brick, in order.
