@@ -10,11 +10,13 @@ use anyhow::bail;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob};
 use std::io::{IsTerminal as _, Write as _};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often it is asked how a compare stands: soon at first, for small volumes.
 const ASK_FIRST: Duration = Duration::from_millis(50);
 const ASK_LAST: Duration = Duration::from_secs(1);
+/// It waits for a restarting brickd for ten times as long as the comparison has run, up to this.
+const RESTART_MAX: Duration = Duration::from_secs(600);
 
 /// Runs the command.
 pub fn run(global: &Global, name: &str, what: HealWhat, from: Option<String>) -> anyhow::Result<Outcome> {
@@ -54,10 +56,13 @@ fn info(global: &Global, door: &Door, name: &str) -> anyhow::Result<Outcome> {
 /// Begins a compare and waits for its end.
 fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) -> anyhow::Result<CompareReport> {
     let job: u64 = rand::random();
-    let mut ask = AdminCall::VolumeHealBegin { name: name.to_owned(), action, job, from };
+    // After a restart, `full` without `--from` might break ties in favour of another primary.
+    let (can_resume, begun) = (action == HealAction::Check || from.is_some(), Instant::now());
+    let begin = AdminCall::VolumeHealBegin { name: name.to_owned(), action, job, from };
+    let mut result = call(door, &begin)?;
     let (shows, mut pause) = (std::io::stderr().is_terminal(), ASK_FIRST);
     loop {
-        let now: HealJob = match call(door, &ask)? {
+        let now: HealJob = match result {
             AdminResult::HealJob(now) => now,
             other => return Err(unexpected(&other)),
         };
@@ -73,6 +78,20 @@ fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) ->
             (None, None) => std::thread::sleep(pause),
         }
         pause = (pause * 2).min(ASK_LAST);
-        ask = AdminCall::VolumeHealJob { job };
+        result = match call(door, &AdminCall::VolumeHealJob { job }) {
+            Err(_) if can_resume => resume(door, &begin, (begun.elapsed() * 10).min(RESTART_MAX))?,
+            polled => polled?,
+        };
+    }
+}
+
+/// Repeats the first call until brickd is back. The bricks have saved the position under the job's number.
+fn resume(door: &Door, begin: &AdminCall, patience: Duration) -> anyhow::Result<AdminResult> {
+    let deadline = Instant::now() + patience;
+    loop {
+        match call(door, begin) {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(ASK_LAST),
+            result => return result,
+        }
     }
 }

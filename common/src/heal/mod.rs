@@ -5,6 +5,7 @@
 pub mod agreement;
 pub mod estimate;
 pub mod portion;
+pub mod position;
 pub mod read_check;
 pub mod verdict;
 pub mod vote;

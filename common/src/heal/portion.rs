@@ -5,6 +5,9 @@ use crate::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The pieces in a span, the unit in which the stored checksums of a large file are compared: 4 MiB.
+pub const SPAN_PIECES: u64 = 16;
+
 /// What is inside an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Inside {

@@ -10,6 +10,7 @@ mod differing_replicas;
 mod difficult_files;
 mod file_handles;
 mod inodes;
+mod long_comparisons;
 mod many_bricks;
 mod open_files;
 mod page_cache;

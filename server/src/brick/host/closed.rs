@@ -35,7 +35,7 @@ pub fn answer_any(
         tracing::warn!(brick = %member.path, "a brick of a stopped volume cannot be compared: {error:#}");
         Stop::UNAVAILABLE
     })?;
-    answer_closed(&mut *store, set.id, question)
+    answer_closed(&mut *store, set.id, &host.closed_comparisons, question)
 }
 
 fn is_closed(host: &Host, id: VolumeId) -> bool {

@@ -64,6 +64,8 @@ pub struct Host {
     pub cluster: ClusterId,
     /// The file with the node's key and certificate, for mounts on this machine.
     pub identity_path: String,
+    /// The comparisons of bricks whose volumes are stopped.
+    pub closed_comparisons: crate::brick::set::replication::comparison::Sessions,
     context: Arc<Context>,
     nodes: Mutex<Nodes>,
     table: Mutex<Table>,
@@ -111,7 +113,7 @@ impl Host {
         rustix::process::umask(rustix::fs::Mode::empty());
         let context = Context { node, ways, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
         let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
-        Arc::new(Host { cluster, identity_path, context, nodes, table })
+        Arc::new(Host { cluster, identity_path, closed_comparisons: Default::default(), context, nodes, table })
     }
 
     /// This node.

@@ -32,6 +32,7 @@ pub fn tick_clients(volume: &Volume) {
 
 /// Renews the replicas' leases, resends what was not acknowledged and watches the disks. Call it every 100 ms.
 pub fn tick_replicas(volume: &Volume) {
+    volume.lock().bricks().for_each(|engine| engine.comparisons().expire());
     slots::close_wiped(volume);
     let budget = Budget::of(&volume.lock().map.options);
     volume.lock().bricks().for_each(|engine| engine.jobs().set_budget(budget));

@@ -68,6 +68,7 @@ pub struct SetEngine {
     quotas: quotas::QuotaState,
     snapshots: snapshots::State,
     jobs: Jobs,
+    comparisons: replication::comparison::Sessions,
     /// The cache leases of the shard.
     leases: leases::Leases,
     /// See `leases::recalls::act_for`.
@@ -83,6 +84,7 @@ impl SetEngine {
             transactions: Transactions::default(),
             directories: Directories::default(),
             jobs: Jobs::new(store.path()),
+            comparisons: Default::default(),
             store,
             transit: Transit::default(),
             admission: Default::default(),
@@ -115,6 +117,11 @@ impl SetEngine {
     /// The brick's background jobs.
     pub fn jobs(&self) -> &Jobs {
         &self.jobs
+    }
+
+    /// The comparisons that are reading the brick.
+    pub fn comparisons(&self) -> &replication::comparison::Sessions {
+        &self.comparisons
     }
 
     /// Ends the engine and keeps its brick open.

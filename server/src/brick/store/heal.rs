@@ -1,5 +1,6 @@
 //! What replicas need from their stores to compare and heal each other, key by key (PROTOCOL 17).
 
+use super::checksums::Checksums;
 use super::files::OpenFile;
 use crate::brick::store::fs::File;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -10,7 +11,8 @@ use brickfs_common::heal::verdict::KeyState;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A directory that a store has opened for its `Scanner`. `None` if the object is not a directory.
@@ -95,10 +97,12 @@ pub trait Scanner: Send {
     fn keys(&self, gfid: &Gfid, dir: &OpenDir) -> Result<Vec<Key>, Errno>;
     /// Reads an object's metadata into the cache, so that the store does not wait for it under the lock.
     fn warm(&self, gfid: &Gfid);
-    /// The digest of a small file's data.
-    fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno>;
-    /// The digests of a file's non-zero pieces, starting at piece `from`.
-    fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno>;
+    /// The digest of a small file's data, and the bytes that were read.
+    fn data_of(&self, gfid: &Gfid) -> Result<(Inside, u64), Errno>;
+    /// The digests of a file's first non-zero pieces in a range, and the bytes that were covered.
+    fn pieces(&self, gfid: &Gfid, pieces: Range<u64>) -> Result<(Digests<u64>, u64), Errno>;
+    /// The same for its spans, from the stored checksums. A span that is damaged or lacks checksums equals no other.
+    fn spans(&self, gfid: &Gfid, from: u64, checksums: &Checksums) -> Result<(Digests<u64>, u64), Errno>;
     /// Up to `max` of the wanted names and claims in a directory, and how many there are.
     fn names(
         &self,
@@ -107,6 +111,8 @@ pub trait Scanner: Send {
         max: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(BTreeSet<Vec<u8>>, u64), Errno>;
-    /// One path for each of these files that has a name.
-    fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno>;
+    /// Whether a directory has a name or a claim of it. This caches all that the store reads for the name's digest.
+    fn probe_name(&self, parent: &Gfid, dir: &OpenDir, name: &[u8]) -> bool;
+    /// The inode number of a file that has a name.
+    fn named_inode(&self, gfid: &Gfid) -> Option<u64>;
 }

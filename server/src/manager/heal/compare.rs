@@ -4,13 +4,16 @@
 
 use super::jobs::Job;
 use super::mend::{Mends, holders};
-use super::precheck::Change;
+use super::position::Coverage;
+use super::precheck::{Change, PATH_PATIENCE};
+use super::session::Session;
 use super::{Asker, SetNow};
-use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, NAMES_MAX, Question};
+use crate::brick::set::replication::comparison::{Ask, Purpose, Reply};
+use crate::brick::set::replication::inspect::{Answer, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
 use brickfs_common::heal::agreement::loses_nothing;
-use brickfs_common::heal::portion::{Suspect, compare_digests, compare_portions, share_done};
+use brickfs_common::heal::portion::{Digests, SPAN_PIECES, Suspect, compare_digests, compare_portions, share_done};
 use brickfs_common::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::set::Standing;
@@ -37,7 +40,7 @@ pub(super) type States = Vec<(BrickId, KeyState)>;
 type Listed = (u64, Range<usize>);
 
 /// Whether a name in a brick's root is not BrickFS's, like the `lost+found` or `aquota.user` of its file system.
-fn belongs_to_file_system(key: &Key, states: &States) -> bool {
+pub(super) fn belongs_to_file_system(key: &Key, states: &States) -> bool {
     matches!(key, Key::Entry { parent: Gfid::ROOT, .. })
         && holders(states).is_empty()
         && states.iter().any(|(_, state)| state.is_damaged)
@@ -51,6 +54,10 @@ fn states_of_all(answer: Answer, in_sync: &[BrickId]) -> Option<Vec<(BrickId, Ve
     is_complete.then_some(states)
 }
 
+fn data_in(reply: Reply) -> Option<Digests<u64>> {
+    if let Reply::Data(digests) = reply { Some(digests) } else { None }
+}
+
 /// See the file's head.
 pub struct Comparing {
     pub(super) asker: Asker,
@@ -61,16 +68,21 @@ pub struct Comparing {
     /// Its place among the sets of the job, and their number.
     place: (u64, u64),
     /// If set, only differences through which this change could lose something count, and the first ones end the comparison.
-    change: Option<Change>,
+    pub(super) change: Option<Change>,
     /// Before a change of a set that takes no writes: the bricks that answer. No failover removes the others.
     idle: Option<Vec<BrickId>>,
     action: HealAction,
     job: Arc<Job>,
-    /// Who has been compared from the first object on; `None`: nobody yet.
-    compared: Option<BTreeSet<BrickId>>,
+    purpose: Purpose,
+    pub(super) session: Session,
+    pub(super) coverage: Coverage,
+    /// Data is read only where the stored checksums differ or are missing.
+    trusts_checksums: bool,
+    /// The last file whose data has differed.
+    differing_file: Option<Gfid>,
     pub(super) report: SetCompare,
     /// The keys of the differences in the report.
-    keys: Vec<Key>,
+    pub(super) keys: Vec<Key>,
     pub(super) mends: Mends,
 }
 
@@ -93,6 +105,7 @@ impl Comparing {
             healed_count: 0,
         };
         Comparing {
+            session: Session::new(asker.clone(), (volume, set), None),
             asker,
             volume,
             set,
@@ -102,7 +115,10 @@ impl Comparing {
             idle: None,
             action,
             job,
-            compared: None,
+            purpose: Purpose::Check,
+            coverage: Coverage::default(),
+            trusts_checksums: false,
+            differing_file: None,
             report,
             keys: Vec::new(),
             mends: Mends::new(source),
@@ -128,16 +144,22 @@ impl Comparing {
 
     /// As the check before a change.
     pub fn before(self, change: Change) -> Comparing {
-        Comparing { change: Some(change), ..self }
+        Comparing { change: Some(change), purpose: Purpose::Precheck, ..self }
+    }
+
+    /// Saves its position, and continues an interrupted comparison of the same `run`.
+    pub fn resumable(mut self, purpose: Purpose, run: u64) -> Comparing {
+        (self.purpose, self.coverage.run) = (purpose, Some(run));
+        self
     }
 
     /// The bricks to compare.
-    fn bricks(&self, now: &SetNow) -> Vec<BrickId> {
+    pub(super) fn bricks(&self, now: &SetNow) -> Vec<BrickId> {
         self.idle.clone().unwrap_or_else(|| now.set.in_sync.clone())
     }
 
     /// Notes whether the set has stopped or resumed taking writes.
-    fn follow_set(&mut self) -> anyhow::Result<SetNow> {
+    pub(super) fn follow_set(&mut self) -> anyhow::Result<SetNow> {
         let now = self.now()?;
         if self.change.is_none() || now.is_started && now.set.held.is_empty() {
             self.idle = None;
@@ -166,48 +188,78 @@ impl Comparing {
         if self.now()?.set.members.len() == 1 {
             return Ok(self.report);
         }
-        let mut from = Gfid([0; 16]);
-        loop {
-            let now = self.follow_set()?;
-            if self.bricks(&now).len() < 2 || self.change.is_some() && self.report.differences_count > 0 {
+        self.begin()?;
+        let mut next = Some(self.coverage.start.0);
+        while let Some(from) = next {
+            if self.present()?.1.len() < 2 || self.is_refused() {
                 // A brick that returns before the end makes the check start again.
-                self.compared.take_if(|_| self.change.is_some());
+                self.coverage.bricks.take_if(|_| self.change.is_some());
                 break;
             }
-            // Checking the data against its checksums is the scrub's work, and has its throttle.
-            let trusts_checksums = self.mends.is_unattended && self.has_checksums()?;
-            let question = if trusts_checksums { Question::StoredPortion(from) } else { Question::Portion(from) };
-            let (bricks, portions) = self.ask_in_sync(&question, |answer| match answer {
-                Answer::Portion(portion) => Some(portion),
-                _ => None,
-            })?;
-            let (suspects, until) = compare_portions(&portions);
-            let told = portions
-                .iter()
-                .take(1)
-                .flat_map(|portion| &portion.items)
-                .filter(|item| until.is_none_or(|until| item.gfid < until));
-            self.report.objects_count += told.count() as u64;
-            self.note_compared(bricks);
-            for suspect in suspects {
-                self.look_into(&suspect)?;
-            }
-            self.note_progress(until.as_ref().map_or(1_000, share_done), None)?;
+            self.reach((from, 0));
+            next = self.compare_portion(from)?;
+            self.note_progress(next.as_ref().map_or(1_000, share_done), None)?;
             if self.mends.are_many() {
                 self.mend_all()?;
             }
-            let Some(until) = until else { break };
-            from = until;
+        }
+        let now = self.now()?;
+        if self.change.is_some() && self.trusts_checksums && !self.may_trust_checksums(&now)? {
+            self.report.notes.push("the stored checksums no longer suffice".to_owned());
         }
         self.mend_all()?;
         self.note_unhealed()?;
-        self.find_paths();
+        if !self.mends.is_unattended {
+            self.find_paths();
+        }
         self.note_others()?;
         super::publish::differences(&self.asker, &self.now()?, &self.report, self.change.is_none());
         Ok(self.report)
     }
 
-    /// The same for the attributes and the data of some files. It publishes nothing.
+    fn begin(&mut self) -> anyhow::Result<()> {
+        let now = self.follow_set()?;
+        self.session = Session::new(self.asker.clone(), (self.volume, self.set), Some(self.purpose));
+        self.trusts_checksums = self.may_trust_checksums(&now)?;
+        if let Some(change) = &self.change {
+            self.coverage.run = Some(change.run(self.trusts_checksums));
+            if self.bricks(&now).len() < 2 {
+                return Ok(());
+            }
+        }
+        self.resume()
+    }
+
+    /// Checking the data against its checksums is the scrub's work. An operator's comparison reads it anyway.
+    fn may_trust_checksums(&self, now: &SetNow) -> anyhow::Result<bool> {
+        let suffice = |change: &Change| now.is_started && change.spares_data(&self.bricks(now));
+        Ok(self.has_checksums()? && self.change.as_ref().map_or(self.mends.is_unattended, suffice))
+    }
+
+    /// Whether a difference forbids the change.
+    fn is_refused(&self) -> bool {
+        self.change.is_some() && self.report.differences_count > 0
+    }
+
+    /// Returns where the next portion begins.
+    fn compare_portion(&mut self, from: Gfid) -> anyhow::Result<Option<Gfid>> {
+        let read = |reply| if let Reply::Portion(portion) = reply { Some(portion) } else { None };
+        let (_, portions) = self.ask_in_sync(Ask::Portion(from, self.trusts_checksums), read)?;
+        let ((suspects, until), earlier) = (compare_portions(&portions), self.report.objects_count);
+        let items = portions.first().map_or(&[][..], |portion| &portion.items[..]);
+        let count_to =
+            |end: Option<Gfid>| earlier + items.partition_point(|it| end.is_none_or(|end| it.gfid < end)) as u64;
+        for suspect in suspects {
+            self.report.objects_count = count_to(Some(suspect.gfid));
+            self.reach((suspect.gfid, 0));
+            self.note_progress(share_done(&suspect.gfid), None)?;
+            self.look_into(&suspect)?;
+        }
+        self.report.objects_count = count_to(until);
+        Ok(until)
+    }
+
+    /// Like `run`, for the attributes and the data of some files. Reads wait for it, so it has no job and publishes nothing.
     pub fn run_on(mut self, files: &BTreeSet<Gfid>) -> anyhow::Result<SetCompare> {
         for gfid in files {
             self.look_into(&Suspect { gfid: *gfid, is_object: true, has_data: true, names: None })?;
@@ -234,18 +286,10 @@ impl Comparing {
         })
     }
 
-    fn note_compared(&mut self, bricks: Vec<BrickId>) {
-        let bricks: BTreeSet<BrickId> = bricks.into_iter().collect();
-        self.compared = Some(match self.compared.take() {
-            None => bricks,
-            Some(compared) => compared.intersection(&bricks).copied().collect(),
-        });
-    }
-
     /// Says of whom nothing, or not everything, is known.
     fn note_others(&mut self) -> anyhow::Result<()> {
         let now = self.now()?;
-        let compared = self.compared.clone().unwrap_or_default();
+        let compared = self.coverage.bricks.clone().unwrap_or_default();
         for member in &now.set.members {
             let name = now.name(member.brick);
             if compared.contains(&member.brick) {
@@ -269,25 +313,37 @@ impl Comparing {
     }
 
     /// Asks the same of all bricks in sync, until all have answered; a member that is gone leaves in_sync meanwhile.
-    fn ask_in_sync<R>(
+    pub(super) fn ask_in_sync<R>(
+        &mut self,
+        ask: Ask,
+        read: impl Fn(Reply) -> Option<R>,
+    ) -> anyhow::Result<(Vec<BrickId>, Vec<R>)> {
+        self.ask_some(&self.session.question(ask)?, |_| true, read)
+    }
+
+    /// The same for some of them.
+    pub(super) fn ask_some<R>(
         &mut self,
         question: &Question,
-        read: impl Fn(Answer) -> Option<R>,
+        is_asked: impl Fn(&BrickId) -> bool,
+        read: impl Fn(Reply) -> Option<R>,
     ) -> anyhow::Result<(Vec<BrickId>, Vec<R>)> {
-        let begun = Instant::now();
+        let mut failing_for = Duration::ZERO;
         loop {
-            let now = self.follow_set()?;
-            let bricks = self.bricks(&now);
-            let answers: anyhow::Result<Vec<Answer>> =
-                self.asker.ask_all(&now, &bricks, question).into_iter().collect();
-            match answers {
-                Ok(answers) => {
-                    let read: Option<Vec<R>> = answers.into_iter().map(&read).collect();
+            self.job.note(|_| ())?;
+            let ((now, mut bricks), begun) = (self.present()?, Instant::now());
+            bricks.retain(&is_asked);
+            match self.session.ask(&now, &bricks, question) {
+                Ok(replies) => {
+                    let read: Option<Vec<R>> = replies.into_iter().map(&read).collect();
                     return Ok((bricks, read.context("unexpected reply from a brick")?));
                 }
-                Err(error) if begun.elapsed() > PATIENCE => return Err(error),
+                // A host that dies during a step uses up the patience at once, but it also starts an epoch.
+                Err(_) if self.now()?.set.epoch != now.set.epoch => continue,
+                Err(error) if failing_for + begun.elapsed() > PATIENCE => return Err(error),
                 Err(_) => self.wait()?,
             }
+            failing_for += begun.elapsed();
         }
     }
 
@@ -324,7 +380,8 @@ impl Comparing {
             if is_missing && !self.differences(&states).is_empty() {
                 self.take(&key, &states)?;
                 let holders: Vec<BrickId> = holders(&states).into_iter().map(|(brick, _)| brick).collect();
-                let differ = suspect.has_data && holders.len() > 1 && self.look_into_data(gfid, Some(&holders))?;
+                let differ =
+                    suspect.has_data && holders.len() > 1 && self.look_into_data(gfid, 0..u64::MAX, Some(&holders))?;
                 if differ && self.action == HealAction::Full {
                     self.mends.note_disputed_file(&holders);
                 }
@@ -335,8 +392,10 @@ impl Comparing {
             self.mends.distrust_outdated(gfid, &states);
             object = self.list(&key, &states)?.map(|listed| (key, states, listed));
         }
-        if suspect.has_data {
-            self.look_into_data(gfid, None)?;
+        if suspect.has_data && object.is_some() {
+            self.look_into_data(gfid, 0..u64::MAX, None)?;
+        } else if suspect.has_data {
+            self.look_into_spans(gfid)?;
         }
         // The attributes come last, because the checksums may have shown which size is right.
         if let Some((key, states, listed)) = object.filter(|_| self.action == HealAction::Full) {
@@ -346,15 +405,34 @@ impl Comparing {
         self.look_into_names(suspect)
     }
 
-    /// Compares a file's data on all bricks, or only `among` some. Returns whether it differs, after repairs by checksum.
-    fn look_into_data(&mut self, gfid: Gfid, among: Option<&[BrickId]>) -> anyhow::Result<bool> {
+    /// Compares the data of a file whose attributes agree. Stored checksums may say which spans have to be read.
+    fn look_into_spans(&mut self, gfid: Gfid) -> anyhow::Result<()> {
+        let first = if self.coverage.start.0 == gfid { self.coverage.start.1 } else { 0 };
+        if !self.trusts_checksums || !self.session.is_kept() {
+            return self.look_into_data(gfid, first..u64::MAX, None).map(drop);
+        }
+        let mut next = Some(first / SPAN_PIECES);
+        while let Some(from) = next {
+            self.reach((gfid, from * SPAN_PIECES));
+            let (spans, until) = compare_digests(&self.ask_in_sync(Ask::Spans(gfid, from), data_in)?.1);
+            for span in spans {
+                let differs = self.look_into_data(gfid, span * SPAN_PIECES..(span + 1) * SPAN_PIECES, None)?;
+                if differs && self.action == HealAction::Check {
+                    return Ok(());
+                }
+            }
+            next = until;
+        }
+        Ok(())
+    }
+
+    /// Compares pieces of a file on all bricks, or only `among` some. Returns whether they differ, after repairs by checksum.
+    fn look_into_data(&mut self, gfid: Gfid, range: Range<u64>, among: Option<&[BrickId]>) -> anyhow::Result<bool> {
         let counts = |brick: &BrickId| among.is_none_or(|among| among.contains(brick));
-        let (mut from, mut is_first, mut differs) = (0, true, false);
+        let (mut from, mut differs) = (range.start, false);
         loop {
-            let (bricks, lists) = self.ask_in_sync(&Question::Pieces(gfid, from), |answer| match answer {
-                Answer::Pieces(pieces) => Some(pieces),
-                _ => None,
-            })?;
+            self.reach((gfid, from));
+            let (bricks, lists) = self.ask_in_sync(Ask::Pieces(gfid, from..range.end), data_in)?;
             let lists: Vec<_> =
                 bricks.iter().zip(lists).filter_map(|(brick, list)| counts(brick).then_some(list)).collect();
             let (pieces, until) = compare_digests(&lists);
@@ -367,7 +445,8 @@ impl Comparing {
                         continue;
                     }
                     // Only the first difference in a file is listed.
-                    let listed = if std::mem::take(&mut is_first) { self.list(key, &states)? } else { None };
+                    let is_first = self.differing_file.replace(gfid) != Some(gfid);
+                    let listed = if is_first { self.list(key, &states)? } else { None };
                     if self.action == HealAction::Check {
                         return Ok(true);
                     }
@@ -386,48 +465,33 @@ impl Comparing {
                     }
                 }
             }
-            let Some(until) = until else { return Ok(differs) };
+            let Some(until) = until.filter(|_| bricks.len() > 1) else { return Ok(differs) };
             from = until;
-            self.job.note(|_| ())?;
         }
-    }
-
-    fn look_into_names(&mut self, suspect: &Suspect) -> anyhow::Result<()> {
-        let Some(count) = suspect.names else { return Ok(()) };
-        let (dir, parts) = (suspect.gfid, count / (NAMES_MAX / 2) + 1);
-        for part in 0..parts {
-            let (_, lists) = self.ask_in_sync(&Question::Names(dir, part, parts), |answer| match answer {
-                Answer::Names(names) => Some(names),
-                _ => None,
-            })?;
-            let (names, until) = compare_digests(&lists);
-            let keys: Vec<Key> = names.into_iter().map(|name| Key::Entry { parent: dir, name }).collect();
-            for keys in keys.chunks(EXACT_KEYS_MAX) {
-                for (key, states) in keys.iter().zip(self.compare_exactly(keys)?) {
-                    if !(self.mends.is_unattended && belongs_to_file_system(key, &states)) {
-                        self.take(key, &states)?;
-                    }
-                }
-            }
-            if until.is_some() {
-                let note = "a directory grew faster than it could be compared: run this again";
-                self.report.notes.push(format!("{note} (directory {dir})"));
-            }
-            self.job.note(|_| ())?;
-        }
-        Ok(())
     }
 
     /// What the members in sync have of each key, at one place of the order of effects.
-    pub(super) fn compare_exactly(&self, keys: &[Key]) -> anyhow::Result<Vec<States>> {
+    pub(super) fn compare_exactly(&mut self, keys: &[Key]) -> anyhow::Result<Vec<States>> {
         let read = |answer| states_of_all(answer, &self.now().ok()?.set.in_sync);
         let members = match &self.idle {
             Some(bricks) => self.ask_states(bricks, keys)?,
             None => self.ask_primary(&Question::Exactly(keys.to_vec()), read)?,
         };
+        let answered: Vec<BrickId> = members.iter().map(|(brick, _)| *brick).collect();
+        if self.coverage.bricks.iter().flatten().any(|brick| !answered.contains(brick)) {
+            let in_sync = self.present()?.1;
+            if in_sync.iter().any(|brick| !answered.contains(brick)) {
+                return self.compare_exactly(keys);
+            }
+        }
         let of_key =
             |at: usize| members.iter().filter_map(move |(brick, states)| Some((*brick, states.get(at)?.clone())));
-        Ok((0..keys.len()).map(|at| of_key(at).collect()).collect())
+        let states: Vec<States> = (0..keys.len()).map(|at| of_key(at).collect()).collect();
+        if self.change.is_some() && states.iter().any(|states| !loses_nothing(states, |_| true)) {
+            // Whether the change may ignore this depends on the roles of the bricks, so the position stays before it.
+            self.coverage.run = None;
+        }
+        Ok(states)
     }
 
     /// Asks each brick by itself, which is exact while the set takes no writes.
@@ -441,7 +505,7 @@ impl Comparing {
     }
 
     /// Notes in what members differ of a key, if they do.
-    fn take(&mut self, key: &Key, states: &States) -> anyhow::Result<()> {
+    pub(super) fn take(&mut self, key: &Key, states: &States) -> anyhow::Result<()> {
         if let Some((count, shown)) = self.list(key, states)?.filter(|_| self.action == HealAction::Full) {
             self.mends.add(key, states, count, shown);
         }
@@ -526,6 +590,11 @@ impl Comparing {
     fn find_paths(&mut self) {
         let Ok(state) = self.asker.state() else { return };
         let Some(map) = state.volume_by_id(self.volume).map(|volume| &volume.map) else { return };
+        let (begun, job, is_precheck) = (Instant::now(), self.job.clone(), self.change.is_some());
+        let goes_on = || {
+            let is_wanted = job.note(|now| now.doing = Some("searching for paths".to_owned())).is_ok();
+            is_wanted && (!is_precheck || begun.elapsed() < PATH_PATIENCE)
+        };
         let others = map.live_sets().map(|set| set.id).filter(|set| *set != self.set);
         for set in std::iter::once(self.set).chain(others) {
             let Ok(now) = self.asker.set_now(self.volume, set) else { continue };
@@ -540,7 +609,10 @@ impl Comparing {
                 if keys.is_empty() {
                     return;
                 }
-                differences.into_iter().zip(self.asker.paths(&now, brick, keys)).for_each(|(it, path)| it.path = path);
+                differences
+                    .into_iter()
+                    .zip(self.asker.paths(&now, brick, keys, &goes_on))
+                    .for_each(|(it, path)| it.path = path);
             }
         }
     }

@@ -4,6 +4,7 @@
 use super::Asker;
 use super::compare::Comparing;
 use super::{find_volume, place_of};
+use crate::brick::set::replication::comparison::Purpose;
 use crate::manager::Manager;
 use crate::manager::brick_path::parse_brick;
 use anyhow::{Context as _, anyhow, bail};
@@ -125,7 +126,9 @@ pub(in crate::manager) fn begin(
         let compare = move || {
             let begin = |set, may_heal| {
                 let action = if may_heal { action } else { HealAction::Check };
-                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone()).named(is_named)
+                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone())
+                    .named(is_named)
+                    .resumable(Purpose::Check, number)
             };
             let ended = catch_unwind(AssertUnwindSafe(|| {
                 check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)

@@ -145,6 +145,11 @@ impl Mends {
         self.is_blocked |= !self.is_named || !holders.contains(&self.preferred) || self.is_outvoted;
     }
 
+    /// Whether nothing waits to be healed, and nothing was left.
+    pub fn is_settled(&self) -> bool {
+        self.wanted.is_empty() && self.of.is_empty() && !(self.has_undecided || self.is_outvoted || self.is_blocked)
+    }
+
     /// Whether they are to be healed before more are found.
     pub fn are_many(&self) -> bool {
         self.wanted.len() > WAITING_MAX

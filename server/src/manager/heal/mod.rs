@@ -6,6 +6,9 @@
 //! info.rs     what is left to be healed
 //! jobs.rs     compares that go on, and who asks for them
 //! compare.rs  one set: portions, then what is inside, then keys in the order of effects
+//! names.rs    the names of a directory
+//! position.rs which bricks were compared how far, across interruptions
+//! session.rs  steps, within the budgets of the bricks
 //! mend.rs     what differs is healed
 //! restore.rs  comparisons that no operator has asked for: of the scrub, of reads, and after conflicts
 //! precheck.rs the comparison before a command gives up a replica
@@ -16,9 +19,12 @@ mod compare;
 pub(super) mod info;
 pub(super) mod jobs;
 mod mend;
+mod names;
+mod position;
 pub(super) mod precheck;
 mod publish;
 pub mod restore;
+mod session;
 
 use crate::brick::host::closed::answer_any;
 use crate::brick::set::replication::inspect::{Answer, Question};
@@ -136,20 +142,12 @@ impl Asker {
         bricks.into_iter().zip(answers).filter_map(|(brick, answer)| answer.is_ok().then_some(brick)).collect()
     }
 
-    /// The path of each key as one brick knows it; empty if the brick does not answer.
-    fn paths(&self, now: &SetNow, brick: BrickId, keys: Vec<Key>) -> Vec<Option<String>> {
-        match self.ask(now, brick, Question::Paths(keys)) {
-            Ok(Answer::Paths(paths)) => paths,
-            Ok(_) | Err(_) => Vec::new(),
-        }
-    }
-
     /// One path for each of these files that has a name. Only the bricks that store one of them are walked.
     pub(super) fn paths_of_files(&self, map: &VolumeMap, files: &BTreeSet<Gfid>) -> BTreeMap<Gfid, String> {
         let mut found = BTreeMap::new();
         for now in map.live_sets().filter_map(|set| self.set_now(map.id, set.id).ok()) {
             let keys = files.iter().map(|gfid| Key::Object { gfid: *gfid }).collect();
-            let paths = files.iter().zip(self.paths(&now, now.set.primary, keys));
+            let paths = files.iter().zip(self.paths(&now, now.set.primary, keys, &|| true));
             found.extend(paths.filter_map(|(gfid, path)| Some((*gfid, path?))));
         }
         found

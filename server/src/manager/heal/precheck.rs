@@ -1,12 +1,14 @@
 //! Compares the replicas of a set before a command gives up one of them, or multiplies the primary's version.
 //!
-//! The comparison reads all data, so it can outlast an admin call. It runs on a thread of its own. A call waits for it for
-//! a while, and otherwise fails with `STILL_COMPARING`; the next call with the same plan goes on waiting. Nothing is
-//! stored, and a result serves one call.
+//! The comparison can outlast an admin call. It runs on a thread of its own. A call waits for it for
+//! a while, and otherwise fails with `STILL_COMPARING`; the next call with the same plan goes on waiting. A result
+//! serves one call. Until there is one, the bricks keep the position.
 
 use super::compare::Comparing;
 use super::jobs::{Job, lock};
+use super::session::Session;
 use super::{Asker, SetNow};
+use crate::brick::set::replication::comparison::{Ask, Purpose};
 use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::manager::Manager;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -20,7 +22,8 @@ use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// How long one admin call waits.
 const CALL_WAIT: Duration = Duration::from_secs(20);
@@ -30,6 +33,8 @@ const KEPT: Duration = Duration::from_secs(300);
 const RUNNING_MAX: usize = 32;
 /// How often a set is compared if bricks return meanwhile.
 const ATTEMPTS_MAX: usize = 3;
+/// How long a refusal waits for the path of the file that it names.
+pub(super) const PATH_PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a command does to a replica set.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -65,6 +70,22 @@ impl Change {
             );
         }
         Ok(answering)
+    }
+
+    /// Whether stored checksums can stand for the data of these working bricks. They miss damage that nobody has read
+    /// yet. That is harmless if another replica stays to repair it, because a copy verifies what it sends.
+    pub(super) fn spares_data(&self, bricks: &[BrickId]) -> bool {
+        let stays = |brick: &&BrickId| match self {
+            Change::Drop(dropped) => !dropped.contains(*brick),
+            Change::Copy(replaced) => *replaced != Some(**brick),
+            Change::Retire => false,
+        };
+        bricks.iter().filter(stays).count() >= bricks.len().min(2)
+    }
+
+    /// The number under which its comparison saves its position.
+    pub(super) fn run(&self, trusts_checksums: bool) -> u64 {
+        xxh3_64(format!("{self:?} {trusts_checksums}").as_bytes())
     }
 
     /// Whether a brick's version survives the change.
@@ -158,16 +179,31 @@ pub(in crate::manager) fn require_agreement(
                 let comparing = Comparing::new(asker.clone(), volume.map.id, source, HealAction::Check, job.clone());
                 Ok(comparing.over(index, sets.len()).before(change.clone()))
             };
-            check_set(&volume, *set, begin)?;
-            if change == Change::Retire {
-                check_drained(&asker, &volume, *set)?;
+            if let Some(place) = first_difference(&volume, *set, begin)? {
+                forget_positions(&asker, id, &sets[..=index], &change);
+                return Err(refusal(&volume, *set, &place));
             }
         }
-        Ok(())
+        forget_positions(&asker, id, &sets, &change);
+        sets.iter().filter(|_| change == Change::Retire).try_for_each(|set| check_drained(&asker, &volume, *set))
     })
 }
 
-fn check_set(volume: &VolumeState, set: SetId, begin: impl Fn() -> anyhow::Result<Comparing>) -> anyhow::Result<()> {
+/// Makes the next command compare these sets from the beginning.
+fn forget_positions(asker: &Asker, volume: VolumeId, sets: &[SetId], change: &Change) {
+    for now in sets.iter().filter_map(|set| asker.set_now(volume, *set).ok()) {
+        let mut session = Session::new(asker.clone(), (volume, now.set.id), Some(Purpose::Precheck));
+        for trusts_checksums in [false, true] {
+            session.tell(&now.set.in_sync, Ask::Save(change.run(trusts_checksums), None));
+        }
+    }
+}
+
+fn first_difference(
+    volume: &VolumeState,
+    set: SetId,
+    begin: impl Fn() -> anyhow::Result<Comparing>,
+) -> anyhow::Result<Option<String>> {
     let name = &volume.map.name;
     let hint = if volume.started { " (to leave out a failing brick, stop its brickd)" } else { "" };
     let failed = || format!("cannot compare the replicas of set {set}{hint}");
@@ -175,10 +211,10 @@ fn check_set(volume: &VolumeState, set: SetId, begin: impl Fn() -> anyhow::Resul
         let report = begin()?.run().with_context(failed)?;
         if let Some(Difference { path, gfid, what, .. }) = report.differences.first() {
             let path = path.clone().unwrap_or_else(|| format!("<{gfid}>"));
-            return Err(refusal(volume, set, &format!("{path} ({what})")));
+            return Ok(Some(format!("{path} ({what})")));
         }
         if report.notes.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
     }
     bail!("set {set} kept changing while its replicas were compared: see 'brickctl volume status {name}' and try again")
@@ -214,7 +250,9 @@ fn check_drained(asker: &Asker, volume: &VolumeState, set: SetId) -> anyhow::Res
             };
             if let Some((gfid, _)) = objects.into_iter().find(|(gfid, is_named)| *is_named || volume.map.is_part(*gfid))
             {
-                let path = asker.paths(&now, brick, vec![Key::Object { gfid }]).pop().flatten();
+                let begun = Instant::now();
+                let goes_on = || begun.elapsed() < PATH_PATIENCE;
+                let path = asker.paths(&now, brick, vec![Key::Object { gfid }], &goes_on).pop().flatten();
                 bail!(
                     "brick {} still holds {}, which the drain did not see: run remove-brick with 'stop', then with \
                      'start' again",
@@ -237,7 +275,7 @@ pub(in crate::manager) fn require_agreed_root(manager: &Manager, volume: &Volume
         return Ok(());
     }
     let job = Arc::new(Job::new("", KEPT));
-    let comparing = Comparing::new(asker, volume.map.id, (set, now.set.primary), HealAction::Check, job);
+    let mut comparing = Comparing::new(asker, volume.map.id, (set, now.set.primary), HealAction::Check, job);
     let states = comparing.compare_exactly(&[Key::Object { gfid: Gfid::ROOT }])?.pop().unwrap_or_default();
     match loses_nothing(&states, |brick| brick == states[0].0) {
         true => Ok(()),

@@ -5,6 +5,7 @@ use super::Asker;
 use super::compare::Comparing;
 use super::jobs::{IsWanted, Job, lock};
 use crate::brick::lifecycle::ways::AskRestore;
+use crate::brick::set::replication::comparison::Purpose;
 use brickfs_common::cluster::heal_report::{HealAction, SetCompare};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,14 @@ fn begin(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> any
     Ok(Comparing::new(asker, volume, (set, primary), HealAction::Full, job).unattended())
 }
 
-/// Compares and restores a set, and publishes the differences that remain. It blocks until then.
-pub fn compare_set(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<SetCompare> {
-    begin(asker, volume, set, is_wanted)?.run()
+/// Compares and restores a set for a scrub, and publishes the differences that remain. It blocks until then.
+pub fn compare_set(
+    asker: Asker,
+    (volume, set): (VolumeId, SetId),
+    pass: u64,
+    is_wanted: IsWanted,
+) -> anyhow::Result<SetCompare> {
+    begin(asker, volume, set, is_wanted)?.resumable(Purpose::Scrub, pass).run()
 }
 
 /// Gives all replicas the version of some files that the operator has accepted on `source`. Returns whether they have it.

@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | this one | starts a thread for each brick that is behind its volume's pass, and starts passes that are due |
-//! | `pass` | that thread: throttled reading, then the comparison of the replicas |
+//! | `pass` | that thread: the job that reads the brick, then the comparison of the replicas |
 //! | `saved` | keeps the progress across restarts |
 //! | `commands` | the operator's commands |
 //! | `paths` | finds the paths of damaged files |
@@ -100,6 +100,7 @@ impl Scrubber {
             if let Ok(state) = node.state() {
                 self.follow(&state, node.id, &asker, &mut threads);
             }
+            self.host().inspect(|host| host.closed_comparisons.expire());
             if let Some(save) = self.progress.saver() {
                 tokio::task::spawn_blocking(save).await.ok();
             }

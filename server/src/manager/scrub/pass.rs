@@ -2,20 +2,22 @@
 //! ready, and a later thread continues from the recorded progress.
 
 use super::{Scrubber, lock};
+use crate::brick::jobs::{Host, Job, JobKind, Step, Task};
 use crate::brick::set::scrub::Reader;
+use crate::brick::volume::Volume;
 use crate::manager::heal::Asker;
 use crate::manager::heal::restore::compare_set;
 use crate::manager::node::now_ms;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::scrub::{Cursor, Phase, Progress, Turn, turn_of};
-use brickfs_common::volume_spec::scrub_rest_factor;
+use futures::executor::block_on;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// A batch that met a stalled disk is not followed by a longer rest than this.
-const REST_MAX: Duration = Duration::from_secs(30);
 /// The pass stops waiting for repairs after this long without one.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(3);
 /// Reading waits for the repairs beyond this many damaged ranges, because the ledger has room for only a few thousand.
@@ -34,10 +36,58 @@ pub struct BrickPass {
     pass: u64,
 }
 
-/// What the cluster state says while the pass is wanted.
-struct Wanted {
-    set: SetMap,
-    rest_factor: u32,
+/// The reading of a brick, as a job.
+struct Reading<'a> {
+    pass: &'a BrickPass,
+    progress: &'a mut Progress,
+    shard: Volume,
+    reader: Reader,
+    disk: Arc<Mutex<()>>,
+    /// Held from one step to the next, so that the bricks of a device also rest one after the other.
+    turn: Option<OwnedMutexGuard<()>>,
+    found_damage: bool,
+}
+
+impl Host for BrickPass {
+    fn is_wanted(&self) -> bool {
+        self.wanted().is_some()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move { sleep(time) })
+    }
+}
+
+impl Task for Reading<'_> {
+    async fn step(&mut self, job: &Job) -> Result<Step, String> {
+        let (pass, progress) = (self.pass, &mut *self.progress);
+        self.turn = None;
+        if std::mem::take(&mut self.found_damage) && pass.wanted().is_some_and(|set| set.in_sync.len() > 1) {
+            pass.await_repairs(MARKS_AHEAD_MAX);
+        }
+        let turn = self.disk.clone().lock_owned().await;
+        // The waiting does not count as work.
+        job.rest(pass, Duration::ZERO).await;
+        let Some(batch) = pass.wanted().and_then(|_| self.reader.step(&self.shard, pass.set)) else {
+            // The brick may have been closed, so a later thread starts another job.
+            return self
+                .reader
+                .take_shortage()
+                .map_or(Ok(Step::Done), |error| Err(format!("cannot read the brick: {error}")));
+        };
+        (self.turn, self.found_damage) = (Some(turn), batch.found_damage);
+        progress.files += batch.files;
+        progress.bytes += batch.bytes;
+        progress.error = progress.error.take().or(batch.error);
+        progress.phase = batch.next.map_or(Phase::Comparing, Phase::Reading);
+        if batch.next.is_none() {
+            return Ok(Step::Done);
+        }
+        pass.scrubber.progress.set(&pass.member, progress);
+        job.count(batch.files, batch.bytes);
+        job.set_progress(progress.bytes as f64 / batch.total_bytes as f64);
+        Ok(Step::More)
+    }
 }
 
 impl BrickPass {
@@ -68,7 +118,7 @@ impl BrickPass {
             Phase::Comparing => {}
             Phase::Ended => return None,
         }
-        if self.wanted()?.set.members.len() > 1 {
+        if self.wanted()?.members.len() > 1 {
             self.await_repairs(0)?;
             progress.phase = Phase::Comparing;
             self.scrubber.progress.set(&self.member, &progress);
@@ -79,35 +129,25 @@ impl BrickPass {
         Some(progress)
     }
 
-    fn wanted(&self) -> Option<Wanted> {
+    /// The set, while the pass is wanted.
+    fn wanted(&self) -> Option<SetMap> {
         self.scrubber.host()?.volume(self.volume)?;
         let state = self.scrubber.node.upgrade()?.state().ok()?;
         let volume = state.volume_by_id(self.volume).filter(|volume| volume.started)?;
         volume.scrub.filter(|pass| pass.started_ms == self.pass && pass.is_wanted())?;
-        let set = volume.map.live_sets().find(|set| set.members.contains(&self.member))?;
-        Some(Wanted { set: set.clone(), rest_factor: scrub_rest_factor(&volume.map.options) })
+        volume.map.live_sets().find(|set| set.members.contains(&self.member)).cloned()
     }
 
     fn read(&self, cursor: Cursor, progress: &mut Progress) -> Option<()> {
         let shard = self.scrubber.host()?.shard_with(self.volume, self.set)?;
-        let device = shard.lock().brick(self.set)?.disk().device();
-        let disk = lock(&self.scrubber.disks).entry(device).or_default().clone();
-        let mut reader = Reader::new(cursor);
-        loop {
-            let _turn = disk.blocking_lock();
-            let (rest_factor, begun) = (self.wanted()?.rest_factor, Instant::now());
-            let batch = reader.step(&shard, self.set)?;
-            progress.files += batch.files;
-            progress.bytes += batch.bytes;
-            progress.error = progress.error.take().or(batch.error);
-            let Some(next) = batch.next else { return Some(()) };
-            progress.phase = Phase::Reading(next);
-            self.scrubber.progress.set(&self.member, progress);
-            sleep((begun.elapsed() * rest_factor).min(REST_MAX));
-            if batch.found_damage && self.wanted()?.set.in_sync.len() > 1 {
-                self.await_repairs(MARKS_AHEAD_MAX)?;
-            }
-        }
+        let (device, job) =
+            shard.lock().brick(self.set).map(|it| (it.disk().device(), it.jobs().start(JobKind::Scrub)))?;
+        let (disk, reader) = (lock(&self.scrubber.disks).entry(device).or_default().clone(), Reader::new(cursor));
+        block_on(
+            job.run(self, &mut Reading { pass: self, progress, shard, reader, disk, turn: None, found_damage: false }),
+        );
+        job.finish();
+        (progress.phase == Phase::Comparing).then_some(())
     }
 
     /// Waits until this brick has no more than so many damaged ranges, or its repair makes no progress.
@@ -128,7 +168,7 @@ impl BrickPass {
     fn take_turn(&self, progress: &mut Progress) -> Option<()> {
         let begun = Instant::now();
         loop {
-            let set = self.wanted()?.set;
+            let set = self.wanted()?;
             let statuses = self.scrubber.statuses(self.volume, set.members.iter());
             match turn_of(self.member.brick, &set, self.pass, &statuses) {
                 Turn::Wait => sleep((begun.elapsed() / 10).clamp(POLL_MIN, POLL_MAX)),
@@ -139,15 +179,20 @@ impl BrickPass {
     }
 
     fn compare(&self, ready: Vec<BrickId>, progress: &mut Progress) -> Option<()> {
-        let (this, before) = (self.clone(), self.wanted()?.set);
-        let result = compare_set(self.asker.clone(), self.volume, self.set, Arc::new(move || this.wanted().is_some()));
-        let set = self.wanted()?.set;
+        let (this, before) = (self.clone(), self.wanted()?);
+        let result = compare_set(
+            self.asker.clone(),
+            (self.volume, self.set),
+            self.pass,
+            Arc::new(move || this.wanted().is_some()),
+        );
+        let set = self.wanted()?;
         match result {
             Ok(report) => {
                 progress.compared = compared_bricks(self.member.brick, ready, &report.compared, (&before, &set))?;
                 progress.restored = report.healed_count;
             }
-            // A failover interrupted it, so it starts again.
+            // A failover interrupted it, and it continues from its saved position.
             Err(_) if set.epoch != before.epoch => return None,
             Err(error) => progress.error = Some(format!("cannot compare the replicas: {error:#}")),
         }

@@ -4,18 +4,22 @@
 //! It takes the shard's lock for a few objects at a time, and then leaves it free for as long. It reads data without it.
 
 use super::Replicas as _;
+use super::comparison::objects::{PORTION_OBJECTS, portion_without_session};
+use super::comparison::paths::Search;
+use super::comparison::{Ask, Reply, SessionId, Sessions, names};
 use super::driver;
 use super::ordered_query;
 use super::repair;
 use super::shard::{Shard, ShardState as _};
+use crate::brick::jobs::Jobs;
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
 use crate::brick::store::heal::Scanner;
-use brickfs_common::attr::Kind;
+use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::cluster::heal_report::{HealFailure, HealLeft};
 use brickfs_common::errno::Errno;
 use brickfs_common::heal::estimate::{compute_remaining, estimate};
-use brickfs_common::heal::portion::{Digests, Inside, Item, Portion};
+use brickfs_common::heal::portion::{Digests, Portion};
 use brickfs_common::heal::verdict::{Aspect, KeyState};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::compare::Mending;
@@ -23,18 +27,14 @@ use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::progress::Progress;
 use brickfs_common::replicate::stream::Stage;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// Objects of a portion.
-const PORTION_OBJECTS: usize = 256;
 /// What is looked at under the lock at once.
 const TURN_KEYS: usize = 16;
-/// Names of directories up to this are told with their objects.
-const SMALL_DIR_NAMES: usize = 1_024;
 /// Names that are told at once; a directory is asked for in more parts than it needs for this.
 pub const NAMES_MAX: u64 = 8_192;
 /// Keys that are compared exactly at once.
@@ -69,6 +69,8 @@ pub enum Question {
     StoredPortion(Gfid),
     /// To verify and repair a piece of a file on all replicas; of the primary: `Answer::Repaired`. Only with checksums.
     Repair(Gfid, u64),
+    /// A step of a comparison: `Answer::Step`. From cluster version 8, it replaces the questions that list a brick.
+    Step(SessionId, Ask),
 }
 
 /// What a brick says.
@@ -90,6 +92,8 @@ pub enum Answer {
     Homed(Vec<(Gfid, bool)>, Option<Gfid>),
     /// The replicas that were damaged.
     Repaired(Vec<BrickId>),
+    /// With the time that the coordinator must let the brick rest.
+    Step(Reply, Duration),
 }
 
 /// What a brick knows of healing.
@@ -116,14 +120,6 @@ pub struct MemberHealth {
     pub time_left_ms: Option<u64>,
 }
 
-/// A digest of names and what they lead to, whatever their order.
-fn digest_of_names(names: impl Iterator<Item = (Vec<u8>, u128)>) -> u128 {
-    names.fold(0, |sum, (name, digest)| {
-        let named = [&digest.to_le_bytes()[..], &name].concat();
-        sum.wrapping_add(xxh3_128(&named))
-    })
-}
-
 /// Answers a question about a brick of this node. May take seconds.
 pub fn answer_heal(shard: &impl Shard, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
     Served(shard, set, brick).with(|_| ())?;
@@ -133,28 +129,41 @@ pub fn answer_heal(shard: &impl Shard, set: SetId, brick: BrickId, question: Que
         Question::Health => Answer::Health(health(shard, set)),
         Question::Undecided => Answer::Undecided(undecided(shard, set)),
         Question::Repair(gfid, start) => Answer::Repaired(repair_piece(shard, set, gfid, start)?),
+        Question::Step(id, ask) => {
+            let kept = shard.lock().brick(set).map(|engine| (engine.comparisons().clone(), engine.jobs().clone()));
+            let (sessions, jobs) = kept.ok_or(Stop::UNAVAILABLE)?;
+            let (reply, rest) = sessions.step(&mut Served(shard, set, brick), &jobs, id, ask)?;
+            Answer::Step(reply, rest)
+        }
         other => answer_from(&mut Served(shard, set, brick), set, other)?,
     })
 }
 
 /// Answers a question about a brick of a stopped volume.
-pub fn answer_closed(store: &mut dyn BrickStore, set: SetId, question: Question) -> Result<Answer, Stop> {
-    answer_from(&mut Closed(store), set, question)
+pub fn answer_closed(
+    store: &mut dyn BrickStore,
+    set: SetId,
+    sessions: &Sessions,
+    question: Question,
+) -> Result<Answer, Stop> {
+    let Question::Step(id, ask) = question else { return answer_from(&mut Closed(store), set, question) };
+    let jobs = Jobs::new(store.path());
+    sessions.step(&mut Closed(store), &jobs, id, ask).map(|(reply, rest)| Answer::Step(reply, rest))
 }
 
 /// Answers from the brick's contents alone.
 fn answer_from(brick: &mut impl Brick, set: SetId, question: Question) -> Result<Answer, Stop> {
     Ok(match question {
-        Question::Portion(from) => Answer::Portion(tell_portion(brick, &from, false)?),
-        Question::StoredPortion(from) => Answer::Portion(tell_portion(brick, &from, true)?),
-        Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from)?),
+        Question::Portion(from) => Answer::Portion(portion_without_session(brick, from, false)?),
+        Question::StoredPortion(from) => Answer::Portion(portion_without_session(brick, from, true)?),
+        Question::Pieces(gfid, from) => Answer::Pieces(brick.scanner()?.pieces(&gfid, from..u64::MAX)?.0),
         Question::Names(dir, part, parts) => Answer::Names(tell_names(brick, &dir, (part, parts))?),
         Question::Paths(keys) => Answer::Paths(find_paths(brick, &keys)?),
         Question::States(keys) if keys.len() > EXACT_KEYS_MAX => return Err(Errno::EINVAL.into()),
         Question::States(keys) => Answer::States(brick.with(|store| ordered_query::describe(store, &keys))?),
         Question::Homed(from) => tell_homed(brick, set, &from)?,
         Question::Health => Answer::Health(Health::default()),
-        Question::Exactly(_) | Question::Mend(..) | Question::Undecided | Question::Repair(..) => {
+        Question::Exactly(_) | Question::Mend(..) | Question::Undecided | Question::Repair(..) | Question::Step(..) => {
             return Err(Stop::UNAVAILABLE);
         }
     })
@@ -166,6 +175,10 @@ pub(super) trait Brick {
 
     fn each<T, R>(&mut self, things: &[T], mut look: impl FnMut(&mut dyn BrickStore, &T) -> R) -> Result<Vec<R>, Stop> {
         self.with(|store| things.iter().map(|thing| look(store, thing)).collect())
+    }
+
+    fn path(&mut self) -> Result<PathBuf, Stop> {
+        self.with(|store| store.path().to_owned())
     }
 
     fn scanner(&mut self) -> Result<Box<dyn Scanner>, Stop> {
@@ -209,58 +222,29 @@ impl<S: Shard> Brick for Served<'_, S> {
 }
 
 fn tell_homed(brick: &mut impl Brick, set: SetId, from: &Gfid) -> Result<Answer, Stop> {
-    let (ids, until) = brick.scanner()?.ids(from, PORTION_OBJECTS)?;
-    let homed = brick.each(&ids, |store, gfid| {
+    let (mut walker, mut found) =
+        (Walker::new(&brick.path()?, &[Area::Files, Area::Dirs, Area::Orphans], *from), Vec::new());
+    while walker.position().is_some() && found.len() < PORTION_OBJECTS {
+        found.extend(walker.step(PORTION_OBJECTS)?);
+    }
+    walker.warm(&found);
+    let homed = brick.each(&found, |store, Found { gfid, .. }| {
         let attr = store.attr(gfid).ok().filter(|attr| attr.home == set && *gfid != Gfid::ROOT)?;
         Some((*gfid, attr.nlink > 0))
     })?;
-    Ok(Answer::Homed(homed.into_iter().flatten().collect(), until))
+    Ok(Answer::Homed(homed.into_iter().flatten().collect(), walker.position()))
 }
 
-fn tell_portion(brick: &mut impl Brick, from: &Gfid, trusts_checksums: bool) -> Result<Portion, Stop> {
-    let checksums = brick.with(|store| store.checksums().clone())?;
-    let scanner = brick.scanner()?;
-    let (ids, until) = scanner.ids(from, PORTION_OBJECTS)?;
-    ids.iter().for_each(|gfid| scanner.warm(gfid));
-    let outlines = brick.each(&ids, |store, gfid| store.outline(gfid))?;
-    let mut items = Vec::with_capacity(ids.len());
-    for (gfid, (object, kind, dir)) in ids.into_iter().zip(outlines) {
-        let inside = match kind {
-            Some(Kind::File) if trusts_checksums => checksums.digest(&gfid).map_or(Inside::ManyData, Inside::Data),
-            Some(Kind::File) => scanner.data_of(&gfid)?,
-            Some(Kind::Directory) | None => {
-                let (names, count) = scanner.names(&gfid, &dir, SMALL_DIR_NAMES, &|_| true)?;
-                match count {
-                    0 if kind.is_none() => Inside::Nothing,
-                    _ if count > SMALL_DIR_NAMES as u64 => Inside::ManyNames(count),
-                    _ => Inside::Names(digest_of_names(tell_entries(brick, &gfid, names)?.into_iter())),
-                }
-            }
-            Some(_) => Inside::Nothing,
-        };
-        items.push(Item { gfid, object, inside });
-    }
-    Ok(Portion { items, until })
-}
-
-fn tell_entries(brick: &mut impl Brick, dir: &Gfid, names: BTreeSet<Vec<u8>>) -> Result<Vec<(Vec<u8>, u128)>, Stop> {
-    let names: Vec<Vec<u8>> = names.into_iter().collect();
-    let digests = brick.each(&names, |store, name| {
-        let key = Key::Entry { parent: *dir, name: name.clone() };
-        store.digest(&key).unwrap_or_else(|_| rand::random())
-    })?;
-    Ok(names.into_iter().zip(digests).collect())
-}
-
+/// Answers a coordinator without sessions, which has the directory read once for each part.
 fn tell_names(brick: &mut impl Brick, dir: &Gfid, (part, parts): (u64, u64)) -> Result<Digests<Vec<u8>>, Stop> {
     let scanner = brick.scanner()?;
-    let fd = brick.with(|store| store.outline(dir).2)?;
+    let fd = names::open(brick, dir)?;
     let is_wanted = |name: &[u8]| xxh3_64(name) % parts.max(1) == part;
     // One more than fits would be a directory that has doubled meanwhile: it is told up to there.
     let max = 2 * NAMES_MAX as usize;
     let (mut names, count) = scanner.names(dir, &fd, max, &is_wanted)?;
     let until = if count > max as u64 { names.pop_last() } else { None };
-    Ok(Digests { of: tell_entries(brick, dir, names)?, until })
+    Ok(Digests { of: names::digests(brick, dir, names.into_iter().collect())?, until })
 }
 
 /// What the members in sync have of keys, each at the same place of the order.
@@ -293,23 +277,9 @@ fn mend_member(shard: &impl Shard, set: SetId, brick: BrickId, keys: &[Key]) -> 
 }
 
 fn find_paths(brick: &mut impl Brick, keys: &[Key]) -> Result<Vec<Option<String>>, Stop> {
-    let mut paths = brick.each(keys, |store, key| match key {
-        Key::Entry { parent, name } => Some(store.path_in_volume(parent, name)),
-        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => store.path_of_dir(gfid),
-    })?;
-    let gfid_of = |key: &Key| match key {
-        Key::Entry { .. } => None,
-        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => Some(*gfid),
-    };
-    let missing = keys.iter().zip(&paths).filter(|(_, path)| path.is_none()).filter_map(|(key, _)| gfid_of(key));
-    let missing: Vec<Gfid> = missing.collect();
-    if !missing.is_empty() {
-        let found = brick.scanner()?.paths(&missing)?;
-        for (key, path) in keys.iter().zip(&mut paths).filter(|(_, path)| path.is_none()) {
-            *path = gfid_of(key).and_then(|gfid| found.get(&gfid).cloned());
-        }
-    }
-    Ok(paths)
+    let mut search = Search::new(&brick.path()?, keys.to_vec());
+    while !search.step(brick)? {}
+    Ok(search.paths())
 }
 
 /// The files that are unreadable until an operator chooses a replica. Only the primary knows them.

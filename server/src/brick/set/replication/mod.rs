@@ -25,6 +25,7 @@ mod actions;
 pub mod capacity;
 pub mod catch_up;
 pub mod compare;
+pub mod comparison;
 pub(super) mod conflicts;
 mod differing;
 mod disk_check;

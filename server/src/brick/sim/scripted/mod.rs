@@ -2,6 +2,7 @@
 
 mod checksums;
 mod common_outages;
+mod comparisons;
 mod crashes;
 mod directories;
 mod disks;

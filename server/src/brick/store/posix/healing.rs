@@ -3,6 +3,7 @@
 use super::PosixStore;
 use super::copies::look::{self, Looker};
 use super::copies::{self, digest, walk};
+use crate::brick::store::checksums::Checksums;
 use crate::brick::store::files::{FileStore as _, OpenFile};
 use crate::brick::store::fs::File;
 use crate::brick::store::heal::{HealReader, HealStore, OpenDir, Scan, Scanner};
@@ -14,7 +15,8 @@ use brickfs_common::heal::verdict::KeyState;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 impl HealStore for PosixStore {
@@ -120,12 +122,16 @@ impl Scanner for Looker {
         Looker::warm(self, gfid)
     }
 
-    fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno> {
+    fn data_of(&self, gfid: &Gfid) -> Result<(Inside, u64), Errno> {
         Looker::data_of(self, gfid)
     }
 
-    fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno> {
-        Looker::pieces(self, gfid, from)
+    fn pieces(&self, gfid: &Gfid, pieces: Range<u64>) -> Result<(Digests<u64>, u64), Errno> {
+        Looker::pieces(self, gfid, pieces)
+    }
+
+    fn spans(&self, gfid: &Gfid, from: u64, checksums: &Checksums) -> Result<(Digests<u64>, u64), Errno> {
+        Looker::spans(self, gfid, from, checksums)
     }
 
     fn names(
@@ -138,7 +144,11 @@ impl Scanner for Looker {
         Looker::names(self, gfid, dir.as_deref(), max, wanted)
     }
 
-    fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno> {
-        Looker::paths(self, gfids)
+    fn probe_name(&self, parent: &Gfid, dir: &OpenDir, name: &[u8]) -> bool {
+        Looker::probe_name(self, parent, dir.as_deref(), name)
+    }
+
+    fn named_inode(&self, gfid: &Gfid) -> Option<u64> {
+        Looker::named_inode(self, gfid)
     }
 }

@@ -4,30 +4,34 @@
 use super::digest::{self, digest_of_nothing, digest_range};
 use super::walk::{all_data, each_name, id_of};
 use super::{PosixStore, object, place};
+use crate::brick::records::meta::{META_LEN_MAX, META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
+use crate::brick::store::checksums::Checksums;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::dirs::limbo_gfid;
 use crate::brick::store::posix::ranges::Disk;
-use crate::brick::store::posix::{errno, handle_path, open_beneath, open_dir};
+use crate::brick::store::posix::{dir_handle_path, errno, handle_path, open_beneath, open_dir};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
-use brickfs_common::heal::portion::{Digests, Inside};
+use brickfs_common::heal::portion::{Digests, Inside, SPAN_PIECES};
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::Key;
 use rustix::fs::{AtFlags, OFlags, SeekFrom};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Files up to this are told with their objects, larger ones piece by piece.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// Pieces that are read for one answer: 16 MiB.
-const PIECES_MAX: usize = 64;
+const PIECES_MAX: usize = if cfg!(test) { 4 } else { 64 };
+/// Spans whose checksums are read for one answer. They cover 1 GiB.
+const SPANS_MAX: usize = if cfg!(test) { 2 } else { 256 };
 
 /// What reads a brick beside its store.
 pub struct Looker {
-    root: Arc<File>,
     handles: File,
     orphans: File,
     claims: File,
@@ -41,7 +45,6 @@ pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
     let dup = |fd: &File| fd.try_clone().map_err(Errno::from);
     let [pending, commits] = store.tx_records.dirs();
     Ok(Looker {
-        root: store.root.clone(),
         handles: dup(&store.handles)?,
         orphans: dup(&store.orphans)?,
         claims: dup(store.claims.dir())?,
@@ -176,37 +179,54 @@ impl Looker {
     }
 
     /// The data of a small file.
-    pub fn data_of(&self, gfid: &Gfid) -> Result<Inside, Errno> {
-        let Some(file) = self.open(gfid)? else { return Ok(Inside::Nothing) };
-        if fs::fstat(&file).map_err(errno)?.st_size as u64 > SMALL_FILE_BYTES {
-            return Ok(Inside::ManyData);
+    pub fn data_of(&self, gfid: &Gfid) -> Result<(Inside, u64), Errno> {
+        let Some(file) = self.open(gfid)? else { return Ok((Inside::Nothing, 0)) };
+        let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
+        if size > SMALL_FILE_BYTES {
+            return Ok((Inside::ManyData, 0));
         }
-        self.digest_or_noise(&file, (0, SMALL_FILE_BYTES)).map(Inside::Data)
+        self.digest_or_noise(&file, (0, SMALL_FILE_BYTES)).map(|digest| (Inside::Data(digest), size))
     }
 
-    /// The pieces of a file that are not zeros, from one on.
-    pub fn pieces(&self, gfid: &Gfid, from: u64) -> Result<Digests<u64>, Errno> {
-        let mut told = Digests { of: Vec::new(), until: None };
-        let Some(file) = self.open(gfid)? else { return Ok(told) };
+    /// See `Scanner::pieces`.
+    pub fn pieces(&self, gfid: &Gfid, pieces: Range<u64>) -> Result<(Digests<u64>, u64), Errno> {
+        self.digests(gfid, pieces, (PIECE_BYTES, PIECES_MAX), |file, it| self.digest_or_noise(file, (it.start, it.end)))
+    }
+
+    /// See `Scanner::spans`.
+    pub fn spans(&self, gfid: &Gfid, from: u64, checksums: &Checksums) -> Result<(Digests<u64>, u64), Errno> {
+        self.digests(gfid, from..u64::MAX, (SPAN_PIECES * PIECE_BYTES, SPANS_MAX), |file, range| {
+            Ok(checksums.digest_of_range(gfid, range).unwrap_or_else(|| fs::random(file)))
+        })
+    }
+
+    /// Digests up to `max` of the `units` of a file, skipping holes. Units of zeros count, but are not listed.
+    fn digests(
+        &self,
+        gfid: &Gfid,
+        units: Range<u64>,
+        (unit_bytes, max): (u64, usize),
+        digest: impl Fn(&File, Range<u64>) -> Result<u128, Errno>,
+    ) -> Result<(Digests<u64>, u64), Errno> {
+        let (mut told, mut bytes, mut unit) = (Digests { of: Vec::new(), until: None }, 0, units.start);
+        let Some(file) = self.open(gfid)? else { return Ok((told, 0)) };
         let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
-        let (mut piece, mut read) = (from, 0);
-        loop {
-            let at = match self.disk.seek(&file, SeekFrom::Data(piece.saturating_mul(PIECE_BYTES))) {
-                Ok(at) if at < size => at,
-                Ok(_) | Err(Errno::ENXIO) => return Ok(told),
+        for count in 0.. {
+            unit = match self.disk.seek(&file, SeekFrom::Data(unit.saturating_mul(unit_bytes).min(size))) {
+                Ok(at) if at < size && at / unit_bytes < units.end => at / unit_bytes,
+                Ok(_) | Err(Errno::ENXIO) => break,
                 Err(error) => return Err(error),
             };
-            piece = piece.max(at / PIECE_BYTES);
-            if read >= PIECES_MAX {
-                told.until = Some(piece);
-                return Ok(told);
+            if count == max {
+                told.until = Some(unit);
+                break;
             }
-            let digest = self.digest_or_noise(&file, (piece * PIECE_BYTES, (piece + 1) * PIECE_BYTES))?;
-            if digest != digest_of_nothing() {
-                told.of.push((piece, digest));
-            }
-            (piece, read) = (piece + 1, read + 1);
+            let start = unit * unit_bytes;
+            let digest = digest(&file, start..start + unit_bytes)?;
+            told.of.extend((digest != digest_of_nothing()).then_some((unit, digest)));
+            (unit, bytes) = (unit + 1, bytes + unit_bytes.min(size - start));
         }
+        Ok((told, bytes))
     }
 
     /// The names in a directory, physical ones and claims, that are `wanted`, at most so many, and how many there are.
@@ -238,34 +258,25 @@ impl Looker {
         Ok((names, count))
     }
 
-    /// A path of each of these files, as far as they have names: one walk through the brick, by inode numbers.
-    pub fn paths(&self, gfids: &[Gfid]) -> Result<BTreeMap<Gfid, String>, Errno> {
-        let mut wanted: BTreeMap<u64, Gfid> = BTreeMap::new();
-        for gfid in gfids {
-            if let Ok(stat) = fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
-                wanted.insert(stat.st_ino, *gfid);
+    /// See `Scanner::probe_name`.
+    pub fn probe_name(&self, parent: &Gfid, dir: Option<&File>, name: &[u8]) -> bool {
+        let mut record = [0; META_LEN_MAX];
+        let length = dir.map(|dir| fs::getxattrat(dir, name, META_XATTR, &mut record).map_err(errno));
+        match length.and_then(|length| Meta::decode(record.get(..length.ok()?)?).ok()) {
+            Some(meta) if meta.kind == Kind::Directory => {
+                drop(fs::readlinkat(&self.handles, dir_handle_path(&meta.gfid)))
             }
+            Some(meta) => self.warm(&meta.gfid),
+            None => {}
         }
-        let (mut found, mut dirs) = (BTreeMap::new(), vec![b".".to_vec()]);
-        while let Some(path) = dirs.pop().filter(|_| found.len() < wanted.len()) {
-            // What has gone meanwhile, or lies too deep, is not looked into.
-            let Ok(dir) = open_dir(&self.root, &path) else { continue };
-            for entry in fs::entries(dir).map_err(errno)? {
-                let entry = entry.map_err(errno)?;
-                let name = &entry.name[..];
-                if path == b"." && name == RESERVED_ROOT_NAME {
-                    continue;
-                }
-                let below = [&path[..], b"/", name].concat();
-                if let Some(gfid) = wanted.get(&entry.inode) {
-                    let plain = str::from_utf8(&below[1..]).ok().filter(|text| !text.contains(char::is_control));
-                    found.insert(*gfid, plain.map_or_else(|| below[1..].escape_ascii().to_string(), str::to_owned));
-                }
-                if entry.kind == rustix::fs::FileType::Directory {
-                    dirs.push(below);
-                }
-            }
-        }
-        Ok(found)
+        let claim = [parent.hex().as_bytes(), b"/", name].concat();
+        let has_claim = fs::statat(&self.claims, &claim[..], AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        has_claim || length.is_some_and(|length| length != Err(Errno::ENOENT))
+    }
+
+    /// See `Scanner::named_inode`.
+    pub fn named_inode(&self, gfid: &Gfid) -> Option<u64> {
+        let stat = fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        (stat.st_nlink > 1).then_some(stat.st_ino)
     }
 }

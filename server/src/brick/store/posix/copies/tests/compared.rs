@@ -60,16 +60,14 @@ fn data_are_told_whole_or_in_pieces_that_are_not_zeros() {
     let data = |start, end| Key::Data { gfid: F, start, end };
     file(&mut brick).write_all_at(b"some", 10).unwrap();
     let whole = brick.store.digest(&data(0, TO_END)).unwrap();
-    assert_eq!(looker.data_of(&F), Ok(Inside::Data(whole)));
+    assert_eq!(looker.data_of(&F), Ok((Inside::Data(whole), file(&mut brick).metadata().unwrap().len())));
     file(&mut brick).write_all_at(b"more", 9 * PIECE_BYTES + 5).unwrap();
     file(&mut brick).set_len(1 << 40).unwrap();
-    assert_eq!(looker.data_of(&F), Ok(Inside::ManyData));
-    let told = looker.pieces(&F, 0).unwrap();
+    assert_eq!(looker.data_of(&F), Ok((Inside::ManyData, 0)));
+    let told = looker.pieces(&F, 0..u64::MAX).unwrap().0;
     let pieces: Vec<u64> = told.of.iter().map(|(piece, _)| *piece).collect();
     assert_eq!((pieces, told.until), (vec![0, 9], None));
     assert_eq!(brick.store.digest(&data(9 * PIECE_BYTES, 10 * PIECE_BYTES)), Ok(told.of[1].1));
-    let paths = looker.paths(&[F, Gfid([9; 16])]).unwrap();
-    assert_eq!(paths.into_iter().collect::<Vec<_>>(), [(F, "/d/f".to_owned())]);
     assert_eq!(brick.store.path_in_volume(&D, b"f"), "/d/f");
     assert_eq!(brick.store.path_of_dir(&D).as_deref(), Some("/d"));
 }
@@ -150,10 +148,10 @@ fn reading_a_file_in_pieces_seeks_over_each_byte_a_fixed_number_of_times() {
 
 #[test]
 fn written_zeros_count_towards_the_size_of_an_answer() {
-    for pieces in [65, 130] {
+    for pieces in [5, 50] {
         let mut brick = brick();
         file(&mut brick).write_all_at(&vec![0; pieces * PIECE_BYTES as usize], 0).unwrap();
-        let told = look::looker(&brick.store).unwrap().pieces(&F, 0).unwrap();
-        assert_eq!((told.of.len(), told.until), (0, Some(64)));
+        let told = look::looker(&brick.store).unwrap().pieces(&F, 0..u64::MAX).unwrap().0;
+        assert_eq!((told.of.len(), told.until), (0, Some(4)));
     }
 }

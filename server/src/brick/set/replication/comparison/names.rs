@@ -1,0 +1,74 @@
+//! Lists a directory page by page, and digests the names that any replica has listed.
+
+use super::{Brick, EFFORT_MAX};
+use crate::brick::set::Stop;
+use crate::brick::store::heal::OpenDir;
+use crate::brick::store::walker::{Area, Found, Names, Walker};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::name::Name;
+use brickfs_common::replicate::key::Key;
+
+/// A name costs two seeks: one for its inode, and one for its handle.
+const PAGE_NAMES: usize = EFFORT_MAX as usize / 2;
+
+type Page = Vec<Vec<u8>>;
+
+/// An open directory with its latest page, whose reply may have been lost.
+pub struct Listing {
+    dir: Gfid,
+    names: Names,
+    number: u64,
+    page: Page,
+}
+
+/// Opens a directory. One that is missing or damaged has no names, and its object differs.
+pub(in super::super) fn open(brick: &mut impl Brick, dir: &Gfid) -> Result<OpenDir, Stop> {
+    Walker::new(&brick.path()?, &[], *dir).warm(&[Found { gfid: *dir, area: Area::Dirs }]);
+    match brick.with(|store| store.dir_to_list(dir))? {
+        Err(error) if matches!(error.0, libc::EMFILE | libc::ENFILE | libc::ENOMEM) => Err(error.into()),
+        opened => Ok(opened.ok().flatten()),
+    }
+}
+
+/// A page in the order of the disk. `None` if the `kept` listing cannot give it.
+pub(super) fn list(
+    brick: &mut impl Brick,
+    kept: &mut Option<Listing>,
+    dir: Gfid,
+    number: u64,
+) -> Result<Option<Page>, Stop> {
+    let mut names = match kept.take().filter(|listing| listing.dir == dir) {
+        _ if number == 0 => Names::new(dir, open(brick, &dir)?).with_claims(&brick.path()?),
+        Some(listing) if listing.number == number => return Ok(Some(kept.insert(listing).page.clone())),
+        Some(listing) if listing.number + 1 == number => listing.names,
+        _ => return Ok(None),
+    };
+    let page = names.step(PAGE_NAMES)?.unwrap_or_default();
+    Ok(Some(kept.insert(Listing { dir, names, number, page }).page.clone()))
+}
+
+/// Validates a page from another node.
+pub(super) fn checked(names: Page) -> Result<Page, Errno> {
+    let is_valid = names.len() <= PAGE_NAMES && names.iter().all(|name| Name::new(name.clone()).is_ok());
+    is_valid.then_some(names).ok_or(Errno::EINVAL)
+}
+
+/// Those of the names that a listing of this brick would not have.
+pub(super) fn missing(brick: &mut impl Brick, dir: &Gfid, mut names: Page) -> Result<Page, Stop> {
+    let (scanner, opened) = (brick.scanner()?, open(brick, dir)?);
+    names.retain(|name| !scanner.probe_name(dir, &opened, name));
+    Ok(names)
+}
+
+/// The digest of what each name leads to. A damaged one equals no other.
+pub(in super::super) fn digests(brick: &mut impl Brick, dir: &Gfid, names: Page) -> Result<Vec<(Vec<u8>, u128)>, Stop> {
+    let (scanner, opened) = (brick.scanner()?, open(brick, dir)?);
+    for name in &names {
+        scanner.probe_name(dir, &opened, name);
+    }
+    let digests = brick.each(&names, |store, name| {
+        store.digest(&Key::Entry { parent: *dir, name: name.clone() }).unwrap_or_else(|_| rand::random())
+    })?;
+    Ok(names.into_iter().zip(digests).collect())
+}

@@ -1,0 +1,117 @@
+//! A comparison reads no more than it must, and continues after an interruption without overlooking anything.
+
+use crate::pool::{PATIENCE, Pool};
+use anyhow::{Context as _, ensure};
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::eventually::eventually;
+use brickfs_tests::needs::MOUNT;
+use brickfs_tests::nodes::{VOLUME, brick_on};
+use brickfs_tests::run::{program, run, shell};
+use brickfs_tests::scrub::Scrub;
+use serde_json::Value;
+use std::path::Path;
+use std::process::Command;
+
+const MIB: u64 = 1 << 20;
+
+fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
+    shell(&format!("set -e; cd \"$1\"; {script}"), &[&dir])?.ok().map(drop)
+}
+
+fn fill(pool: &Pool, script: &str) -> anyhow::Result<()> {
+    let mount = pool.mount("m")?;
+    run_in(mount.path(), script)?;
+    mount.unmount()?;
+    pool.volume("sync", &[])?.ok().map(drop)
+}
+
+/// One set with checksums, and a spare node.
+fn start(case: &Case, replica: usize, script: &str) -> anyhow::Result<Pool> {
+    let pool = Pool::start(case, replica + 1, 1, replica)?;
+    Scrub::new(pool.nodes.socket(1), VOLUME).wait_covered()?;
+    fill(&pool, script).map(|()| pool)
+}
+
+fn bytes_read(pool: &Pool, node: usize) -> anyhow::Result<u64> {
+    let io = std::fs::read_to_string(format!("/proc/{}/io", pool.nodes.process(node)?.pid()))?;
+    Ok(io.lines().find_map(|line| line.strip_prefix("rchar: ")).context("no rchar")?.parse()?)
+}
+
+fn rot(pool: &Pool, member: usize, offset: u64) -> anyhow::Result<()> {
+    run_in(&pool.path(0, member), &format!("printf rot | dd of=image bs=1 seek={offset} conv=notrunc status=none"))
+}
+
+fn primary(pool: &Pool) -> anyhow::Result<usize> {
+    let status = pool.json("status", &[])?;
+    pool.bricks(0).iter().position(|brick| status["sets"][0]["primary"] == brick.as_str()).context("no primary")
+}
+
+#[test]
+fn a_dead_brick_is_replaced_without_reading_the_data_and_hidden_damage_does_not_spread() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 3, "yes | head -c 8M > image; yes | head -c 72M > large")?;
+        let first = primary(&pool)?;
+        let (backup, dead) = (pool.node_of(0, (first + 1) % 3), (first + 2) % 3);
+        rot(&pool, first, MIB)?;
+        pool.nodes.kill(pool.node_of(0, dead))?;
+        let before = bytes_read(&pool, backup)?;
+        pool.volume("replace-brick", &[&pool.bricks(0)[dead], &brick_on(4, &pool.path(0, 3)), "--force"])?.ok()?;
+        let read = bytes_read(&pool, backup)? - before;
+        ensure!(read < 4 * MIB, "the backup has read {read} bytes");
+        let is_good = || run_in(&pool.path(0, 3), "yes | head -c 8M | cmp - image").is_ok();
+        eventually("the new brick has the right data", PATIENCE, is_good)
+    });
+}
+
+#[test]
+fn stored_checksums_do_not_suffice_to_give_up_one_of_two_working_bricks() {
+    case(MOUNT, |case| {
+        let pool = start(case, 2, "seq 100000 > image")?;
+        let (bad, new) = (primary(&pool)?, brick_on(3, &pool.path(0, 2)));
+        rot(&pool, bad, 9)?;
+        pool.must_refuse("replace-brick", &[&pool.bricks(0)[1 - bad], &new, "--force"], "differ in /image")?;
+        pool.must_refuse("reset-brick", &[&pool.bricks(0)[1 - bad], "--force"], "differ in /image")
+    });
+}
+
+#[test]
+fn each_name_that_any_replica_of_a_large_directory_lacks_is_found_once() {
+    case(MOUNT, |case| {
+        let pool = start(case, 3, "mkdir d; cd d; touch $(seq 1100)")?;
+        for (member, names) in ["1 400 500", "2 400 1100", "3 500 1100"].into_iter().enumerate() {
+            run_in(&pool.path(0, member), &format!("cd d; rm {names}"))?;
+        }
+        let report: Value = serde_json::from_str(&pool.volume("heal", &["check", "-o", "json"])?.stdout)?;
+        let differences = report["sets"][0]["differences"].as_array().into_iter().flatten();
+        let mut paths: Vec<&str> = differences.filter_map(|it| it["path"].as_str()).collect();
+        paths.sort_unstable();
+        ensure!(paths == ["/d/1", "/d/1100", "/d/2", "/d/3", "/d/400", "/d/500"], "{report:#}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_starts_anew() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 2, "yes | head -c 256M > image")?;
+        rot(&pool, 1, 255 * MIB)?;
+        pool.volume("set", &["job-budget", "1%"])?.ok()?;
+        let before = bytes_read(&pool, 2)?;
+        let mut check = Command::new(program("brickctl")?);
+        check.arg("--socket").arg(pool.nodes.socket(1)).args(["volume", "heal", VOLUME, "check"]);
+        let check = std::thread::spawn(move || run(&mut check));
+        eventually("the file is read", PATIENCE, || bytes_read(&pool, 2).is_ok_and(|read| read > before + 8 * MIB))?;
+        let saved = |member| std::fs::read(pool.path(0, member).join(".brickfs/job-comparison")).ok();
+        let earlier = [0, 1].map(saved);
+        eventually("a later position is saved", PATIENCE, || (0..2).all(|member| saved(member) != earlier[member]))?;
+        pool.nodes.kill(1)?;
+        rot(&pool, 1, 9)?;
+        pool.nodes.start(1)?;
+        pool.volume("set", &["job-budget", "100%"])?.ok()?;
+        let ran = check.join().ok().context("the check panicked")??;
+        ensure!(ran.stdout.contains(&format!("/image: data at {}", 255 * MIB)), "{ran:?}");
+        let ran = pool.volume("heal", &["check"])?;
+        ensure!(ran.stdout.contains("/image: data at 0"), "{ran:?}");
+        Ok(())
+    });
+}
