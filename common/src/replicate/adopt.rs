@@ -17,7 +17,7 @@ use super::message::{Action, Did, Flusher, Message, Ordered, Report, ToMember};
 use super::position::Position;
 use super::primary::{Primary, others, somebody_may_have_joined};
 use super::stream::{RESEND_MS, Stage};
-use super::takeover::{choose_source, counts, plan_member, plan_missing};
+use super::takeover::{can_use_index, choose_source, counts, plan_member, plan_missing};
 use crate::ids::{BrickId, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -208,18 +208,29 @@ impl Primary {
     }
 
     fn plan_some(&mut self, base: &mut Base, is_wanted: impl Fn(bool) -> bool) {
-        for (brick, report) in std::mem::take(&mut self.waiting) {
+        for (brick, mut report) in std::mem::take(&mut self.waiting) {
             let is_in_sync = base.map.in_sync.contains(&brick);
             let waits = !is_wanted(is_in_sync) || leaves_first(base, brick, &report);
             if waits || (is_in_sync && report.lost_power && !self.flush_as_source(base)) {
                 self.waiting.insert(brick, report);
                 continue;
             }
-            let (resumed, remainder) = super::resume::resumed(base, brick, &report).unzip();
+            let (resumed, mut remainder) = super::resume::resumed(base, brick, &report).unzip();
+            let known = remainder.as_mut().unwrap_or(&mut report);
+            let uses_index = (!is_in_sync || known.lost_power) && can_use_index(&base.journal, known);
+            let gathered =
+                if uses_index { base.journal.gather(brick, known, resumed) } else { Some(Default::default()) };
+            let Some(gathered) = gathered else {
+                // Asking again would only bring the same large report.
+                self.streams.entry(brick).and_modify(|stream| stream.asked_ms = stream.asked_ms.max(self.ticked_ms));
+                self.waiting.insert(brick, report);
+                continue;
+            };
             let known = remainder.as_ref().unwrap_or(&report);
             let plan = plan_member(&base.journal, &self.window.positions(), known, is_in_sync);
             let Some(stream) = self.streams.get_mut(&brick).filter(|s| s.stage == Stage::Asking) else { continue };
             stream.id.member = report.run;
+            stream.plan = gathered;
             stream.plan.add(&plan.dirty.iter().collect::<Vec<_>>());
             if let Some(differing) = self.differing.get(&brick).filter(|_| !is_in_sync) {
                 stream.plan.add(&differing.iter().collect::<Vec<_>>());
@@ -229,12 +240,9 @@ impl Primary {
             stream.needs_results = plan.needs_results;
             stream.reported_mark = report.mark;
             let is_full = plan.is_full || (!is_in_sync && known.mark < base.lost_to);
-            let full = if is_full {
-                base.heal_limits.map(|limits| FullHeal::new(limits, base.new_position()))
-            } else {
-                resumed
-            };
-            full.into_iter().for_each(|full| stream.plan.begin_full_heal(full));
+            if is_full && let Some(limits) = base.heal_limits {
+                stream.plan.begin_full_heal(FullHeal::new(limits, base.new_position()));
+            }
             let from = (is_full && base.heal_limits.is_none()).then_some(Gfid([0; 16]));
             stream.unlisted = (from, from);
             stream.forget = plan.forget;

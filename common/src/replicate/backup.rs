@@ -83,6 +83,16 @@ fn healed_again(base: &Base, position: Position, key: Key) -> Vec<Key> {
     }
 }
 
+/// Whether a message repeats a heal whose answer may have named lost removals, and is no longer in the journal.
+fn has_dropped_answer(base: &Base, message: &ToMember) -> bool {
+    let position = match message {
+        ToMember::Heal { position, key: Key::Touch { .. }, .. } => *position,
+        ToMember::TakeOut { position, .. } if base.journal.lost_power() => *position,
+        _ => return false,
+    };
+    position > base.journal.mark() && base.journal.has(position) && base.journal.keys_at(position).is_none()
+}
+
 impl Backup {
     /// The stream that it is in.
     pub fn stream(&self) -> Stream {
@@ -113,6 +123,10 @@ impl Backup {
             // The primary has accepted this replica's report.
             base.history.clear_bounds();
         }
+        if has_dropped_answer(base, &message) {
+            // The next stream's report has those keys.
+            return answer(base, from, stream, ToPrimary::Stale { epoch: base.map.epoch });
+        }
         self.take_message(base, from, stream, message);
     }
 
@@ -129,7 +143,7 @@ impl Backup {
                 if stream > self.stream.begun() {
                     *self = Backup { stream: Stream { member: base.run, ..stream }, ..Backup::default() };
                 }
-                let report = Report { checkpoint: resume::to_report(base), ..base.report() };
+                let report = Report { checkpoint: resume::to_report(base), ..base.report_to_primary() };
                 answer(base, from, stream, ToPrimary::Report(Box::new(report)));
             }
             ToMember::Apply { effect, is_dropped, acked } => {
@@ -159,6 +173,9 @@ impl Backup {
             ToMember::Checkpoint(checkpoint) => resume::keep(base, checkpoint),
             ToMember::ListPage { floor, request } => {
                 base.raise_floor(floor);
+                if !std::mem::replace(&mut self.has_listed, true) {
+                    base.journal.begin_full_copy();
+                }
                 base.out.push(Action::ListPage { stream, peer: from, side: Side::Replica, request });
             }
             ToMember::Results { content } => base.out.push(Action::KeepResults { stream, from, content }),
@@ -183,7 +200,8 @@ impl Backup {
             }
             ToMember::List { position, from: first } => {
                 if !std::mem::replace(&mut self.has_listed, true) {
-                    base.journal.index = super::change_index::ChangeIndex::starting_at(position);
+                    base.raise_floor(position);
+                    base.journal.begin_full_copy();
                 }
                 base.out.push(Action::List { stream, to: from, of: base.me, from: first });
             }
@@ -268,7 +286,8 @@ fn take_mark(base: &mut Base, Acked { mark, floor }: Acked) {
     if base.has_failed {
         return;
     }
-    base.raise_floor(floor);
+    let copied_to = base.journal.end_full_copy().unwrap_or_default();
+    base.raise_floor(floor.max(copied_to));
     let lost_power = base.journal.lost_power();
     base.journal.is_equal_now();
     if mark > base.journal.mark() {

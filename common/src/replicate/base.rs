@@ -153,6 +153,15 @@ impl Base {
         }
     }
 
+    /// The same with all that a heal has to know, which can be much.
+    pub fn report_to_primary(&self) -> Report {
+        let mut report = self.report();
+        if (!self.is_in_sync() || report.lost_power) && !self.map.fresh.contains(&self.me) {
+            self.journal.summarize(&mut report);
+        }
+        report
+    }
+
     /// Whether this member is in sync by the map.
     pub fn is_in_sync(&self) -> bool {
         self.map.in_sync.contains(&self.me)

@@ -1,60 +1,105 @@
-//! Which keys changed since which position (R9; PROTOCOL 1, 2, 19): what a member that was away is caught up from.
+//! Which keys changed since which position (R9; PROTOCOL 1, 2, 19). A replica that was away is caught up from it.
 //!
 //! ```text
 //!            floor                          fed_to
 //!   ───────────┼──────────────────────────────┼──────────▶ positions
-//!    trimmed:  │ each key at the position of   │ in the effect log, not in the index yet
-//!    all have  │ its last change               │
-//!    flushed it
+//!    trimmed   │ each key at the position of   │ in the effect log, not in the index yet
+//!              │ its last change               │
 //! ```
 //!
-//! It is fed from the effect log, and may lose its last part when a process dies. `reopen` feeds it again from the log;
-//! if index and log do not reach without a gap from one to the other, it says so and knows nothing before: whoever
-//! asks for more gets `None`, and a full compare does the same work slower.
+//! The effect log feeds it, and `reopen` repeats that after a restart. If there is a gap between the stored index and
+//! the log, the floor rises above it. A replica whose mark is below the floor is compared in full. Heals count like
+//! effects, so that a healed replica can catch up others.
 //!
-//! What is stored of it is told apart (`take_unstored`), so that storing costs what changed since the last time; what is
-//! stored again in parts is never older than it says (`restore`).
-//!
-//! A heal counts like an effect: what a member got while it was caught up is what changed while it was away, so that
-//! it can catch up others in its turn.
+//! No change visits all rows. Trimming only raises the floor, and a *sweep* then deletes rows a few at a time. If the
+//! index exceeds its memory, the sweep also merges each file's ranges, across a gap that doubles with each sweep. Only
+//! when that cannot help does the index give up its older half.
 
-use super::key::{Key, TO_END};
-use super::noted::Noted;
+use super::key::Key;
+use super::noted::{Noted, ROW_BYTES};
 use super::position::Position;
-use crate::ids::Gfid;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 
-/// Data are noted by blocks of so many bytes: a change of 4 KiB in a large file moves this much.
+/// Ranges are rounded to blocks of this size.
 pub const BLOCK_BYTES: u64 = 64 << 10;
-/// Blocks that are noted of one file; with more, the range between its first and last one counts.
-pub const BLOCKS_PER_FILE_MAX: usize = 16 << 10;
-/// Keys that are noted; with more the oldest half is given up, and who was away for longer is compared in full.
-pub const KEYS_MAX: usize = 4 << 20;
+/// Rows that are swept for each new key. So the index grows by less than 1% during a sweep.
+const SWEPT_PER_KEY: usize = 128;
+
+/// The sizes of a replica's index and journal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// The memory of the index.
+    pub bytes: usize,
+    /// Rows that one step visits.
+    pub step_rows: usize,
+    /// Keys of heals and void effects that the journal keeps.
+    pub healed_keys: usize,
+}
+
+impl Limits {
+    /// For simulations, whose short histories have to cross each limit.
+    pub const SMALL: Limits = Limits { bytes: 64 * ROW_BYTES, step_rows: 8, healed_keys: 16 };
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { bytes: 96 << 20, step_rows: 16 << 10, healed_keys: 64 << 10 }
+    }
+}
 
 /// The change index of one brick.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ChangeIndex {
+    limits: Limits,
     floor: Position,
     fed_to: Position,
-    last: BTreeMap<Noted, Position>,
-    blocks: BTreeMap<Gfid, usize>,
-    keys_max: Option<usize>,
-    /// Noted or given up since the index was stored; `None`: it never was, all of it is to be.
-    unstored: Option<BTreeSet<Noted>>,
+    rows: BTreeMap<Noted, Position>,
+    bytes: usize,
+    /// What `fed_to` was when the index was last half full.
+    halfway: Position,
+    /// The floor when the last sweep began.
+    swept_floor: Position,
+    sweep: Option<Sweep>,
+    /// Ranges that are at most this many blocks apart are merged when memory is short.
+    gap: u64,
+    /// The rows that changed since `take_unstored`. `None` if nobody stores the index.
+    unstored: Option<BTreeMap<Noted, Position>>,
 }
 
-/// What of an index is to be stored. In this order, and each on the disk before the next, or a store that is cut tells
-/// less than it says: the keys with a position; the floor and how far it is fed; the keys without.
+/// A pass over the rows. It runs backwards, so that a range comes before those that it contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unstored {
-    /// What was stored before counts no more: it goes first, with what it said of itself.
-    pub is_all: bool,
+struct Sweep {
+    before: Option<Noted>,
+    merges: bool,
+    /// The rows that a larger gap would have saved.
+    mergeable: usize,
+}
+
+/// Rows as they are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Batch {
     /// See `ChangeIndex::floor`.
     pub floor: Position,
-    /// See `ChangeIndex::fed_to`.
+    /// With all earlier batches, the index is complete up to here.
     pub fed_to: Position,
-    /// Keys, as bytes, with the position of their last change; `None`: it is below the floor and not kept.
-    pub keys: Vec<(Vec<u8>, Option<Position>)>,
+    /// Encoded keys, each with the position of its last change.
+    pub rows: Vec<(Vec<u8>, Position)>,
+}
+
+/// How far a reader has come. It misses no change that was in the index when it began, because a merged range never
+/// sorts before its parts.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Cursor {
+    after: Option<Noted>,
+    is_done: bool,
+}
+
+impl Cursor {
+    /// Whether it has passed the last row.
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
 }
 
 impl ChangeIndex {
@@ -63,179 +108,191 @@ impl ChangeIndex {
         ChangeIndex { floor, fed_to: floor, ..ChangeIndex::default() }
     }
 
-    /// An index after a start: as far as it was stored, and the log. `log_floor` is the last position that the log does
-    /// not hold any more. A gap between the two loses what the index knew (PROTOCOL 1).
+    /// The same index with other limits.
+    pub fn with_limits(self, limits: Limits) -> ChangeIndex {
+        ChangeIndex { limits, ..self }
+    }
+
+    /// Its limits.
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Feeds a stored index from the log. `log_floor` is the last position that the log no longer holds (PROTOCOL 1).
     pub fn reopen<'a>(
-        stored: ChangeIndex,
+        mut stored: ChangeIndex,
         log_floor: Position,
         records: impl IntoIterator<Item = (Position, &'a [Key])>,
     ) -> ChangeIndex {
-        let mut index = if stored.fed_to >= log_floor { stored } else { ChangeIndex::starting_at(log_floor) };
-        records.into_iter().for_each(|(position, keys)| index.note(position, keys));
-        index
+        if stored.fed_to < log_floor {
+            stored.trim(log_floor);
+        }
+        records.into_iter().for_each(|(position, keys)| stored.note(position, keys));
+        stored
     }
 
-    /// Notes what a record of the log touches. Again is the same.
+    /// Notes the keys of a log record. Repeating it changes nothing.
     pub fn note(&mut self, position: Position, keys: &[Key]) {
         self.fed_to = self.fed_to.max(position);
-        if position <= self.floor {
+        keys.iter().filter_map(Noted::of).for_each(|noted| self.add(noted, position));
+    }
+
+    fn add(&mut self, noted: Noted, position: Position) {
+        self.put(noted, position);
+        if self.bytes <= self.limits.bytes / 2 {
+            (self.halfway, self.gap) = (self.fed_to, 0);
+        }
+        self.sweep_rows(SWEPT_PER_KEY);
+    }
+
+    fn put(&mut self, noted: Noted, position: Position) {
+        if position <= *self.rows.get(&noted).unwrap_or(&self.floor) {
             return;
         }
-        for key in keys {
-            match key {
-                Key::Entry { parent, name } => self.put(Noted::Entry(*parent, name.clone()), position),
-                Key::Object { gfid } | Key::Touch { gfid } => self.put(Noted::Object(*gfid), position),
-                Key::Data { gfid, start, end: TO_END } => self.put(Noted::Tail(*gfid, start / BLOCK_BYTES), position),
-                Key::Data { gfid, start, end } => {
-                    let (first, behind) = (start / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
-                    if !self.has_room(*gfid, first, behind) {
-                        self.put(Noted::Tail(*gfid, first), position);
-                    } else {
-                        (first..behind).for_each(|block| self.put(Noted::Block(*gfid, block), position));
+        if let Some(unstored) = &mut self.unstored {
+            unstored.insert(noted.clone(), position);
+        }
+        let bytes = noted.bytes();
+        if self.rows.insert(noted, position).is_none() {
+            self.bytes += bytes;
+        }
+    }
+
+    /// Forgets the changes up to a position, usually what all replicas have flushed (PROTOCOL 19).
+    pub fn trim(&mut self, floor: Position) {
+        (self.floor, self.fed_to) = (self.floor.max(floor), self.fed_to.max(floor));
+        self.sweep_rows(SWEPT_PER_KEY);
+    }
+
+    /// Continues the sweep by one step, so that an idle index frees its memory too.
+    pub fn tick(&mut self) {
+        self.sweep_rows(self.limits.step_rows);
+    }
+
+    fn begin_sweep(&mut self) -> Option<Sweep> {
+        // Deleting trimmed rows loses nothing, so it comes first, unless a floor that keeps rising would starve merging.
+        let is_trimmed = std::mem::replace(&mut self.swept_floor, self.floor) < self.floor;
+        let merges = self.bytes > self.limits.bytes + if is_trimmed { self.limits.bytes / 8 } else { 0 };
+        (is_trimmed || merges).then_some(Sweep { before: None, merges, mergeable: 0 })
+    }
+
+    fn sweep_rows(&mut self, count: usize) {
+        let Some(mut sweep) = self.sweep.take().or_else(|| self.begin_sweep()) else { return };
+        let count = count.min(self.limits.step_rows);
+        let rows = self.rows.range((Unbounded, sweep.before.as_ref().map_or(Unbounded, Excluded)));
+        let rows: Vec<(&Noted, &Position)> = rows.rev().take(count).collect();
+        sweep.before = rows.get(count - 1).map(|(noted, _)| (*noted).clone());
+        let (mut deleted, mut ranges) = (Vec::new(), Vec::<(Noted, Position)>::new());
+        for (noted, &position) in rows {
+            if position <= self.floor {
+                deleted.push(noted.clone());
+            } else if sweep.merges && matches!(noted, Noted::Range { .. }) {
+                match ranges.last_mut().and_then(|later| Some((noted.merged(&later.0)?, later))) {
+                    Some(((merged, gap), later)) if gap <= self.gap => {
+                        deleted.extend([noted.clone(), later.0.clone()]);
+                        *later = (merged, later.1.max(position));
+                    }
+                    apart => {
+                        sweep.mergeable += usize::from(apart.is_some());
+                        ranges.push((noted.clone(), position));
                     }
                 }
             }
         }
-        if self.last.len() > self.keys_max.unwrap_or(KEYS_MAX) {
-            self.give_up_half();
+        for noted in deleted {
+            self.bytes -= self.rows.remove(&noted).map_or(0, |_| noted.bytes());
         }
-    }
-
-    /// Whether these blocks of a file can be noted one by one. Those that are noted already take no more room.
-    fn has_room(&self, gfid: Gfid, first: u64, behind: u64) -> bool {
-        let room = BLOCKS_PER_FILE_MAX.saturating_sub(self.blocks.get(&gfid).copied().unwrap_or_default()) as u64;
-        let noted = || self.last.range(Noted::Block(gfid, first)..Noted::Block(gfid, behind)).count() as u64;
-        behind - first <= room || behind - first <= room + noted()
-    }
-
-    fn put(&mut self, noted: Noted, position: Position) {
-        self.is_unstored(&noted);
-        let file = match &noted {
-            Noted::Block(gfid, _) => Some(*gfid),
-            _ => None,
-        };
-        let last = self.last.entry(noted).or_insert_with(|| {
-            if let Some(gfid) = file {
-                *self.blocks.entry(gfid).or_default() += 1;
-            }
-            position
-        });
-        *last = position.max(*last);
-    }
-
-    fn is_unstored(&mut self, noted: &Noted) {
-        if let Some(unstored) = &mut self.unstored {
-            unstored.insert(noted.clone());
-            if unstored.len() > self.keys_max.unwrap_or(KEYS_MAX) {
-                self.unstored = None;
+        ranges.into_iter().for_each(|(noted, position)| self.put(noted, position));
+        let slack = self.limits.bytes / 16;
+        if sweep.before.is_some() {
+            self.sweep = Some(sweep);
+        } else if sweep.merges && self.bytes > self.limits.bytes - slack {
+            match sweep.mergeable * ROW_BYTES >= slack {
+                true => self.gap = 2 * self.gap + 1,
+                false => self.floor = self.floor.max(std::mem::replace(&mut self.halfway, self.fed_to)),
             }
         }
     }
 
-    /// What is to be stored since the last time this was asked. Who cannot store it says so with `store_all_again`.
-    pub fn take_unstored(&mut self) -> Unstored {
-        let stored = |noted: &Noted| (noted.encode(), self.last.get(noted).copied());
-        let keys = match &self.unstored {
-            Some(unstored) => unstored.iter().map(stored).collect(),
-            None => self.last.keys().map(stored).collect(),
-        };
-        let is_all = self.unstored.is_none();
-        self.unstored = Some(BTreeSet::new());
-        Unstored { is_all, floor: self.floor, fed_to: self.fed_to, keys }
-    }
-
-    /// Nobody knows what is stored.
-    pub fn store_all_again(&mut self) {
-        self.unstored = None;
-    }
-
-    /// The index as it was stored; `None` if a key is none of ours. What lies below the floor is taken out of the store
-    /// with the next part.
-    pub fn restore(
-        floor: Position,
-        fed_to: Position,
-        keys: impl IntoIterator<Item = (Vec<u8>, Position)>,
-    ) -> Option<ChangeIndex> {
-        let mut index = ChangeIndex { fed_to, unstored: Some(BTreeSet::new()), ..ChangeIndex::starting_at(floor) };
-        for (bytes, position) in keys {
-            let noted = Noted::decode(&bytes)?;
-            if position > floor {
-                index.put(noted.clone(), position);
-                index.unstored.as_mut().map(|unstored| unstored.remove(&noted));
-            } else {
-                index.is_unstored(&noted);
-            }
-        }
-        Some(index)
-    }
-
-    fn give_up_half(&mut self) {
-        let mut positions: Vec<Position> = self.last.values().copied().collect();
-        let middle = positions.len() / 2;
-        let (_, middle, _) = positions.select_nth_unstable(middle);
-        let to = *middle;
-        self.trim(to);
-    }
-
-    /// The keys that changed after `mark`; `None` if the index does not reach so far back.
+    /// The keys that changed after `mark`, whose ranges may overlap. `None` if the index does not reach back so far.
     pub fn since(&self, mark: Position) -> Option<impl Iterator<Item = Key> + '_> {
-        let changed = self.last.iter().filter(move |(_, position)| **position > mark);
+        let changed = self.rows.iter().filter(move |(_, position)| **position > mark);
         (mark >= self.floor).then(|| changed.map(|(noted, _)| noted.key()))
     }
 
-    /// Forgets what all members have flushed, also those that are away (PROTOCOL 19): only a barrier counts, for what
-    /// is applied and not flushed a power loss takes back.
-    pub fn trim(&mut self, all_flushed: Position) {
-        if all_flushed <= self.floor {
-            return;
+    fn step(&self, cursor: &mut Cursor) -> Vec<(&Noted, &Position)> {
+        if cursor.is_done {
+            return Vec::new();
         }
-        self.floor = all_flushed;
-        self.fed_to = self.fed_to.max(all_flushed);
-        let (blocks, unstored) = (&mut self.blocks, &mut self.unstored);
-        self.last.retain(|noted, position| {
-            let stays = *position > all_flushed;
-            if let Some(unstored) = unstored
-                && !stays
-            {
-                unstored.insert(noted.clone());
-            }
-            if let Noted::Block(gfid, _) = noted
-                && !stays
-                && let Some(count) = blocks.get_mut(gfid)
-            {
-                *count -= 1;
-            }
-            stays
-        });
-        self.blocks.retain(|_, count| *count > 0);
+        let rows = self.rows.range((cursor.after.as_ref().map_or(Unbounded, Excluded), Unbounded));
+        let rows: Vec<(&Noted, &Position)> = rows.take(self.limits.step_rows).collect();
+        cursor.after = rows.last().map(|(noted, _)| (*noted).clone());
+        cursor.is_done = rows.len() < self.limits.step_rows;
+        rows
     }
 
-    /// What it knows everything after.
+    /// One step of `since`. The caller compares the mark with the floor after the last one.
+    pub fn next_since(&self, mark: Position, cursor: &mut Cursor) -> Vec<Key> {
+        self.step(cursor).into_iter().filter(|(_, position)| **position > mark).map(|(noted, _)| noted.key()).collect()
+    }
+
+    fn batch<'a>(&self, rows: impl IntoIterator<Item = (&'a Noted, &'a Position)>, fed_to: Position) -> Batch {
+        let kept = rows.into_iter().filter(|(_, position)| **position > self.floor);
+        Batch { floor: self.floor, fed_to, rows: kept.map(|(noted, position)| (noted.encode(), *position)).collect() }
+    }
+
+    /// One step of a copy of the whole index, which began when it was fed to `begun_at`.
+    pub fn next_batch(&self, begun_at: Position, cursor: &mut Cursor) -> Batch {
+        let rows = self.step(cursor);
+        self.batch(rows, if cursor.is_done { begun_at } else { Position::default() })
+    }
+
+    /// The rows that changed since the last call. The first call starts the tracking.
+    pub fn take_unstored(&mut self) -> Batch {
+        let rows = self.unstored.replace(BTreeMap::new()).unwrap_or_default();
+        self.batch(&rows, self.fed_to)
+    }
+
+    /// Adds a stored batch. False if a key is invalid; the index then counts as fed no further than before.
+    #[must_use]
+    pub fn restore(&mut self, batch: &Batch) -> bool {
+        self.trim(batch.floor);
+        for (key, position) in &batch.rows {
+            let Some(noted) = Noted::decode(key) else { return false };
+            self.add(noted, *position);
+        }
+        self.fed_to = self.fed_to.max(batch.fed_to);
+        true
+    }
+
+    /// The position after which it knows every change.
     pub fn floor(&self) -> Position {
         self.floor
     }
 
-    /// Up to which position the log has been noted: a segment of the log is used again only when what is stored of the
-    /// index covers it.
+    /// Up to which position the log has been noted.
     pub fn fed_to(&self) -> Position {
         self.fed_to
     }
 
-    /// How many keys are noted.
+    /// How many rows it holds, including trimmed ones that await the sweep.
     pub fn len(&self) -> usize {
-        self.last.len()
+        self.rows.len()
     }
 
-    /// Whether nothing is noted.
+    /// Whether it holds no row.
     pub fn is_empty(&self) -> bool {
-        self.last.is_empty()
+        self.rows.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicate::key::KeySet;
+    use crate::ids::Gfid;
+    use crate::replicate::key::{KeySet, TO_END};
+    use crate::replicate::progress::Left;
+    use proptest::prelude::*;
 
     const F: Gfid = Gfid([1; 16]);
 
@@ -262,7 +319,7 @@ mod tests {
         index.note(at(12), &[data(BLOCK_BYTES - 1, BLOCK_BYTES + 1), Key::Touch { gfid: F }]);
         index.note(at(13), &[entry("a"), data(5 * BLOCK_BYTES + 9, TO_END)]);
         assert_eq!(since(&index, at(12)).unwrap(), [entry("a"), data(5 * BLOCK_BYTES, TO_END)]);
-        assert_eq!(since(&index, at(11)).unwrap().len(), 5);
+        assert_eq!(since(&index, at(11)).unwrap().len(), 4);
         assert!(since(&index, at(13)).unwrap().is_empty());
         assert_eq!(since(&index, at(9)), None, "it does not reach back so far");
         assert!(since(&index, Position { epoch: 0, seq: 99 }).is_none());
@@ -276,7 +333,6 @@ mod tests {
         index.trim(at(1));
         assert_eq!((since(&index, at(0)), index.floor(), index.len()), (None, at(1), 1));
         assert_eq!(since(&index, at(1)).unwrap(), [entry("b")]);
-        assert!(index.blocks.is_empty());
         index.trim(at(0));
         assert_eq!(index.floor(), at(1));
     }
@@ -293,68 +349,83 @@ mod tests {
         assert_eq!((since(&gap, at(1)), since(&gap, at(2)).unwrap().len()), (None, 1));
     }
 
-    #[test]
-    fn it_is_bounded_by_giving_up_what_is_oldest() {
-        let mut index = ChangeIndex { keys_max: Some(8), ..ChangeIndex::starting_at(at(0)) };
-        (1..=9).for_each(|i| index.note(at(i), &[entry(&i.to_string())]));
-        assert!(index.len() <= 8 && index.floor() > at(0));
-        assert_eq!(since(&index, index.floor()).unwrap().len(), index.len());
-        let mut wide = ChangeIndex::starting_at(at(0));
-        wide.note(at(1), &[data(0, BLOCK_BYTES * (BLOCKS_PER_FILE_MAX as u64 + 1))]);
-        let changed: KeySet = since(&wide, at(0)).unwrap().iter().collect();
-        assert_eq!((wide.len(), changed.overlaps(&data(5, 6))), (1, true));
+    fn with_rows(rows: usize, step_rows: usize) -> ChangeIndex {
+        ChangeIndex::default().with_limits(Limits { bytes: rows * ROW_BYTES, step_rows, ..Limits::default() })
     }
 
-    /// Keeps what it is told, as a store does.
-    fn keep(stored: &mut BTreeMap<Vec<u8>, Position>, part: &Unstored) {
-        if part.is_all {
-            stored.clear();
+    fn blocks(first: u64, count: u64) -> Key {
+        data(first * BLOCK_BYTES, (first + count) * BLOCK_BYTES)
+    }
+
+    #[test]
+    fn a_trim_deletes_equally_many_rows_at_any_size_and_ticks_delete_the_rest() {
+        for count in [1_000, 10_000] {
+            let mut index = with_rows(1 << 20, 500);
+            (1..=count).for_each(|i| index.note(at(i), &[entry(&i.to_string())]));
+            index.trim(at(count));
+            assert_eq!((index.len(), since(&index, at(count))), (count as usize - SWEPT_PER_KEY, Some(vec![])));
+            (0..count / 500).for_each(|_| index.tick());
+            assert_eq!((index.len(), index.bytes), (0, 0));
         }
-        for (key, position) in &part.keys {
-            match position {
-                Some(position) => drop(stored.insert(key.clone(), *position)),
-                None => drop(stored.remove(key)),
+    }
+
+    #[test]
+    fn too_many_names_cost_the_oldest_ones() {
+        let mut index = with_rows(1_000, 500);
+        for i in 1..=10_000 {
+            index.note(at(i), &[entry(&i.to_string())]);
+            assert!(index.bytes < index.limits.bytes * 9 / 8);
+            assert!(index.floor().seq <= i.saturating_sub(300), "recent changes stay");
+        }
+        assert_eq!(since(&index, index.floor()).unwrap().len() as u64, 10_000 - index.floor().seq);
+    }
+
+    #[test]
+    fn scattered_writes_in_two_terabytes_are_tracked_exactly() {
+        for count in [4_000, 40_000] {
+            let mut index = ChangeIndex::default();
+            (1..=count).for_each(|i| index.note(at(i), &[blocks(i * 2_654_435_761 % (32 << 20), 1)]));
+            let left = Left::of(index.since(at(0)).unwrap());
+            assert_eq!((left.bytes, left.tails_count), (count * BLOCK_BYTES, 0));
+        }
+    }
+
+    #[test]
+    fn ranges_beyond_the_memory_are_merged_with_their_nearest_neighbours() {
+        for count in [2_000, 20_000] {
+            let mut index = with_rows(1_000, 500);
+            // Four busy regions of 4 GiB in an image of 2 TiB.
+            (1..=count).for_each(|i| index.note(at(i), &[blocks(((i % 4) << 23) + i * 40_503 % 65_536, 1)]));
+            let changed: KeySet = since(&index, at(0)).unwrap().iter().collect();
+            let left = Left::of(changed.iter());
+            assert!(index.len() < 1_125 && left.tails_count == 0 && left.bytes <= 16 << 30, "{left:?}");
+        }
+    }
+
+    proptest! {
+        #[test] // R9
+        fn no_change_is_lost_by_merging_storing_or_reading_in_steps(
+            writes in prop::collection::vec((0u64..300, 1u64..20), 60..90),
+            mark in 0u64..40,
+        ) {
+            let (mut index, mut restored) = (with_rows(16, 4), with_rows(1_000, 4));
+            let (mut cursor, mut read) = (Cursor::default(), Vec::new());
+            let keys: Vec<Key> = writes.iter().map(|(first, count)| blocks(*first, *count)).collect();
+            index.take_unstored();
+            for (seq, key) in (1..).zip(&keys) {
+                index.note(at(seq), std::slice::from_ref(key));
+                prop_assert!(restored.restore(&index.take_unstored()));
+                if seq >= 40 {
+                    read.extend(index.next_since(at(mark), &mut cursor));
+                    read.push(key.clone());
+                }
+            }
+            let mark = at(mark).max(index.floor());
+            for found in [read, since(&index, mark).unwrap(), since(&restored, mark).unwrap()] {
+                let mut missing: KeySet = keys[mark.seq as usize..].iter().collect();
+                found.iter().for_each(|key| missing.remove(key));
+                prop_assert!(missing.is_empty(), "{missing:?}");
             }
         }
-    }
-
-    #[test] // PROTOCOL 1
-    fn what_is_stored_in_parts_is_the_index() {
-        let (mut index, mut stored) = (ChangeIndex::starting_at(at(0)), BTreeMap::new());
-        index.note(at(1), &[entry("a"), data(0, 3 * BLOCK_BYTES), Key::Object { gfid: F }]);
-        let all = index.take_unstored();
-        assert_eq!((all.is_all, all.keys.len()), (true, 5));
-        keep(&mut stored, &all);
-        index.note(at(2), &[entry("b"), data(BLOCK_BYTES, BLOCK_BYTES + 1)]);
-        index.note(at(3), &[data(9 * BLOCK_BYTES, TO_END)]);
-        index.trim(at(1));
-        let part = index.take_unstored();
-        assert_eq!((part.is_all, part.floor, part.fed_to, part.keys.len()), (false, at(1), at(3), 7));
-        assert_eq!(part.keys.iter().filter(|(_, position)| position.is_none()).count(), 4, "those below the floor");
-        let torn = ChangeIndex::restore(part.floor, part.fed_to, stored.clone());
-        assert!(since(&torn.unwrap(), at(1)).unwrap().is_empty(), "below the floor nothing is told");
-        keep(&mut stored, &part);
-        let mut back = ChangeIndex::restore(part.floor, part.fed_to, stored.clone()).unwrap();
-        assert_eq!(back, index);
-        assert!(back.take_unstored().keys.is_empty() && index.take_unstored().keys.is_empty());
-        index.store_all_again();
-        assert!(index.take_unstored().is_all);
-        assert_eq!(ChangeIndex::restore(at(0), at(0), [(b"x".to_vec(), at(1))]), None);
-        stored.insert(Noted::Object(F).encode(), at(1));
-        let mut garbage = ChangeIndex::restore(at(1), at(3), stored).unwrap();
-        assert_eq!(garbage.take_unstored().keys, [(Noted::Object(F).encode(), None)], "it goes with the next part");
-    }
-
-    #[test] // R9
-    fn a_block_that_is_noted_already_needs_no_room() {
-        let blocks = |first: u64, count: u64| Key::Data {
-            gfid: F,
-            start: first * BLOCK_BYTES,
-            end: (first + count) * BLOCK_BYTES,
-        };
-        let (mut index, full) = (ChangeIndex::default(), Position { epoch: 1, seq: 1 });
-        index.note(full, &[blocks(0, BLOCKS_PER_FILE_MAX as u64)]);
-        index.note(Position { seq: 2, ..full }, &[blocks(80, 1)]);
-        assert_eq!(index.since(full).unwrap().collect::<Vec<_>>(), [blocks(80, 1)]);
     }
 }

@@ -2,16 +2,36 @@
 //!
 //! The log itself is a file; this is what of it is looked at, built from it at a start and fed with each record. With
 //! it goes the change index, which is fed from the same records.
+//!
+//! A replica's mark stands still while it is healed, so its records pile up. The journal then drops the oldest, and
+//! `summarize` reports their keys from the index. Heals and void effects have a limit of their own, because only their
+//! keys matter, while an effect may have to be rolled forward.
 
+use super::catch_up::HealPlan;
 use super::change_index::ChangeIndex;
+use super::full_heal::FullHeal;
+use super::gathering::Gatherings;
 use super::key::Key;
 use super::message::{Did, Report, Reported};
 use super::position::Position;
-use super::stretches::Stretches;
-use std::collections::BTreeMap;
+use super::position_set::PositionSet;
+use crate::ids::BrickId;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Records that are kept in memory. A member that has more above its mark is compared in full.
+/// Effects that are kept in memory, which is more than can be in doubt.
 pub const RECORDS_MAX: usize = 64 << 10;
+
+/// A heal counts as at most this many keys, so that the listing of a large directory does not displace all other answers.
+const WEIGHT_MAX: usize = 4_096;
+
+/// The newest positions whose records are no longer kept.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Omitted {
+    /// Of effects.
+    pub effects: Position,
+    /// Of heals and void effects.
+    pub heals: Position,
+}
 
 /// The in-doubt part of a member's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,10 +43,19 @@ pub struct Journal {
     pub index: ChangeIndex,
     lost_power: bool,
     scanned: Vec<Key>,
-    /// There are more records than are kept: what the others touched is not known.
+    /// A power loss has left more in doubt than `scanned` can hold.
     is_cut: bool,
-    /// Where those are that count.
-    beyond: Stretches,
+    /// The records of effects that count.
+    effects: BTreeSet<Position>,
+    /// The other records, and their total weight.
+    heals: BTreeSet<Position>,
+    heals_weight: usize,
+    omitted: Omitted,
+    /// The omitted records that are not void.
+    beyond: PositionSet,
+    /// See `begin_full_copy`.
+    is_full_copy: bool,
+    gatherings: Gatherings,
     /// See `open_older`.
     older_since: Option<u64>,
     /// See `begin_mending`.
@@ -62,26 +91,80 @@ impl Journal {
 
     /// Whether there is more than this knows.
     pub fn is_cut(&self) -> bool {
-        self.is_cut
+        self.is_cut || self.omitted.effects > self.mark
+    }
+
+    /// Whether it lacks heals or void effects above the mark.
+    pub fn omits_heals(&self) -> bool {
+        self.omitted.heals > self.mark
+    }
+
+    /// Says which records the log has dropped, before the first `note`.
+    pub fn set_omitted(&mut self, omitted: Omitted) {
+        self.omitted = omitted;
+    }
+
+    /// The whole brick is about to be copied. The index leaves those heals out.
+    pub fn begin_full_copy(&mut self) {
+        self.is_full_copy = true;
+    }
+
+    /// Ends a full copy, if one is running, and returns the floor that the index needs to be complete again.
+    pub fn end_full_copy(&mut self) -> Option<Position> {
+        std::mem::take(&mut self.is_full_copy).then_some(self.index.fed_to())
     }
 
     /// Notes a record of the log.
     pub fn note(&mut self, position: Position, keys: &[Key], did: Did) {
-        self.index.note(position, keys);
+        // With a lower floor, `summarize` would take the index for complete.
+        let is_copied = self.is_full_copy && did == Did::Healed && self.index.floor() > self.mark;
+        self.index.note(position, if is_copied { &[] } else { keys });
+        self.gatherings.note(keys);
         if position <= self.mark {
             if did == Did::Applied {
                 self.last_acked = self.last_acked.max(position);
             }
             return;
         }
-        if self.records.len() >= RECORDS_MAX {
-            self.is_cut = true;
-            if did != Did::Void {
-                self.beyond.insert(position);
-            }
-            return;
+        self.remove(position);
+        while self.heals_weight >= self.index.limits().healed_keys
+            && let Some(&oldest) = self.heals.first()
+        {
+            self.omitted.heals = self.omitted.heals.max(oldest);
+            self.omit(oldest);
         }
-        self.records.insert(position, (keys.to_vec(), did));
+        self.insert(position, keys.to_vec(), did);
+        if self.effects.len() > RECORDS_MAX
+            && let Some(&oldest) = self.effects.first()
+        {
+            self.omitted.effects = self.omitted.effects.max(oldest);
+            self.omit(oldest);
+        }
+    }
+
+    fn insert(&mut self, position: Position, keys: Vec<Key>, did: Did) {
+        if matches!(did, Did::Applied | Did::Dropped) {
+            self.effects.insert(position);
+        } else {
+            self.heals.insert(position);
+            self.heals_weight += keys.len().clamp(1, WEIGHT_MAX);
+        }
+        self.records.insert(position, (keys, did));
+    }
+
+    fn remove(&mut self, position: Position) -> Option<(Vec<Key>, Did)> {
+        let (keys, did) = self.records.remove(&position)?;
+        self.effects.remove(&position);
+        if self.heals.remove(&position) {
+            self.heals_weight -= keys.len().clamp(1, WEIGHT_MAX);
+        }
+        Some((keys, did))
+    }
+
+    fn omit(&mut self, position: Position) {
+        if self.remove(position).is_some_and(|(_, did)| did != Did::Void) {
+            self.beyond.insert(position);
+        }
     }
 
     /// Whether the log has this position and it counts, or it is so old that everybody has it.
@@ -93,8 +176,8 @@ impl Journal {
 
     /// What is above the mark counts no more; its keys stay known until they are healed.
     pub fn void(&mut self) {
-        self.records.values_mut().for_each(|(_, did)| *did = Did::Void);
-        self.beyond = Stretches::default();
+        self.void_these(&Vec::from_iter(self.records.keys().copied()));
+        (self.beyond, self.is_full_copy) = (PositionSet::default(), false);
     }
 
     /// What was done at a position above the mark.
@@ -110,8 +193,8 @@ impl Journal {
     /// These records count no more.
     pub fn void_these(&mut self, positions: &[Position]) {
         for position in positions {
-            if let Some((_, did)) = self.records.get_mut(position) {
-                *did = Did::Void;
+            if let Some((keys, _)) = self.remove(*position) {
+                self.insert(*position, keys, Did::Void);
             }
         }
     }
@@ -137,10 +220,11 @@ impl Journal {
             self.mark = mark;
             let applied = self.records.range(..=mark).rev().find(|(_, (_, did))| *did == Did::Applied);
             self.last_acked = applied.map_or(self.last_acked, |(position, _)| *position);
-            self.records = self.records.split_off(&mark);
-            self.records.remove(&mark);
+            while let Some(&position) = self.records.keys().next().filter(|position| **position <= mark) {
+                self.remove(position);
+            }
             self.beyond.forget(mark);
-            self.is_cut &= self.lost_power || !self.beyond.is_empty();
+            self.is_cut &= self.lost_power;
         }
     }
 
@@ -180,6 +264,31 @@ impl Journal {
         &self.scanned
     }
 
+    /// Adds the keys of the omitted records to a report, as a void first record at the mark itself. Without them the
+    /// report counts as cut.
+    pub fn summarize(&self, report: &mut Report) {
+        if self.is_cut || self.omitted.effects.max(self.omitted.heals) <= self.mark {
+            return;
+        }
+        match self.index.since(self.mark) {
+            Some(keys) => {
+                report.records.insert(0, Reported { position: self.mark, keys: keys.collect(), did: Did::Void })
+            }
+            None => report.is_cut = true,
+        }
+    }
+
+    /// On a primary: one step towards the plan with all changes since a replica's mark.
+    pub fn gather(&mut self, brick: BrickId, report: &mut Report, resumed: Option<FullHeal>) -> Option<HealPlan> {
+        self.gatherings.step(&self.index, brick, report, resumed)
+    }
+
+    /// Frees what is no longer needed. `waiting` has the reports for which a plan is still to be made.
+    pub fn tick(&mut self, waiting: &BTreeMap<BrickId, Report>) {
+        self.gatherings.retain(waiting);
+        self.index.tick();
+    }
+
     /// What this member says when a stream begins (PROTOCOL 2).
     pub fn report(&self) -> Report {
         let reported = |(at, (keys, did)): (&Position, &(Vec<Key>, Did))| Reported {
@@ -194,7 +303,7 @@ impl Journal {
             records: self.records.iter().map(reported).collect(),
             lost_power: self.lost_power,
             scanned: self.scanned.clone(),
-            is_cut: self.is_cut,
+            is_cut: self.is_cut(),
             is_older_copy: self.older_since.is_some(),
             is_torn: self.is_torn,
             last_acked: self.last_acked,
@@ -236,7 +345,7 @@ mod tests {
         (1..=last).for_each(|seq| journal.note(at(seq), &[], Did::Applied));
         assert!(journal.has(at(last)) && !journal.has(at(last + 1)), "what comes behind it can be applied");
         assert!(journal.report().is_cut && journal.report().records.len() == RECORDS_MAX);
-        journal.set_mark(at(last - 1));
+        journal.set_mark(at(4));
         assert!(journal.is_cut());
         journal.set_mark(at(last));
         assert!(!journal.is_cut() && journal.has(at(last)));

@@ -14,7 +14,7 @@
 use super::adopt::Adopting;
 use super::backup::{Backup, answer};
 use super::base::{Admission, Base, Options};
-use super::change_index::Unstored;
+use super::change_index::Batch;
 use super::compare::{Mending, Topic};
 use super::full_heal::{Checkpoint, Limits, Page, Side};
 use super::history::{Bound, History, Unsaved};
@@ -148,13 +148,8 @@ impl Member {
     }
 
     /// What of the change index is to be stored since the last time this was asked.
-    pub fn take_unstored(&mut self) -> Unstored {
+    pub fn take_unstored(&mut self) -> Batch {
         self.base.journal.index.take_unstored()
-    }
-
-    /// What was taken to be stored could not be.
-    pub fn store_all_again(&mut self) {
-        self.base.journal.index.store_all_again();
     }
 
     /// The lease.
@@ -311,6 +306,7 @@ impl Member {
         if let Some(primary) = &mut self.primary {
             primary.tick(&mut self.base, now_ms);
         }
+        self.base.journal.tick(self.primary.as_ref().map_or(&BTreeMap::new(), |primary| &primary.waiting));
         self.leave_after_power_loss();
         self.announce_barrier(now_ms);
         let may_catch_up = !self.base.has_failed && !self.base.history.is_diverged();

@@ -56,7 +56,7 @@ pub fn plan_missing<'a>(
 /// What is to be done about a member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
-    /// Keys of which it may have another state.
+    /// Keys of which it may have another state, besides those of `Journal::gather`.
     pub dirty: KeySet,
     /// Effects of the window that its log has: they need not be sent.
     pub has: BTreeSet<Position>,
@@ -66,6 +66,14 @@ pub struct Plan {
     pub needs_results: bool,
     /// The index does not reach back to its mark: everything is to be compared.
     pub is_full: bool,
+}
+
+/// Whether the change index and the report together name all keys in which a replica may differ.
+pub fn can_use_index(own: &Journal, report: &Report) -> bool {
+    let has_summary = report.records.first().is_some_and(|record| record.position == report.mark);
+    // A primary that lost power may lack what the replica has flushed, or may not know all that it lost.
+    let knows_own_loss = !own.lost_power() || (!own.is_cut() && report.mark <= own.mark());
+    own.index.floor() <= report.mark && (!report.is_cut || has_summary) && knows_own_loss
 }
 
 /// Plans what a member needs to be equal to `own`. `window` are the effects that are in doubt; `is_in_sync`: it is in the
@@ -79,14 +87,7 @@ pub fn plan_member(own: &Journal, window: &BTreeSet<Position>, report: &Report, 
         plan.has.extend(window.range(..=report.mark));
         return plan;
     }
-    match own.index.since(report.mark) {
-        // A member whose host lost power and that leads may have lost what the other one has flushed.
-        // So may one that does not know all that it lost.
-        Some(changed) if !report.is_cut && (!own.lost_power() || (!own.is_cut() && report.mark <= own.mark())) => {
-            changed.for_each(|key| plan.dirty.insert(&key))
-        }
-        _ => plan.is_full = true,
-    }
+    plan.is_full = !can_use_index(own, report);
     report.records.iter().for_each(|record| plan.dirty.extend(&record.keys));
     plan.dirty.extend(&report.scanned);
     plan.dirty.extend(own.scanned());
@@ -182,7 +183,9 @@ mod tests {
         let mut returning = journal(4, &[5, 105]);
         returning.note(Position { epoch: 0, seq: 9 }, &[key(77)], Did::Applied);
         let plan = plan_member(&own, &[at(9)].into(), &returning.report(), false);
-        assert_eq!(dirty(&plan), [5, 6, 7, 8, 9, 105].map(key));
+        assert_eq!(dirty(&plan), [5, 105].map(key));
+        let gathered = own.clone().gather(B, &mut returning.report(), None).unwrap();
+        assert!(gathered.dirty().iter().eq([5, 6, 7, 8, 9].map(key)));
         assert!(plan.forget == Some(None) && plan.needs_results && !plan.is_full && plan.has.is_empty());
     }
 
@@ -206,7 +209,7 @@ mod tests {
         };
         let own = journal(8, &[5, 6, 7, 8]);
         let plan = plan_member(&own, &BTreeSet::new(), &lost(6, &[]).report(), true);
-        assert_eq!((dirty(&plan), plan.forget.clone()), ([7, 8, 99].map(key).to_vec(), Some(Some(Vec::new()))));
+        assert_eq!((dirty(&plan), plan.forget.clone()), ([99].map(key).to_vec(), Some(Some(Vec::new()))));
         // Below the own mark lies also what never happened here: its result goes.
         let plan = plan_member(&own, &BTreeSet::new(), &lost(6, &[7]).report(), true);
         assert_eq!(plan.forget, Some(Some(vec![at(7)])));

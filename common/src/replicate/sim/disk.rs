@@ -4,7 +4,7 @@ use super::decide::Answer;
 use super::store::{Fx, Object, OpId, State};
 use crate::cluster::map::SetMap;
 use crate::ids::Gfid;
-use crate::replicate::change_index::ChangeIndex;
+use crate::replicate::change_index::{ChangeIndex, Limits};
 use crate::replicate::full_heal::Checkpoint;
 use crate::replicate::journal::Journal;
 use crate::replicate::key::{Key, TO_END};
@@ -180,7 +180,8 @@ impl Disk {
         let files = &self.files;
         let mark = if self.lost_power { self.flushed_mark } else { files.mark };
         let records = files.log.iter().map(|(at, (keys, _))| (*at, keys.as_slice()));
-        let index = ChangeIndex::reopen(files.index.clone(), files.log_floor, records);
+        let limits = if self.runs.is_multiple_of(2) { Limits::SMALL } else { Limits::default() };
+        let index = ChangeIndex::reopen(files.index.clone().with_limits(limits), files.log_floor, records);
         let scanned = if self.lost_power { self.scanned.clone() } else { Vec::new() };
         let mut journal = match self.older_since {
             Some(epoch) => Journal::open_older(index, epoch),

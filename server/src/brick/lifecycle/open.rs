@@ -384,9 +384,9 @@ fn open_member(
         let key = scan_record::write_before_heal(&mut engine, now);
         scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
     }
-    let stored = ways.machine.open_index(set.id, &dot_dir)?;
+    let mut stored = ways.machine.open_index(set.id, &dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
-    let mut journal = reading.journal(stored.load(reading.turned), scanned, older_since);
+    let mut journal = reading.journal(stored.load(), scanned, older_since);
     if torn.is_torn() {
         journal.begin_mending();
     }

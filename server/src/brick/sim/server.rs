@@ -2,7 +2,6 @@
 //! it its surroundings, calls its periodic work, and passes on handshakes, calls and messages.
 
 use super::cluster::{Cluster, Event, lock};
-use super::disk::index::SimulatedTable;
 use super::disk::notes_path;
 use super::intercept::Body;
 use super::manager::{self, VersionedMap};
@@ -36,6 +35,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::{BrickId, ClientId, Gfid, NodeId, SetId};
 use brickfs_common::leases::{Grant, LeaseRequest};
+use brickfs_common::replicate::change_index::Limits;
 use brickfs_common::replicate::message::{Message, ToPrimary};
 use std::path::Path;
 use std::sync::Arc;
@@ -233,9 +233,9 @@ impl Machine for Simulated {
         Ok((Box::new(store), log))
     }
 
-    fn open_index(&self, set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
-        let table = SimulatedTable::open(set, self.0.machine().disks.clone(), self.0.calls.clone());
-        Ok(StoredIndex::in_table(Box::new(table), dot_dir.to_owned()))
+    fn open_index(&self, _set: SetId, dot_dir: &Path) -> anyhow::Result<StoredIndex> {
+        let limits = self.0.cluster.scenario.segment_records.map_or(Limits::default(), |_| Limits::SMALL);
+        Ok(StoredIndex::open(dot_dir)?.with_limits(limits))
     }
 }
 

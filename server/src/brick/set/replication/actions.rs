@@ -85,7 +85,7 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
         }
         Action::ForgetOwn { positions } => forget_own(state, set, &positions)?,
         Action::KeepMark { mark } => keep_mark(shard, state, set, mark)?,
-        Action::KeepFloor { floor } => keep_floor(replica, floor)?,
+        Action::KeepFloor { floor } => super::kept::keep_floor(engine, floor)?,
         Action::Flush { asked, .. } => {
             let asked = replica.flushes.ask(asked);
             flush::begin_flush(shard, state, set, asked);
@@ -243,16 +243,5 @@ fn keep_mark<S: Shard>(shard: &S, state: &mut S::State, set: SetId, mark: Positi
         }
     }
     state.replica(set).into_iter().for_each(|replica| replica.forget_recent(mark));
-    Ok(())
-}
-
-fn keep_floor(replica: &Replica, floor: Position) -> Result<(), Errno> {
-    // What all replicas have flushed is dropped when the index is next stored, and does no harm until then.
-    if floor > replica.member.journal().flushed()
-        && let Err(error) = replica.keep_floor(floor)
-    {
-        tracing::error!(set = %replica.member.map().id, "{error:#}");
-        return Err(Errno::EIO);
-    }
     Ok(())
 }

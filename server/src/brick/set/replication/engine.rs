@@ -266,7 +266,10 @@ impl SetEngine {
 
     /// The work that makes those records durable.
     pub fn kept_records_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
-        self.replica()?;
-        self.store.log_head_flusher()
+        let (sync_index, flush_head) = (self.replica()?.stored.syncer(), self.store.log_head_flusher()?);
+        Some(Box::new(move || {
+            flush_head();
+            sync_index();
+        }))
     }
 }

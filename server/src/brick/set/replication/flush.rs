@@ -4,7 +4,7 @@
 use super::driver::drive;
 use super::flushes::Begun;
 use super::shard::{Shard, ShardState};
-use super::{Replica, Replicas as _, actions, lock};
+use super::{Replica, Replicas as _, actions, index};
 use crate::brick::records::effect::Note;
 use crate::brick::set::SetEngine;
 #[cfg(test)]
@@ -64,7 +64,7 @@ pub(super) fn begin_flush<S: Shard>(shard: &S, state: &mut S::State, set: SetId,
         begin_flush(shard, &mut state, set, next);
         drive(shard, &mut state, set);
         if is_flushed && barrier.is_some() {
-            store_index(shard, state, set);
+            index::store_at_barrier(shard, &mut state, set);
         }
     });
 }
@@ -95,20 +95,6 @@ fn end_flush(engine: &mut SetEngine, flushing: Flushing, flushed: Result<(), Err
         replica.trail.iter_mut().for_each(|trail| trail.end_barrier());
     }
     true
-}
-
-/// Stores the new part of the change index. The index is locked before the shard is unlocked, which keeps parts in order.
-fn store_index<S: Shard>(shard: &S, mut state: MutexGuard<'_, S::State>, set: SetId) {
-    let Some(replica) = state.replica(set) else { return };
-    let (index, part) = replica.index_to_store();
-    let mut index = lock(&index);
-    drop(state);
-    let stored = index.store(&part);
-    drop(index);
-    if let Err(error) = stored {
-        tracing::warn!("{error:#}");
-        shard.lock().replica(set).into_iter().for_each(|replica| replica.member.store_all_again());
-    }
 }
 
 /// Syncs objects for those who asked, also while the brick is being flushed.

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::change_index::ChangeIndex;
-use brickfs_common::replicate::journal::Journal;
+use brickfs_common::replicate::journal::{Journal, Omitted};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Did;
 use brickfs_common::replicate::position::Position;
@@ -20,6 +20,9 @@ use std::path::Path;
 const RUN_FILE: &str = "run";
 /// Effects and heals that one process may number.
 const SEQ_ROOM: u64 = 1 << 32;
+
+/// In the request number of a `Note::Cut`: the rotation has kept all effects. Releases up to 0.3.0 ignore it.
+pub(super) const ONLY_HEALS: u64 = 1;
 
 /// What the log of a member says.
 #[derive(Debug, Default)]
@@ -39,7 +42,7 @@ pub struct LogReading {
     /// Records up to here are gone.
     pub turned: Position,
     /// Some up to here are gone that were above the mark.
-    cut: Position,
+    omitted: Omitted,
     records: Vec<Record>,
     /// How many of the records precede the start of the last heal. The heal may have undone their effects, even acked ones
     /// after a power loss on all replicas, so only the results that it copies count.
@@ -117,7 +120,8 @@ impl LogReading {
                     self.overwritten.extend(files.iter().copied().map(Gfid));
                 }
                 Note::Turned(floor) => (self.turned, self.marks_since_turn) = (self.turned.max(*floor), 0),
-                Note::Cut => self.cut = self.cut.max(position),
+                Note::Cut if record.request == ONLY_HEALS => self.omitted.heals = self.omitted.heals.max(position),
+                Note::Cut => self.omitted.effects = self.omitted.effects.max(position),
             },
             Some(_) => {
                 let keys = keys_of(&record);
@@ -203,11 +207,12 @@ impl LogReading {
             Some((flushed, _)) => (flushed, flushed),
             None => (self.mark, self.flushed),
         };
-        let is_cut = scanned.is_none() || self.cut > mark;
+        let is_cut = scanned.is_none();
         let mut journal = match older_since {
             Some(epoch) => Journal::open_older(index, epoch),
             None => Journal::open(mark, flushed, index, self.lost_at.is_some(), scanned.unwrap_or_default()),
         };
+        journal.set_omitted(self.omitted);
         if is_cut {
             journal.cut();
         }

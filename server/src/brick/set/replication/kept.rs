@@ -1,19 +1,33 @@
 //! What of a member is kept on its disk beside its files, and what that says after a restart: the records with which a turned
 //! log begins, the change index, barriers, and whether something is to be made good.
 
-use super::index::StoredIndex;
+use super::Replica;
+use super::journal::ONLY_HEALS;
 use super::payload::decode_payload;
-use super::{Replica, lock};
 use crate::brick::records::effect::{Effect, Note, Outcome, Step};
+use crate::brick::set::SetEngine;
 use crate::brick::store::log::{RECORD_MAX_BYTES, SEGMENT_BYTES};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::replicate::change_index::Unstored;
+use brickfs_common::errno::Errno;
 use brickfs_common::replicate::message::Did;
 use brickfs_common::replicate::position::Position;
-use std::sync::{Arc, Mutex};
 
 /// Records that a log keeps when it is turned: a bit less than it has room for.
 const KEPT_BYTES_MAX: usize = SEGMENT_BYTES as usize / 2 - (64 << 10);
+
+/// Records that the change index knows nothing before `floor`.
+pub(super) fn keep_floor(engine: &mut SetEngine, floor: Position) -> Result<(), Errno> {
+    // What all replicas have flushed is dropped when the index is next stored, and does no harm until then.
+    let Some(replica) = engine.replica_mut().filter(|it| floor > it.member.journal().flushed()) else { return Ok(()) };
+    if let Err(error) = replica.stored.keep_floor(floor) {
+        tracing::error!(set = %engine.id, "{error:#}");
+        return Err(Errno::EIO);
+    }
+    // If the file is lost, or an earlier release opens the brick, the index is rebuilt from the log. These records read
+    // as a rotation that carried nothing over, so that index starts at the floor too.
+    let no_mark = || Note::Mark(Position::default());
+    [Note::Turned(floor), no_mark(), no_mark()].into_iter().try_for_each(|note| engine.note(floor, note))
+}
 
 impl Replica {
     /// The records that have to stand at the head of a log that is turned after `last`.
@@ -34,7 +48,8 @@ impl Replica {
         kept.extend(self.lost_at.map(|(lost_at, time)| record_at(time, lost_at, Note::LostPower(lost_at))));
         kept.extend([record(mark, self.overwrites.note_all()), record(turned, Note::Turned(turned)), barrier]);
         kept.push(record(mark, Note::Mark(mark)));
-        let is_cut = journal.is_cut();
+        // The mark stands still during a heal, so only the journal's limit bounds these.
+        self.recent.retain(|position, _| journal.did(*position).is_some());
         for (position, keys, did) in journal.above(mark).filter(|(position, _, _)| *position <= turned) {
             let effect = self.recent.get(&position).and_then(|ordered| decode_payload(&ordered.payload).ok());
             let effect = effect.map(|(payload, _)| payload.effect);
@@ -53,31 +68,24 @@ impl Replica {
         kept.push(record(mark, Note::Mark(mark)));
         let bytes = |record: &Effect| postcard::to_allocvec(record).map_or(0, |bytes| bytes.len());
         // The answer to a heal can list more names than one record holds.
-        let omitted = kept.extract_if(.., |record| bytes(record) as u64 > RECORD_MAX_BYTES).count();
-        if is_cut || omitted > 0 || kept.iter().map(bytes).sum::<usize>() > KEPT_BYTES_MAX {
+        let fits = |kept: &[Effect]| kept.iter().map(bytes).sum::<usize>() <= KEPT_BYTES_MAX;
+        let is_too_long = |record: &Effect| bytes(record) as u64 > RECORD_MAX_BYTES;
+        let omits_heals = journal.omits_heals() || !fits(&kept) || kept.iter().any(is_too_long);
+        if omits_heals {
+            // The index has their keys, and stored results need the room.
+            kept.retain(|record| !matches!(record.steps[..], [Step::Note(Note::Healed(_))]));
+        }
+        if kept.extract_if(.., |record| is_too_long(record)).count() > 0 || journal.is_cut() || !fits(&kept) {
             kept.insert(0, record(turned, Note::Cut));
+        } else if omits_heals {
+            kept.insert(0, Effect { request: ONLY_HEALS, ..record(turned, Note::Cut) });
         }
         kept
     }
 
-    /// Stores the change index as it is now; may wait for the disk. What cannot be stored costs a full compare later.
+    /// Stores the new rows of the change index, without a sync.
     pub fn store_index(&mut self) {
-        let part = self.member.take_unstored();
-        let stored = lock(&self.stored).store(&part);
-        if let Err(error) = stored {
-            tracing::warn!("{error:#}");
-            self.member.store_all_again();
-        }
-    }
-
-    /// What `store_index` stores, for who lets go of the volume meanwhile: the index is to be locked before that.
-    pub fn index_to_store(&mut self) -> (Arc<Mutex<StoredIndex>>, Unstored) {
-        (self.stored.clone(), self.member.take_unstored())
-    }
-
-    /// Notes on the disk that the change index knows nothing before `floor`.
-    pub fn keep_floor(&self, floor: Position) -> anyhow::Result<()> {
-        lock(&self.stored).keep_floor(floor)
+        self.stored.store(self.member.take_unstored());
     }
 
     /// Up to where the last barrier came, and when it began.

@@ -94,7 +94,7 @@ use older::OlderCopy;
 use overwrites::{Overwrites, overwritten};
 use payload::{encode_payload, without_data};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use torn::Torn;
 use written::Written;
@@ -138,9 +138,8 @@ pub struct Replica {
     read_only_since_ms: Option<u64>,
     /// Since when nothing can be decided here.
     stuck_since_ms: Option<u64>,
-    /// The change index on the disk. Locked under the volume's lock, by who has just taken what is to be stored: a part
-    /// that came late would take back a later one.
-    stored: Arc<Mutex<StoredIndex>>,
+    /// The change index on the disk.
+    stored: StoredIndex,
     /// Given a place, in the log and not applied yet.
     ordered: Option<Ordered>,
     /// Messages that wait for a newer map.
@@ -286,12 +285,6 @@ fn request_of(effect: &Effect) -> Option<Request> {
     effect.client().map(|client| Request { client, number: effect.request })
 }
 
-/// Locks the stored index of a member.
-pub fn lock(stored: &Mutex<StoredIndex>) -> MutexGuard<'_, StoredIndex> {
-    // Who panicked has left a part out, which `StoredIndex` takes for an error.
-    stored.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Replica {
     /// A member that starts.
     pub fn new(
@@ -312,7 +305,7 @@ impl Replica {
             around,
             read_only_since_ms: None,
             stuck_since_ms: None,
-            stored: Arc::new(Mutex::new(found.stored)),
+            stored: found.stored,
             ordered: None,
             early: Default::default(),
             object_requests: ObjectRequests::default(),

@@ -9,7 +9,6 @@
 mod calls;
 pub mod content;
 mod image;
-pub mod index;
 mod tests;
 mod tree;
 
@@ -81,8 +80,6 @@ struct Device {
 #[derive(Clone, Default)]
 struct Mounted {
     root: Number,
-    /// The table of the change index, and how it was at its last sync.
-    index: [BTreeMap<Vec<u8>, Vec<u8>>; 2],
     damage: Vec<String>,
 }
 
@@ -210,11 +207,6 @@ impl Disks {
 
     fn mounted(&mut self, set: SetId) -> &mut Mounted {
         self.bricks.get_mut(&set).expect("the node has a brick of this set")
-    }
-
-    /// Empties the change index, which a real brick has in its `.brickfs`.
-    pub fn drop_index(&mut self, set: SetId) {
-        self.mounted(set).index = Default::default();
     }
 
     pub fn take_damage(&mut self, set: SetId) -> Vec<String> {

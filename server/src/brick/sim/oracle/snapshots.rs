@@ -72,7 +72,6 @@ pub fn restore(cluster: &Arc<Cluster>, name: &str) {
     for (set, member) in map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
         let node = &cluster.nodes[node_index(member.node)];
         interrupt(cluster, node, 50, || find_brick(&map, set, member, now));
-        node.disks.lock().drop_index(set.id);
     }
     for node in &cluster.nodes {
         *lock(&node.map) = cluster.manager.map();
