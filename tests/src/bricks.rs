@@ -61,6 +61,8 @@ impl Bricks {
             }
             if place == "claims" {
                 self.claims.push((index, parts.collect()));
+            } else if place == "handles" && path.extension().is_some_and(|it| it == "p") {
+                self.parts.push(dot.join(&path));
             } else if place == "handles" {
                 let meta = fs::symlink_metadata(dot.join(&path)).at(&path)?;
                 if meta.is_file() && meta.nlink() < 2 {

@@ -159,7 +159,8 @@ fn a_part_stays_if_it_differs_or_if_only_a_backup_has_its_file() {
         pool.add_set()?;
         let bad = [primary(&pool, 0)?, primary(&pool, 1)?];
         for member in bad {
-            let script = "f=large/dir-0/file-0; [ ! -e $f ] || lose $f; rot $(find .brickfs/orphans -type f -size +0)";
+            let script =
+                "f=large/dir-0/file-0; [ ! -e $f ] || lose $f; rot $(find .brickfs/handles -name '*.p' -size +0)";
             run_in(&pool.path(0, member), script)?;
         }
         pool.remove(0, "start")?;

@@ -31,7 +31,11 @@ fn an_unnamed_file_cannot_be_linked_once_its_deletion_has_begun() {
         file.write_all_at(&pattern(1, 7 * BLOCK), 0).and_then(|()| file.sync_all())?;
         volume.command("sync", &[])?.ok()?;
         // Each part has two blocks, and the head one.
-        let found = shell(r#"find "$1"/brick-*/.brickfs/orphans -type f -size 64k"#, &[&volume.dir])?.ok()?;
+        let found = shell(
+            r#"find "$1"/brick-*/.brickfs \( -path "*/orphans/*" -o -name "*.p" \) -type f -size 64k"#,
+            &[&volume.dir],
+        )?
+        .ok()?;
         let head = Path::new(found.trim());
         let home = volume.sets.iter().position(|bricks| head.starts_with(&bricks[0])).context("no head")?;
         let (before, away) = (record_of(head)?, volume.node_of(home + 1));

@@ -164,6 +164,10 @@ pub trait FileStore {
     fn note_if_resizing(&mut self, gfid: Gfid);
     /// The remembered files that are still being widened or truncated.
     fn resizing(&mut self) -> Vec<Gfid>;
+    /// The next parts that are still in `orphans`, in ascending order. None before cluster version 8.
+    fn unfiled_parts(&self, after: Gfid, max: usize) -> Vec<Gfid>;
+    /// Moves such a part among the handles, which changes nothing in the volume. False if it has not arrived yet.
+    fn file_part(&mut self, gfid: &Gfid) -> Result<bool, Errno>;
     /// The striped files that have lost their last name.
     fn striped_orphans(&mut self) -> Vec<Gfid>;
 }

@@ -157,6 +157,11 @@ pub fn has_cluster_8(brick_dir: &Path) -> bool {
     has_feature(brick_dir, CLUSTER_8)
 }
 
+/// Whether the brick belongs to a striped volume.
+pub fn has_stripes(brick_dir: &Path) -> bool {
+    has_feature(brick_dir, STRIPES)
+}
+
 fn has_feature(brick_dir: &Path, feature: &str) -> bool {
     let text = fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
     serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == feature))

@@ -131,7 +131,8 @@ impl Disks {
             if name.ends_with(b".d") {
                 fs.dir_handles.insert(gfid_in(name), read_dir_handle(&self.inodes[*inode].target).unwrap());
             } else {
-                fs.handles.insert(gfid_in(name));
+                let kept = if name.ends_with(b".p") { &mut fs.orphans } else { &mut fs.handles };
+                kept.insert(gfid_in(name));
                 self.read_object(&mut fs, None, (name, *inode));
             }
         }

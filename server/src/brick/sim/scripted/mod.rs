@@ -16,6 +16,7 @@ mod leases_in_moves;
 mod lost_transactions;
 mod outage_costs;
 mod parking;
+mod parts;
 mod quotas;
 mod races;
 mod recovery_scan;

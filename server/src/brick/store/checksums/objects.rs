@@ -3,6 +3,7 @@
 use super::pieces::{PIECE, PIECE_BYTES, bytes_of};
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File, Stat};
+use crate::brick::store::posix::parts::part_path;
 use crate::brick::store::posix::{Disk, errno, handle_path};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -10,10 +11,10 @@ use bytes::Bytes;
 use rustix::fs::{AtFlags, FileType, OFlags, SeekFrom};
 use std::ops::Range;
 
-/// Tries both places of a file, and the first again because the file may have moved in between.
+/// Tries all places of a file, and the first again because the file may have moved in between.
 fn find<T>(gfid: &Gfid, call: impl Fn(&str) -> rustix::io::Result<T>) -> Result<Option<T>, Errno> {
     let handle = format!("handles/{}", handle_path(gfid));
-    for path in [&handle, &format!("orphans/{}", gfid.hex()), &handle] {
+    for path in [&handle, &format!("orphans/{}", gfid.hex()), &format!("handles/{}", part_path(gfid)), &handle] {
         match call(path).map_err(errno) {
             Err(Errno::ENOENT) => {}
             Err(Errno::ELOOP) => break,

@@ -14,6 +14,7 @@ use crate::brick::records::handover::{Image, PieceReader};
 use crate::brick::records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, Stat};
+use crate::brick::store::posix::parts;
 use crate::brick::store::{BrickStore, InodeSearch, Overwriting, PendingPart, Space, WritableFile, WritableStore};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -82,13 +83,14 @@ impl WritableStore for PosixStore {
     }
 
     fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        if !self.orphaned.contains(gfid) {
+        if !self.is_orphan(gfid) {
             return Ok(());
         }
         self.expect_changes([*gfid]);
         self.files.pop(gfid);
         self.metas.pop(gfid);
-        apply::unless(unlink_last(&self.orphans, &gfid.hex()), rustix::io::Errno::NOENT)?;
+        let (dir, path) = parts::orphan_place(self, gfid);
+        apply::unless(unlink_last(dir, &path), rustix::io::Errno::NOENT)?;
         self.checksums.note_deleted(gfid);
         self.orphaned.remove(gfid);
         self.striped_orphans.remove(gfid);
@@ -237,7 +239,7 @@ impl BrickStore for PosixStore {
             None => match self.dir(gfid) {
                 Ok(dir) => read_meta_of_dir(&dir)?,
                 Err(Errno::ENOENT) => {
-                    let path = proc_path(&self.orphans, gfid.hex().as_bytes());
+                    let path = parts::orphan_path(self, gfid);
                     self.read_meta_of(gfid, &path)?.ok_or(Errno::ESTALE)?
                 }
                 Err(error) => return Err(error),
@@ -369,7 +371,7 @@ impl BrickStore for PosixStore {
     }
 
     fn is_orphan(&self, gfid: &Gfid) -> bool {
-        self.orphaned.contains(gfid)
+        self.orphaned.contains(gfid) || parts::is_filed(self, gfid)
     }
 
     fn note_striped_orphan(&mut self, gfid: Gfid) {

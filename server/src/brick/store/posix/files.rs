@@ -5,6 +5,7 @@ use crate::brick::records::stripe_record::IS_RESIZING;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::posix::parts;
 use crate::brick::store::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -194,6 +195,14 @@ impl FileStore for PosixStore {
     fn resizing(&mut self) -> Vec<Gfid> {
         std::mem::take(&mut self.resizing).into_iter().for_each(|gfid| self.note_if_resizing(gfid));
         self.resizing.iter().copied().collect()
+    }
+
+    fn unfiled_parts(&self, after: Gfid, max: usize) -> Vec<Gfid> {
+        parts::unfiled(self, after, max)
+    }
+
+    fn file_part(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        parts::file(self, gfid)
     }
 
     fn striped_orphans(&mut self) -> Vec<Gfid> {

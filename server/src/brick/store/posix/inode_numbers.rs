@@ -112,7 +112,8 @@ fn names_in(handles: &File, path: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
     }
 }
 
+/// `None` for the part of a striped file, which has the inode number of its file.
 fn gfid_in(name: &[u8]) -> Option<Gfid> {
-    let digits = std::str::from_utf8(name.get(..32)?).ok()?;
+    let digits = std::str::from_utf8(name.get(..32).filter(|_| !name.ends_with(b".p"))?).ok()?;
     Some(Gfid(u128::from_str_radix(digits, 16).ok()?.to_be_bytes()))
 }

@@ -43,6 +43,7 @@ mod inode_numbers;
 mod mount_record;
 mod moves;
 mod objects;
+pub(in crate::brick) mod parts;
 mod ranges;
 pub(in crate::brick) mod records;
 mod redo;
@@ -60,7 +61,7 @@ use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
 use crate::brick::records::effect::Stamp;
 use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
-use crate::brick::store::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_compact_meta};
+use crate::brick::store::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_compact_meta, has_stripes};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
@@ -153,8 +154,10 @@ pub struct PosixStore {
     /// The latest touch of a directory that was applied in this process.
     touched: LruCache<Gfid, Stamp>,
     seen: Seen,
+    /// Its volume is striped, so a gfid says whether it names a part.
+    is_striped: bool,
     /// What may be in `orphans`.
-    orphaned: HashSet<Gfid>,
+    orphaned: BTreeSet<Gfid>,
     /// Those of them that are striped files, as far as that has been noticed.
     striped_orphans: BTreeSet<Gfid>,
     /// Striped files that have an intent, as far as that has been noticed.
@@ -245,7 +248,8 @@ impl PosixStore {
             changes: Changes::new(META_CACHE, fs::file_clock(&dot)),
             touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),
-            orphaned: HashSet::new(),
+            orphaned: BTreeSet::new(),
+            is_striped: has_stripes(path),
             striped_orphans: BTreeSet::new(),
             resizing: BTreeSet::new(),
             inode_index: Default::default(),

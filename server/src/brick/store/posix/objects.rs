@@ -4,6 +4,7 @@ use super::{PosixStore, errno, gone, handle_path, open_beneath, proc_path};
 use crate::brick::records::meta::Meta;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::fs::{self, File, Stat};
+use crate::brick::store::posix::parts;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -22,7 +23,8 @@ impl PosixStore {
         }
         match fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW) {
             Err(rustix::io::Errno::NOENT) => {
-                fs::statat(&self.orphans, gfid.hex(), AtFlags::SYMLINK_NOFOLLOW).map_err(gone)
+                let (dir, path) = parts::orphan_place(self, gfid);
+                fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).map_err(gone)
             }
             other => other.map_err(errno),
         }
@@ -46,10 +48,10 @@ impl PosixStore {
     pub(super) fn open_object(&self, gfid: &Gfid, flags: OFlags) -> Result<File, Errno> {
         let flags = flags | OFlags::NONBLOCK;
         match open_beneath(&self.handles, handle_path(gfid), flags) {
-            Err(Errno::ENOENT) => match open_beneath(&self.orphans, gfid.hex(), flags) {
-                Err(Errno::ENOENT) => Err(Errno::ESTALE),
-                other => other,
-            },
+            Err(Errno::ENOENT) => {
+                let (dir, path) = parts::orphan_place(self, gfid);
+                fs::open_beneath(dir, path, flags).map_err(gone)
+            }
             other => other,
         }
     }
@@ -64,7 +66,7 @@ impl PosixStore {
         let path = handle_path(gfid);
         match fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(proc_path(&self.handles, path.as_bytes())),
-            Err(_) => Ok(proc_path(&self.orphans, gfid.hex().as_bytes())),
+            Err(_) => Ok(parts::orphan_path(self, gfid)),
         }
     }
 }

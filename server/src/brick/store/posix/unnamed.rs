@@ -6,12 +6,16 @@ use crate::brick::records::effect::{Place, Stamp};
 use crate::brick::records::meta::IS_UNNAMED;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::fs;
+use crate::brick::store::posix::parts;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::io::Errno as Sys;
 
 /// From now on only open descriptors keep the file.
 pub(super) fn make_orphan(store: &mut PosixStore, gfid: Gfid) -> Result<(), Errno> {
+    if parts::is_filed(store, &gfid) {
+        return Ok(());
+    }
     store.orphaned.insert(gfid);
     unless(fs::renameat(&store.handles, handle_path(&gfid), &store.orphans, gfid.hex()), Sys::NOENT)
 }

@@ -12,6 +12,7 @@ mod window;
 
 use super::format::DOT_DIR;
 use super::fs::{self, File};
+use super::posix::parts::part_path;
 use super::posix::{errno, handle_path};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -100,6 +101,10 @@ impl Walker {
     pub fn step(&mut self, max: usize) -> Result<Vec<Found>, Errno> {
         let Some(from) = self.position else { return Ok(Vec::new()) };
         let dot = File::open(&self.dot)?;
+        if !self.flat.is_ready() {
+            // A part can move from `orphans` into its bucket, so the buckets have to be read last.
+            (self.handles, self.outer, self.buckets) = Default::default();
+        }
         if !self.fill_flat(&dot, from)? {
             return Ok(Vec::new());
         }
@@ -135,7 +140,10 @@ impl Walker {
         for Found { gfid, area } in found {
             let path = match area {
                 Area::Files => format!("handles/{}", handle_path(gfid)),
-                Area::Orphans => format!("orphans/{}", gfid.hex()),
+                Area::Orphans => {
+                    names::warm(&dot, format!("orphans/{}", gfid.hex()).as_bytes());
+                    format!("handles/{}", part_path(gfid))
+                }
                 Area::Claims => format!("claims/{}", gfid.hex()),
                 Area::Dirs => {
                     names::find_dir(&dot, gfid);
@@ -159,7 +167,7 @@ impl Walker {
 
     /// Reads buckets until it has more than `max` handles. Returns whether no bucket is left.
     fn fill_handles(&mut self, dot: &File, from: Gfid, max: usize) -> Result<bool, Errno> {
-        if !Area::HANDLES.iter().any(|area| self.areas.contains(area)) {
+        if ![Area::Files, Area::Dirs, Area::Orphans].iter().any(|area| self.areas.contains(area)) {
             return Ok(true);
         }
         let outer = match &mut self.outer {
@@ -207,6 +215,7 @@ fn read_bucket(dot: &File, bucket: [u8; 2]) -> Result<Vec<Found>, Errno> {
         let gfid = gfid_in(name).filter(|gfid| gfid.0[..2] == bucket)?;
         match &name[32..] {
             b"" => Some(Found { gfid, area: Area::Files }),
+            b".p" => Some(Found { gfid, area: Area::Orphans }),
             b".d" => Some(Found { gfid, area: Area::Dirs }),
             _ => None,
         }

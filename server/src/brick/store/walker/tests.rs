@@ -20,6 +20,7 @@ fn brick_with(count: usize) -> (TempDir, Vec<Found>) {
         let paths = match area {
             Area::Files => vec![format!("handles/{handle}")],
             Area::Dirs => vec![format!("handles/{handle}.d"), format!("claims/{hex}")],
+            Area::Orphans if number % 2 == 0 => vec![format!("handles/{handle}.p")],
             Area::Orphans => vec![format!("orphans/{hex}")],
             Area::Claims => vec![format!("claims/{hex}")],
             Area::Transactions => vec![format!("{}/{hex}.0", FLAT[2].1), format!("{}/{hex}", FLAT[3].1)],
@@ -46,6 +47,23 @@ fn each_object_is_found_once_and_in_order_also_if_the_walk_is_resumed() {
         }
         assert_eq!(found, all);
     }
+}
+
+#[test]
+fn parts_that_are_filed_during_a_walk_are_found() {
+    let (brick, all) = brick_with(200);
+    let (mut walker, mut found) = (Walker::new(brick.path(), Area::ALL, Walker::START), Vec::new());
+    while found.is_empty() {
+        found = walker.step(3).unwrap();
+    }
+    for entry in std::fs::read_dir(walker.dot.join("orphans")).unwrap().map(Result::unwrap) {
+        create(walker.dot.join("handles").join(part_path(&gfid_in(entry.file_name().as_encoded_bytes()).unwrap())));
+        std::fs::remove_file(entry.path()).unwrap();
+    }
+    while walker.position().is_some() {
+        found.extend(walker.step(3).unwrap());
+    }
+    assert_eq!(found, all);
 }
 
 #[test]

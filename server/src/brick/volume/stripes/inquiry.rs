@@ -4,6 +4,7 @@
 use super::pieces::{self, Found};
 use crate::brick::set::Stop;
 use crate::brick::store::posix::handle_path;
+use crate::brick::store::posix::parts::part_path;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
@@ -14,6 +15,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::{Location, Marker, Piece, PieceLocation, Stripes, is_partial, piece_of};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use futures::future::try_join_all;
 
 /// Most faults that a check lists.
@@ -139,14 +141,17 @@ pub async fn locate(volume: &Volume, names: &[Name]) -> Result<Location, Stop> {
         let files = bricks.into_iter().map(|brick| brick + on_brick).collect();
         PieceLocation { piece, set: Some(set), bytes, files }
     };
+    let are_filed = volume.world().cluster_version() >= CLUSTER_VERSION_0_4;
+    let path_of = |part: &Gfid| match are_filed {
+        true => format!("/.brickfs/handles/{}", part_path(part)),
+        false => format!("/.brickfs/orphans/{}", part.hex()),
+    };
     let mut all = vec![stored(0, object.home, attr.size, &on_brick)];
     let stripes = volume.stripes().filter(|_| is_partial(&attr));
     if let Some(stripes) = stripes {
         for (piece, found) in stripes.parts().zip(pieces::find_parts(volume, stripes, object).await?) {
             all.push(match found.map(|found| found.attr) {
-                Some(it) => {
-                    stored(piece_of(it.gfid), it.home, it.size, &format!("/.brickfs/orphans/{}", it.gfid.hex()))
-                }
+                Some(it) => stored(piece_of(it.gfid), it.home, it.size, &path_of(&it.gfid)),
                 None => PieceLocation { piece, set: None, bytes: 0, files: Vec::new() },
             });
         }

@@ -13,6 +13,7 @@
 //! | `discard` | removes what a client's failed write has left in a piece |
 //! | `space` | answers statfs |
 //! | `reaper` | frees the parts of deleted files |
+//! | `filing` | moves the parts of earlier releases to their present place |
 //! | `pieces` | what the home asks the sets that hold the parts |
 //! | `inquiry` | answers `heal check` and `volume locate` |
 
@@ -20,6 +21,7 @@ mod append;
 mod creation;
 mod discard;
 pub(super) mod fencing;
+mod filing;
 pub mod inquiry;
 pub mod pieces;
 pub(super) mod projects;

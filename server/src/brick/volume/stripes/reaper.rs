@@ -9,7 +9,9 @@
 //! back parts that nobody owns.
 
 use super::Home;
+use super::filing::{self, Brick};
 use super::pieces::{self, Action};
+use crate::brick::jobs::{Job, JobKind};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::stripes::is_resizing;
@@ -21,6 +23,7 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Files that share their flushes.
 const BATCH_FILES: usize = 128;
@@ -45,18 +48,51 @@ pub(in crate::brick::volume) fn keeps(state: &mut State, orphan: ObjectRef) -> b
 /// disks and for other nodes.
 pub async fn run(volume: &Volume) {
     let Some(stripes) = volume.stripes() else { return };
+    filing::start(volume);
     let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
     for set in led {
         let resizing = volume.lock().set(set).map(|engine| engine.store().resizing()).unwrap_or_default();
         for gfid in resizing {
             Home { volume: volume.clone(), stripes, file: ObjectRef { gfid, home: set } }.complete_later();
         }
-        let files = unused(&mut volume.lock(), set);
-        for batch in files.chunks(BATCH_FILES) {
-            if let Err(error) = reap(volume, stripes, set, batch).await {
-                tracing::debug!(%set, "the parts of deleted files cannot be freed yet: {error}");
-            }
+        reap_all(volume, stripes, set).await;
+    }
+}
+
+/// Tries each deleted file of a set once, within the brick's budget. The orphans themselves are the saved position.
+async fn reap_all(volume: &Volume, stripes: Stripes, set: SetId) {
+    let found = volume.lock().set(set).map(|engine| (engine.store().striped_orphans(), engine.jobs().clone()));
+    let Ok((files, jobs)) = found else { return };
+    let (brick, mut running, mut failure) = (Brick(volume.clone(), set), None::<Job>, None);
+    for (number, batch) in files.chunks(BATCH_FILES).enumerate() {
+        if let Some(job) = &running
+            && !job.pace(&brick).await
+        {
+            return;
         }
+        let batch = unused(&mut volume.lock(), set, batch.to_vec());
+        if batch.is_empty() {
+            continue;
+        }
+        let job = running.get_or_insert_with(|| jobs.start_for(JobKind::StripeParts, "deleted files"));
+        job.set_progress((number * BATCH_FILES) as f64 / files.len() as f64);
+        // The time since the last run was no work.
+        job.rest(&brick, Duration::ZERO).await;
+        match reap(volume, stripes, set, &batch).await {
+            Ok(()) => job.count(batch.len() as u64, 0),
+            // A set that is down is reported elsewhere.
+            Err(error) if error.is_retry() => {
+                tracing::debug!(%set, "the parts of deleted files cannot be freed yet: {error}")
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    let Some(job) = running else { return };
+    if let Some(error) = failure {
+        job.failed(&format!("cannot free the parts of deleted files: {error}"));
+    } else {
+        job.succeeded();
+        job.finish();
     }
 }
 
@@ -73,13 +109,13 @@ pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
     }
 }
 
-/// The striped files of a set that have neither a name nor an opener.
-fn unused(state: &mut State, set: SetId) -> Vec<Gfid> {
+/// Those of these orphans that have no opener.
+fn unused(state: &mut State, set: SetId, mut files: Vec<Gfid>) -> Vec<Gfid> {
     let opens = state.clients.opens();
     let Some(engine) = state.set(set).ok().filter(|engine| engine.is_settled() && !engine.is_in_doubt()) else {
         return Vec::new();
     };
-    let mut files = engine.store().striped_orphans();
+    files.retain(|gfid| engine.disk().is_orphan(gfid));
     // The staged copy of a file that is moving here is an orphan too, and its parts are in use.
     files.retain(|gfid| !opens.is_open(gfid) && engine.store().meta(gfid).is_ok_and(|meta| meta.home == set));
     // One that has just arrived has openers that have not announced themselves here yet.

@@ -12,6 +12,7 @@ use crate::brick::store::WritableStore as _;
 use crate::brick::store::checksums::DAMAGED;
 use crate::brick::store::fs;
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
+use crate::brick::store::posix::parts;
 use crate::brick::store::posix::{PosixStore, errno, handle_path, proc_path};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -92,12 +93,13 @@ fn stage_file(
     // A crash in the middle of an earlier departure or heal can leave a handle without a name.
     unless(fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
     store.files.pop(&gfid);
+    parts::unfile(store, &gfid)?;
     store.orphaned.insert(gfid);
     store
         .checksums
         .create(&gfid, || fs::renameat(&store.tmp, name.as_str(), &store.orphans, name.as_str()).map_err(errno))?;
     store.metas.put(gfid, meta);
-    Ok(())
+    parts::file_new(store, &gfid)
 }
 
 fn settle(store: &mut PosixStore, gfid: &Gfid, image: &Image, at: &Stamp) -> Result<(), Errno> {
@@ -154,7 +156,8 @@ fn arrive(store: &mut PosixStore, gfid: &Gfid, places: &[Place], at: &Stamp) -> 
         return Ok(());
     }
     let home = store.set;
-    store.rewrite_meta(gfid, |meta| (meta.home, meta.position) = (home, at.position))
+    store.rewrite_meta(gfid, |meta| (meta.home, meta.position) = (home, at.position))?;
+    parts::file_new(store, gfid)
 }
 
 fn drop_names(store: &mut PosixStore, gfid: &Gfid, places: &[Place]) -> Result<(), Errno> {

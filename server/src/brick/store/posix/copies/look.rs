@@ -9,6 +9,7 @@ use crate::brick::store::BrickStore as _;
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::dirs::limbo_gfid;
+use crate::brick::store::posix::parts;
 use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::posix::{dir_handle_path, errno, handle_path, open_beneath, open_dir};
 use brickfs_common::attr::Kind;
@@ -128,8 +129,9 @@ impl Looker {
     pub fn keys(&self, gfid: &Gfid, dir: Option<&File>) -> Result<Vec<Key>, Errno> {
         let mut keys = vec![Key::Object { gfid: *gfid }];
         let is_there = |dir: &File, path: &[u8]| fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-        let has_file =
-            is_there(&self.handles, handle_path(gfid).as_bytes()) || is_there(&self.orphans, gfid.hex().as_bytes());
+        let has_file = is_there(&self.handles, handle_path(gfid).as_bytes())
+            || is_there(&self.orphans, gfid.hex().as_bytes())
+            || is_there(&self.handles, parts::part_path(gfid).as_bytes());
         if dir.is_none() && has_file {
             keys.push(all_data(*gfid));
         }
@@ -161,6 +163,10 @@ impl Looker {
         let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK;
         let opened = match open_beneath(&self.handles, handle_path(gfid), flags) {
             Err(Errno::ENOENT) => open_beneath(&self.orphans, gfid.hex(), flags),
+            other => other,
+        };
+        let opened = match opened {
+            Err(Errno::ENOENT) => open_beneath(&self.handles, parts::part_path(gfid), flags),
             other => other,
         };
         match opened {

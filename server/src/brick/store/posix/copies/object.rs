@@ -8,6 +8,7 @@ use crate::brick::store::WritableFile as _;
 use crate::brick::store::fs::{self, File, Stat};
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::freeing::unlink_last;
+use crate::brick::store::posix::parts;
 use crate::brick::store::posix::tx_records::TxState;
 use crate::brick::store::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path, tracked};
 use crate::brick::store::xattrs;
@@ -105,9 +106,11 @@ pub fn read_xattrs(path: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
     Ok(found)
 }
 
-/// Where a file or symbolic link is kept: true in `orphans`.
+/// Where a file or symbolic link is kept: true in `orphans`, or as a filed part.
 pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<bool>, Errno> {
-    for (dir, name, is_orphan) in [(&store.handles, handle_path(gfid), false), (&store.orphans, gfid.hex(), true)] {
+    for ((dir, name), is_orphan) in
+        [((&store.handles, handle_path(gfid)), false), (parts::orphan_place(store, gfid), true)]
+    {
         match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => return Ok(Some(is_orphan)),
             Err(Sys::NOENT) => {}
@@ -120,7 +123,7 @@ pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<b
 /// A path to an object, parked ones too; `None` if it is not here.
 pub(super) fn reach(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Reached>, Errno> {
     let path = match file_is_orphan(store, gfid)? {
-        Some(true) => proc_path(&store.orphans, gfid.hex().as_bytes()),
+        Some(true) => parts::orphan_path(store, gfid),
         Some(false) => proc_path(&store.handles, handle_path(gfid).as_bytes()),
         None => {
             let Some(dir) = place::any_dir(store, gfid)? else { return Ok(None) };
@@ -215,12 +218,16 @@ fn put_object(store: &mut PosixStore, gfid: &Gfid, state: &ObjectState) -> Resul
         Kind::Directory => place::put_dir(store, &meta, state)?,
         _ => put_file(store, &meta, state, here.is_some())?,
     }
-    settle_attributes(store, &meta, state)
+    settle_attributes(store, &meta, state)?;
+    parts::file_new(store, gfid)
 }
 
 /// A file is made as its handle and gets its record, as one that a client makes.
 fn put_file(store: &mut PosixStore, meta: &Meta, state: &ObjectState, is_here: bool) -> Result<(), Errno> {
     let (gfid, path) = (&meta.gfid, handle_path(&meta.gfid));
+    if meta.home != store.set || !state.is_orphan {
+        parts::unfile(store, gfid)?;
+    }
     store.make_bucket(gfid)?;
     if !is_here {
         store.files.pop(gfid);
@@ -323,16 +330,16 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     }
     let Some(is_orphan) = file_is_orphan(store, gfid)? else { return place::drop_dir(store, gfid, keeps_claims) };
     settle_parked_links(store, gfid, &[])?;
-    let (path, name) = match is_orphan {
-        true => (proc_path(&store.orphans, gfid.hex().as_bytes()), gfid.hex()),
-        false => (proc_path(&store.handles, handle_path(gfid).as_bytes()), handle_path(gfid)),
+    let path = match is_orphan {
+        true => parts::orphan_path(store, gfid),
+        false => proc_path(&store.handles, handle_path(gfid).as_bytes()),
     };
     if lstat(&path)?.st_nlink > 1 {
         fs::lsetxattr(&path[..], GONE_XATTR, b"1").map_err(errno)?;
     }
     store.files.pop(gfid);
     store.metas.pop(gfid);
-    let dir = if is_orphan { &store.orphans } else { &store.handles };
+    let (dir, name) = if is_orphan { parts::orphan_place(store, gfid) } else { (&store.handles, handle_path(gfid)) };
     unless(unlink_last(dir, &name), Sys::NOENT)?;
     store.checksums.note_deleted(gfid);
     store.orphaned.remove(gfid);

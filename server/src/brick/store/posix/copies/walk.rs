@@ -71,6 +71,11 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
     let mut walker = Walker::new(&store.path, &[Area::Files, Area::Dirs, Area::Orphans], Walker::START);
     while walker.position().is_some() {
         for Found { gfid, area } in walker.step(OBJECTS_PER_STEP)? {
+            if area == Area::Orphans && !store.orphaned.contains(&gfid) {
+                // A filed part counts for the reason given at `walk_nameless`. A replica that lacks one needs no
+                // heal, because the deletion of a part is decided durably and is repeated.
+                each(Key::Object { gfid });
+            }
             match area {
                 Area::Dirs => walk_dir(store, gfid, since, each)?,
                 _ => walk_file(store, gfid, since, each)?,
