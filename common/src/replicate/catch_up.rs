@@ -33,6 +33,11 @@ const TAKE_OUT_MAX: usize = 64;
 /// Keys that are looked at for one that is free; the others come later.
 const LOOKED_AT_MAX: usize = 256;
 
+/// With more dirty ranges than this, further ones of a dirty file are rounded to `COARSE_BYTES`.
+const EXACT_RANGES_MAX: usize = if cfg!(test) { 16 } else { 2 << 20 };
+/// A file of 2 TiB then adds at most a quarter of a million ranges.
+const COARSE_BYTES: u64 = 4 << 20;
+
 /// The next thing to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HealStep {
@@ -75,7 +80,15 @@ impl HealPlan {
             if matches!(key, Key::Entry { .. }) && !self.dirty.overlaps(key) {
                 self.standing.insert(key);
             }
-            self.dirty.insert(key);
+            match *key {
+                Key::Data { gfid, start, end }
+                    if self.dirty.counts().2.count > EXACT_RANGES_MAX && self.dirty.has_data(&gfid) =>
+                {
+                    let end = end.div_ceil(COARSE_BYTES).saturating_mul(COARSE_BYTES);
+                    self.dirty.insert(&Key::Data { gfid, start: start - start % COARSE_BYTES, end });
+                }
+                _ => self.dirty.insert(key),
+            }
         }
     }
 

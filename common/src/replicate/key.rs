@@ -28,8 +28,7 @@ pub enum Key {
         /// The object.
         gfid: Gfid,
     },
-    /// Bytes of a file. What cuts a file touches the object and everything from the cut to `TO_END`; so does what makes
-    /// a hole larger than anybody would copy, since a range that ends is healed piece by piece.
+    /// Bytes of a file. What cuts a file touches the object and everything from the cut to `TO_END`.
     Data {
         /// The file.
         gfid: Gfid,

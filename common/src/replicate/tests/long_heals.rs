@@ -2,6 +2,7 @@
 
 use super::set::{A, P, Set, key};
 use crate::ids::Gfid;
+use crate::replicate::catch_up::HealPlan;
 use crate::replicate::change_index::{ChangeIndex, Limits};
 use crate::replicate::journal::{Journal, RECORDS_MAX};
 use crate::replicate::key::Key;
@@ -34,6 +35,17 @@ fn an_interrupted_heal_of_any_length_makes_only_its_own_keys_dirty() {
         assert!(can_use_index(&primary, &report));
         let plan = (0..=count / 100).find_map(|_| primary.gather(A, &mut report, None)).unwrap();
         assert_eq!(plan.dirty().len() as u64, count);
+    }
+}
+
+#[test]
+fn the_dirty_ranges_of_a_plan_become_coarser_but_stay_near_the_writes() {
+    for count in [1_000, 10_000] {
+        let (mut plan, data) = (HealPlan::default(), |start, end| Key::Data { gfid: Gfid::ROOT, start, end });
+        let writes: Vec<Key> = (0..count).map(|i| data(i << 16, (i << 16) + 1)).collect();
+        plan.add(&writes);
+        assert!(plan.dirty().len() < 20 && writes.iter().all(|key| plan.dirty().overlaps(key)));
+        assert!(!plan.dirty().overlaps(&data((count + 64) << 16, u64::MAX)));
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Dirty {
 impl Dirty {
     fn note(&mut self, start: u64, end: u64) {
         let is_full = self.blocks.len() >= BLOCKS_MAX;
-        if end == TO_END || is_full {
+        if end == TO_END || is_full || (end - start) / BLOCK_BYTES > BLOCKS_MAX as u64 {
             let start = if is_full { 0 } else { start };
             self.from = Some(self.from.map_or(start, |from| from.min(start)));
         } else {

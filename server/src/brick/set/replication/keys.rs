@@ -18,10 +18,6 @@ use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::replicate::key::{Key, SHAPE_OF_TREE, TO_END};
 
-/// A change of a longer range than this counts to the end of its file: it can be a hole larger than anybody would copy
-/// piece by piece.
-const RANGE_MAX_BYTES: u64 = 64 << 20;
-
 /// The key of what a brick keeps of a transaction: no object has a transaction's id.
 pub fn tx_key(tx: &TxId) -> Key {
     Key::Object { gfid: Gfid(tx.0) }
@@ -98,7 +94,7 @@ impl Keys {
     }
 
     fn data(&mut self, gfid: &[u8; 16], start: u64, length: u64) {
-        let end = if length > RANGE_MAX_BYTES { TO_END } else { start.saturating_add(length) };
+        let end = start.saturating_add(length);
         if start < end {
             self.add(Key::Data { gfid: Gfid(*gfid), start, end });
         }
@@ -370,6 +366,7 @@ mod tests {
         assert_eq!(write(0), [touch(F)]);
         let allocate = |length| keys(vec![Step::Fallocate { gfid: F, mode: 3, offset: 8, length }]);
         assert_eq!(allocate(4096), [data(F, 8, 4104), object(F)]);
+        assert_eq!(allocate(1 << 30), [data(F, 8, 8 + (1 << 30)), object(F)]);
         assert_eq!(allocate(u64::MAX), [tail(F, 8), object(F)]);
         assert_eq!(keys(vec![set_attr(None)]), [object(F)]);
         assert_eq!(keys(vec![set_attr(Some(99))]), [object(F), tail(F, 99)]);

@@ -198,3 +198,26 @@ fn a_former_primary_gets_back_a_transaction_that_it_released_without_a_log_recor
         assert_eq!(stage.brick_on(0, 0).pending, stage.brick_on(1, 0).pending);
     });
 }
+
+#[test] // PROTOCOL 2
+fn a_heal_that_outgrows_the_journal_and_the_log_continues_without_a_listing() {
+    for count in [5, 10] {
+        play(Scenario { nodes: 3, segment_records: Some(8), ..volume(1, 2) }, |stage| {
+            stage.create((ROOT, "old"));
+            stage.rest();
+            stage.kill(1);
+            stage.until(|| stage.in_sync(0).len() == 1);
+            (0..count).for_each(|_| drop(stage.run(write(stage.create(stage.name(ROOT, 0)), 0, b"new"))));
+            let listing =
+                stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::List { .. } | ToMember::ListPage { .. }))));
+            let end = stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::Results { .. }))));
+            stage.boot(1);
+            stage.until_caught(end);
+            stage.kill(1);
+            stage.discard(end);
+            stage.boot(1);
+            stage.until(|| stage.in_sync(0).len() == 2 || stage.hits(listing) > 0);
+            assert_eq!(stage.hits(listing), 0);
+        });
+    }
+}
