@@ -14,6 +14,7 @@
 use super::base::Base;
 use super::full_heal::FullHeal;
 use super::message::{Action, Did, Flusher, Message, Ordered, Report, ToMember};
+use super::outage::{self, Outage};
 use super::position::Position;
 use super::primary::{Primary, others, somebody_may_have_joined};
 use super::stream::{RESEND_MS, Stage};
@@ -156,9 +157,10 @@ impl Primary {
         }
         if base.journal.lost_power() {
             // Members in sync are healed from what was flushed; who was away may have what is lost here, and nobody knows
-            // any more what that is: it is compared in full.
+            // any more what that is: it is compared in full, unless `outage` can tell.
             self.plan_some(base, |is_in_sync| is_in_sync);
             base.lost_to = base.new_position();
+            self.outage = Outage::of(&base.journal, base.lost_to);
         }
     }
 
@@ -215,6 +217,11 @@ impl Primary {
                 self.waiting.insert(brick, report);
                 continue;
             }
+            outage::drop_known_regions(&base.journal, self.leads_since, &mut report);
+            let history = outage::take_history(&mut report);
+            if let Some(outage) = &self.outage {
+                outage.bridge(&mut report, history);
+            }
             let (resumed, mut remainder) = super::resume::resumed(base, brick, &report).unzip();
             let known = remainder.as_mut().unwrap_or(&mut report);
             let uses_index = (!is_in_sync || known.lost_power) && can_use_index(&base.journal, known);
@@ -236,9 +243,9 @@ impl Primary {
                 stream.plan.add(&differing.iter().collect::<Vec<_>>());
             }
             stream.plan.lost_removals.on_replica = report.lost_power;
-            stream.plan.lost_removals.on_primary = base.journal.lost_power();
+            stream.plan.lost_removals.on_primary = base.journal.lost_power() || outage::is_bridged(&report);
             stream.needs_results = plan.needs_results;
-            stream.reported_mark = report.mark;
+            stream.reported_mark = if outage::is_bridged(&report) { report.flushed } else { report.mark };
             let is_full = plan.is_full || (!is_in_sync && known.mark < base.lost_to);
             if is_full && let Some(limits) = base.heal_limits {
                 stream.plan.begin_full_heal(FullHeal::new(limits, base.new_position()));

@@ -158,6 +158,10 @@ impl Base {
         let mut report = self.report();
         if (!self.is_in_sync() || report.lost_power) && !self.map.fresh.contains(&self.me) {
             self.journal.summarize(&mut report);
+            // An older primary would heal all these keys.
+            if self.heal_limits.is_some() {
+                super::outage::add_history(&self.journal, &mut report);
+            }
         }
         report
     }

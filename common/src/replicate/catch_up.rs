@@ -66,6 +66,8 @@ pub struct HealPlan {
     /// Data that is not worth a comparison.
     differing: KeySet,
     full: Option<FullHeal>,
+    /// Dirty data that is healed before the rest (`in_place`).
+    pub(super) urgent: Vec<Key>,
     /// What follows from a power loss on either side.
     pub lost_removals: LostRemovals,
 }
@@ -203,8 +205,14 @@ impl HealPlan {
     /// Data of a file that is there: they need neither names nor other files.
     fn next_data(&self, in_flight: &[&Key], is_busy: impl Fn(&Key) -> bool) -> Option<HealStep> {
         let is_there = |key: &Key| !matches!(key, Key::Data { gfid, .. } if self.dirty.has_object(gfid));
-        let mut data =
-            self.dirty.data().take(LOOKED_AT_MAX).filter(is_there).filter_map(|key| self.to_read(&key, in_flight));
+        let mut data = self
+            .urgent
+            .iter()
+            .cloned()
+            .chain(self.dirty.data())
+            .take(LOOKED_AT_MAX)
+            .filter(is_there)
+            .filter_map(|key| self.to_read(&key, in_flight));
         data.find(|key| !is_busy(&first_piece(key))).map(HealStep::Copy)
     }
 

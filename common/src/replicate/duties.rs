@@ -34,6 +34,7 @@ const STALL_MS: u64 = 1_000;
 impl Primary {
     /// Sends what is due in each stream and moves those on that are done.
     pub(super) fn go_on_with_streams(&mut self, base: &mut Base, now_ms: u64) {
+        self.begin_deferred(base);
         let wanted_flush = self.replies.wanted_flush();
         // Where nothing can be decided yet, that may be because of what is to be healed.
         let holds_off = !self.wanted.is_empty() && self.admit(base, now_ms, &[], true) == Admission::Go;
@@ -80,7 +81,9 @@ impl Primary {
         if stream.stage == Stage::Healing {
             super::resume::advance(base, brick, stream, now_ms);
         }
+        self.steer_heal(base, brick, stream);
         stream.begin_heals(now_ms, is_wanted, || base.new_position());
+        stream.plan.urgent.clear();
         for (position, step) in stream.heals_to_send(now_ms) {
             let (heal, stream) = (stream.heals.get_mut(&position), stream.id);
             match step {

@@ -174,6 +174,19 @@ impl KeySet {
         self.data.contains_key(gfid)
     }
 
+    /// The parts of a `Data` key that are among these.
+    pub fn data_within(&self, key: Key) -> impl Iterator<Item = Key> + '_ {
+        let file = match key {
+            Key::Data { gfid, start, end } if start < end => self.data.get(&gfid).map(|it| (gfid, start, end, it)),
+            _ => None,
+        };
+        file.into_iter().flat_map(|(gfid, start, end, ranges)| {
+            let reaching_in = ranges.range(..start).next_back().filter(|(_, to)| **to > start);
+            let parts = reaching_in.into_iter().chain(ranges.range(start..end));
+            parts.map(move |(from, to)| Key::Data { gfid, start: start.max(*from), end: end.min(*to) })
+        })
+    }
+
     /// Whether any of the keys overlaps one of these.
     pub fn overlaps_any(&self, keys: &[Key]) -> bool {
         !self.is_empty() && keys.iter().any(|key| self.overlaps(key))

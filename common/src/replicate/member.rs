@@ -434,7 +434,7 @@ impl Member {
     /// Flushes the set: the reply goes when all that is acked is on all disks.
     pub fn flush(&mut self, now_ms: u64, reply: ReplyId) {
         match &mut self.primary {
-            Some(primary) => primary.flush(&mut self.base, now_ms, reply),
+            Some(primary) => primary.sync(&mut self.base, now_ms, None, reply),
             None => self.base.out.push(Action::DropReply(reply)),
         }
     }
@@ -442,7 +442,7 @@ impl Member {
     /// The same for one object (`syncs`).
     pub fn sync(&mut self, now_ms: u64, object: Gfid, reply: ReplyId) {
         match &mut self.primary {
-            Some(primary) => primary.sync(&mut self.base, now_ms, object, reply),
+            Some(primary) => primary.sync(&mut self.base, now_ms, Some(object), reply),
             None => self.base.out.push(Action::DropReply(reply)),
         }
     }

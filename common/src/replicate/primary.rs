@@ -22,9 +22,8 @@ use super::duties::ask_listing;
 use super::full_heal::Side;
 use super::key::{Key, KeySet};
 use super::late_flushes::LateFlushes;
-use super::message::{
-    Action, Flusher, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToMember, ToPrimary,
-};
+use super::message::{Action, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToMember, ToPrimary};
+use super::outage::Outage;
 use super::position::Position;
 use super::replies::{Replies, Waits};
 use super::space::FreeSpace;
@@ -35,6 +34,10 @@ use crate::cluster::map::SetMap;
 use crate::ids::{BrickId, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// A primary that has lost power keeps its mark while it heals others in place, so that the heal stays small if it restarts.
+/// It gives that up after so many effects, because they all stay in its log and in memory.
+const EFFECTS_IN_DOUBT_MAX: usize = 8_192;
 
 /// The keys of some objects of a brick, in the order of their ids.
 #[derive(Clone, Copy, Debug)]
@@ -80,6 +83,12 @@ pub struct Primary {
     pub(super) here: BTreeMap<BrickId, u64>,
     /// Slow members come back after a growing pause (PROTOCOL 38): how often, and not before.
     pub(super) pauses: BTreeMap<BrickId, (u32, u64)>,
+    /// All later positions are of its own effects and heals.
+    pub(super) leads_since: Position,
+    /// The number of those effects.
+    effects: usize,
+    /// Its power loss, if it leads because all replicas had one.
+    pub(super) outage: Option<Outage>,
     /// What waits for heals.
     pub(super) wanted: Wanted,
     /// What a compare has found to differ, of members that are to be healed of it.
@@ -109,6 +118,9 @@ impl Primary {
             ticked_ms: now_ms,
             here: BTreeMap::new(),
             pauses: BTreeMap::new(),
+            leads_since: Position::new(base.map.epoch, base.next_seq.saturating_sub(1)),
+            effects: 0,
+            outage: None,
             wanted: Wanted::default(),
             differing: BTreeMap::new(),
         };
@@ -225,6 +237,7 @@ impl Primary {
     /// An effect is in this member's log and applied: it goes to the others. Its reply waits for it, and for what else
     /// was looked at.
     pub fn commit(&mut self, base: &mut Base, now_ms: u64, effect: &Arc<Ordered>, waits: Waits, reply: ReplyId) {
+        self.effects += 1;
         let mut owed_by = BTreeSet::new();
         for (brick, stream) in &mut self.streams {
             // Sent when effects flow; until it has reported, what it lacks is read off the logs.
@@ -248,15 +261,6 @@ impl Primary {
     /// A reply was decided without an effect: it waits for what it looked at (R10).
     pub fn answer(&mut self, base: &mut Base, now_ms: u64, waits: Waits, reply: ReplyId) {
         self.hold(waits.looked_at.clone(), waits, reply, None);
-        self.go_on(base, now_ms);
-    }
-
-    /// A flush of the whole set: the reply goes when every member that is needed has flushed.
-    pub fn flush(&mut self, base: &mut Base, now_ms: u64, reply: ReplyId) {
-        base.flushes_asked += 1;
-        let number = base.flushes_asked;
-        base.out.push(Action::Flush { asked: Flusher::Own(number), mark: base.journal.mark() });
-        self.replies.hold(reply, Waits { flush: Some(number), ..Waits::default() });
         self.go_on(base, now_ms);
     }
 
@@ -388,9 +392,15 @@ impl Primary {
         let mut window = std::mem::take(&mut self.window);
         window.ack(|entry| self.is_everywhere(base, entry));
         self.window = window;
-        let is_whole = self.is_whole(base);
+        if self.replies.has_deferred() {
+            // They may have waited for these acks.
+            self.go_on_with_streams(base, now_ms);
+        }
+        let is_in_service = self.is_in_service(base);
         if self.adopting == Adopting::Done {
-            self.raise_mark(base, is_whole);
+            let most = base.heal_limits.map_or(usize::MAX, |limits| limits.keys).min(EFFECTS_IN_DOUBT_MAX);
+            let ends_loss = is_in_service && (self.effects > most || self.is_whole(base));
+            self.raise_mark(base, ends_loss);
         }
         // The lease is looked at behind everything that was read (PROTOCOL 15).
         if self.replies.is_empty() || !base.lease.may_serve(now_ms) || !self.is_collected(base) || hands_over(base) {
@@ -401,12 +411,12 @@ impl Primary {
         let synced = needed.iter().map(|stream| stream.sync_done).fold(self.own_sync, u64::min);
         let is_clean = |keys: &[Key]| !needed.iter().any(|stream| stream.is_dirty(keys));
         let is_acked = |position| !self.window.is_in_doubt(position);
-        let ready = self.replies.take_ready(is_acked, is_clean, is_whole, (flushed, synced));
+        let ready = self.replies.take_ready(is_acked, is_clean, is_in_service, (flushed, synced));
         base.out.extend(ready.into_iter().map(Action::Reply));
     }
 
     /// Everything below the first effect in doubt is acked. Told to members that are equal only.
-    fn raise_mark(&mut self, base: &mut Base, is_whole: bool) {
+    fn raise_mark(&mut self, base: &mut Base, ends_loss: bool) {
         let last = Position::new(base.map.epoch, base.next_seq.saturating_sub(1));
         let mark = self.window.first_in_doubt().map_or(last, Position::below);
         let lost_power = base.journal.lost_power();
@@ -415,7 +425,7 @@ impl Primary {
         }
         // What has left the window, who joins later knows of by this alone.
         base.acked_to = mark;
-        if lost_power && !is_whole {
+        if lost_power && !ends_loss {
             return;
         }
         if lost_power {

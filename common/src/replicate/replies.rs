@@ -17,7 +17,7 @@ pub struct Waits {
     pub on_all: bool,
     /// What was looked at: nothing of it may be left to be healed on a member that is needed.
     pub looked_at: Vec<Key>,
-    /// All members that are needed are equal: it is the kept result of a first try, which they must have too (R6).
+    /// All members that could take over are equal: it is the kept result of a first try, which they must have too (R6).
     pub until_equal: bool,
     /// The flush of this number is done by all members that are needed.
     pub flush: Option<u64>,
@@ -29,6 +29,8 @@ pub struct Waits {
 #[derive(Clone, Debug, Default)]
 pub struct Replies {
     held: BTreeMap<ReplyId, Waits>,
+    /// Syncs that have not begun (`in_place`), each with the effects before it. One without an object is a flush.
+    deferred: BTreeMap<ReplyId, (Option<Gfid>, Vec<Position>)>,
 }
 
 impl Replies {
@@ -61,6 +63,46 @@ impl Replies {
         ready
     }
 
+    /// Defers the sync of an object, or a flush, until these effects are acked.
+    pub fn defer(&mut self, reply: ReplyId, object: Option<Gfid>, after: Vec<Position>) {
+        self.deferred.insert(reply, (object, after));
+    }
+
+    /// Defers those that have begun, so that they begin again.
+    pub fn defer_all(&mut self, after: &[Position]) {
+        self.held.retain(|reply, waits| {
+            let has_begun = waits.sync.is_some() || waits.flush.is_some();
+            self.deferred.extend(has_begun.then(|| (*reply, (waits.sync.map(|(_, object)| object), after.to_vec()))));
+            !has_begun
+        });
+    }
+
+    /// Whether any is deferred.
+    pub fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
+    /// The objects of the deferred syncs, oldest first.
+    pub fn deferred_objects(&self) -> impl Iterator<Item = Gfid> + '_ {
+        self.deferred.values().filter_map(|(object, _)| *object)
+    }
+
+    /// Takes out those that may begin.
+    pub fn take_deferred(
+        &mut self,
+        is_acked: impl Fn(Position) -> bool,
+        is_healed: impl Fn(Gfid) -> bool,
+    ) -> Vec<(ReplyId, Option<Gfid>)> {
+        let mut ready = Vec::new();
+        self.deferred.retain(|reply, (object, after)| {
+            after.retain(|position| !is_acked(*position));
+            let is_ready = after.is_empty() && object.is_none_or(&is_healed);
+            ready.extend(is_ready.then_some((*reply, *object)));
+            !is_ready
+        });
+        ready
+    }
+
     /// The highest flush that a reply waits for.
     pub fn wanted_flush(&self) -> Option<u64> {
         self.held.values().filter_map(|waits| waits.flush).max()
@@ -84,7 +126,7 @@ impl Replies {
 
     /// Gives all of them up.
     pub fn take_all(&mut self) -> Vec<ReplyId> {
-        std::mem::take(&mut self.held).into_keys().collect()
+        std::mem::take(&mut self.held).into_keys().chain(std::mem::take(&mut self.deferred).into_keys()).collect()
     }
 }
 

@@ -109,6 +109,8 @@ pub struct MemberStream {
     pub forget: Option<Option<Vec<Position>>>,
     /// Whether results are copied in the end.
     pub needs_results: bool,
+    /// It is healed while in sync, and its objects and names are done (`in_place`).
+    pub lacks_only_data: bool,
     /// What is not listed yet, objects from here on: of the own brick, of its.
     pub unlisted: (Option<Gfid>, Option<Gfid>),
     /// Effects that it has not answered.
@@ -168,6 +170,7 @@ impl MemberStream {
             plan: HealPlan::default(),
             forget: None,
             needs_results: false,
+            lacks_only_data: false,
             unlisted: (None, None),
             owed: BTreeMap::new(),
             unsent: BTreeSet::new(),
@@ -201,7 +204,7 @@ impl MemberStream {
     /// Whether an effect with these keys is here as far as this member is concerned (R1): answered, and nothing of it
     /// left to be healed.
     pub fn has(&self, position: Position, keys: &[Key]) -> bool {
-        self.flows() && !self.has_failed && !self.owed.contains_key(&position) && !self.is_dirty(keys)
+        self.flows() && !self.has_failed && !self.owed.contains_key(&position) && !self.lacks_change(keys)
     }
 
     /// Whether keys are to be healed.

@@ -15,15 +15,33 @@ use super::replies::Waits;
 use super::stream::{MemberStream, RESEND_MS, Stage};
 use crate::ids::{BrickId, Gfid};
 
+/// No object has this ID, and a replica that cannot sync an object flushes its brick. Unlike `ToMember::Flush`, such a sync
+/// does not tell it that it is equal.
+const WHOLE_BRICK: Gfid = Gfid([0; 16]);
+
 impl Primary {
-    /// The reply goes when every member that is needed has on its disk what was decided of an object up to now.
-    pub fn sync(&mut self, base: &mut Base, now_ms: u64, object: Gfid, reply: ReplyId) {
-        base.flushes_asked += 1;
-        let number = base.flushes_asked;
-        self.replies.hold(reply, Waits { sync: Some((number, object)), ..Waits::default() });
-        let objects = self.replies.unsynced(self.own_sync);
-        base.out.push(Action::Sync { asked: Flusher::Own(number), objects });
+    /// The reply goes when every member that is needed has on its disk what was decided of an object up to now. Without an
+    /// object it is a flush of the whole set.
+    pub fn sync(&mut self, base: &mut Base, now_ms: u64, object: Option<Gfid>, reply: ReplyId) {
+        let is_in_heal =
+            |stream: &MemberStream| stream.stage != Stage::Equal && (stream.needs_results || stream.lacks_only_data);
+        match base.map.in_sync.iter().filter_map(|brick| self.streams.get(brick)).any(is_in_heal) {
+            true => self.replies.defer(reply, object, self.window.all_in_doubt()),
+            false => self.begin_sync(base, object, reply),
+        }
         self.go_on(base, now_ms);
+    }
+
+    /// Numbers a sync or a flush, and starts it on this brick.
+    pub(super) fn begin_sync(&mut self, base: &mut Base, object: Option<Gfid>, reply: ReplyId) {
+        base.flushes_asked += 1;
+        let (number, asked) = (base.flushes_asked, Flusher::Own(base.flushes_asked));
+        let (sync, flush) = (object.map(|object| (number, object)), object.is_none().then_some(number));
+        self.replies.hold(reply, Waits { sync, flush, ..Waits::default() });
+        base.out.push(match object {
+            Some(_) => Action::Sync { asked, objects: self.replies.unsynced(self.own_sync) },
+            None => Action::Flush { asked, mark: base.journal.mark() },
+        });
     }
 
     /// Its own sync is done.
@@ -32,15 +50,22 @@ impl Primary {
         self.go_on(base, now_ms);
     }
 
-    /// Asks an equal member for the syncs that replies wait for.
+    /// Asks a member for the syncs that replies wait for. One that is healed in place gets the flushes this way too.
     pub(super) fn ask_sync(&self, base: &mut Base, brick: BrickId, stream: &mut MemberStream, now_ms: u64) {
+        let mut flush = None;
+        if stream.stage != Stage::Equal {
+            stream.flush_done = stream.flush_done.max(stream.sync_done);
+            flush = self.replies.wanted_flush().filter(|number| *number > stream.flush_done);
+        }
         let (asked, asked_ms) = stream.sync_asked;
-        if let Some(number) = self.replies.wanted_sync().filter(|number| *number > stream.sync_done)
-            && stream.stage == Stage::Equal
+        if let Some(number) = self.replies.wanted_sync().max(flush).filter(|number| *number > stream.sync_done)
+            && stream.allows_service()
             && (asked < number || now_ms.saturating_sub(asked_ms) >= RESEND_MS)
         {
             stream.sync_asked = (number, now_ms);
-            let (behind, objects) = (stream.owed.keys().copied().collect(), self.replies.unsynced(stream.sync_done));
+            let (behind, mut objects) =
+                (stream.owed.keys().copied().collect(), self.replies.unsynced(stream.sync_done));
+            objects.extend(flush.map(|_| WHOLE_BRICK));
             base.send(brick, Message::ToMember(stream.id, ToMember::Sync { number, behind, objects }));
         }
     }

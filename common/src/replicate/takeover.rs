@@ -72,7 +72,8 @@ pub struct Plan {
 pub fn can_use_index(own: &Journal, report: &Report) -> bool {
     let has_summary = report.records.first().is_some_and(|record| record.position == report.mark);
     // A primary that lost power may lack what the replica has flushed, or may not know all that it lost.
-    let knows_own_loss = !own.lost_power() || (!own.is_cut() && report.mark <= own.mark());
+    let knows_own_loss =
+        !own.lost_power() || super::outage::is_bridged(report) || (!own.is_cut() && report.mark <= own.mark());
     own.index.floor() <= report.mark && (!report.is_cut || has_summary) && knows_own_loss
 }
 

@@ -23,7 +23,15 @@ fn changed_by(record: &Effect) -> Vec<Key> {
     let mut keys = super::keys::keys_of(record);
     for step in &record.steps {
         match step {
-            Step::Note(Note::Healed(healed)) => keys.extend_from_slice(healed),
+            Step::Note(Note::Healed(healed)) => {
+                for key in healed {
+                    keys.push(key.clone());
+                    // An interrupted heal of data can leave the file with other attributes.
+                    if let Key::Data { gfid, .. } = *key {
+                        keys.push(Key::Object { gfid });
+                    }
+                }
+            }
             Step::Make { object, .. } if object.kind == Kind::File => {
                 keys.push(Key::Data { gfid: Gfid(object.gfid), start: 0, end: TO_END });
             }

@@ -3,6 +3,8 @@
 use super::support::*;
 use crate::brick::sim::disk::Counts;
 use brickfs_common::cluster::command::Command;
+use brickfs_common::replicate::key::Key;
+use brickfs_common::replicate::message::{Message, Offer, ToMember};
 
 const BLOCK: u64 = 64 << 10;
 
@@ -97,5 +99,88 @@ fn replicas_end_equal_whatever_one_keeps_without_its_log() {
             })
         });
         assert!(states > 15);
+    }
+}
+
+/// Both replicas lose power, after the node `ahead` has passed barriers alone. Counts the bytes that the heal reads.
+fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
+    play(volume(1, 2), |stage| {
+        let image = create_image(stage, "image", blocks);
+        become_idle(stage);
+        stage.run(write(image, BLOCK, b"new"));
+        stage.create((ROOT, "new"));
+        let volume = stage.process(ahead).server().unwrap().volume;
+        for _ in 0..4 {
+            stage.sleep(1_000);
+            crate::brick::set::replication::durability::flush_changed(&volume);
+        }
+        _ = [0, 1].map(|node| stage.lose_power(node, Kept::Nothing));
+        stage.boot(0);
+        stage.boot(1);
+        stage.settle();
+        _ = [0, 1].map(|node| stage.take_counts(node));
+        stage.until(|| stage.in_sync(0).len() == 1);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        (0..2).map(|node| stage.take_counts(node).read_bytes).sum()
+    })
+}
+
+#[test]
+fn a_replica_that_leaves_after_a_common_outage_is_not_compared_in_full() {
+    for ahead in 0..2 {
+        let [small, large] = [8, 80].map(|blocks| cost_of_outage(blocks, ahead));
+        assert!(large <= small + small / 2, "{small} and {large} bytes");
+    }
+}
+
+/// Leaves all of an image in doubt, although its recent changes are small.
+fn scatter_writes(stage: &Stage, image: ObjectRef, blocks: u64) {
+    (0..24).for_each(|nth| drop(stage.run(write(image, nth * 37 % blocks * BLOCK + nth * 2_000, b"x"))));
+}
+
+#[test]
+fn a_backups_regions_do_not_count_if_the_primary_knows_its_writes() {
+    play(volume(1, 2), |stage| {
+        let image = create_image(stage, "image", 100);
+        become_idle(stage);
+        scatter_writes(stage, image, 100);
+        let read = cost_of_reset(stage, 1, Kept::Everything)[0].read_bytes;
+        assert!(read <= 50 * BLOCK, "{read} bytes");
+    });
+}
+
+#[test]
+fn requests_are_served_and_synced_while_an_image_is_healed_in_place() {
+    for lost in [&[1][..], &[0, 1]] {
+        play(volume(1, 2), |stage| {
+            keep_both_in_sync(stage);
+            let [image, small] = [("image", 48), ("small", 1)].map(|(name, blocks)| create_image(stage, name, blocks));
+            become_idle(stage);
+            stage.run(write(image, 40 * BLOCK, b"in doubt"));
+            stage.run(write(small, 0, b"in doubt"));
+            let is_of_image =
+                move |offer: &Offer| matches!(offer, Offer::Data(Key::Data { gfid, .. }, _) if *gfid == image.gfid);
+            let heals_image = stage
+                .hold(body!(Replica(_, Message::ToMember(_, ToMember::Offer { offer, .. })) if is_of_image(offer)));
+            for node in lost {
+                stage.lose_power(*node, Kept::Part { changes: usize::MAX, data: false });
+            }
+            (0..2).for_each(|node| stage.boot(node));
+            stage.until_caught(heals_image);
+            let waits = start_waiting(stage, fsync(image));
+            let new = stage.create((ROOT, "new"));
+            for file in [new, small] {
+                stage.run(write_sync(file, 0, b"synced"));
+            }
+            stage.run(write(new, 6, b" and flushed"));
+            assert!(stage.block_on(stage.clients[0].call_at(SetId(0), Fop::SyncFs)).is_ok());
+            assert!(waits.waits(), "the replica lacks a part of the image");
+            for node in 0..2 {
+                stage.lose_power(node, Kept::Nothing);
+                assert_eq!(stage.stored_data(node, 0, new), b"synced and flushed");
+                assert!(stage.stored_data(node, 0, small).starts_with(b"synced"));
+            }
+            stage.discard(heals_image);
+        });
     }
 }
