@@ -5,6 +5,7 @@ use super::orphans;
 use crate::brick::set::leases::{Application, Recalls, Table, recalls};
 use crate::brick::volume::{State, Volume};
 use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Making, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -137,12 +138,17 @@ impl Applicant {
     }
 }
 
+/// Whether names or the root are about to get other owners. During the sweep they have them already, and the answer of
+/// a name's new owner is final (`rebalance::owner`).
+fn changes_owners(map: &VolumeMap) -> bool {
+    map.layout_change().is_some() && map.previous_layout().is_none() || map.is_after_loss()
+}
+
 /// Whether a set decides everything that its leases would cover, and changes it only by effects.
 fn may_grant(state: &mut State, set: SetId) -> bool {
-    let is_resizing = state.map.layout_change().is_some() || state.map.is_after_loss();
     let is_on = state.options.has_cache_leases && state.world.cluster_version() >= CLUSTER_VERSION_0_3;
     is_on
-        && !is_resizing
+        && !changes_owners(&state.map)
         && state.brick(set).is_some_and(|engine| {
             engine.is_primary()
                 && engine.leads()
@@ -185,5 +191,5 @@ pub fn inherit(state: &mut State, noted: &[ClientId]) {
 /// Whether a set may do its part of a resize. Names get another owner only when no mount can use a lease. A handover
 /// recalls the leases of its own object.
 pub fn allow_resizing(state: &State, set: SetId) -> bool {
-    state.map.moves_files() || state.clients.leases.with(|table| table.awaited_by(set).is_empty())
+    !changes_owners(&state.map) || state.clients.leases.with(|table| table.awaited_by(set).is_empty())
 }
