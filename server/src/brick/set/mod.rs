@@ -185,8 +185,11 @@ impl SetEngine {
     /// The same, below what a transaction holds.
     pub fn look_below(&mut self, parent: &Gfid, name: &[u8]) -> Result<Look, Stop> {
         match self.native(parent, name)? {
-            // That it lost this name may be lost, and was seen by who claims it: looking through the brick decides.
-            Some(_) if self.is_in_doubt() && self.store.claim(parent, name)?.is_some() => Err(Stop::UNAVAILABLE),
+            // The power loss may have undone the name's removal. The next barrier decides that, ahead of the recovery scan.
+            Some(_) if self.is_in_doubt() && self.store.claim(parent, name)?.is_some() => {
+                transactions::power_loss::note_stray(self, Place { parent: parent.0, name: name.to_vec() });
+                Err(Stop::UNAVAILABLE)
+            }
             // A file with very many names gets some of them before it has arrived.
             Some(meta) if meta.home != self.id && self.held().brings(&meta.gfid) => Err(Stop::UNAVAILABLE),
             Some(meta) => Ok(Look::Native(meta)),

@@ -7,8 +7,8 @@
 use super::calls::{Call, Reply};
 use super::{Site, ask, live_sets};
 use crate::brick::records::effect::{Claim, Item, Old, Place};
-use crate::brick::set::Stop;
 use crate::brick::set::transactions::participant::old_of;
+use crate::brick::set::{Look, Stop};
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::transaction::ATTEMPTS_MAX;
@@ -106,6 +106,12 @@ pub async fn withdraw(volume: &Volume, owner: SetId, (parent, name): (Gfid, &Nam
 }
 
 pub(super) fn answer_former(site: Site<'_>, place: &Place) -> Result<Reply, Stop> {
-    let look = site.volume.lock().settled(site.set)?.look_below(&place.parent(), &place.name)?;
+    let mut state = site.volume.lock();
+    let engine = state.settled(site.set)?;
+    // No claim here is newer than the freeze, so even after a power loss an own object does not have to wait for the scan.
+    let look = match engine.native(&place.parent(), &place.name)? {
+        Some(meta) if meta.home == site.set => Look::Native(meta),
+        _ => engine.look_below(&place.parent(), &place.name)?,
+    };
     Ok(Reply::Name(old_of(look)))
 }
