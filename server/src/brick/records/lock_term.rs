@@ -11,8 +11,3 @@ pub const LOCK_TERM_XATTR: &[u8] = b"trusted.brickfs.lock-term";
 pub fn step(epoch: u64) -> Step {
     Step::Xattr { gfid: Gfid::ROOT.0, name: LOCK_TERM_XATTR.to_vec(), value: Some(epoch.to_le_bytes().to_vec()) }
 }
-
-/// Whether a step stores the record.
-pub fn is_stored_by(step: &Step) -> bool {
-    matches!(step, Step::Xattr { name, .. } if name == LOCK_TERM_XATTR)
-}

@@ -5,4 +5,5 @@ pub mod findings;
 pub mod handover;
 pub mod lock_term;
 pub mod meta;
+pub mod set_xattrs;
 pub mod stripe_record;

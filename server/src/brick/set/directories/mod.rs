@@ -2,6 +2,7 @@
 //! stores entries of it. `touches` go from the copies to the home, and `inherited` attributes the other way.
 
 pub mod inherited;
+pub mod subdir_count;
 pub mod touches;
 
 use crate::brick::records::effect::{Place, Step};
@@ -15,6 +16,7 @@ use brickfs_common::ids::Gfid;
 pub(super) struct Directories {
     touches: touches::Pending,
     inherited: inherited::Pending,
+    counts: subdir_count::Running,
     closings: u64,
 }
 

@@ -2,6 +2,7 @@
 
 use super::table::Changed;
 use crate::brick::records::effect::{Item, Old, Place, Step};
+use crate::brick::records::set_xattrs;
 use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::set::SetEngine;
 use crate::brick::set::admission::rules::Rule;
@@ -58,6 +59,7 @@ fn add_step(Changed { named, others, transaction, .. }: &mut Changed, step: &Ste
         Step::Link { gfid, place } => named.extend([names(place), object(gfid)]),
         // Writes to a striped file bypass its home, so nobody may keep a lease.
         Step::Xattr { gfid, name, .. } if name == STRIPE_XATTR => others.push(object(gfid)),
+        Step::Xattr { name, .. } if set_xattrs::belongs_to_set(name) => {}
         Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } => named.push(object(gfid)),
         // The removal of a subdirectory names its parent only in this step.
         Step::TouchDir { gfid, .. } => named.extend(both_keys(gfid)),

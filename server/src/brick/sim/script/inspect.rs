@@ -6,7 +6,7 @@ use crate::brick::set::Stop;
 use crate::brick::sim::disk::Fs;
 use crate::brick::sim::server;
 use crate::brick::store::checksums::Checksums;
-use crate::brick::volume::recovery::{scan, transactions};
+use crate::brick::volume::recovery::{scan_job, transactions};
 
 impl Stage<'_> {
     /// What a set's brick stores.
@@ -71,7 +71,7 @@ impl Stage<'_> {
     /// Starts a recovery scan on a node, and settles.
     pub fn scan(&self, node: usize) {
         let volume = self.process(node).server().unwrap().volume;
-        self.process(node).spawn(async move { _ = scan::mend(&[volume]).await });
+        self.process(node).spawn(async move { _ = scan_job::scan_shards(&[volume]).await });
         self.settle();
     }
 }

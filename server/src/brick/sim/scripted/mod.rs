@@ -23,6 +23,7 @@ mod recovery_scan;
 mod repairs;
 mod replica_crashes;
 mod resizing;
+mod resumed_jobs;
 mod retried_writes;
 mod sabotage;
 mod scrubs;

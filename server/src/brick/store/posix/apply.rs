@@ -9,8 +9,8 @@ use super::freeing::unlink_last;
 use super::records::dir_handle_text;
 use super::{PosixStore, dir_handle_path, errno, handle_path, open_dir, proc_path, tracked, unnamed};
 use crate::brick::records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step, TouchedAt};
-use crate::brick::records::lock_term::LOCK_TERM_XATTR;
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
+use crate::brick::records::set_xattrs;
 use crate::brick::records::stripe_record::{IS_STRIPED, flags_after};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::WritableFile as _;
@@ -516,7 +516,7 @@ impl PosixStore {
             Some(value) => fs::lsetxattr(path, name, value).map_err(errno)?,
             None => unless(fs::lremovexattr(path, name), Sys::NODATA)?,
         }
-        if name == LOCK_TERM_XATTR {
+        if set_xattrs::belongs_to_set(name) {
             return Ok(());
         }
         let bit = match name {

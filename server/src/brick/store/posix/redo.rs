@@ -7,8 +7,8 @@
 
 use super::{PosixStore, errno, tracked};
 use crate::brick::records::effect::{Change, Effect, Item, Place, Stamp, Step};
-use crate::brick::records::lock_term;
 use crate::brick::records::meta::Meta;
+use crate::brick::records::set_xattrs;
 #[cfg(test)]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
@@ -83,7 +83,7 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             Step::Handover(handover) if !handover.is_redone() => stands = false,
             // After a loss of power the log may be older than the brick. The transaction's records say what is left.
             Step::Handover(_) if !store.mount.lost_power() => store.apply_step(step, &at)?,
-            _ if is_cut || lock_term::is_stored_by(step) => store.apply_step(step, &at)?,
+            _ if is_cut || set_xattrs::is_stored_by(step) => store.apply_step(step, &at)?,
             _ => {}
         }
     }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-pub use super::walk::Cursor;
+pub use super::pages::Cursor;
 
 /// A question or an order.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,11 +1,13 @@
 //! Questions that the operator's commands put to all sets of a volume. None of them changes anything.
 
 use super::calls::{Call, Reply};
+use super::pages::{self, Cursor, Paged};
 use super::placement::{is_linked, proper_set};
-use super::walk::{Cursor, Walk, amount_of, path_of};
+use super::walk::{amount_of, path_of};
 use super::{Site, ask, is_upgraded, live_sets, overflow};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
+use crate::brick::store::walker::{Area, Walker};
 use crate::brick::volume::Volume;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, SetFacts, Skipped, Survey};
@@ -14,12 +16,8 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
 use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Turns of a walk in one page: some thousand names, which a cold disk reads before the asker gives up.
-const PAGE_TURNS: usize = 128;
-/// Directories with claims in one page.
-const PAGE_DIRS: usize = 256;
 
 /// An answer, or the set that did not give one.
 pub type Answered<T> = Result<T, (SetId, Stop)>;
@@ -48,7 +46,7 @@ pub async fn survey(volume: &Volume, layout: &Layout, leaving: &BTreeSet<SetId>)
 }
 
 /// What one set would move, without the parts of striped files.
-pub(super) async fn survey_set(volume: &Volume, set: SetId, layout: &Layout, is_leaving: bool) -> Result<Survey, Stop> {
+async fn survey_set(volume: &Volume, set: SetId, layout: &Layout, is_leaving: bool) -> Result<Survey, Stop> {
     let (mut sum, mut cursor) = (Survey::default(), Some(Cursor::START));
     while let Some(from) = cursor {
         let call = Call::Survey { from, layout: layout.clone(), is_leaving };
@@ -67,27 +65,44 @@ pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leav
     }
     let SetFacts { total_bytes, available_bytes, .. } = overflow::answer_facts(site, None)?;
     let (mut stored, mut moves, mut hard_linked) = (Shares::default(), BTreeMap::<SetId, Shares>::new(), 0);
-    let (mut walk, mut next) = (Walk::from(from), None);
-    for _ in 0..PAGE_TURNS {
-        let found = walk.next(site)?;
-        next = found.is_some().then(|| walk.cursor());
-        for (place, attr) in found.into_iter().flatten().filter_map(|found| Some((found.place, found.attr.ok()?))) {
-            stored.add(&attr);
-            let to = proper_set(layout, &attr, &place)?;
-            match is_leaving {
-                false if to == site.set || attr.kind == Kind::Directory => {}
-                false if is_linked(&attr) && !is_upgraded(site.volume) => hard_linked += 1,
-                _ => moves.entry(to).or_default().add(&attr),
-            }
+    let (found, next) = pages::names(site, from)?;
+    for (place, attr) in found.into_iter().filter_map(|found| Some((found.place, found.attr.ok()?))) {
+        stored.add(&attr);
+        match fate_of(site, layout, is_leaving, (&place, &attr))? {
+            Fate::Stays => {}
+            Fate::HardLinked => hard_linked += 1,
+            Fate::MovesTo(to) => moves.entry(to).or_default().add(&attr),
         }
     }
     let moves = moves.into_iter().map(|(to, shares)| (to, shares.amount())).collect();
     Ok(Reply::Survey(Survey { total_bytes, available_bytes, stored: stored.amount(), moves, hard_linked }, next))
 }
 
+/// What a run does with a name.
+pub(super) enum Fate {
+    Stays,
+    /// It stays only because it is hard-linked, and not all nodes can move such files.
+    HardLinked,
+    MovesTo(SetId),
+}
+
+pub(super) fn fate_of(
+    site: Site<'_>,
+    layout: &Layout,
+    is_leaving: bool,
+    (place, attr): (&Place, &Attr),
+) -> Result<Fate, Stop> {
+    let to = proper_set(layout, attr, place)?;
+    Ok(match is_leaving {
+        false if to == site.set || attr.kind == Kind::Directory => Fate::Stays,
+        false if is_linked(attr) && !is_upgraded(site.volume) => Fate::HardLinked,
+        _ => Fate::MovesTo(to),
+    })
+}
+
 /// An amount to which each name adds its share of its file, as fixed-point numbers.
-#[derive(Default)]
-struct Shares {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Shares {
     files: u128,
     bytes: u128,
 }
@@ -95,13 +110,13 @@ struct Shares {
 impl Shares {
     const ONE: u128 = 1 << 32;
 
-    fn add(&mut self, attr: &Attr) {
+    pub fn add(&mut self, attr: &Attr) {
         let names = if is_linked(attr) { u128::from(attr.nlink) } else { 1 };
         self.files += Shares::ONE / names;
         self.bytes += Shares::ONE * u128::from(amount_of(attr).bytes) / names;
     }
 
-    fn amount(&self) -> Amount {
+    pub fn amount(&self) -> Amount {
         Amount { files: self.files.div_ceil(Shares::ONE) as u64, bytes: self.bytes.div_ceil(Shares::ONE) as u64 }
     }
 }
@@ -129,14 +144,23 @@ pub async fn names_on(volume: &Volume, lost: &BTreeSet<SetId>) -> Answered<(u64,
     Ok((total, listed))
 }
 
+/// A page may end inside a directory. If its walk is lost then, some names of that directory count twice.
 pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<SetId>) -> Result<Reply, Stop> {
-    let mut dirs = site.with(|engine, _| Ok(engine.store().claim_parents()?))?;
-    dirs.retain(|dir| Some(*dir) > after);
-    dirs.sort_unstable();
-    let next = (dirs.len() > PAGE_DIRS).then(|| dirs[PAGE_DIRS - 1]);
+    let mut paged = Paged::take(site, &[Area::Claims], after.map_or(Cursor::START, Cursor::at))?;
     let (layout, mut count, mut paths) = (site.map().layout.clone(), 0, Vec::new());
-    for dir in dirs.into_iter().take(PAGE_DIRS) {
-        for name in site.with(|engine, _| Ok(engine.store().claimed_names(&dir)?))? {
+    let mut completed = after.unwrap_or(Walker::START);
+    for _ in pages::turns() {
+        let Some((dir, _)) = paged.walk.object(site)? else { continue };
+        if Some(dir) == after {
+            paged.walk.advance();
+            continue;
+        }
+        let Some((_, names)) = paged.walk.names(site)? else {
+            completed = dir;
+            continue;
+        };
+        paged.walk.warm(&names);
+        for name in names {
             // A claim in a slot that has moved away may be out of date.
             let is_own = layout.dentry_set(&dir, &Name::new(name.clone())?) == site.set;
             site.with(|engine, _| {
@@ -149,5 +173,6 @@ pub(super) fn names_page(site: Site<'_>, after: Option<Gfid>, sets: &BTreeSet<Se
             })?;
         }
     }
+    let next = (!paged.walk.is_over()).then_some(completed).inspect(|next| paged.keep(site, Cursor::at(*next)));
     Ok(Reply::Names { count, paths, next })
 }

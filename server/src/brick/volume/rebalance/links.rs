@@ -20,7 +20,19 @@ pub struct Links {
     until: Option<Gfid>,
 }
 
+/// The gfids that a walk collects.
+pub type Range = (Option<Gfid>, Option<Gfid>);
+
 impl Links {
+    /// Continues a walk whose names are lost. `end_walk` returns the files that lack some of them.
+    pub fn resume((from, until): Range) -> Links {
+        Links { from, until, ..Links::default() }
+    }
+
+    pub fn range(&self) -> Range {
+        (self.from, self.until)
+    }
+
     /// Whether an earlier walk has dealt with everything but hard-linked files.
     pub fn is_repeating(&self) -> bool {
         self.from.is_some()

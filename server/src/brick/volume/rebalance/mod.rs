@@ -6,28 +6,27 @@
 //! | `steps`, `sweep` | what a set does for each step of a layout change |
 //! | `owner` | finds the dentry set of a name, with the fallback to the previous layout |
 //! | `late_claims` | deletes claims that arrive after their directory has been removed |
-//! | `walk`, `links`, `worker` | find the objects that have to move, pass after pass |
+//! | `walk`, `count`, `links`, `worker` | find the objects that have to move, pass after pass |
 //! | `mover`, `copy`, `departure` | the source's side of a handover |
 //! | `agreement` | compares the source's replicas before a move deletes them |
 //! | `placement` | chooses a destination that has room |
 //! | `relink`, `xattrs` | move the names and extended attributes that do not fit into one record |
 //! | `arrival` | the side of the destination and the other participants |
 //! | `locate`, `holders` | tell clients where an object has gone |
-//! | `inquiry` | answers `plan` and the checks of the commands |
+//! | `inquiry`, `pages` | answer `plan` and the checks of the commands |
 //! | `results` | copies the results that clients may still ask a leaving set for |
 //! | `stranded` | rescues what a leaving set has in a directory that a power loss has taken |
 //! | `retired` | answers in place of a set that was removed |
 //! | `overflow` | makes new files elsewhere when their set is nearly full |
 //! | `parts` | where the parts of striped files belong |
 //! | `calls` | what sets ask each other for all this |
-//! | `driver` | the threads that run the steps on real bricks |
-//!
-//! Everything except `driver` is generic over the store, so the simulator runs it.
+//! | `driver`, `moving` | the jobs that run the steps |
 
 mod agreement;
 pub(super) mod arrival;
 pub mod calls;
 mod copy;
+mod count;
 pub(super) mod departure;
 pub mod driver;
 pub mod holders;
@@ -36,8 +35,10 @@ pub(super) mod late_claims;
 mod links;
 pub mod locate;
 mod mover;
+mod moving;
 pub(super) mod overflow;
 pub(super) mod owner;
+mod pages;
 pub(super) mod parts;
 mod placement;
 mod relink;
@@ -46,13 +47,14 @@ pub(super) mod retired;
 pub(super) mod steps;
 mod stranded;
 mod sweep;
-mod walk;
-pub(super) mod worker;
+pub(super) mod walk;
+mod worker;
 mod xattrs;
 
 use super::{PeerCall, PeerReply, Volume};
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::elastic::SetProgress;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
@@ -82,15 +84,24 @@ impl Clone for Site<'_> {
 impl Copy for Site<'_> {}
 
 impl Site<'_> {
-    fn map(self) -> Arc<VolumeMap> {
+    pub(super) fn map(self) -> Arc<VolumeMap> {
         self.volume.lock().map.clone()
     }
 
     /// Runs `work` on the set under the volume's lock. `Retry` if the set is not led here any more.
-    fn with<T>(self, work: impl FnOnce(&mut SetEngine, Timestamp) -> Result<T, Stop>) -> Result<T, Stop> {
+    pub(super) fn with<T>(self, work: impl FnOnce(&mut SetEngine, Timestamp) -> Result<T, Stop>) -> Result<T, Stop> {
         let mut state = self.volume.lock();
         let now = state.now();
         work(state.set(self.set)?, now)
+    }
+
+    fn life(self) -> Result<u64, Stop> {
+        self.with(|engine, _| Ok(engine.life()))
+    }
+
+    /// What the set's workers have reported to the cluster in this run.
+    fn reported(self) -> Option<SetProgress> {
+        self.volume.world().volume_state()?.progress.as_ref()?.sets.get(&self.set).cloned()
     }
 }
 
@@ -136,13 +147,22 @@ fn is_upgraded(volume: &Volume) -> bool {
 }
 
 /// Flushes a set on all its replicas. Returns the set's life, which changes when it may have lost unflushed changes.
-async fn flush(volume: &Volume, set: SetId) -> Result<u64, Stop> {
+pub(super) async fn flush(volume: &Volume, set: SetId) -> Result<u64, Stop> {
     match volume.peer(set, PeerCall::Barrier).await? {
         PeerReply::DoneIn { life } => Ok(life),
         _ => Err(Errno::EPROTO.into()),
     }
 }
 
-fn live_sets(volume: &Volume) -> Vec<SetId> {
+pub(super) fn live_sets(volume: &Volume) -> Vec<SetId> {
     volume.lock().set_ids().collect()
+}
+
+fn moves_parts(map: &VolumeMap) -> bool {
+    map.run().is_some_and(|run| run.moves_parts)
+}
+
+/// An error as the status of a job shows it.
+pub(super) fn cause_of(error: Stop) -> String {
+    if error.is_retry() { "a replica set that it needs is down or recovering".to_owned() } else { error.to_string() }
 }

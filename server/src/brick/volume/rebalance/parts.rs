@@ -3,9 +3,11 @@
 
 use super::calls::{Call, Cursor, Reply};
 use super::mover::Refused;
-use super::walk::{Walk, amount_of, path_of};
+use super::pages::{self, Paged};
+use super::walk::{AT_ONCE, amount_of, path_of};
 use super::{Site, agreement, ask, locate};
 use crate::brick::set::Stop;
+use crate::brick::store::walker::Area;
 use crate::brick::volume::Volume;
 use brickfs_common::cluster::elastic::{Amount, Survey};
 use brickfs_common::cluster::map::VolumeMap;
@@ -18,10 +20,6 @@ use std::collections::BTreeSet;
 
 /// Where a listing of striped files starts.
 pub const FIRST_FILE: Cursor = Cursor::START;
-/// Turns of a walk in one page of files, which keeps a page of long paths within a message.
-const PAGE_TURNS: usize = 32;
-/// Parts in one page.
-const PAGE_PARTS: usize = 4_096;
 
 /// The set on which a part belongs. `None` if its file exists nowhere, and the part has been deleted.
 pub(super) async fn destination(site: Site<'_>, map: &VolumeMap, gfid: Gfid) -> Result<Option<SetId>, Refused> {
@@ -62,29 +60,19 @@ pub(super) async fn survey(
     let others: Vec<SetId> = owners.into_iter().filter(|to| stripes.group_of(*to) != stripes.group_of(set)).collect();
     let shares: Vec<(SetId, u64, u64)> = match is_leaving {
         true => others.iter().map(|to| (*to, 1, others.len() as u64)).collect(),
-        false => sum.moves.iter().map(|(to, moving)| (*to, moving.files, sum.stored.files.max(1))).collect(),
+        false => sum.moves.iter().map(|(to, moving)| (*to, moving.files, sum.stored.files)).collect(),
     };
     for (to, share, of) in shares.into_iter().filter(|_| held.files > 0) {
-        let part = |amount: u64| (u128::from(amount) * u128::from(share)).div_ceil(of.into()) as u64;
-        *sum.moves.entry(to).or_default() += Amount { files: part(held.files), bytes: part(held.bytes) };
+        *sum.moves.entry(to).or_default() += share_of(held, share, of);
     }
     sum.stored += held;
     Ok(())
 }
 
-/// The parts on a set that are not where they belong. One whose file cannot be found now counts too.
-pub(super) async fn count_misplaced(site: Site<'_>, map: &VolumeMap) -> Result<Amount, Stop> {
-    let (mut misplaced, mut after) = (Amount::default(), None);
-    loop {
-        let page = ask_parts(site.volume, site.set, after).await?;
-        let Some((last, _)) = page.last() else { return Ok(misplaced) };
-        after = Some(*last);
-        for (gfid, bytes) in page {
-            if !destination(site, map, gfid).await.is_ok_and(|to| to.is_none_or(|to| to == site.set)) {
-                misplaced += Amount { files: 1, bytes };
-            }
-        }
-    }
+/// A fraction of an amount, rounded up.
+pub(super) fn share_of(all: Amount, share: u64, of: u64) -> Amount {
+    let part = |amount: u64| (u128::from(amount) * u128::from(share)).div_ceil(of.max(1).into()) as u64;
+    Amount { files: part(all.files), bytes: part(all.bytes) }
 }
 
 /// A page of the striped files that are homed on a set, with their paths, and where the next page starts.
@@ -100,15 +88,12 @@ pub async fn ask_files(
 }
 
 pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Stop> {
-    let (mut files, mut walk) = (Vec::new(), Walk::from(from));
-    for _ in 0..PAGE_TURNS {
-        let Some(found) = walk.next(site)? else { return Ok(Reply::StripedFiles(files, None)) };
-        for found in found {
-            let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
-            files.push((attr.gfid, site.with(|engine, _| Ok(path_of(engine.disk(), &found.place)))?));
-        }
+    let (mut files, (found, next)) = (Vec::new(), pages::names(site, from)?);
+    for found in found {
+        let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
+        files.push((attr.gfid, site.with(|engine, _| Ok(path_of(engine.disk(), &found.place)))?));
     }
-    Ok(Reply::StripedFiles(files, Some(walk.cursor())))
+    Ok(Reply::StripedFiles(files, next))
 }
 
 /// The next parts on a set with their allocated bytes, in ascending order; none at the end.
@@ -120,11 +105,19 @@ pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Resu
 }
 
 pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Stop> {
-    let (map, mut parts) = (site.map(), site.with(|engine, _| Ok(engine.store().orphans()?))?);
-    parts.retain(|gfid| map.is_part(*gfid) && Some(*gfid) > after);
-    parts.sort_unstable();
-    parts.truncate(PAGE_PARTS);
-    let with_bytes =
-        |gfid| site.with(|engine, _| Ok((gfid, engine.store().attr(&gfid).map_or(0, |it| amount_of(&it).bytes))));
-    parts.into_iter().map(with_bytes).collect::<Result<_, _>>().map(Reply::Parts)
+    let mut paged = Paged::take(site, &[Area::Orphans], after.map_or(Cursor::START, Cursor::at))?;
+    let (map, mut parts, mut turns) = (site.map(), Vec::new(), pages::turns().flat_map(|_| 0..AT_ONCE));
+    // An empty page would mean the end.
+    while !paged.walk.is_over() && (parts.is_empty() || turns.next().is_some()) {
+        let Some((gfid, _)) = paged.walk.object(site)? else { continue };
+        if map.is_part(gfid) && Some(gfid) > after {
+            let attr = site.with(|engine, _| Ok(engine.store().attr(&gfid)))?;
+            parts.push((gfid, attr.map_or(0, |attr| amount_of(&attr).bytes)));
+        }
+        paged.walk.advance();
+    }
+    if let Some((last, _)) = parts.last() {
+        paged.keep(site, Cursor::at(*last));
+    }
+    Ok(Reply::Parts(parts))
 }

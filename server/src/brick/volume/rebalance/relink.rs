@@ -8,13 +8,14 @@
 //! ```
 
 use super::calls::Call;
-use super::walk::{Cursor, Walk};
+use super::walk::{Position, Walk};
 use super::{RECORD_BYTES_MAX, Site, deliver, departure, flush, groups, steps};
 use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::records::handover::{Arrival, HandoverStep};
 use crate::brick::set::admission::transit::Withheld;
 use crate::brick::set::transactions::{handover, participant, power_loss};
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::walker::Area;
 use crate::brick::volume::namespace::transaction;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -147,9 +148,13 @@ async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Stop> {
 
 fn find_names(site: Site<'_>, gfid: Gfid, listed: &[Place]) -> Result<Vec<Place>, Stop> {
     let count = (site.with(|engine, _| Ok(engine.store().link_count(&gfid)?))? as usize).saturating_sub(listed.len());
-    let (listed, mut walk, mut places) = (BTreeSet::from_iter(listed), Walk::from(Cursor::START), Vec::new());
+    let (listed, mut walk, mut places) =
+        (BTreeSet::from_iter(listed), Walk::new(&[Area::Dirs], Position::default()), Vec::new());
     while places.len() < count {
-        let found = walk.next(site)?.ok_or(Errno::ENOENT)?.into_iter();
+        if walk.is_over() {
+            return Err(Errno::ENOENT.into());
+        }
+        let found = walk.homed(site)?.into_iter();
         let own = found.filter(|found| found.attr.as_ref().is_ok_and(|attr| attr.gfid == gfid));
         places.extend(own.map(|found| found.place).filter(|place| !listed.contains(place)));
     }

@@ -2,14 +2,15 @@
 //! step can be run again from its start, and an error means that it has to be.
 
 use super::calls::{Call, Reply};
-use super::{Site, ask, flush, is_upgraded, sweep, xattrs};
+use super::{Site, ask, flush, is_upgraded, xattrs};
 use crate::brick::records::effect::{Outcome, Step};
 use crate::brick::records::handover::{HandoverStep, Image};
 use crate::brick::records::meta::Meta;
+use crate::brick::records::set_xattrs::RESIZE_XATTR;
 use crate::brick::set::directories::touches;
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::volume::checkpoints;
 use crate::brick::volume::namespace::inheritance;
-use crate::brick::volume::recovery::scan;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::elastic::Phase;
 use brickfs_common::cluster::map::VolumeMap;
@@ -17,18 +18,15 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 
-/// Does the work of the step that `map` is at, unless that is the moving of files. EAGAIN: transactions have to pass
+/// Does the work of the step that `map` is at, except for its walks over the brick. EAGAIN: transactions have to pass
 /// their barriers first.
 pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     match map.layout_change().map(|change| (change.phase, change.root_home)) {
         Some((Phase::Preparing, _)) => prepare(site, map).await,
         Some((Phase::Frozen, root_home)) => freeze(site, map, root_home).await,
-        Some((Phase::Sweeping, _)) => {
-            // The old home of the root may not have been able to pass on its last change.
-            pass_on_root(site, map).await?;
-            sweep::run(site, map).await
-        }
-        None => end_run(site, map).await,
+        // The old home of the root may not have been able to pass on its last change.
+        Some((Phase::Sweeping, _)) => pass_on_root(site, map).await,
+        None => end_run(site).await,
     }
 }
 
@@ -37,6 +35,8 @@ async fn prepare(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
     if site.volume.lock().settled(site.set)?.is_in_doubt() && !map.is_after_loss() {
         return Err(Stop::UNAVAILABLE);
     }
+    // A restored configuration repeats the numbers of steps, so the sweep must not find an old position.
+    checkpoints::remove(site, RESIZE_XATTR)?;
     // The root directory of a new brick lacks the group and the default ACL that its children inherit.
     pass_on_root(site, map).await?;
     flush(site.volume, site.set).await.map(drop)
@@ -125,10 +125,7 @@ pub(super) fn has_handovers(engine: &SetEngine) -> bool {
     !engine.transit().leaving.is_empty() || engine.coordinator().unflushed_departures().next().is_some()
 }
 
-async fn end_run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
+async fn end_run(site: Site<'_>) -> Result<(), Stop> {
     site.with(|engine, _| if has_handovers(engine) { Err(Errno::EAGAIN.into()) } else { Ok(()) })?;
-    if map.is_after_loss() && !scan::mend_sets(site.volume, vec![site.set]).await.is_done {
-        return Err(Stop::UNAVAILABLE);
-    }
     flush(site.volume, site.set).await.map(drop)
 }

@@ -1,23 +1,33 @@
 //! The last step of a layout change: a set gives the new owners of slots a claim for each of its names in them. After
 //! `remove-brick force`, directories whose home was lost first get a new one.
+//!
+//! A checkpoint flushes all sets. If none has begun a new life since the previous one, the claims between the two are
+//! durable. Otherwise a set may have lost some, or this one may have got names back, and the sweep repeats that stretch.
+//! A name that appears behind the position needs no visit, because names are gained only through their new owners.
 
 use super::calls::{Call, Presence, Reply};
-use super::walk::{Cursor, Walk, dirs_in};
-use super::{Site, ask, flush, live_sets, owner, steps};
+use super::driver::WAIT;
+use super::walk::{Position, Walk};
+use super::{Site, ask, cause_of, flush, live_sets, owner, steps};
+use crate::brick::jobs::{Job, Step, Task};
 use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::Stop;
+use crate::brick::store::walker::Area;
+use crate::brick::volume::checkpoints::Checkpoints;
 use crate::brick::volume::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
+use serde::{Deserialize, Serialize};
 
 /// Claims that are on their way at once.
-const CLAIMS_AT_ONCE: usize = 64;
+const CLAIMS_AT_ONCE: usize = if cfg!(test) { 4 } else { 64 };
 
 /// A name whose dentry set has changed.
+#[derive(Clone)]
 struct Moved {
     owner: SetId,
     parent: Gfid,
@@ -25,31 +35,135 @@ struct Moved {
     claim: Claim,
 }
 
-pub async fn run(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
-    let Some(previous) = map.previous_layout() else { return Ok(()) };
-    let flush_all = async || try_join_all(live_sets(site.volume).into_iter().map(|set| flush(site.volume, set))).await;
-    let lives = flush_all().await?;
-    if map.is_after_loss() {
-        find_new_homes(site, map).await?;
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Stage {
+    /// Finds new homes. The walk is repeated if a directory waits for another set to take it.
+    Homes {
+        has_waiting: bool,
+    },
+    Names,
+}
+
+/// The sweep of one set.
+pub struct Sweep<'a> {
+    site: Site<'a>,
+    map: &'a VolumeMap,
+    life: u64,
+    checkpoints: Checkpoints,
+    stage: Stage,
+    walk: Walk,
+    /// Names behind the walk whose owners have not been told yet.
+    untold: Vec<Moved>,
+    /// The last checkpoint, and the lives of all sets at it.
+    durable: (Stage, Position),
+    lives: Vec<u64>,
+}
+
+impl<'a> Sweep<'a> {
+    /// Continues at the saved position, if there is one.
+    pub fn resume(site: Site<'a>, map: &'a VolumeMap, life: u64, checkpoints: Checkpoints) -> Sweep<'a> {
+        let first = if map.is_after_loss() { Stage::Homes { has_waiting: false } } else { Stage::Names };
+        let durable = checkpoints.load(site).unwrap_or((first, Position::default()));
+        let (stage, walk) = (durable.0, Walk::new(&[Area::Dirs], durable.1.clone()));
+        Sweep { site, map, life, checkpoints, stage, walk, untold: Vec::new(), durable, lives: Vec::new() }
     }
-    let (mut walk, mut batch) = (Walk::from(Cursor::START), Vec::new());
-    while let Some(found) = walk.next(site)? {
-        // A damaged name has been reported, and leads nowhere under either layout.
-        for (place, attr) in found.into_iter().filter_map(|found| Some((found.place, found.attr.ok()?))) {
-            let (parent, name) = (place.parent(), Name::new(place.name)?);
+
+    fn go_to(&mut self, (stage, position): (Stage, Position)) {
+        (self.stage, self.walk) = (stage, Walk::new(&[Area::Dirs], position));
+    }
+
+    async fn turn(&mut self, job: &Job) -> Result<Step, Stop> {
+        let is_at_end = self.walk.is_over() && matches!(self.stage, Stage::Names);
+        let needs_checkpoint = self.lives.is_empty() || self.checkpoints.is_due() || is_at_end;
+        if needs_checkpoint || self.untold.len() >= CLAIMS_AT_ONCE {
+            self.tell_owners().await?;
+        }
+        if needs_checkpoint {
+            self.checkpoint().await?;
+        }
+        match self.stage {
+            Stage::Names if self.walk.is_over() => return Ok(Step::Done),
+            Stage::Names => {
+                let count = self.find_moved()?;
+                self.checkpoints.count(count);
+                job.count(count as u64, 0);
+                job.set_progress(self.walk.progress());
+            }
+            Stage::Homes { has_waiting } if self.walk.is_over() => {
+                self.go_to((
+                    if has_waiting { Stage::Homes { has_waiting: false } } else { Stage::Names },
+                    Position::default(),
+                ));
+                return Ok(Step::Wait(WAIT));
+            }
+            Stage::Homes { .. } => self.check_home().await?,
+        }
+        Ok(Step::More)
+    }
+
+    async fn checkpoint(&mut self) -> Result<(), Stop> {
+        let volume = self.site.volume;
+        let lives = try_join_all(live_sets(volume).into_iter().map(|set| flush(volume, set))).await?;
+        if lives == self.lives {
+            self.durable = (self.stage, self.walk.position());
+        } else {
+            self.lives = lives;
+            self.go_to(self.durable.clone());
+        }
+        if self.checkpoints.is_due() {
+            self.checkpoints.save(self.site, self.life, &self.durable);
+        }
+        Ok(())
+    }
+
+    /// Looks at the next names, and returns how many. Only those in moved slots are read.
+    fn find_moved(&mut self) -> Result<usize, Stop> {
+        let (site, map, before) = (self.site, self.map, self.walk.position());
+        let Some((parent, mut names)) = self.walk.names(site)? else { return Ok(0) };
+        let new_owner = |name: &[u8]| {
+            let name = Name::new(name.to_vec()).ok()?;
             let owner = map.layout.dentry_set(&parent, &name);
-            let has_moved = owner != previous.dentry_set(&parent, &name) || map.is_after_loss();
-            if has_moved && owner != site.set && !map.is_retired(owner) {
-                batch.push(Moved { owner, parent, name, claim: Claim { gfid: attr.gfid.0, home: site.set } });
+            let has_moved = owner != map.previous_layout()?.dentry_set(&parent, &name) || map.is_after_loss();
+            (has_moved && owner != site.set && !map.is_retired(owner)).then_some((owner, name))
+        };
+        let count = names.len();
+        names.retain(|name| new_owner(name).is_some());
+        for (place, meta) in self.walk.natives(site, parent, names).inspect_err(|_| self.go_to((self.stage, before)))? {
+            // A damaged name has been reported, and leads nowhere under either layout.
+            let (Ok(meta), Some((owner, name))) = (meta, new_owner(&place.name)) else { continue };
+            self.untold.push(Moved { owner, parent, name, claim: Claim { gfid: meta.gfid.0, home: site.set } });
+        }
+        Ok(count)
+    }
+
+    /// Keeps the names whose owners cannot be told now.
+    async fn tell_owners(&mut self) -> Result<(), Stop> {
+        let told = join_all(self.untold.iter().map(|moved| tell_owner(self.site, moved.clone()))).await;
+        let mut results = told.iter();
+        self.untold.retain(|_| results.next().is_some_and(Result::is_err));
+        told.into_iter().collect()
+    }
+
+    async fn check_home(&mut self) -> Result<(), Stop> {
+        let Some((dir, _)) = self.walk.object(self.site)? else { return Ok(()) };
+        let meta = self.site.with(|engine, _| Ok(engine.store().meta(&dir)))?;
+        if dir != Gfid::ROOT && meta.is_ok_and(|meta| self.map.is_retired(meta.home)) {
+            match find_new_home(self.site, dir).await {
+                // The walk goes on, because other sets wait for the directories that this one takes.
+                Err(Stop::Failed(Errno::EAGAIN)) => self.stage = Stage::Homes { has_waiting: true },
+                found => found?,
             }
         }
-        if batch.len() >= CLAIMS_AT_ONCE {
-            try_join_all(batch.drain(..).map(|moved| tell_owner(site, moved))).await?;
-        }
+        self.checkpoints.count(1);
+        self.walk.advance();
+        Ok(())
     }
-    try_join_all(batch.into_iter().map(|moved| tell_owner(site, moved))).await?;
-    // A set that has restarted meanwhile may have lost claims, and this one may have got names back.
-    if flush_all().await? == lives { Ok(()) } else { Err(Stop::UNAVAILABLE) }
+}
+
+impl Task for Sweep<'_> {
+    async fn step(&mut self, job: &Job) -> Result<Step, String> {
+        self.turn(job).await.map_err(cause_of)
+    }
 }
 
 /// One message is enough in the usual case, where the owner knows nothing of the name. If the object has lost the
@@ -70,19 +184,6 @@ async fn tell_owner(site: Site<'_>, moved: Moved) -> Result<(), Stop> {
 }
 
 /// The first set that has a copy of a lost directory becomes its home, so the files below it keep their paths.
-async fn find_new_homes(site: Site<'_>, map: &VolumeMap) -> Result<(), Stop> {
-    let mut result = Ok(());
-    for bucket in 0..=u8::MAX {
-        for dir in dirs_in(site, bucket)?.into_iter().filter(|dir| *dir != Gfid::ROOT) {
-            if site.with(|engine, _| Ok(engine.store().meta(&dir).is_ok_and(|meta| map.is_retired(meta.home))))? {
-                // Goes on after an error, because other sets wait for the directories that this one takes.
-                result = result.and(find_new_home(site, dir).await);
-            }
-        }
-    }
-    result
-}
-
 async fn find_new_home(site: Site<'_>, gfid: Gfid) -> Result<(), Stop> {
     let mut first_copy = None;
     for set in live_sets(site.volume) {

@@ -1,31 +1,42 @@
-//! Walks the names that are homed on a set, directory by directory in the order of their gfids. The volume's lock is held
-//! for a few names at a time. A name that exists throughout the walk is seen once.
+//! Joins the brick's walker to a set that is led here. Objects and names are listed and read ahead without the shard's lock,
+//! and then looked up under it one at a time. Their order is the same on all replicas.
 
 use super::Site;
 use crate::brick::records::effect::Place;
+use crate::brick::records::meta::Meta;
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
+use crate::brick::store::walker::{self, Area, Names, SortedNames, Walker};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_TEXT_MAX_BYTES};
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// Names that are looked at under one hold of the lock.
-const NAMES_AT_ONCE: usize = 32;
+/// The objects or names that one turn reads.
+pub const AT_ONCE: usize = if cfg!(test) { 4 } else { 32 };
 /// Most directories that a path is shown with.
 const SHOWN_DEPTH_MAX: usize = 64;
 
-/// Where a walk goes on: in this directory, or the next one if it is gone, after so many names.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Cursor {
-    dir: Gfid,
-    passed: u64,
+/// Where a walk goes on.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Position {
+    /// This object, or the next one if it is gone. `None` at the end.
+    gfid: Option<Gfid>,
+    /// The last name in it that has been dealt with.
+    pub after: Vec<u8>,
 }
 
-impl Cursor {
-    /// The start of the brick.
-    pub const START: Cursor = Cursor { dir: Gfid([0; 16]), passed: 0 };
+impl Position {
+    pub fn at(gfid: Gfid) -> Position {
+        Position { gfid: Some(gfid), after: Vec::new() }
+    }
+}
+
+impl Default for Position {
+    fn default() -> Position {
+        Position::at(Walker::START)
+    }
 }
 
 /// A name, with its object's attributes or the reason why they cannot be read.
@@ -34,68 +45,132 @@ pub struct Found {
     pub attr: Result<Attr, Stop>,
 }
 
-/// See the file's head.
+/// A directory and some of its names.
+type Listed = (Gfid, Vec<Vec<u8>>);
+/// A name with the record of its object.
+type Native = (Place, Result<Meta, Stop>);
+
+/// A walk over some areas of a set's brick. A name that exists throughout is seen once.
 pub struct Walk {
-    cursor: Cursor,
-    /// The first byte of the gfids that are listed next.
-    bucket: Option<u8>,
-    dirs: VecDeque<Gfid>,
-    names: VecDeque<Vec<u8>>,
+    areas: &'static [Area],
+    start: Position,
+    walker: Option<Walker>,
+    objects: VecDeque<walker::Found>,
+    /// The listing of the first object.
+    names: Option<SortedNames>,
 }
 
 impl Walk {
-    pub fn from(cursor: Cursor) -> Walk {
-        Walk { cursor, bucket: Some(cursor.dir.0[0]), dirs: VecDeque::new(), names: VecDeque::new() }
+    pub fn new(areas: &'static [Area], start: Position) -> Walk {
+        Walk { areas, start, walker: None, objects: VecDeque::new(), names: None }
     }
 
-    pub fn cursor(&self) -> Cursor {
-        self.cursor
+    fn gfid(&self) -> Option<Gfid> {
+        let next = self.walker.as_ref().map_or(self.start.gfid, Walker::position);
+        self.objects.front().map(|object| object.gfid).or(next)
     }
 
-    /// The next few names, perhaps none; `None` at the end.
-    pub fn next(&mut self, site: Site<'_>) -> Result<Option<Vec<Found>>, Stop> {
-        if self.names.is_empty() && !self.open_next_dir(site)? {
-            return Ok(None);
-        }
-        let (parent, count) = (self.cursor.dir, self.names.len().min(NAMES_AT_ONCE));
-        let found = site.with(|engine, _| {
-            let look = |name: &Vec<u8>| {
-                let attr =
-                    engine.native(&parent, name).transpose()?.and_then(|meta| Ok(engine.store().attr(&meta.gfid)?));
-                Some(Found { place: Place { parent: parent.0, name: name.clone() }, attr })
+    pub fn position(&self) -> Position {
+        let resumed = if self.gfid() == self.start.gfid { &self.start.after[..] } else { &[] };
+        Position { gfid: self.gfid(), after: self.names.as_ref().map_or(resumed, SortedNames::position).to_vec() }
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.gfid().is_none()
+    }
+
+    /// The share of all gfids that the walk has passed.
+    pub fn progress(&self) -> f64 {
+        self.gfid().map_or(1.0, |gfid| u128::from_be_bytes(gfid.0) as f64 / u128::MAX as f64)
+    }
+
+    /// The object at which the walk stands until `advance`. `None` at the end, and if this turn has not found it yet.
+    pub fn object(&mut self, site: Site<'_>) -> Result<Option<(Gfid, Area)>, Stop> {
+        if let Some(from) = self.gfid().filter(|_| self.objects.is_empty()) {
+            let walker = match &mut self.walker {
+                Some(walker) => walker,
+                none => none.insert(site.with(|engine, _| Ok(Walker::new(engine.disk().path(), self.areas, from)))?),
             };
-            Ok(self.names.iter().take(count).filter_map(look).collect())
-        })?;
-        self.names.drain(..count);
-        self.cursor.passed += count as u64;
-        Ok(Some(found))
+            let objects = walker.step(AT_ONCE)?;
+            walker.warm(&objects);
+            self.objects = objects.into();
+        }
+        Ok(self.objects.front().map(|object| (object.gfid, object.area)))
     }
 
-    fn open_next_dir(&mut self, site: Site<'_>) -> Result<bool, Stop> {
-        while self.dirs.is_empty() {
-            let Some(bucket) = self.bucket else { return Ok(false) };
-            let mut dirs = dirs_in(site, bucket)?;
-            dirs.retain(|dir| *dir >= self.cursor.dir);
-            (self.dirs, self.bucket) = (dirs.into(), bucket.checked_add(1));
+    pub fn advance(&mut self) {
+        self.objects.pop_front();
+        self.names = None;
+    }
+
+    /// The next physical names or, in `Area::Claims`, claimed names, if this turn finds any. It advances by itself.
+    pub fn names(&mut self, site: Site<'_>) -> Result<Option<Listed>, Stop> {
+        let Some((dir, area)) = self.object(site)? else { return Ok(None) };
+        let after = self.position().after;
+        let listing = match &mut self.names {
+            Some(listing) => listing,
+            none if area == Area::Claims => none.insert(
+                site.with(|engine, _| Ok(Names::new(dir, None).with_claims(engine.disk().path())))?.sorted(after),
+            ),
+            none => none.insert(list(site, dir, after)?),
+        };
+        let names = listing.step(AT_ONCE)?;
+        if names.is_none() {
+            self.advance();
         }
-        let dir = self.dirs[0];
-        let mut names = site.with(|engine, _| Ok(engine.store().scan_names(&dir)?))?;
-        self.dirs.pop_front();
-        names.sort_unstable();
-        let passed = if dir == self.cursor.dir { self.cursor.passed } else { 0 };
-        (self.cursor, self.names) = (Cursor { dir, passed }, names.into_iter().skip(passed as usize).collect());
-        Ok(true)
+        Ok(names.map(|names| (dir, names)))
+    }
+
+    /// Reads ahead what the last names lead to.
+    pub fn warm(&self, names: &[Vec<u8>]) {
+        self.names.iter().for_each(|listing| listing.warm(names));
+    }
+
+    /// Those of the last names that are homed on the set. It fails only if the set is no longer led here.
+    pub fn natives(&self, site: Site<'_>, dir: Gfid, names: Vec<Vec<u8>>) -> Result<Vec<Native>, Stop> {
+        self.warm(&names);
+        let mut natives = Vec::new();
+        for name in names {
+            let meta = site.with(|engine, _| Ok(engine.native(&dir, &name).transpose()))?;
+            natives.extend(meta.map(|meta| (Place { parent: dir.0, name }, meta)));
+        }
+        Ok(natives)
+    }
+
+    /// The same with their attributes.
+    pub fn look(&self, site: Site<'_>, dir: Gfid, names: Vec<Vec<u8>>) -> Result<Vec<Found>, Stop> {
+        let natives = self.natives(site, dir, names)?;
+        let files = natives.iter().flat_map(|(_, meta)| meta).filter(|meta| meta.kind != Kind::Directory);
+        let handles = Vec::from_iter(files.map(|meta| walker::Found { gfid: meta.gfid, area: Area::Files }));
+        self.walker.iter().for_each(|walker| walker.warm(&handles));
+        let mut found = Vec::new();
+        for (place, meta) in natives {
+            let attr = site.with(|engine, _| {
+                Ok(match meta.and_then(|meta| Ok(engine.store().attr(&meta.gfid)?)) {
+                    Ok(attr) => Some(Ok(attr)),
+                    // It may have been removed or replaced since its lookup.
+                    Err(_) => {
+                        engine.native(&dir, &place.name).transpose().map(|meta| Ok(engine.store().attr(&meta?.gfid)?))
+                    }
+                })
+            })?;
+            found.extend(attr.map(|attr| Found { place, attr }));
+        }
+        Ok(found)
+    }
+
+    /// The next names that are homed on the set, perhaps none.
+    pub fn homed(&mut self, site: Site<'_>) -> Result<Vec<Found>, Stop> {
+        self.names(site)?.map_or(Ok(Vec::new()), |(dir, names)| self.look(site, dir, names))
     }
 }
 
-/// The directories and copies of directories whose gfids start with a byte, in ascending order.
-pub fn dirs_in(site: Site<'_>, bucket: u8) -> Result<Vec<Gfid>, Stop> {
-    let handles = site.with(|engine, _| Ok(engine.store().handles(bucket)?))?;
-    let mut dirs: Vec<Gfid> = handles.into_iter().filter_map(|(gfid, is_dir)| is_dir.then_some(gfid)).collect();
-    dirs.extend((bucket == Gfid::ROOT.0[0]).then_some(Gfid::ROOT));
-    dirs.sort_unstable();
-    dirs.dedup();
-    Ok(dirs)
+/// The physical names of a directory that follow `after`; none if the directory is not here.
+pub fn list(site: Site<'_>, dir: Gfid, after: Vec<u8>) -> Result<SortedNames, Stop> {
+    site.with(|engine, _| {
+        let open = if engine.store().has_dir(&dir)? { engine.store().dir_to_list(&dir)? } else { None };
+        Ok(Names::new(dir, open).sorted(after))
+    })
 }
 
 /// One object with the bytes that it takes. Sparse files count by their data.

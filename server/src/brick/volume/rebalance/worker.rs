@@ -1,24 +1,28 @@
 //! Finds the objects of one set that have to move, and moves them batch by batch. There is no work list: a pass walks
-//! the brick, and a worker that starts after a crash simply walks it again.
+//! the brick, and saves its position whenever everything before that has moved or was skipped.
 //!
 //! A rebalance moves each file to the set that `placement` names. A leaving set then also moves its directories, and then
 //! files that are unlinked but open. In a striped volume a second worker then moves the parts.
 
-use super::links::Links;
+use super::count::{Count, Sums};
+use super::links::{self, Links};
 use super::mover::{Candidate, Refused, move_all};
 use super::placement::{Destinations, is_linked, proper_set};
-use super::walk::{Cursor, Walk, amount_of, path_of};
-use super::{Site, flush, inquiry, is_upgraded, parts, relink, results, steps};
+use super::walk::{AT_ONCE, Position, Walk, amount_of, path_of};
+use super::{Site, flush, is_upgraded, moves_parts, parts, relink, results, steps};
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::set::admission::space::RECORD_INODES;
 use crate::brick::set::directories::touches;
+use crate::brick::store::walker::Area;
+use crate::brick::volume::checkpoints::Checkpoints;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_MAX, Report, Skipped};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::stripes::is_partial;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 
 pub use super::mover::Pace;
@@ -27,7 +31,7 @@ pub use super::mover::Pace;
 const BATCH_FILES: usize = 128;
 const BATCH_BYTES: u64 = 16 << 20;
 const BATCH_NAMES: usize = 4096;
-/// Turns of the walk after which a batch goes as it is, so that the caller can throttle the walk too.
+/// Turns of the walk after which a batch goes as it is.
 const BATCH_TURNS: usize = 256;
 /// No further batch starts while this many transactions wait for their barriers.
 const UNFLUSHED_MAX: usize = 8192;
@@ -47,27 +51,59 @@ pub enum Worked {
     Blocked,
     /// A whole pass moved nothing, and what is left may be able to move later.
     Idle,
+    /// The same, because another set is not available.
+    Stalled,
     /// The set has finished, and can acknowledge the run.
     Done,
 }
 
 /// Where a pass is.
-#[derive(Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Scan {
-    Names(Walk),
+    Names,
     /// The last files of the walk are moving.
     Walked,
-    /// The next bucket of handles. These show everything that is left, also what a rename has hidden from the walk.
-    Handles(u8),
+    /// The handles show everything that is left, also what a rename has hidden from the walk.
+    Handles,
     Orphans,
-    #[default]
     End,
 }
 
+impl Scan {
+    fn walk(self, from: Position) -> Walk {
+        match self {
+            Scan::Names => Walk::new(&[Area::Dirs], from),
+            Scan::Handles => Walk::new(Area::HANDLES, from),
+            Scan::Orphans => Walk::new(&[Area::Orphans], from),
+            Scan::Walked | Scan::End => Walk::new(&[], from),
+        }
+    }
+}
+
+/// What a pass has come to.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Tally {
+    left: Amount,
+    moved_count: u64,
+    has_busy: bool,
+    has_unavailable: bool,
+    /// Another worker began the pass. This one lacks the names and changes that it saw.
+    is_resumed: bool,
+}
+
+/// The saved position of a worker.
+#[derive(Serialize, Deserialize)]
+enum Saved {
+    Counting((Sums, Position)),
+    Moving { passes: u32, left: Amount, parts: Amount, at: (Scan, Position), links: links::Range, tally: Tally },
+}
+
 /// One walk over the brick.
-#[derive(Default)]
 struct Pass {
     scan: Scan,
+    walk: Walk,
+    /// The turns of the walk since the last batch.
+    turns: usize,
     /// `SetEngine::name_changes` at its start.
     name_changes: u64,
     queue: VecDeque<Candidate>,
@@ -79,15 +115,15 @@ struct Pass {
     /// Objects that were tried or skipped, as far as they are listed.
     refused: BTreeSet<Gfid>,
     skipped: Vec<Skipped>,
-    left: Amount,
-    moved_count: u64,
-    has_busy: bool,
-    has_unavailable: bool,
+    tally: Tally,
 }
 
 /// See the file's head.
 pub struct Worker {
     is_leaving: bool,
+    life: u64,
+    checkpoints: Checkpoints,
+    count: Option<Count>,
     pass: Option<Pass>,
     passes: u32,
     /// The objects that the next pass follows.
@@ -99,32 +135,55 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// `id` tells this worker's reports from those of earlier ones.
-    pub fn new(id: u64, is_leaving: bool) -> Worker {
-        let (busy, parts) = Default::default();
-        Worker { is_leaving, pass: None, passes: 0, busy, parts, report: Report { worker: id, ..Report::default() } }
+    /// Continues at the saved position, if there is one.
+    pub(super) fn resume(site: Site<'_>, life: u64, checkpoints: Checkpoints) -> Worker {
+        let saved = checkpoints.load(site).unwrap_or(Saved::Counting(Default::default()));
+        let report =
+            Report { worker: u128::from_le_bytes(site.volume.world().random_id()) as u64, ..Report::default() };
+        let (is_leaving, (count, pass, busy, parts)) = (site.map().is_leaving(site.set), Default::default());
+        let mut worker = Worker { is_leaving, life, checkpoints, count, pass, passes: 1, busy, parts, report };
+        match saved {
+            Saved::Counting((sums, from)) => worker.count = Some(Count::new(sums, from)),
+            Saved::Moving { passes, left, parts, at, links, tally } => {
+                // The cluster has the paths of the skipped objects, and usually a newer count.
+                let last = site.reported().map_or(Report { left, ..Report::default() }, |progress| progress.report);
+                let skipped = last.skipped.iter().take(tally.left.files as usize).cloned().collect();
+                let tally = Tally { is_resumed: true, ..tally };
+                worker.pass = Some(Pass { links: Links::resume(links), skipped, tally, ..Pass::at(at) });
+                (worker.passes, worker.parts) = (passes, parts);
+                worker.report.left = if last.left.files < left.files { last.left } else { left };
+                (worker.report.skipped_count, worker.report.skipped) = (last.skipped_count, last.skipped);
+            }
+        }
+        worker
     }
 
-    /// Counts what has to move, unless that has been done.
-    pub async fn count(&mut self, site: Site<'_>) -> Result<(), Stop> {
-        if self.passes > 0 {
+    /// Counts some more of what has to move. True once all is counted.
+    pub async fn count(&mut self, site: Site<'_>) -> Result<bool, Stop> {
+        let (map, Some(count)) = (site.map(), &mut self.count) else { return Ok(true) };
+        self.checkpoints.count(count.step(site, &map).await?);
+        if self.checkpoints.is_due() {
+            self.checkpoints.save(site, self.life, &Saved::Counting(count.position()));
+        }
+        if let Some(counted) = count.result(site, &map) {
+            ((self.report.left, self.parts), self.count) = (counted, None);
+        }
+        Ok(self.count.is_none())
+    }
+
+    async fn save_if_due(&mut self, site: Site<'_>) -> Result<(), Stop> {
+        let Some(pass) = self.pass.as_ref().filter(|pass| pass.queue.is_empty() && self.checkpoints.is_due()) else {
             return Ok(());
-        }
-        let map = site.map();
-        let mut survey = inquiry::survey_set(site.volume, site.set, &map.layout, self.is_leaving).await?;
-        let mut left: Amount = survey.moves.values().copied().sum();
-        if moves_parts(&map) {
-            left += Box::pin(parts::count_misplaced(site, &map)).await?;
-        } else {
-            Box::pin(parts::survey(site.volume, (site.set, self.is_leaving), &map.layout, &mut survey)).await?;
-            let all: Amount = survey.moves.into_values().sum();
-            (self.parts, left) = (Amount { files: all.files - left.files, bytes: all.bytes - left.bytes }, all);
-        }
-        (self.report.left, self.passes) = (left, 1);
+        };
+        let (at, links, tally) = ((pass.scan, pass.walk.position()), pass.links.range(), pass.tally);
+        let saved = Saved::Moving { passes: self.passes, left: self.report.left, parts: self.parts, at, links, tally };
+        // A power loss must not bring names back behind the position.
+        flush(site.volume, site.set).await?;
+        self.checkpoints.save(site, self.life, &saved);
         Ok(())
     }
 
-    /// Moves one batch. After an error it can be called again.
+    /// Looks at a few objects, or moves one batch. After an error it can be called again.
     pub async fn work(&mut self, site: Site<'_>, pace: &dyn Pace) -> Result<Worked, Stop> {
         if site.with(|engine, _| Ok(engine.coordinator().records() >= UNFLUSHED_MAX))?
             || site.volume.lock().clients.is_grace()
@@ -132,21 +191,23 @@ impl Worker {
             return Ok(Worked::Blocked);
         }
         let map = site.map();
-        self.count(site).await?;
+        self.save_if_due(site).await?;
         let pass = match &mut self.pass {
             Some(pass) => pass,
             none => none.insert(Pass::new(site, std::mem::take(&mut self.busy))?),
         };
-        for _ in 0..BATCH_TURNS {
-            if pass.queue.len() < BATCH_FILES {
-                pass.scan(site, &map, self.is_leaving)?;
-            }
+        let is_full = pass.queue.len() >= BATCH_FILES || pass.turns >= BATCH_TURNS || self.checkpoints.is_due();
+        if !is_full && let Some(count) = pass.scan(site, &map, self.is_leaving)? {
+            self.checkpoints.count(count);
+            pass.turns += 1;
+            return Ok(Worked::More);
         }
+        pass.turns = 0;
         let Some(batch) = pass.take_batch(site, &map, self.is_leaving).await? else { return Ok(Worked::Blocked) };
         for (what, outcome) in batch.iter().zip(move_all(site, &batch, pace).await) {
             match outcome {
                 Ok(()) => {
-                    pass.moved_count += 1;
+                    pass.tally.moved_count += 1;
                     self.report.moved += what.amount;
                     self.report.left.files = self.report.left.files.saturating_sub(1);
                     self.report.left.bytes = self.report.left.bytes.saturating_sub(what.amount.bytes);
@@ -163,7 +224,7 @@ impl Worker {
             }
         }
         if self.passes == 1 {
-            (self.report.skipped_count, self.report.skipped) = (pass.left.files, pass.skipped.clone());
+            (self.report.skipped_count, self.report.skipped) = (pass.tally.left.files, pass.skipped.clone());
         }
         match self.pass.take_if(|pass| matches!(pass.scan, Scan::End) && pass.queue.is_empty()) {
             Some(pass) => self.end_pass(site, pass).await,
@@ -172,20 +233,20 @@ impl Worker {
     }
 
     async fn end_pass(&mut self, site: Site<'_>, pass: Pass) -> Result<Worked, Stop> {
-        let gives_up_on_busy = !self.is_leaving && self.passes >= BUSY_PASSES_MAX;
-        let may_move_later = pass.has_unavailable || pass.has_busy && !gives_up_on_busy;
+        let gives_up_on_busy = !self.is_leaving && self.passes >= BUSY_PASSES_MAX && !pass.tally.is_resumed;
+        let may_move_later = pass.tally.has_unavailable || pass.tally.has_busy && !gives_up_on_busy;
         self.passes = self.passes.saturating_add(1);
-        (self.report.skipped_count, self.report.skipped) = (pass.left.files, pass.skipped);
-        self.report.left = if may_move_later || self.is_leaving { pass.left } else { Amount::default() };
+        (self.report.skipped_count, self.report.skipped) = (pass.tally.left.files, pass.skipped);
+        self.report.left = if may_move_later || self.is_leaving { pass.tally.left } else { Amount::default() };
         self.report.left += self.parts;
         self.busy = pass.busy;
-        if pass.moved_count > 0 && (may_move_later || self.is_leaving) {
+        if (pass.tally.moved_count > 0 || pass.tally.is_resumed) && (may_move_later || self.is_leaving) {
             return Ok(Worked::More);
         }
         if may_move_later {
-            return Ok(Worked::Idle);
+            return Ok(if pass.tally.has_unavailable { Worked::Stalled } else { Worked::Idle });
         }
-        let is_empty = self.is_leaving && pass.left.files == 0;
+        let is_empty = self.is_leaving && pass.tally.left.files == 0;
         let is_quiet = site.with(|engine, _| {
             // A transaction that is undone can give a name back, and a touch has the last count of subdirectories.
             let is_final =
@@ -194,10 +255,10 @@ impl Worker {
                 is_final && engine.is_settled() && !engine.is_in_doubt() && engine.name_changes() == pass.name_changes;
             Ok(!steps::has_handovers(engine) && (is_final || !is_empty))
         })?;
+        // A rebalance only has to repeat what follows. A leaving set has to be seen empty after the last transaction.
+        let (skipped, tally) = (self.report.skipped.clone(), Tally { left: pass.tally.left, ..Tally::default() });
+        self.pass = (!is_empty).then(|| Pass { skipped, tally, ..Pass::at((Scan::End, Position::default())) });
         if !is_quiet {
-            // A rebalance only has to wait. A leaving set has to be seen empty after the last transaction.
-            self.pass =
-                (!is_empty).then(|| Pass { skipped: self.report.skipped.clone(), left: pass.left, ..Pass::default() });
             return Ok(Worked::Blocked);
         }
         if is_empty {
@@ -215,55 +276,62 @@ impl Pass {
             engine.follow_names(&followed);
             Ok(engine.name_changes())
         })?;
-        Ok(Pass { scan: Scan::Names(Walk::from(Cursor::START)), name_changes, followed, ..Pass::default() })
+        Ok(Pass { name_changes, followed, ..Pass::at((Scan::Names, Position::default())) })
     }
 
-    /// Looks at a few more objects. A stage begins only when the one before has moved all that it found.
-    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<(), Stop> {
-        match &mut self.scan {
-            Scan::Names(walk) => match walk.next(site)? {
-                Some(found) => {
-                    for found in found {
-                        match found.attr {
-                            Ok(attr) => self.see_name(site, map, (found.place, &attr), is_leaving)?,
-                            Err(_) if self.links.is_repeating() => {}
-                            Err(error) => self.skip(site, &unreadable(site, found.place), Refused::Failed(error)),
-                        }
-                    }
-                }
-                None if self.queue.is_empty() => {
-                    // The mover finds out whether they lack a name.
-                    self.queue.extend(self.links.end_walk());
-                    self.scan = match self.links.is_repeating() {
-                        true => Scan::Names(Walk::from(Cursor::START)),
-                        false => Scan::Walked,
-                    }
-                }
-                None => {}
-            },
-            Scan::Walked if self.queue.is_empty() => {
-                self.scan = match is_leaving {
-                    true => Scan::Handles(0),
-                    false if moves_parts(map) => Scan::Orphans,
-                    false => Scan::End,
-                }
+    fn at((scan, from): (Scan, Position)) -> Pass {
+        let (turns, name_changes, queue, links, followed, busy, refused, skipped, tally) = Default::default();
+        Pass { scan, walk: scan.walk(from), turns, name_changes, queue, links, followed, busy, refused, skipped, tally }
+    }
+
+    /// Looks at a few more objects, and returns how many. `None` at the end of the pass, and at the end of a stage until
+    /// all that it found has moved.
+    fn scan(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<Option<usize>, Stop> {
+        self.scan = match self.scan {
+            Scan::Names if !self.walk.is_over() => return self.scan_names(site, map, is_leaving).map(Some),
+            Scan::Handles | Scan::Orphans if !self.walk.is_over() => {
+                return self.scan_objects(site, map, is_leaving).map(Some);
             }
-            Scan::Handles(bucket) => {
-                let bucket = *bucket;
-                for (gfid, _) in site.with(|engine, _| Ok(engine.store().handles(bucket)?))? {
-                    self.see_handle(site, map, gfid)?;
-                }
-                self.scan = bucket.checked_add(1).map_or(Scan::Orphans, Scan::Handles);
+            _ if !self.queue.is_empty() => return Ok(None),
+            Scan::Names => {
+                // The mover finds out whether they lack a name.
+                self.queue.extend(self.links.end_walk());
+                if self.links.is_repeating() { Scan::Names } else { Scan::Walked }
             }
-            Scan::Orphans if self.queue.is_empty() => {
-                for gfid in site.with(|engine, _| Ok(engine.store().orphans()?))? {
-                    self.see_orphan(site, map, gfid, is_leaving)?;
-                }
-                self.scan = Scan::End;
+            Scan::Walked if is_leaving => Scan::Handles,
+            Scan::Walked if moves_parts(map) => Scan::Orphans,
+            Scan::Handles => Scan::Orphans,
+            Scan::Walked | Scan::Orphans => Scan::End,
+            Scan::End => return Ok(None),
+        };
+        self.walk = self.scan.walk(Position::default());
+        Ok(Some(0))
+    }
+
+    fn scan_names(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<usize, Stop> {
+        let Some((dir, names)) = self.walk.names(site)? else { return Ok(0) };
+        let count = names.len();
+        // The next pass sees the names that are lost with an error.
+        for found in self.walk.look(site, dir, names).inspect_err(|_| self.tally.has_unavailable = true)? {
+            match found.attr {
+                Ok(attr) => self.see_name(site, map, (found.place, &attr), is_leaving)?,
+                Err(_) if self.links.is_repeating() => {}
+                Err(error) => self.skip(site, &unreadable(site, found.place), Refused::Failed(error)),
             }
-            Scan::Walked | Scan::Orphans | Scan::End => {}
         }
-        Ok(())
+        Ok(count)
+    }
+
+    fn scan_objects(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<usize, Stop> {
+        for count in 0..AT_ONCE {
+            match self.walk.object(site)? {
+                Some((gfid, _)) if self.scan == Scan::Handles => self.see_handle(site, map, gfid)?,
+                Some((gfid, _)) => self.see_orphan(site, map, gfid, is_leaving)?,
+                None => return Ok(count),
+            }
+            self.walk.advance();
+        }
+        Ok(AT_ONCE)
     }
 
     fn see_name(
@@ -378,10 +446,10 @@ impl Pass {
     }
 
     fn skip(&mut self, site: Site<'_>, what: &Candidate, why: Refused) {
-        self.has_busy |= matches!(why, Refused::Busy | Refused::WrittenTooFast);
+        self.tally.has_busy |= matches!(why, Refused::Busy | Refused::WrittenTooFast);
         // The other moves of a rebalance may make room.
-        self.has_busy |= why == Refused::SourceFull && !site.map().is_leaving(site.set);
-        self.has_unavailable |= matches!(why, Refused::Unavailable | Refused::Stopped);
+        self.tally.has_busy |= why == Refused::SourceFull && !site.map().is_leaving(site.set);
+        self.tally.has_unavailable |= matches!(why, Refused::Unavailable | Refused::Stopped);
         if why == Refused::Gone {
             return;
         }
@@ -391,7 +459,7 @@ impl Pass {
         if why == Refused::Busy && self.busy.len() < FOLLOWED_MAX && site.map().is_leaving(site.set) {
             self.busy.insert(what.gfid);
         }
-        self.left += what.amount;
+        self.tally.left += what.amount;
         let is_lasting = !matches!(why, Refused::Busy | Refused::Unavailable | Refused::Stopped);
         if !is_lasting && self.skipped.len() >= LISTED_MAX {
             return;
@@ -405,10 +473,6 @@ impl Pass {
             self.skipped.push(Skipped { path, reason: why.to_string() });
         }
     }
-}
-
-fn moves_parts(map: &VolumeMap) -> bool {
-    map.run().is_some_and(|run| run.moves_parts)
 }
 
 /// An object with its proper set as its destination.

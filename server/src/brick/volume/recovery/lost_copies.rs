@@ -3,6 +3,7 @@
 
 use crate::brick::records::effect::TouchedAt;
 use crate::brick::set::Stop;
+use crate::brick::store::walker::{Area, Found, Walker};
 use crate::brick::volume::namespace::directories;
 use crate::brick::volume::rebalance::Site;
 use crate::brick::volume::rebalance::calls::{Call, Reply};
@@ -10,26 +11,35 @@ use crate::brick::volume::{PeerCall, PeerReply, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 
-/// Most directories that are read for one page.
-const PAGE_DIRS_MAX: usize = if cfg!(test) { 4 } else { 2_048 };
+/// Most directories that are read for one page: a few seconds on a slow disk.
+const PAGE_DIRS_MAX: usize = if cfg!(test) { 4 } else { 128 };
 /// A page also ends once this many objects have been listed for it.
-const PAGE_HANDLES_MAX: usize = 65_536;
+const PAGE_HANDLES_MAX: usize = if cfg!(test) { 16 } else { 8_192 };
 
-/// Corrects the subdirectory counts that the other sets hold for `set`. Returns how many were wrong.
-pub(super) async fn correct_counts(volume: &Volume, set: SetId) -> Result<usize, Stop> {
-    let homes: Vec<SetId> = volume.lock().set_ids().filter(|home| *home != set).collect();
-    let mut corrected = 0;
-    for home in homes {
-        let mut next = Some(Gfid([0; 16]));
-        while let Some(from) = next {
-            let counts;
-            (counts, next) = ask_page(volume, home, Call::SubdirCounts { of: set, from }).await?;
-            for (dir, count) in counts {
-                corrected += usize::from(correct(volume, set, (home, dir), count).await?);
-            }
-        }
+/// Corrects a page of the subdirectory counts that `home`, or else the next other set, holds for this one. Returns how many
+/// were wrong, and where to go on.
+pub(super) async fn correct_page(
+    site: Site<'_>,
+    home: SetId,
+    from: Gfid,
+) -> Result<(usize, Option<(SetId, Gfid)>), Stop> {
+    let Site { volume, set } = site;
+    let Some(asked) = volume.lock().set_ids().find(|other| *other >= home && *other != set) else {
+        return Ok((0, None));
+    };
+    let from = if asked == home { from } else { Walker::START };
+    let ((counts, next), mut corrected) = (ask_page(volume, asked, Call::SubdirCounts { of: set, from }).await?, 0);
+    let copies = Vec::from_iter(counts.iter().map(|(gfid, _)| Found { gfid: *gfid, area: Area::Dirs }));
+    walker(site, from)?.warm(&copies);
+    for (dir, count) in counts {
+        corrected += usize::from(correct(volume, set, (asked, dir), count).await?);
     }
-    Ok(corrected)
+    Ok((corrected, Some(next.map_or((SetId(asked.0 + 1), Walker::START), |next| (asked, next)))))
+}
+
+/// It lists files too, so that its position advances on a brick with few directories.
+fn walker(site: Site<'_>, from: Gfid) -> Result<Walker, Stop> {
+    site.with(|engine, _| Ok(Walker::new(engine.disk().path(), Area::HANDLES, from)))
 }
 
 async fn ask_page(volume: &Volume, home: SetId, call: Call) -> Result<(Vec<(Gfid, u32)>, Option<Gfid>), Stop> {
@@ -67,27 +77,19 @@ fn own_count(volume: &Volume, set: SetId, dir: &Gfid) -> Result<Option<u32>, Sto
 }
 
 /// Answers `Call::SubdirCounts`.
-pub fn counts_page(Site { volume, set }: Site<'_>, of: SetId, from: Gfid) -> Result<Reply, Stop> {
-    let (mut counts, mut dirs_read, mut listed) = (Vec::new(), 0, 0);
-    for bucket in from.0[0]..=u8::MAX {
-        if listed >= PAGE_HANDLES_MAX {
-            let mut next = Gfid([0; 16]);
-            next.0[0] = bucket;
-            return Ok(Reply::SubdirCounts(counts, Some(next)));
-        }
-        let handles = volume.lock().set(set)?.store().handles(bucket)?;
-        listed += handles.len();
-        let mut dirs = Vec::from_iter(handles.into_iter().filter_map(|(gfid, is_dir)| is_dir.then_some(gfid)));
-        dirs.sort_unstable();
-        for dir in dirs.into_iter().filter(|dir| *dir >= from) {
-            if dirs_read == PAGE_DIRS_MAX {
-                return Ok(Reply::SubdirCounts(counts, Some(dir)));
-            }
-            dirs_read += 1;
+pub fn counts_page(site: Site<'_>, of: SetId, from: Gfid) -> Result<Reply, Stop> {
+    let (mut walker, mut counts, mut dirs_read, mut listed) = (walker(site, from)?, Vec::new(), 0, 0);
+    while walker.position().is_some() && dirs_read < PAGE_DIRS_MAX && listed < PAGE_HANDLES_MAX {
+        let mut dirs = walker.step(PAGE_DIRS_MAX - dirs_read)?;
+        listed += dirs.len();
+        dirs.retain(|found| found.area == Area::Dirs && found.gfid != Gfid::ROOT);
+        dirs_read += dirs.len();
+        walker.warm(&dirs);
+        for Found { gfid, .. } in dirs {
             // A directory that is gone or damaged here must not keep another set's scan from finishing.
-            let meta = volume.lock().set(set)?.store().meta(&dir).ok().filter(|meta| meta.home == set);
-            counts.extend(meta.map(|meta| (dir, meta.spread_of(of))).filter(|(_, count)| *count > 0));
+            let meta = site.with(|engine, _| Ok(engine.store().meta(&gfid).ok()))?.filter(|meta| meta.home == site.set);
+            counts.extend(meta.map(|meta| (gfid, meta.spread_of(of))).filter(|(_, count)| *count > 0));
         }
     }
-    Ok(Reply::SubdirCounts(counts, None))
+    Ok(Reply::SubdirCounts(counts, walker.position()))
 }

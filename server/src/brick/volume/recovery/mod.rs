@@ -6,6 +6,7 @@
 //! | `transactions` | completes or aborts interrupted transactions, and forgets durable ones |
 //! | `outbox` | asks other sets for the transactions that a power loss has erased here |
 //! | `scan`, `lost_and_found` | the recovery scan, which repairs what no record describes |
+//! | `scan_pass`, `scan_job` | its passes over a brick, and the job that runs them |
 //! | `lost_copies` | corrects the link counts of directories whose copies were lost |
 //! | `pending_scan`, `scan_schedule` | whether and when that scan runs |
 
@@ -15,5 +16,7 @@ pub mod outbox;
 pub mod pending_scan;
 pub mod replay;
 pub mod scan;
+pub mod scan_job;
+mod scan_pass;
 pub mod scan_schedule;
 pub mod transactions;

@@ -3,9 +3,8 @@
 //! writes the record when it opens after a power loss, and the heal then spreads or removes it. After `reset-set`, a mark on
 //! the primary's brick stands for the record until that is replicated.
 
-use super::scan::Mended;
-use super::scan_schedule::{PAUSE_FIRST, PAUSE_MAX};
-use super::{outbox, scan};
+use super::scan_schedule::PAUSE_FIRST;
+use super::{outbox, scan_job};
 use crate::brick::set::replication::status;
 use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::volume::{Volume, replication};
@@ -64,13 +63,10 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
             engine.store().note_unseen(false);
         }
     }
-    let Mended { total, is_done } = scan::mend(std::slice::from_ref(&volume)).await;
+    let repairs = scan_job::scan_shards(std::slice::from_ref(&volume)).await;
     let mut state = volume.lock();
     state.scans.is_running = false;
-    if !is_done {
-        tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
-        return state.scans.schedule_again(Instant::now());
-    }
+    let Some(total) = repairs else { return state.scans.schedule_soon(Instant::now()) };
     tracing::info!(mended = total, "the recovery scan has finished");
     let context = state.peer_context();
     let mut is_noted = true;
@@ -85,7 +81,7 @@ async fn look_at(volume: Volume, concerned: BTreeMap<SetId, Option<u64>>) {
         power_loss::end_scan(engine);
     }
     if !is_noted {
-        state.scans.schedule_again(Instant::now());
+        state.scans.schedule_soon(Instant::now());
     }
 }
 
@@ -103,20 +99,17 @@ async fn scan_until_done(shards: Vec<Volume>) {
     for volume in &shards {
         outbox::end_doubts(volume).await;
     }
-    let mut pause = PAUSE_FIRST;
+    tracing::info!("power may have been lost: starting a recovery scan");
     loop {
-        tracing::info!("power may have been lost: starting a recovery scan");
-        let Mended { total, is_done } = scan::mend(&shards).await;
+        let repairs = scan_job::scan_shards(&shards).await;
         if shards.iter().any(|volume| volume.lock().is_stopped) {
             return;
         }
-        if is_done {
+        if let Some(total) = repairs {
             tracing::info!(mended = total, "the recovery scan has finished");
             break;
         }
-        tracing::warn!(mended = total, "the recovery scan could not check or repair everything: scanning again");
-        shards[0].world().rest(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        shards[0].world().rest(PAUSE_FIRST).await;
     }
     for volume in &shards {
         for engine in volume.lock().open_sets().filter(|engine| status::needs_scan(engine)) {

@@ -3,6 +3,7 @@
 
 use crate::brick::records::effect::{Change, Claim, Commitment, Effect, Item, Note, Old, Outcome, Place, Stamp, Step};
 use crate::brick::records::meta::Position;
+use crate::brick::records::set_xattrs;
 use crate::brick::set::Stop;
 use crate::brick::set::directories::touches::touched;
 use crate::brick::store::{BrickStore, WritableStore};
@@ -229,6 +230,8 @@ fn is_applied(store: &mut dyn BrickStore, effect: &Effect) -> Option<bool> {
     }
     let changed = effect.steps.iter().find_map(|step| match step {
         Step::Finish { is_committed: true, items, .. } => items.iter().find_map(moved_object),
+        // It leaves no position on the root, and would always look lost.
+        step if set_xattrs::is_stored_by(step) => None,
         step => step.changed_object(),
     });
     // What is gone by now cannot be asked, nor a directory that has got another home: that has reset its position.

@@ -3,19 +3,22 @@
 //! name has its claim, every directory copy has a home, and subdirectory counts are right.
 //!
 //! It runs beside requests, and repairs one object at a time under the volume's lock with ordinary effects. An object that
-//! a transaction holds is checked again in the next pass.
+//! a transaction holds is checked again later.
 
 use super::outbox::may_pass;
-use super::{lost_and_found, lost_copies, outbox, transactions};
+use super::{lost_and_found, outbox};
 use crate::brick::records::effect::{Claim, NOWHERE, Old, Place, Step, TouchedAt};
 use crate::brick::records::meta::Meta;
+use crate::brick::set::directories::subdir_count::SubdirCount;
 use crate::brick::set::quotas::tags;
 use crate::brick::set::transactions::{outcome, participant, power_loss};
 use crate::brick::set::{Repair, SetEngine, Stop};
+use crate::brick::store::walker::SortedNames;
 use crate::brick::volume::namespace::lookup::Seen;
 use crate::brick::volume::namespace::{directories, inheritance, lookup};
 use crate::brick::volume::rebalance::calls::Call;
-use crate::brick::volume::rebalance::owner;
+use crate::brick::volume::rebalance::walk::{self, AT_ONCE};
+use crate::brick::volume::rebalance::{Site, owner};
 use crate::brick::volume::{PeerCall, PeerReply, State, Volume};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -23,177 +26,209 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use futures::future::join_all;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What was mended may let other things be seen; this many times is looked.
-const PASSES_MAX: usize = 6;
-/// What is looked at again by itself because it was held; with more of them everything is.
-const LEFT_MAX: usize = 4_096;
-
-/// What looking through has come to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mended {
-    /// Objects, names and counts that were mended.
-    pub total: usize,
-    /// The last pass saw all and found nothing more; otherwise it is to be looked again.
-    pub is_done: bool,
-}
-
-/// What is looked at as one.
-#[derive(Clone, Copy)]
-enum Thing {
-    Dir(Gfid),
+/// What is checked as one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Thing {
     File(Gfid),
+    /// A name in a directory.
+    Name(Gfid, Vec<u8>),
+    /// A directory with all its names.
+    Dir(Gfid),
+    /// A directory and its count of subdirectories, without its names.
+    Count(Gfid),
     /// Claims of names in a directory, which may be here or not.
     Claims(Gfid),
 }
 
-/// One look at everything.
-struct Pass {
-    /// All names have been looked at once, so that directories which moved have their handles.
-    again: bool,
-    /// Something could not be looked at, or not be mended.
-    has_left: AtomicBool,
+impl Thing {
+    pub fn gfid(&self) -> Gfid {
+        let (Thing::File(gfid) | Thing::Name(gfid, _) | Thing::Dir(gfid) | Thing::Count(gfid) | Thing::Claims(gfid)) =
+            self;
+        *gfid
+    }
 }
 
-impl Pass {
+/// One turn of the scan, and its results.
+#[derive(Default)]
+pub(super) struct Check {
+    /// All names have been looked at once, so that directories which moved have their handles.
+    again: bool,
+    /// That has happened on this very brick. Handles are repaired without an effect.
+    has_all_handles: bool,
+    has_left: bool,
+    pub checked: usize,
+    pub repairs: usize,
+    /// What has to be checked again.
+    pub left: Vec<Thing>,
+    pub errors: Vec<(Gfid, Stop)>,
+    /// Something can be decided only after a whole pass.
+    pub needs_pass: bool,
+}
+
+impl Check {
+    pub fn new(again: bool, has_all_handles: bool) -> Check {
+        Check { again, has_all_handles, ..Check::default() }
+    }
+
     /// A transaction holds it, somebody changes it, or it could not be mended.
-    fn leave(&self) -> usize {
-        self.has_left.store(true, Ordering::Relaxed);
+    fn leave(&mut self) -> usize {
+        self.has_left = true;
         0
     }
 
-    /// What came of one object.
-    fn count(&self, set: SetId, gfid: &Gfid, result: Result<usize, Stop>) -> usize {
-        result.unwrap_or_else(|error| {
+    /// Takes the number of repairs of one thing.
+    fn note(&mut self, thing: Thing, result: Result<usize, Stop>) {
+        self.checked += 1;
+        self.repairs += result.unwrap_or(0);
+        self.errors.extend(result.err().map(|error| (thing.gfid(), error)));
+        if std::mem::take(&mut self.has_left) || result.is_err() {
+            self.left.push(thing);
+        }
+    }
+
+    pub fn log_errors(&self, set: SetId) {
+        for (gfid, error) in &self.errors {
             tracing::warn!(%set, %gfid, "the recovery scan could not check or repair an object: {error}");
-            self.leave()
-        })
+        }
     }
 }
 
-/// Scans all sets that these shards lead, until there is nothing to repair.
-pub async fn mend(shards: &[Volume]) -> Mended {
-    let mut sets = Vec::new();
-    for volume in shards {
-        outbox::wait_until_settled(volume).await;
-        // One that is not led here any more is not done.
-        sets.push((volume, volume.lock().open_sets().map(|engine| engine.id()).collect()));
+/// Checks and repairs a thing, and returns true when that is complete. A directory takes several calls with the same
+/// `visit`, and its names up to `after` are skipped.
+pub(super) async fn mend(
+    site: Site<'_>,
+    (thing, after): (&Thing, &[u8]),
+    visit: &mut Option<DirVisit>,
+    pass: &mut Check,
+) -> bool {
+    if let Some(current) = visit {
+        let is_complete = current.turn(site, pass).await;
+        return visit.take_if(|_| is_complete).is_some();
     }
-    let mut mended = mend_shards(&sets).await;
-    for (volume, sets) in sets {
-        for set in sets {
-            match lost_copies::correct_counts(volume, set).await {
-                Ok(corrected) => mended.total += corrected,
-                Err(error) => {
-                    tracing::warn!(%set, "the recovery scan could not check the link counts on other sets: {error}");
-                    mended.is_done = false;
-                }
-            }
-        }
-    }
-    mended
-}
-
-/// Runs the recovery scan on these sets.
-pub async fn mend_sets(volume: &Volume, sets: Vec<SetId>) -> Mended {
-    mend_shards(&[(volume, sets)]).await
-}
-
-async fn mend_shards(shards: &[(&Volume, Vec<SetId>)]) -> Mended {
-    let mut total = 0;
-    for number in 0..PASSES_MAX {
-        // What transactions parked is given back or let go first.
-        for _ in 0..3 {
-            for (volume, _) in shards {
-                transactions::pass_barriers(volume).await;
-            }
-        }
-        let pass = Pass { again: number > 0, has_left: AtomicBool::new(false) };
-        let (mut mended, mut lefts, mut is_done) = (0, Vec::new(), true);
-        for (volume, sets) in shards {
-            let mut left = Vec::new();
-            for set in sets {
-                mended += mend_set(volume, *set, &pass, &mut left).await.unwrap_or_else(|error| {
-                    tracing::warn!(%set, "the recovery scan of a brick failed: {error}");
-                    is_done = false;
-                    0
-                });
-            }
-            lefts.push((*volume, left));
-        }
-        total += mended;
-        if mended == 0 && pass.again {
-            for (volume, left) in lefts {
-                is_done = is_done && left.len() < LEFT_MAX && mend_left(volume, left).await;
-            }
-            return Mended { total, is_done };
-        }
-    }
-    Mended { total, is_done: false }
-}
-
-/// What was held when everything else was right is looked at again by itself: somebody always changes something, and
-/// what is changed meanwhile is theirs to get right. False: something was left or mended, so everything is looked at
-/// again.
-async fn mend_left(volume: &Volume, mut left: Vec<(SetId, Thing)>) -> bool {
-    for _ in 0..PASSES_MAX {
-        if left.is_empty() {
-            return true;
-        }
-        for _ in 0..3 {
-            transactions::pass_barriers(volume).await;
-        }
-        let pass = Pass { again: true, has_left: AtomicBool::new(false) };
-        let mut still = Vec::new();
-        for (set, thing) in left {
-            if mend_thing(volume, set, thing, &pass, &mut still).await > 0 {
-                return false;
-            }
-        }
-        left = still;
-    }
-    left.is_empty()
-}
-
-async fn mend_set(volume: &Volume, set: SetId, pass: &Pass, left: &mut Vec<(SetId, Thing)>) -> Result<usize, Stop> {
-    let mut mended = mend_thing(volume, set, Thing::Dir(Gfid::ROOT), pass, left).await;
-    for first in 0..=u8::MAX {
-        let handles = volume.lock().set(set)?.store().handles(first)?;
-        for (gfid, is_dir) in handles {
-            let thing = if is_dir { Thing::Dir(gfid) } else { Thing::File(gfid) };
-            mended += mend_thing(volume, set, thing, pass, left).await;
-        }
-    }
-    let claimed = volume.lock().set(set)?.store().claim_parents()?;
-    for dir in claimed {
-        mended += mend_thing(volume, set, Thing::Claims(dir), pass, left).await;
-    }
-    Ok(mended)
-}
-
-async fn mend_thing(volume: &Volume, set: SetId, thing: Thing, pass: &Pass, left: &mut Vec<(SetId, Thing)>) -> usize {
-    let (gfid, result) = match thing {
-        Thing::Dir(gfid) => (gfid, mend_dir(volume, set, gfid, pass).await),
-        Thing::File(gfid) => (gfid, mend_file(volume, set, gfid, pass)),
-        Thing::Claims(dir) => (dir, mend_claims(volume, set, dir, pass).await),
+    let Site { volume, set } = site;
+    let result = match thing {
+        Thing::File(gfid) => mend_file(volume, set, *gfid, pass),
+        Thing::Name(dir, name) => mend_name(volume, set, *dir, name.clone(), pass).await,
+        Thing::Claims(dir) => mend_claims(volume, set, *dir, pass).await,
+        Thing::Dir(dir) | Thing::Count(dir) => mend_dir(volume, set, *dir, pass).await.and_then(|verdict| {
+            let (home, names) = match verdict {
+                Verdict::Complete(repairs) => return Ok(repairs),
+                Verdict::Dead => (None, Some(walk::list(site, *dir, Vec::new())?)),
+                Verdict::Lives(home) if matches!(thing, Thing::Count(_)) => (Some(home), None),
+                Verdict::Lives(home) => (Some(home), Some(walk::list(site, *dir, after.to_vec())?)),
+            };
+            *visit = Some(DirVisit { dir: *dir, home, names, last_name: after.to_vec(), count: None });
+            Ok(0)
+        }),
     };
-    let mended = pass.count(set, &gfid, result);
-    if pass.has_left.swap(false, Ordering::Relaxed) && left.len() < LEFT_MAX {
-        left.push((set, thing));
+    pass.note(thing.clone(), result);
+    visit.is_none()
+}
+
+/// What the first look at a directory has found.
+enum Verdict {
+    /// There is no more to do after so many repairs.
+    Complete(usize),
+    /// This set is its home.
+    Lives(SetId),
+    /// It is a copy that its home does not know.
+    Dead,
+}
+
+/// Checks the names of a directory, and then counts its subdirectories.
+pub(super) struct DirVisit {
+    dir: Gfid,
+    /// `None` for a dead copy.
+    home: Option<SetId>,
+    /// `None` once all are checked.
+    names: Option<SortedNames>,
+    last_name: Vec<u8>,
+    count: Option<(SubdirCount, SortedNames)>,
+}
+
+impl DirVisit {
+    /// The last name that has been checked.
+    pub fn last_name(&self) -> &[u8] {
+        &self.last_name
     }
-    mended
+
+    /// True at the end.
+    async fn turn(&mut self, site: Site<'_>, pass: &mut Check) -> bool {
+        let (thing, ended) = match self.home {
+            _ if self.names.is_some() => (Thing::Dir(self.dir), self.mend_names(site, pass).await.map(|()| None)),
+            Some(home) => (Thing::Count(self.dir), self.count(site, home, pass).await),
+            None => (Thing::Dir(self.dir), remove_dead_copy(site.volume, site.set, self.dir, pass).map(Some)),
+        };
+        ended.transpose().map(|result| pass.note(thing, result)).is_some()
+    }
+
+    async fn mend_names(&mut self, Site { volume, set }: Site<'_>, pass: &mut Check) -> Result<(), Stop> {
+        let Some(listing) = &mut self.names else { return Ok(()) };
+        let Some(names) = listing.step(AT_ONCE)? else {
+            self.names = None;
+            return Ok(());
+        };
+        listing.warm(&names);
+        for name in names {
+            if self.home.is_some() {
+                let result = mend_name(volume, set, self.dir, name.clone(), pass).await;
+                self.last_name.clone_from(&name);
+                pass.note(Thing::Name(self.dir, name), result);
+            } else {
+                let repairs = mend_dead_name(volume, set, self.dir, name, pass).await?;
+                pass.note(Thing::Dir(self.dir), Ok(repairs));
+            }
+        }
+        Ok(())
+    }
+
+    /// At the end, returns the number of repairs.
+    async fn count(&mut self, site: Site<'_>, home: SetId, pass: &mut Check) -> Result<Option<usize>, Stop> {
+        let (Site { volume, set }, dir) = (site, self.dir);
+        if !site.with(|engine, _| Ok(engine.store().has_dir(&dir)?))? {
+            return Ok(Some(0));
+        }
+        let (count, listing) = match &mut self.count {
+            Some(begun) => begun,
+            none => none
+                .insert((site.with(|engine, _| SubdirCount::begin(engine, dir))?, walk::list(site, dir, Vec::new())?)),
+        };
+        if let Some(names) = listing.step(AT_ONCE)? {
+            listing.warm(&names);
+            return names
+                .into_iter()
+                .try_for_each(|name| site.with(|engine, _| count.add(engine, name)))
+                .map(|()| None);
+        }
+        pass.repairs += usize::from(site.with(|engine, now| count.finish(engine, now))?);
+        let mut mended = mend_count(volume, set, ObjectRef { gfid: dir, home }).await?;
+        if home == set
+            && pass.again
+            && dir != Gfid::ROOT
+            && lost_and_found::place_in_circle(volume, set, dir).await?.is_some()
+        {
+            mended += lost_and_found::break_circle(volume, set, dir).await?.map_or_else(|| pass.leave(), |()| 1);
+        }
+        Ok(Some(mended))
+    }
 }
 
 /// Repairs what a set that is not scanned has of a directory which its home has lost.
 pub async fn mend_lost_dir(volume: &Volume, set: SetId, dir: Gfid) {
-    let pass = Pass { again: true, has_left: AtomicBool::new(false) };
-    pass.count(set, &dir, mend_dead_copy(volume, set, dir, &pass).await);
+    let (site, mut pass) = (Site { volume, set }, Check::new(true, true));
+    let names = walk::list(site, dir, Vec::new()).ok();
+    let mut visit = DirVisit { dir, home: None, names, last_name: Vec::new(), count: None };
+    while !visit.turn(site, &mut pass).await {
+        pass.left.clear();
+    }
+    pass.log_errors(set);
 }
 
 /// Claims in a directory that no set knows go.
-async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
+async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -> Result<usize, Stop> {
     if dir == Gfid::ROOT || volume.lock().set(set)?.store().has_dir(&dir)? {
         return Ok(0);
     }
@@ -219,7 +254,7 @@ async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Res
 }
 
 /// A file without a name was being made, or removed.
-fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usize, Stop> {
+fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &mut Check) -> Result<usize, Stop> {
     let mut state = volume.lock();
     let context = state.peer_context();
     let engine = state.set(set)?;
@@ -246,20 +281,24 @@ fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &Pass) -> Result<usi
     Ok(usize::from(state.set(set)?.store().meta(&gfid).is_err()))
 }
 
-async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
+async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -> Result<Verdict, Stop> {
     let home = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
         if engine.held().concerns(&dir) {
-            return Ok(pass.leave());
+            return Ok(Verdict::Complete(pass.leave()));
         }
         if !engine.store().has_dir(&dir)? {
             if !pass.again || engine.disk().dir_place(&dir)?.is_none() {
-                return Ok(0);
+                return Ok(Verdict::Complete(0));
+            }
+            if !pass.has_all_handles {
+                pass.needs_pass = true;
+                return Ok(Verdict::Complete(0));
             }
             // A copy that was cut short while it was made. Whether names in it are still claimed the homes know.
             engine.repair(Repair::DanglingHandle(&dir))?;
-            return Ok(1);
+            return Ok(Verdict::Complete(1));
         }
         if dir == Gfid::ROOT { state.map.root_home } else { engine.store().meta(&dir)?.home }
     };
@@ -269,10 +308,10 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
                 inheritance::ask_what_is_inherited(volume, set, ObjectRef { gfid: dir, home }).await?;
             }
             // It has got another home since this copy was looked at.
-            PeerReply::Attr(Some(_)) if volume.lock().map.has_moves() => return Ok(pass.leave()),
+            PeerReply::Attr(Some(_)) if volume.lock().map.has_moves() => return Ok(Verdict::Complete(pass.leave())),
             // A handle on the way to it may be stale until all names have been looked at once.
-            PeerReply::Attr(_) if !pass.again => return Ok(0),
-            PeerReply::Attr(_) => return mend_dead_copy(volume, set, dir, pass).await,
+            PeerReply::Attr(_) if !pass.again => return Ok(Verdict::Complete(0)),
+            PeerReply::Attr(_) => return Ok(Verdict::Dead),
             _ => return Err(Errno::EPROTO.into()),
         }
     }
@@ -280,54 +319,45 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result
         // What its copies know the power may have taken here.
         inheritance::pass_on(volume, ObjectRef { gfid: dir, home }).await?;
     }
-    let mut mended = 0;
-    let names = volume.lock().set(set)?.store().names(&dir)?;
-    for name in names {
-        mended += pass.count(set, &dir, mend_name(volume, set, dir, name, pass).await);
-    }
-    mended += mend_count(volume, set, ObjectRef { gfid: dir, home }).await?;
-    if home == set
-        && pass.again
-        && dir != Gfid::ROOT
-        && lost_and_found::place_in_circle(volume, set, dir).await?.is_some()
-    {
-        mended += lost_and_found::break_circle(volume, set, dir).await?.map_or_else(|| pass.leave(), |()| 1);
-    }
-    Ok(mended)
+    Ok(Verdict::Lives(home))
 }
 
 /// The home does not know the directory: removed, then it was empty and what is in it here had been removed
 /// or moved away before; or it has lost that the directory was made. What holds data has lost its place.
-async fn mend_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &Pass) -> Result<usize, Stop> {
-    let names = volume.lock().set(set)?.store().names(&dir)?;
-    let mut mended = 0;
-    for name in names {
-        let found = volume.lock().set(set)?.native(&dir, &name)?;
-        let Some(meta) = found else { continue };
-        let name = Name::new(name)?;
-        mended += displace(volume, set, Place::new(dir, &name), &meta, pass).await?;
-        // No `rmdir` will delete the name's claim, and its set may not be scanned.
-        let dentry_set = volume.lock().dentry_set(&dir, &name);
-        if dentry_set != set {
-            owner::withdraw(volume, dentry_set, (dir, &name), Claim { gfid: meta.gfid.0, home: set }).await?;
-        }
+async fn mend_dead_name(
+    volume: &Volume,
+    set: SetId,
+    dir: Gfid,
+    name: Vec<u8>,
+    pass: &mut Check,
+) -> Result<usize, Stop> {
+    let Some(meta) = volume.lock().set(set)?.native(&dir, &name)? else { return Ok(0) };
+    let name = Name::new(name)?;
+    let mended = displace(volume, set, Place::new(dir, &name), &meta, pass).await?;
+    // No `rmdir` will delete the name's claim, and its set may not be scanned.
+    let dentry_set = volume.lock().dentry_set(&dir, &name);
+    if dentry_set != set {
+        owner::withdraw(volume, dentry_set, (dir, &name), Claim { gfid: meta.gfid.0, home: set }).await?;
     }
+    Ok(mended)
+}
+
+fn remove_dead_copy(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -> Result<usize, Stop> {
     let mut state = volume.lock();
     let now = state.now();
     let engine = state.set(set)?;
     if !engine.store().has_dir(&dir)? {
-        return Ok(mended);
+        return Ok(0);
     }
     if engine.has_entries(&dir)? || engine.held().concerns(&dir) {
-        pass.leave();
-        return Ok(mended);
+        return Ok(pass.leave());
     }
     engine.commit(None, now, vec![Step::RemoveDir { gfid: dir.0 }], Default::default())?;
-    Ok(mended + 1)
+    Ok(1)
 }
 
 /// Takes away a name that leads nowhere. What would be lost with it is rescued, or else reported.
-async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: &Pass) -> Result<usize, Stop> {
+async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: &mut Check) -> Result<usize, Stop> {
     let is_worth_it = match meta.kind {
         Kind::Directory => may_have_entries(volume, set, &meta.gfid).await?,
         // Its name was given to another. It may have been removed before, or replaced; or renamed, of which this set was
@@ -397,9 +427,9 @@ pub fn mend_strays(volume: &Volume) {
     volume.world().spawn(Box::pin(async move {
         outbox::wait_until_settled(&me).await;
         for (set, place) in strays {
-            let pass = Pass { again: true, has_left: AtomicBool::new(false) };
-            let looked = mend_name(&me, set, place.parent(), place.name.clone(), &pass).await;
-            let is_over = looked.is_ok() && !pass.has_left.into_inner();
+            let mut pass = Check::new(true, true);
+            let looked = mend_name(&me, set, place.parent(), place.name.clone(), &mut pass).await;
+            let is_over = looked.is_ok() && !pass.has_left;
             if !is_over && let Ok(engine) = me.lock().set(set) {
                 power_loss::note_stray(engine, place);
             }
@@ -408,7 +438,7 @@ pub fn mend_strays(volume: &Volume) {
 }
 
 /// An object that is homed here and named by another set needs that set's claim.
-async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: &Pass) -> Result<usize, Stop> {
+async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: &mut Check) -> Result<usize, Stop> {
     let meta = {
         let mut state = volume.lock();
         let engine = state.set(set)?;
@@ -460,7 +490,13 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
 }
 
 /// A name of this set's own object that another one claims here: it is that one's if its home says so.
-async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, pass: &Pass) -> Result<usize, Stop> {
+async fn mend_claimed(
+    volume: &Volume,
+    place: Place,
+    name: &Name,
+    meta: &Meta,
+    pass: &mut Check,
+) -> Result<usize, Stop> {
     let set = volume.lock().dentry_set(&place.parent(), name);
     let Some(claim) = volume.lock().set(set)?.store().claim(&place.parent(), &place.name)? else { return Ok(0) };
     let is_hidden = matches!(lookup::confirm(volume, place.parent(), name, claim, 0).await?, Seen::Found(_));
@@ -484,27 +520,10 @@ async fn mend_claimed(volume: &Volume, place: Place, name: &Name, meta: &Meta, p
     displace(volume, set, place, meta, pass).await
 }
 
-/// Subdirectories are counted where they are homed, and told to the directory's home.
+/// Makes the directory's home agree with each set's count of its subdirectories.
 async fn mend_count(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<usize, Stop> {
-    let (mut mended, spread) = {
-        let mut state = volume.lock();
-        let now = state.now();
-        let engine = state.set(set)?;
-        if !engine.store().has_dir(&dir.gfid)? {
-            return Ok(0);
-        }
-        let mut count = 0;
-        for name in engine.store().names(&dir.gfid)? {
-            count += u32::from(engine.native(&dir.gfid, &name)?.is_some_and(|meta| meta.kind == Kind::Directory));
-        }
-        let meta = engine.store().meta(&dir.gfid)?;
-        let is_wrong = meta.subdirs != count;
-        if is_wrong {
-            let touch = Step::TouchDir { gfid: dir.gfid.0, subdirs: Some(count) };
-            engine.commit(None, now, vec![touch], Default::default())?;
-        }
-        (usize::from(is_wrong), if dir.home == set { meta.spread } else { Vec::new() })
-    };
+    let spread = if dir.home == set { volume.lock().set(set)?.store().meta(&dir.gfid)?.spread } else { Vec::new() };
+    let mut mended = 0;
     if dir.home != set {
         directories::report_count(volume, set, dir.gfid).await?;
     }

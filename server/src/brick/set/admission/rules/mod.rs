@@ -8,6 +8,7 @@ pub mod stripes;
 
 use crate::brick::records::effect::{CopyOf, Item, Place};
 use crate::brick::set::commit::Change;
+use crate::brick::set::directories::subdir_count::WatchSubdirs;
 use crate::brick::set::leases::recalls::RecallLeases;
 use crate::brick::set::quotas::limits::QuotaLimits;
 use crate::brick::set::quotas::tags::QuotaBoundaries;
@@ -35,6 +36,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(Overwrites),
         Arc::new(HoldsWrites),
         Arc::new(change_counters::ChangeCounters),
+        Arc::new(WatchSubdirs),
         Arc::new(RecallLeases),
     ]
 }

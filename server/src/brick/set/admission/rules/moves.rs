@@ -4,7 +4,7 @@
 
 use super::{Call, PeerAccess, Rule, Verdict, wait_if};
 use crate::brick::records::effect::{Item, Step};
-use crate::brick::records::lock_term;
+use crate::brick::records::set_xattrs;
 use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::fop::Fop;
@@ -62,7 +62,7 @@ impl Rule for Moves {
         }
         let transit = &set.transit;
         let changes_root = |step: &Step| matches!(step, Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } | Step::Tag { gfid, .. } if *gfid == Gfid::ROOT.0);
-        if change.steps().iter().filter(|step| !lock_term::is_stored_by(step)).any(changes_root)
+        if change.steps().iter().filter(|step| !set_xattrs::is_stored_by(step)).any(changes_root)
             && transit.is_root_closed(set.id)
         {
             // The root does not come back, so the client needs the next map.
