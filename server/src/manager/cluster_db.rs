@@ -166,6 +166,19 @@ impl Disk {
                 done(fault.clone().map_or(Ok(()), |fault| Err(io::Error::other(fault))));
             }
         }
+        if fault.is_some() || self.file.sync_all().is_err() {
+            self.prepare_to_close_on_failed_disk();
+        }
+    }
+
+    /// sled panics if the sync in its destructor fails, but skips that sync once one of its own writes has failed.
+    fn prepare_to_close_on_failed_disk(&self) {
+        const PROBE: &str = "probe";
+        let written = self.db.insert(PROBE, "").and_then(|_| self.db.remove(PROBE)).and_then(|_| self.db.flush());
+        if written.is_ok() && self.file.sync_all().is_err() {
+            // Only syncs fail, so the database has to stay open until the process ends.
+            std::mem::forget(self.db.clone());
+        }
     }
 
     fn sync(&mut self) -> io::Result<()> {

@@ -163,3 +163,16 @@ fn the_status_shows_a_dead_disk_as_soon_as_a_call_has_failed() {
         Ok(())
     });
 }
+
+#[test]
+fn a_replicated_volume_with_a_dead_disk_can_be_stopped() {
+    case(LOOP_MOUNT, |case| {
+        let thin = Thin::start(case, 2, "")?;
+        // After the periodic flush, which no status shows, the change index is idle. Only closing it meets the error.
+        std::thread::sleep(Duration::from_secs(8));
+        thin.disk.lose_power()?;
+        fs::create_dir(thin.mount.path().join("new"))?;
+        thin.volume.nodes.brickctl(2, &["volume", "stop", VOLUME])?.ok()?;
+        Ok(())
+    });
+}
