@@ -62,6 +62,8 @@ impl SetEngine {
     /// Applies the steps of a logged effect in order. `data` belongs to its write, if it has one.
     fn apply<'a>(&mut self, effect: &'a Effect, data: &[u8], origin: Origin) -> Result<(), Failure<'a>> {
         let at = effect.stamp();
+        let is_alone = matches!(origin, Origin::Here) && !self.has_successor();
+        let _last_copy = is_alone.then(|| self.store.checksums().as_last_copy());
         for step in &effect.steps {
             let failure = |error| Failure { step, error, written: 0 };
             if let Step::Write { gfid, offset, length, .. } = *step {

@@ -47,7 +47,7 @@ impl SetEngine {
         &self.replication.failures.read
     }
 
-    pub(super) fn has_successor(&self) -> bool {
+    pub(in crate::brick::set) fn has_successor(&self) -> bool {
         self.replica().is_some_and(Replica::has_successor)
     }
 

@@ -170,6 +170,18 @@ impl Data {
         self.bad_pages.range(page_of(offset)..offset + length as u64).next().is_none()
     }
 
+    /// Whether a change touches a part of a bad page, which Linux would have to read. Growth zeroes the end of the last page.
+    pub fn needs_bad_page(&self, change: &Change) -> bool {
+        let size = self.cached.size;
+        let borders = match change {
+            Change::Write(offset, data) => [size.min(*offset), offset + data.len() as u64],
+            Change::Punch(start, end) => [*start, *end],
+            Change::Resize(new) => [size.min(*new), 0],
+            Change::Reserve(_) => [0, 0],
+        };
+        borders.into_iter().any(|border| border != page_of(border) && self.bad_pages.contains(&page_of(border)))
+    }
+
     /// Writes everything back.
     pub fn sync(&mut self) {
         self.unsynced.drain(..).for_each(|(_, change)| self.durable.apply(&change));

@@ -227,6 +227,9 @@ impl Disks {
     }
 
     pub(super) fn change_data(&mut self, process: &Process, inode: Number, change: Change) -> Result<()> {
+        if self.inodes[inode].data.needs_bad_page(&change) {
+            return Err(Errno::IO);
+        }
         if let (Some(log), Change::Write(..)) = (self.inodes[inode].log, &change) {
             // A segment is preallocated, so its writes do not depend on the journal.
             self.admit(process, inode, 0)?;

@@ -242,3 +242,53 @@ fn a_move_waits_for_the_good_replica_of_a_sector_that_breaks_after_it_was_copied
         assert!(stage.read(stage.find((ROOT, "f")).unwrap()) == GOOD);
     });
 }
+
+#[test]
+fn a_partial_change_of_a_bad_sector_keeps_either_replica_in_its_set() {
+    for (node, truncates) in [(0, false), (0, true), (1, false), (1, true)] {
+        play(checksummed(2), |stage| {
+            let (file, epoch) = (make_file(stage), stage.map().sets[0].epoch);
+            [5, 5_000].into_iter().for_each(|offset| corrupt(stage, node, file, offset, BadSector));
+            stage.run(if truncates { truncate(file, 100) } else { write(file, 4_000, &[9; 200]) });
+            let right =
+                if truncates { GOOD[..100].to_vec() } else { [&GOOD[..4_000], &[9; 200], &GOOD[4_200..]].concat() };
+            stage.until(|| stage.stored_data(node, 0, file) == right);
+            assert!(stage.read(file) == right && stage.map().sets[0].epoch == epoch);
+        });
+    }
+}
+
+#[test]
+fn the_last_replica_refuses_a_partial_change_of_a_bad_sector_and_keeps_its_bytes() {
+    for replicas in [1, 2] {
+        play(checksummed(replicas), |stage| {
+            let file = make_file(stage);
+            (1..replicas).for_each(|node| stage.kill(node));
+            stage.run(write(file, 8192, &GOOD[..9]));
+            corrupt(stage, 0, file, 5_000, BadSector);
+            for change in [write(file, 4_000, &[9; 200]), truncate(file, 5_000)] {
+                assert_eq!(stage.call(change).err(), Some(Errno::EIO));
+            }
+            assert!(stage.stored_data(0, 0, file) == GOOD);
+            assert_eq!(stage.checksums_on(0, 0).damaged(), [(file.gfid, 4096..8192)]);
+            stage.run(write(file, 0, &GOOD));
+            (1..replicas).for_each(|node| stage.boot(node));
+        });
+    }
+}
+
+#[test]
+fn a_returning_replica_is_healed_although_it_has_a_bad_sector_in_the_changed_block() {
+    for truncates in [false, true] {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            stage.kill(1);
+            corrupt(stage, 1, file, 5_000, BadSector);
+            stage.run(if truncates { truncate(file, 5_000) } else { write(file, 5_000, b"new") });
+            stage.boot(1);
+            stage.until(|| {
+                stage.in_sync(0).len() == 2 && stage.stored_data(1, 0, file) == stage.stored_data(0, 0, file)
+            });
+        });
+    }
+}

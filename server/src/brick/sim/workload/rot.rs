@@ -125,8 +125,7 @@ impl<'a> Rot<'a> {
         page.damage = page.damage.or_else(|| self.damage(index));
         self.pages.borrow_mut()[index] = page;
         let may_write = !scenario.loses_power() && scenario.resizing == Resizing::None;
-        // Linux cannot write a part of a page that it cannot read.
-        if !may_write || page.damage.is_none_or(|it| it.how == Corruption::BadSector) {
+        if !may_write || page.damage.is_none() {
             return if cluster.is_one_in(3) { Ok(()) } else { self.read(reader, index, &[page.version]).await };
         }
         let versions = [page.version, page.version + 1];
@@ -135,9 +134,15 @@ impl<'a> Rot<'a> {
             self.file.write(writer, offset_of(index), &versions[1..], false).await
         };
         let (read, written) = futures::join!(self.read(reader, index, &versions), write);
-        written.map_err(|errno| format!("a write to damaged page {index} fails: {errno}"))?;
         page.damage.iter_mut().for_each(|it| it.may_be_lost |= self.has_set_changed(*it));
-        self.pages.borrow_mut()[index] = Page { version: versions[1], ..page };
+        // The last replica refuses to write a part of a page that it cannot read.
+        let may_refuse = page.damage.is_some_and(|it| it.how == Corruption::BadSector && it.may_be_lost);
+        match written {
+            Ok(_) => page.version = versions[1],
+            Err(Errno::EIO) if may_refuse => {}
+            Err(errno) => return Err(format!("a write to damaged page {index} fails: {errno}")),
+        }
+        self.pages.borrow_mut()[index] = page;
         read
     }
 

@@ -3,9 +3,10 @@
 //! Whole pieces are hashed from the writer's buffer. A piece that keeps some of its old bytes is verified before the change
 //! and hashed after it, so a small write never gives rotten bytes a valid checksum.
 
+use super::bad_blocks::BadBlock;
 use super::ledger::{Ledger, Verdict, hash_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_at, sum_of};
-use super::{Checksums, DamagedPiece, Mode, lock, patches, verify};
+use super::{Checksums, DamagedPiece, Mode, Slot, lock, patches, verify};
 use crate::brick::store::feed::Edit;
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File};
@@ -20,6 +21,13 @@ struct Prepared {
     /// The first and the last of them, if they keep old bytes.
     edges: Vec<(u64, Verdict)>,
     new_size: u64,
+}
+
+/// The result of `prepare`.
+enum Readiness {
+    Ready(Prepared),
+    ChangesNothing,
+    Blocked(BadBlock),
 }
 
 impl Checksums {
@@ -52,7 +60,7 @@ impl Checksums {
         perform: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         let mut slot = self.lock();
-        let prepared = slot.before_change(|ledger| prepare(ledger, gfid, file, edit))?.flatten();
+        let prepared = self.make_ready(&mut slot, gfid, file, edit)?;
         let old_size = (slot.kept.count(gfid, ALL) > 0).then(|| file.size()).transpose()?;
         let result = perform();
         if let (Some(size), Ok(())) = (old_size, &result) {
@@ -74,6 +82,23 @@ impl Checksums {
             finished.ok();
         }
         result
+    }
+
+    /// Prepares an edit, and frees the bad blocks at its two ends. `None` if the ledger has nothing to record.
+    fn make_ready(&self, slot: &mut Slot, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Result<Option<Prepared>, Errno> {
+        let mut freed = Vec::new();
+        loop {
+            match slot.before_change(|ledger| prepare(ledger, gfid, file, edit))? {
+                None | Some(Readiness::ChangesNothing) => return Ok(None),
+                Some(Readiness::Ready(prepared)) => return Ok(Some(prepared)),
+                // A disk that cannot read a hole has failed.
+                Some(Readiness::Blocked(bad)) if freed.contains(&bad.piece) => return Err(Errno::EIO),
+                Some(Readiness::Blocked(bad)) => {
+                    freed.push(bad.piece);
+                    self.free_bad_block(slot, gfid, file, bad)?;
+                }
+            }
+        }
     }
 
     /// Runs a change that is costly to describe, unless there is a ledger that needs the description.
@@ -216,33 +241,54 @@ fn expect(ledger: &mut Ledger, gfid: &Gfid, piece: u64, sum: Sum) -> Result<(), 
     ledger.rows.update(gfid, |row| ledger.sums.set(gfid, row, piece, &[sum]))
 }
 
-/// `None` if the edit changes no byte.
-fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Result<Option<Prepared>, Errno> {
+/// The existing pieces of which an edit touches only a part, so that the file system reads them. Each comes with whether
+/// some of its bytes stay.
+fn partial_pieces(edit: Edit<'_>, size: u64) -> impl Iterator<Item = (u64, bool)> {
+    let changed = edit.changed(size);
+    let borders = match edit {
+        Edit::Resize(_) => [changed.start, 0],
+        _ if !changed.is_empty() => [changed.start, changed.end],
+        // Before btrfs reserves space beyond the end of a file, it zeroes the rest of the last block.
+        Edit::Allocate(_, offset, length) if offset.saturating_add(length) > size => [size, 0],
+        Edit::Write(..) | Edit::Allocate(..) => [0, 0],
+    };
+    let [first, last] = borders.map(|border| {
+        Some(border / PIECE_BYTES).filter(|piece| !border.is_multiple_of(PIECE_BYTES) && piece * PIECE_BYTES < size)
+    });
+    let last = last.filter(|_| last != first).map(|piece| (piece, changed.end < size));
+    first.map(|piece| (piece, true)).into_iter().chain(last)
+}
+
+fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Result<Readiness, Errno> {
     ledger.activate()?;
     ledger.sums.make_room()?;
     if ledger.known_size(gfid, || file.size().unwrap_or(u64::MAX))?.is_none() {
         ledger.adopt_size(gfid, file, file.size()?)?;
     }
     let (size, stored_size) = ledger.rows.get(gfid)?.map_or((0, 0), |row| (row.size, row.stored_size));
+    let mut found = Vec::new();
+    for (piece, is_needed) in partial_pieces(edit, size) {
+        match hash_piece(file, piece, size) {
+            UNKNOWN => return Ok(Readiness::Blocked(BadBlock { piece, is_needed })),
+            sum => found.extend(is_needed.then_some((piece, sum))),
+        }
+    }
     let changed = edit.changed(size);
     if changed.is_empty() {
-        return Ok(None);
+        return Ok(Readiness::ChangesNothing);
     }
     let (pieces, mut edges) = (pieces_of(&changed), Vec::new());
-    for border in [Some(changed.start), Some(changed.end).filter(|end| *end < size)].into_iter().flatten() {
-        let piece = border / PIECE_BYTES;
-        if !border.is_multiple_of(PIECE_BYTES) && edges.iter().all(|(other, _)| *other != piece) {
-            let verdict = ledger.check_piece(gfid, file, piece, size)?;
-            if verdict == Verdict::Damaged {
-                patches::note(ledger, (gfid, file), piece, edit, size)?;
-            }
-            edges.push((piece, verdict));
+    for (piece, sum) in found {
+        let verdict = ledger.check_piece(gfid, piece, sum)?;
+        if verdict == Verdict::Damaged {
+            patches::note(ledger, (gfid, file), piece, edit, size)?;
         }
+        edges.push((piece, verdict));
     }
     if changed.start < stored_size {
         ledger.announce(gfid, pieces.clone())?;
     }
-    Ok(Some(Prepared { pieces, edges, new_size: edit.size_after(size) }))
+    Ok(Readiness::Ready(Prepared { pieces, edges, new_size: edit.size_after(size) }))
 }
 
 /// The checksums of the pieces that a write touches, with zeros around the data.

@@ -203,7 +203,7 @@ impl Ledger {
         match old {
             None => self.announce_new(gfid)?,
             Some(old) if old <= size && !old.is_multiple_of(PIECE_BYTES) => {
-                _ = self.check_piece(gfid, file, first, old)?
+                _ = self.check_piece(gfid, first, hash_piece(file, first, old))?
             }
             Some(_) => {}
         }
@@ -237,10 +237,10 @@ impl Ledger {
         }
     }
 
-    /// Verifies one piece of a file of `size` whose checksum is about to be dropped. Damage is marked durably.
-    pub fn check_piece(&mut self, gfid: &Gfid, file: &File, piece: u64, size: u64) -> Result<Verdict, Errno> {
+    /// Verifies one piece whose checksum is about to be dropped. Damage is marked durably.
+    pub fn check_piece(&mut self, gfid: &Gfid, piece: u64, found: Sum) -> Result<Verdict, Errno> {
         let expected = self.expected(gfid, &only(piece))?[0];
-        let verdict = self.judge(gfid, piece, expected, hash_piece(file, piece, size));
+        let verdict = self.judge(gfid, piece, expected, found);
         if verdict == Verdict::Damaged && expected != POISON {
             self.mark(gfid, only(piece));
             self.header.save()?;

@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
+//! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
 //! | `upkeep`, `backlog` | checkpoints, the walk after a crash, and hashing in the background |
@@ -12,6 +13,7 @@
 //! The order of locks is: the shard's, `Shared::upkeep`, `Shared::intents`, `Shared::slot`.
 
 mod backlog;
+mod bad_blocks;
 mod cloning;
 mod directory;
 mod edits;
@@ -42,6 +44,7 @@ use rustix::fs::{AtFlags, OFlags};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub use upkeep::Checkpoint;
 
@@ -84,6 +87,8 @@ struct Shared {
     intents: Mutex<()>,
     /// Also held while file data changes, so its holder sees data and checksums agree.
     slot: Mutex<Slot>,
+    /// See `as_last_copy`.
+    is_last_copy: AtomicBool,
 }
 
 /// ```text
@@ -175,7 +180,8 @@ impl Owner {
             kept_sizes: WrongSizes::default(),
             problem: None,
         });
-        Owner(Checksums(Arc::new(Shared { dot, upkeep: Mutex::default(), intents: Mutex::default(), slot })))
+        let (upkeep, intents, is_last_copy) = Default::default();
+        Owner(Checksums(Arc::new(Shared { dot, upkeep, intents, slot, is_last_copy })))
     }
 
     /// Opens the brick's ledger, if it has one.

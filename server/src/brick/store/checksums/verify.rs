@@ -3,6 +3,7 @@
 //! Data is read and hashed without the ledger's lock, so a concurrent write can make it differ. Whatever differs is read
 //! again under the lock, which excludes writes, and only that second reading marks a piece.
 
+use super::bad_blocks::note_unreadable;
 use super::ledger::{Ledger, Verdict};
 use super::marks::Marks;
 use super::objects::{self, Read};
@@ -124,13 +125,7 @@ impl Checksums {
             }
             Err(_) => {
                 bad.insert(pieces.clone());
-                self.run(|ledger| {
-                    if ledger.rows.get(subject.gfid)?.is_some() {
-                        ledger.found_pieces += ledger.header.state.unreadable.insert(subject.gfid, pieces.clone());
-                        patches::begin(ledger, subject.gfid, None, pieces.clone())?;
-                    }
-                    Ok(())
-                })?;
+                self.run(|ledger| note_unreadable(ledger, subject.gfid, pieces.start))?;
             }
         }
         Ok(())

@@ -58,6 +58,8 @@ impl TrackedFile {
             return copied;
         }
         let (data, mut copied) = (source.read(from, length as usize)?, 0);
+        // Only bricks without replicas copy in place.
+        let _last_copy = self.checksums.as_last_copy();
         let result = self.edit(Edit::Write(to, &data), |_| {
             copied = copy(data.len() as u64)?;
             if copied == data.len() as u64 { Ok(()) } else { Err(Errno::EIO) }

@@ -1,5 +1,6 @@
 //! Tests of a real store with checksums on a simulated disk.
 
+mod bad_blocks;
 mod clones;
 mod crashes;
 mod damage;

@@ -227,7 +227,7 @@ pub(super) fn take_data(
     }
     punch(store, gfid, at, end)?;
     if let Some(reserved) = reserved {
-        take_reservations(store, &file, start..end, state, reserved)?;
+        take_reservations(store, (gfid, &file), start..end, state, reserved)?;
     }
     restore_attributes(&file, capability, state.mtime)
 }
@@ -270,7 +270,7 @@ fn punch(store: &mut PosixStore, gfid: &Gfid, start: u64, end: u64) -> Result<()
 /// Reserves the `wanted` ranges of a piece, and frees what is reserved here where the primary has nothing.
 fn take_reservations(
     store: &mut PosixStore,
-    file: &File,
+    (gfid, file): (&Gfid, &File),
     piece: Range<u64>,
     state: &DataState,
     wanted: &[Range<u64>],
@@ -279,7 +279,13 @@ fn take_reservations(
     let mut kept: Vec<Range<u64>> = data.chain(wanted.iter().cloned()).chain(Some(piece.end..piece.end)).collect();
     kept.sort_unstable_by_key(|range| range.start);
     let mut allocate = |mode: i32, range: &Range<u64>| {
-        match store.allocator.allocate(file, mode | libc::FALLOC_FL_KEEP_SIZE, range.start, range.end - range.start) {
+        let (flags, length) = (mode | libc::FALLOC_FL_KEEP_SIZE, range.end - range.start);
+        let result = match mode {
+            // It changes no data, but may meet a bad last block.
+            0 => tracked::allocate(store, gfid, flags, range.start, length),
+            _ => store.allocator.allocate(file, flags, range.start, length),
+        };
+        match result {
             // This file system cannot reserve space there, which is no reason to go without the replica.
             Err(Errno::EOPNOTSUPP | Errno::EFBIG) => Ok(()),
             other => other,
